@@ -32,7 +32,7 @@ use tokio_util::task::TaskTracker;
 use wk_base::clock::unix_ms;
 use wk_business::config;
 use wk_business::infra::text::constant_time_eq;
-use wk_manager::pages::supervisor_client::SupervisorConnection;
+use wk_manager::supervisor_client::SupervisorConnection;
 use wk_types::demo::make_id;
 
 use crate::http::routes::Api;

@@ -36,7 +36,7 @@ use wk_business::infra::state_file;
 use wk_config::{AlertReceiver, Language};
 use wk_telemetry::IntCounter;
 
-use super::pages::lang::Lang;
+use crate::lang::Lang;
 use crate::limits::{ALERT_BACKOFF, HISTORY_INTERVAL};
 use message::AlertContext;
 use source::CheckResult;

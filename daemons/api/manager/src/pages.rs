@@ -7,6 +7,7 @@
 pub mod action_text;
 pub mod assets;
 mod audit_log;
+pub mod cache;
 pub mod channels;
 pub mod chart;
 pub mod cluster;
@@ -14,23 +15,15 @@ mod commands;
 pub mod context;
 mod exit_reasons;
 pub mod extensions;
-pub mod lang;
 mod login;
 pub mod messages;
-pub mod names;
-pub mod node_problems;
 mod operators;
-pub(crate) mod outages;
 pub mod overview;
-pub mod problem_key;
 pub mod processes;
 mod refusals;
 mod restrictions;
-pub mod root_cause;
 mod search;
 pub(crate) mod settings;
-pub mod supervisor_client;
-pub mod timeline;
 pub mod users;
 
 use std::sync::Arc;
@@ -53,13 +46,13 @@ use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_rpc::NodeTableWatch;
-use wk_telemetry::Metrics;
 
 use crate::history::History;
 use crate::limits::FORM_BYTES_MAX;
+use crate::problems::state_cache::{NodeSnapshot, StateCache};
+use crate::supervisor_client::SupervisorConnection;
+use cache::PageCache;
 use context::PageContext;
-use overview::state_cache::StateCache;
-use supervisor_client::SupervisorConnection;
 
 /// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may
 /// frame a page or receive its forms.
@@ -74,8 +67,6 @@ pub struct Pages {
     pub config: Arc<Config>,
     pub node_table: NodeTableWatch,
     pub metrics: ApiMetrics,
-    /// Registry of [`Pages::metrics`].
-    pub registry: Metrics,
     pub read_permits: ReadPermits,
     pub plugins: PluginHost,
     pub webhooks: EndpointService,
@@ -85,6 +76,7 @@ pub struct Pages {
     pub supervisor: SupervisorConnection,
     /// The last state of the node, shared by all viewers.
     pub state_cache: StateCache,
+    pub page_cache: PageCache,
 }
 
 impl std::fmt::Debug for Pages {
@@ -97,16 +89,11 @@ impl Pages {
     pub fn services(&self) -> Services<'_> {
         Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
-}
 
-/// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is
-/// `/web/users/a%2Fb`.
-pub fn path(segments: &[&str]) -> String {
-    // Only in queries does `+` mean a space.
-    let encode = |text: &&str| {
-        form_urlencoded::byte_serialize(names::escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20")
-    };
-    format!("/web/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/"))
+    /// Returns the state of the node: the current one for a whole page, and a cached one for an update of its parts.
+    async fn node_state(&self, ctx: &PageContext) -> NodeSnapshot {
+        self.state_cache.get(self.supervisor.client_for(&ctx.operator), ctx.is_full_page()).await
+    }
 }
 
 /// Routes of all pages.
@@ -159,16 +146,4 @@ pub async fn not_found(ctx: PageContext) -> Response {
     let mut response = ctx.render(&NotFoundPage { ctx: &ctx }, &[]);
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn path_escapes_any_name() {
-        assert_eq!(path(&["users", "a/b c+d@e"]), "/web/users/a%2Fb%20c%2Bd%40e");
-        assert_eq!(path(&["users", ".."]), "/web/users/%7E..");
-        assert_eq!(path(&["channels", "2", "群"]), "/web/channels/2/%E7%BE%A4");
-    }
 }

@@ -7,7 +7,7 @@ use wk_business::dto::{Blob, Json, MessageEvent, MessageSend, SendHeader};
 use wk_business::error::ApiError;
 use wk_business::events::append::append;
 use wk_business::sending::{SendResponse, send};
-use wk_manager::pages::lang::{Lang, texts};
+use wk_manager::lang::{Lang, texts};
 use wk_types::ChannelType;
 use wk_types::demo::make_id;
 

@@ -5,9 +5,9 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use wk_business::infra::text::fnv1a64;
+use wk_manager::lang::texts;
 use wk_manager::pages::assets::{Asset, asset, find_asset};
 use wk_manager::pages::context::{RequestInfo, html_response};
-use wk_manager::pages::lang::texts;
 
 use super::Demo;
 

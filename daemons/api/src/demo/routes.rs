@@ -22,8 +22,8 @@ use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
 use wk_business::limits::REQUEST_DEADLINE;
 use wk_business::{conversations, history};
+use wk_manager::lang::Lang;
 use wk_manager::pages::context::RequestInfo;
-use wk_manager::pages::lang::Lang;
 use wk_types::ChannelType;
 use wk_types::demo::{NAMES, SESSION_DIGITS, make_id};
 

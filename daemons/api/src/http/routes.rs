@@ -53,9 +53,11 @@ use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_business::search::{SearchBudgets, TypeAhead};
 use wk_manager::history::History;
-use wk_manager::pages::overview::state_cache::StateCache;
-use wk_manager::pages::supervisor_client::SupervisorConnection;
+use wk_manager::pages::cache::PageCache;
 use wk_manager::pages::{self, Pages};
+use wk_manager::problems::Sources;
+use wk_manager::problems::state_cache::StateCache;
+use wk_manager::supervisor_client::SupervisorConnection;
 use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
@@ -142,14 +144,13 @@ impl std::fmt::Debug for ApiState {
 
 impl Api {
     /// Returns the state that the pages need.
-    pub(crate) fn pages(&self, runtime_dir: &Path) -> Pages {
+    fn pages(&self, runtime_dir: &Path) -> Pages {
         let ApiState {
             node,
             monitor,
             config,
             node_table,
             metrics,
-            registry,
             read_permits,
             plugins,
             webhooks,
@@ -158,23 +159,31 @@ impl Api {
             erasures,
             ..
         } = ApiState::clone(self);
-        let (supervisor, state_cache) = (SupervisorConnection::new(runtime_dir), StateCache::default());
+        let sources = self.problem_sources(runtime_dir);
         Pages {
             node,
             monitor,
             config,
             node_table,
             metrics,
-            registry,
             read_permits,
             plugins,
             webhooks,
             authenticator,
             history,
             erasures,
-            supervisor,
-            state_cache,
+            supervisor: sources.supervisor.clone(),
+            state_cache: StateCache::new(sources),
+            page_cache: PageCache::default(),
         }
+    }
+
+    /// Returns the parts from which problems are detected.
+    pub(crate) fn problem_sources(&self, runtime_dir: &Path) -> Sources {
+        let ApiState { monitor, config, node_table, metrics, registry, plugins, metrics_history: history, .. } =
+            ApiState::clone(self);
+        let supervisor = SupervisorConnection::new(runtime_dir);
+        Sources { monitor, config, node_table, metrics, registry, plugins, history, supervisor }
     }
 
     /// Returns the parts that erasures use.

@@ -25,7 +25,7 @@ pub(super) fn serve_links(context: &Context, components: &Components) -> JoinHan
         .add_service(components.api.webhooks.clone().into_service(authenticator.audit_log.clone()))
         .add_service(AccessService(Arc::clone(authenticator)).into_service())
         .add_service(components.alerts.clone().into_service())
-        .add_service(components.api.pages(context.runtime_dir()).into_problems_service())
+        .add_service(components.api.problem_sources(context.runtime_dir()).into_problems_service())
         .add_service(components.imports.clone().into_service())
         .add_service(replicated_files(context).into_service());
     let routes = routes.into_axum_router().layer(from_fn_with_state(components.api.file_log.clone(), commit_changes));

@@ -14,6 +14,7 @@ use wk_journal::ConsumerRegistry;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
 use wk_manager::alerts::ProblemSource;
 use wk_manager::history::Recorder;
+use wk_manager::problems::state_cache::StateCache;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::ClusterDataClient;
 use wk_rpc::limits::RECONNECT_BACKOFF;
@@ -45,7 +46,7 @@ pub(super) async fn start(
     context.wait_activated().await;
     // Start alerts first: a cluster that does not answer is worth an alert.
     if components.alerts.is_enabled() {
-        let source = ProblemSource::Serving(Box::new(components.api.pages(context.runtime_dir())));
+        let source = ProblemSource::Serving(StateCache::new(components.api.problem_sources(context.runtime_dir())));
         let alerts_task = Box::pin(components.alerts.clone().run(source, components.metrics.alert_failures.clone()));
         let (threads, background_stop) = (components.api.thread_pool.clone(), components.background_stop.clone());
         components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(alerts_task)).await });

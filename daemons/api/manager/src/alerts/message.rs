@@ -5,8 +5,8 @@ use wk_business::config::Config;
 use wk_business::infra::text::format_minute;
 
 use super::tracker::{Incident, PendingAlerts};
+use crate::lang::Lang;
 use crate::limits::ALERT_TEXT_BYTES_MAX;
-use crate::pages::lang::Lang;
 
 /// Maximum length of a quoted text, such as an error text of the supervisor. Unit: characters.
 const QUOTE_CHARS_MAX: usize = 300;

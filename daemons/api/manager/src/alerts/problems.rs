@@ -5,12 +5,13 @@ use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
 use wk_types::NodeId;
 
-use crate::pages::lang::Lang;
-use crate::pages::outages::describe_blocker;
-use crate::pages::overview::issues::{Issue, collect_issues};
-use crate::pages::overview::state_cache::HealthSample;
-use crate::pages::problem_key::ProblemKey;
-use crate::pages::root_cause::{self, ProcessProblem};
+use crate::lang::Lang;
+use crate::problems::issues::{Issue, collect_issues};
+use crate::problems::key::ProblemKey;
+use crate::problems::root_cause;
+use crate::problems::root_cause::ProcessProblem;
+use crate::problems::shard_outages::describe_blocker;
+use crate::problems::state_cache::HealthSample;
 
 /// A problem that needs an operator. It contains no text that users have written.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,14 +4,14 @@ use wk_business::node::owners::Owners;
 use wk_types::NodeId;
 
 use super::problems::{Problem, collect_problems, quorum_loss};
-use crate::pages::Pages;
-use crate::pages::lang::Lang;
+use crate::lang::Lang;
+use crate::problems::state_cache::StateCache;
 
 /// The part of the cluster that is checked.
 pub enum ProblemSource {
     /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported
     /// once.
-    Serving(Box<Pages>),
+    Serving(StateCache),
     /// This node has lost contact with the others, and checks only itself. No other node knows its state.
     Isolated(Owners, NodeId),
 }
@@ -33,13 +33,13 @@ impl ProblemSource {
     /// Checks once. `None`: the node is stopping, so processes end on purpose.
     pub(super) async fn check(&self, t: Lang) -> Option<CheckResult> {
         match self {
-            Self::Serving(pages) => {
-                let state = pages.state_cache.refresh(pages).await;
+            Self::Serving(state_cache) => {
+                let state = state_cache.refresh().await;
                 let (status, nodes) = (state.status.as_deref(), state.nodes.as_deref());
                 if status.is_some_and(|status| status.overall == "stopping") {
                     return None;
                 }
-                let problems = collect_problems(t, pages.config.node, status, nodes, &state.sample);
+                let problems = collect_problems(t, state_cache.node(), status, nodes, &state.sample);
                 // Until the cluster daemon has answered once, the problems of other nodes are unknown.
                 Some(CheckResult { problems, is_complete: status.is_some() && nodes.is_some() })
             }

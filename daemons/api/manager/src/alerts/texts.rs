@@ -1,8 +1,8 @@
 //! Texts of alerts: titles and other fixed phrases, and a "resolved" text for each kind of problem.
 
 use super::problems::Problem;
-use crate::pages::lang::{Lang, texts};
-use crate::pages::problem_key::ProblemKey;
+use crate::lang::{Lang, texts};
+use crate::problems::key::ProblemKey;
 
 texts! {
     alert_title(node, summary) = "WuKongIM node {node}: {summary}", "WuKongIM 节点 {node}：{summary}";

@@ -14,7 +14,7 @@ use wk_base::clock::millis_i64;
 
 use super::problems::Problem;
 use crate::limits::{ALERT_RESOLVE_DELAY_MAX, ALERT_RETENTION_MS};
-use crate::pages::problem_key::ProblemKey;
+use crate::problems::key::ProblemKey;
 
 /// All known problems.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

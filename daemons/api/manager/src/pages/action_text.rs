@@ -10,10 +10,11 @@ use wk_types::ChannelType;
 use wk_types::channel::split_person_id;
 
 use super::context::PostedForm;
-use super::lang::{Lang, texts};
 use super::operators::describe_rights;
 use super::users::{device_name, user_url};
-use super::{names, path};
+use crate::lang::{Lang, texts};
+use crate::names;
+use crate::names::path;
 
 /// Defines the sentences in both languages.
 macro_rules! sentences {

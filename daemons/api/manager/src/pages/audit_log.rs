@@ -18,8 +18,8 @@ use wk_proto::supervisor::v1::Event;
 
 use super::commands::{self, Author};
 use super::context::{PageContext, datetime_html};
-use super::lang::{Lang, texts};
 use super::{Pages, action_text};
+use crate::lang::{Lang, texts};
 
 /// Rows of a page.
 const PAGE_ROWS: usize = 50;
@@ -157,7 +157,7 @@ async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: u
     let audit_log = pages.authenticator.audit_log.clone();
     let (t, can_read_messages) = (ctx.t, ctx.can_read_messages());
     let search = ctx.query_param("q").to_lowercase();
-    let state = pages.state_cache.get(pages, ctx).await;
+    let state = pages.node_state(ctx).await;
     let (before_ms, read_limit) = (cursor.at_ms.saturating_add(1), limit.saturating_add(cursor.skip));
     let commands = state
         .sample

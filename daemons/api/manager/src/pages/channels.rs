@@ -15,7 +15,7 @@ use axum::routing::{get, post};
 
 use super::Pages;
 use super::context::PageContext;
-use super::names::cursor_before;
+use crate::names::cursor_before;
 
 /// Maximum number of rows in each list.
 const PAGE_ROWS: u32 = 20;

@@ -18,8 +18,9 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Pages;
 use super::context::PageContext;
-use super::lang::{Lang, texts};
-use super::node_problems;
+use crate::lang::{Lang, texts};
+use crate::problems::backup::describe_last_backup;
+use crate::problems::node_problems;
 use nodes::NodeRow;
 use replication::{Health, RaftLog, RaftLogKind, Replication};
 
@@ -48,8 +49,6 @@ texts! {
         "This writes all data to one file without interrupting clients. wkctl restore FILE restores it into an empty \
          folder.",
         "以下命令将全部数据写入一个文件，客户端不受影响。用 wkctl restore FILE 可恢复到空文件夹。";
-    no_backup = "There is no backup yet", "尚无备份";
-    last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
     cluster_add_nodes_help = "With two more nodes any one of the three may fail, and nothing is lost. How: \
         docs/operate/cluster.md, \"From one node to three\".",
         "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/operate/cluster.md。";
@@ -171,12 +170,6 @@ fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
         text = format!("{text} {}", t.cluster_shards_moving(reply.shards_moving, reply.shards));
     }
     (reply.shards > 0).then_some(text)
-}
-
-/// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.
-pub(super) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> String {
-    let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(backup_ms);
-    if backup_ms == 0 { t.no_backup().into() } else { t.last_backup_age(t.duration(age_ms)) }
 }
 
 /// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the

@@ -7,7 +7,7 @@ use wk_business::audit_actions::{Action, Details};
 use wk_proto::supervisor::v1::{CommandKind, Event, EventDetails};
 
 use super::exit_reasons::event_text;
-use super::lang::Lang;
+use crate::lang::Lang;
 
 /// Number of SIGKILL.
 const SIGKILL: i32 = 9;

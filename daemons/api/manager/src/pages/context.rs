@@ -20,9 +20,10 @@ use wk_business::operators::Operator;
 use wk_types::Daemon;
 
 use super::action_text::in_english;
-use super::lang::{Lang, texts};
-use super::{Pages, assets, login, names};
+use super::{Pages, assets, login};
+use crate::lang::{Lang, texts};
 use crate::limits::FORM_BYTES_MAX;
+use crate::names;
 
 texts! {
     node_did_not_answer(node) = "Node {node} did not answer, so its data is missing or incomplete.",

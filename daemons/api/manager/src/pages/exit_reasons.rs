@@ -3,8 +3,8 @@
 use wk_proto::supervisor::v1::{Event, LastExit};
 use wk_types::CrashCause;
 
-use super::lang::{Lang, texts};
-use super::timeline::Outage;
+use crate::lang::{Lang, texts};
+use crate::problems::timeline::Outage;
 
 texts! {
     was_killed(signal) = "was killed by signal {signal}", "被信号 {signal} 终止";

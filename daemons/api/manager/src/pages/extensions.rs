@@ -27,8 +27,9 @@ use wk_proto::api::v1 as api;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::plugin::v1 as plugin_pb;
 
+use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
-use super::{Pages, path};
+use crate::names::path;
 use texts::{Badge, ExtensionsHealth};
 
 pub(super) fn routes() -> Router<Pages> {
@@ -116,7 +117,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     };
     let (heading, advice) = match health.heading(t, now_ms) {
         (heading, _) if heading.class.is_empty() && pages.metrics.is_datasource_unresponsive() => {
-            (Badge { class: "warn", text: t.extensions_datasource_down().to_owned() }, "")
+            (Badge { class: "warn", text: t.datasource_down().to_owned() }, "")
         }
         (heading, _)
             if heading.class.is_empty()

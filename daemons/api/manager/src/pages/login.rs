@@ -13,7 +13,7 @@ use super::Pages;
 use super::context::{
     PageContext, PostedForm, RequestInfo, cookie, html_response, is_cross_site, read_form_fields, redirect,
 };
-use super::lang::{Lang, texts};
+use crate::lang::{Lang, texts};
 use crate::limits::SIGN_IN_BYTES_MAX;
 
 texts! {

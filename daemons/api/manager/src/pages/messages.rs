@@ -34,10 +34,12 @@ use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
 use wk_types::message_ids::time_ms;
 use wk_types::{BUCKETS, Bucket, ChannelType, Reason};
 
+use super::Pages;
 use super::context::{PageContext, redirect};
-use super::lang::{Lang, texts};
 use super::refusals::{RefusalContext, describe_refusal};
-use super::{Pages, names, path};
+use crate::lang::{Lang, texts};
+use crate::names;
+use crate::names::path;
 use advice::Advice;
 use delivery::{Delivery, load_delivery};
 use lookup::{MessageInfo, SearchResult, find_message};

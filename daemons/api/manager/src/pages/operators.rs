@@ -14,7 +14,7 @@ use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE
 
 use super::Pages;
 use super::context::PageContext;
-use super::lang::{Lang, texts};
+use crate::lang::{Lang, texts};
 
 /// URL of this page.
 const PAGE_PATH: &str = "/web/operators";
@@ -91,7 +91,7 @@ impl OperatorRow {
         let origin = match &account.origin {
             AccountOrigin::Configured => t.operators_configured().to_owned(),
             AccountOrigin::InitialAdmin => t.operators_initial().to_owned(),
-            AccountOrigin::CreatedBy(by) => t.operators_created_by(super::names::inline_name(by)),
+            AccountOrigin::CreatedBy(by) => t.operators_created_by(crate::names::inline_name(by)),
         };
         let is_editable = matches!(account.origin, AccountOrigin::CreatedBy(_));
         Self {

@@ -1,16 +1,10 @@
 //! `/web/`: whether clients are affected by a problem, what happened, and what needs the operator.
 //!
-//! [`state_cache`] reads the state of the node, once for all viewers. [`heading`], [`issues`] and [`view`] turn it into
+//! [`crate::problems`] reads the state of the node and finds the issues. [`heading`] and [`view`] turn the state into
 //! sentences and rows, without I/O. Two parts are updated while the page is open: `now`, which shows the processes, and
 //! `past`, which shows the history and changes every ten seconds.
 
-mod backup;
 mod heading;
-pub mod issues;
-mod other_nodes;
-mod problem_list;
-mod service;
-pub mod state_cache;
 mod texts;
 mod view;
 
@@ -26,10 +20,11 @@ use axum::routing::get;
 use super::Pages;
 use super::chart::Span;
 use super::context::PageContext;
-use super::lang::Lang;
+use crate::lang::Lang;
+use crate::problems::issues::{Issue, pending_restart_issue};
+use crate::problems::state_cache::HealthSample;
+use crate::problems::{backup, problem_list};
 use heading::{Heading, LastHourStats, build_heading};
-use issues::{Issue, pending_restart_issue};
-use state_cache::HealthSample;
 use view::{Chart, EventRow, GettingStarted, Tile};
 
 pub(super) fn routes() -> Router<Pages> {
@@ -51,7 +46,7 @@ struct OverviewPage<'a> {
     history_html: Arc<str>,
 }
 
-/// The part that changes only every ten seconds ([`state_cache::HealthSample`]). It is the same for all readers of one
+/// The part that changes only every ten seconds ([`HealthSample`]). It is the same for all readers of one
 /// language.
 #[derive(Template)]
 #[template(path = "overview/history.html")]
@@ -66,14 +61,14 @@ struct HistoryPart<'a> {
 async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, ctx: PageContext) -> Response {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).filter(|_| !ctx.request.is_https);
     let (t, selected_span) = (ctx.t, Span::from_query(query.as_deref().unwrap_or_default()));
-    let state = pages.state_cache.get(&pages, &ctx).await;
+    let state = pages.node_state(&ctx).await;
     let status = state.status.as_deref();
     let nodes = state.nodes.as_deref();
     let heading = build_heading(t, status, &LastHourStats::from_sample(&state.sample), nodes);
     let history_html = if heading.is_first_use {
         "".into()
     } else {
-        pages.state_cache.render_cached((t, selected_span), &state.sample, || {
+        pages.page_cache.render_cached((t, selected_span), &state.sample, || {
             render_history(&pages, &ctx, selected_span, &state.sample)
         })
     };

@@ -30,9 +30,9 @@ use wk_types::{Daemon, InstanceName, NodeId};
 use super::Pages;
 use super::chart::{Axis, Span};
 use super::context::{PageContext, cookie};
-use super::lang::Lang;
-use super::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
-use super::timeline::{Timeline, build_timelines};
+use crate::lang::Lang;
+use crate::problems::timeline::{Timeline, build_timelines};
+use crate::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
 use dialog::Dialog;
 use explanation::Explanation;
 use log::LogRow;
@@ -143,8 +143,7 @@ async fn show_process(
 async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: &str) -> Response {
     let supervisor = pages.supervisor.client_for(&ctx.operator);
     let requested_node = ctx.query_param("node").parse().ok().filter(|node| *node != ctx.serving_node);
-    let (state, reports) =
-        join(pages.state_cache.get(pages, ctx), fetch_reports(pages, ctx, requested_node, requested)).await;
+    let (state, reports) = join(pages.node_state(ctx), fetch_reports(pages, ctx, requested_node, requested)).await;
     // The chart ends at the time of the sample, so the bars change only with the next sample.
     let (t, axis) = (ctx.t, Axis::new(Span::Hour, state.sample.now_ms));
     let manager = match &state.status {
@@ -189,7 +188,7 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
             true if name == SUPERVISOR => supervisor_detail(ctx, &status, supervisor.clone()).await,
             true => {
                 let reply = pages
-                    .state_cache
+                    .page_cache
                     .get_explanation(name, state.fetched_at, fetch_explanation(name, supervisor.clone()))
                     .await;
                 process_detail(pages, ctx, name, &status, &reply)

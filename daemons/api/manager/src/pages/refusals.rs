@@ -3,8 +3,8 @@
 use wk_telemetry::trace::BEFORE_SEND_HOOK;
 use wk_types::Reason;
 
-use super::lang::{Lang, texts};
-use super::names;
+use crate::lang::{Lang, texts};
+use crate::names;
 
 texts! {
     refused_no_member(user, channel) = "{user} is not a member of {channel}", "{user} 不是 {channel} 的成员";

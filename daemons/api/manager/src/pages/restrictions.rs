@@ -7,8 +7,8 @@ use wk_business::restrictions::{self, RestrictionKind};
 use wk_proto::cluster::v1::RestrictionDetails;
 
 use super::context::PostedForm;
-use super::lang::{Lang, texts};
-use super::names::inline_name;
+use crate::lang::{Lang, texts};
+use crate::names::inline_name;
 
 texts! {
     restriction_duration = "Duration", "时长";

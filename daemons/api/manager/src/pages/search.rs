@@ -19,10 +19,12 @@ use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest};
 use wk_types::channel::split_person_id;
 use wk_types::{BUCKETS, ChannelType};
 
+use super::Pages;
 use super::context::{PageContext, redirect};
-use super::lang::{Lang, texts};
 use super::users::{self, FoundUsers};
-use super::{Pages, names, path};
+use crate::lang::{Lang, texts};
+use crate::names;
+use crate::names::path;
 use substring::find_substring;
 
 /// Maximum number of results, of each kind and in total.

@@ -19,8 +19,8 @@ use wk_proto::supervisor::v1 as pb;
 
 use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
-use super::lang::{Lang, texts};
-use super::supervisor_client::{call_with_timeout, describe_error};
+use crate::lang::{Lang, texts};
+use crate::supervisor_client::{call_with_timeout, describe_error};
 use state::{Change, Heading, SupervisorReplies, daemons_to_restart};
 
 texts! {

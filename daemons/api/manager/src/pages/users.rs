@@ -15,10 +15,10 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::routing::{get, post};
 
+use super::Pages;
 use super::context::PageContext;
-use super::lang::{Lang, texts};
-use super::names::{PathSegment, inline_name};
-use super::{Pages, path};
+use crate::lang::{Lang, texts};
+use crate::names::{PathSegment, inline_name, path};
 pub use search::{FoundUsers, find_by_prefix};
 
 texts! {

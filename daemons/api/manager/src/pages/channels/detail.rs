@@ -21,10 +21,10 @@ use super::message_rows::{HistoryRow, Preview, history_rows};
 use super::name::{ChannelName, type_name, user_label};
 use super::texts::ChannelTexts;
 use super::{PAGE_ROWS, PageUrl};
+use crate::names::{PathSegment, path};
+use crate::pages::Pages;
 use crate::pages::context::{PageContext, redirect};
-use crate::pages::names::PathSegment;
 use crate::pages::restrictions::describe_restriction;
-use crate::pages::{Pages, path};
 
 /// Lists of users, with their names in URLs.
 pub(super) const USER_LISTS: [(&str, pb::List); 3] =
@@ -278,7 +278,7 @@ pub(super) fn message_count(head: &pb::Head) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pages::lang::Lang;
+    use crate::lang::Lang;
 
     const EN: ChannelTexts = ChannelTexts(Lang::English);
 

@@ -19,8 +19,8 @@ use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use super::detail::{USER_LISTS, reveal_token};
 use super::name::ChannelName;
 use super::texts::ChannelTexts;
+use crate::names::display_name;
 use crate::pages::context::PostedForm;
-use crate::pages::names::display_name;
 use crate::pages::refusals::{RefusalContext, describe_refusal};
 use crate::pages::{Pages, action_text, restrictions};
 

@@ -6,8 +6,8 @@ use wk_business::dto::MessageResp;
 
 use super::name::user_label;
 use super::texts::ChannelTexts;
+use crate::names::path;
 use crate::pages::messages::edit_mark::EditMark;
-use crate::pages::path;
 use crate::pages::users::user_url;
 
 /// Maximum length of a text on the page. Unit: characters.
@@ -147,7 +147,7 @@ mod tests {
     use wk_types::ChannelType;
 
     use super::*;
-    use crate::pages::lang::Lang;
+    use crate::lang::Lang;
 
     const EN: ChannelTexts = ChannelTexts(Lang::English);
 

@@ -7,8 +7,7 @@ use wk_types::channel::{SYSTEM_UID, person_channel_id, split_person_id};
 use wk_types::{ChannelKey, ChannelType};
 
 use super::texts::ChannelTexts;
-use crate::pages::names::display_name;
-use crate::pages::path;
+use crate::names::{display_name, path};
 
 /// A channel shown on a page. A channel of type 1 is either a one-to-one chat (a *pair*), or holds the allow and deny
 /// lists of one user.
@@ -120,7 +119,7 @@ pub(super) fn type_name(kind: u8, t: ChannelTexts) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pages::lang::Lang;
+    use crate::lang::Lang;
 
     const EN: ChannelTexts = ChannelTexts(Lang::English);
 

@@ -1,6 +1,6 @@
 //! Texts of the channel pages.
 
-use crate::pages::lang::texts;
+use crate::lang::texts;
 
 texts! {
     struct ChannelTexts;

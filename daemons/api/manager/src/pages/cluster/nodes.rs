@@ -11,10 +11,10 @@ use wk_proto::api::v1::{NodeReport, ReportRequest};
 use wk_proto::cluster::v1::{DrainRequest, NodeState, NodesReply};
 use wk_types::Daemon;
 
+use crate::lang::{Lang, texts};
 use crate::pages::Pages;
 use crate::pages::context::PostedForm;
-use crate::pages::lang::{Lang, texts};
-use crate::pages::node_problems::NodeProblem;
+use crate::problems::node_problems::NodeProblem;
 
 const CLIENTS_METRIC: &str = "app_conn_count_total";
 const DATA_SIZE_METRIC: &str = "db_disk_space_usage";

@@ -16,10 +16,12 @@ use wk_proto::plugin::v1 as pb;
 use super::settings_form::{self, Field};
 use super::texts::{self, Badge};
 use super::{FetchResult, fetch, list_plugins};
+use crate::lang::{Lang, texts};
 use crate::limits::PAGE_ROWS;
+use crate::names;
+use crate::names::path;
 use crate::pages::context::{PageContext, PostedForm, shorten};
-use crate::pages::lang::{Lang, texts};
-use crate::pages::{Pages, names, not_found, path};
+use crate::pages::{Pages, not_found};
 
 texts! {
     plugin_configure = "Configure…", "配置…";

@@ -3,8 +3,8 @@
 use wk_proto::api::v1::{Endpoint, EndpointState, RetryDeadReply};
 use wk_proto::plugin::v1::{Plugin, Status};
 
+use crate::lang::{Lang, texts};
 use crate::pages::context::shorten;
-use crate::pages::lang::{Lang, texts};
 
 texts! {
     webhooks = "Webhooks", "Webhook";
@@ -82,10 +82,7 @@ texts! {
     extensions_ok = "Webhooks and plugins are healthy", "Webhook 和插件工作正常";
     extensions_none = "No extensions are configured", "还没有连接任何扩展";
     extensions_unknown = "The state of webhooks or plugins is unavailable", "目前无法获知 Webhook 或插件的状态";
-    extensions_hook_down = "The before-send hook is not responding", "发送前的钩子没有响应";
     extensions_hook_advice = "It is called again for later messages.", "后续消息会再次询问。";
-    extensions_datasource_down = "Your backend is not responding to queries for members and system accounts",
-        "后端没有回答谁是成员或系统账号";
     extensions_bad_response = "Your backend returns invalid responses", "无法理解后端的应答";
     hooks_heading = "Hooks", "由后端决定";
     hook_purpose_send = "May this message be sent?", "这条消息可以发送吗？";
@@ -221,7 +218,7 @@ impl ExtensionsHealth<'_> {
     /// Describes the worst problem as a sentence, and says what to do about it.
     pub(super) fn heading(&self, t: Lang, now_ms: i64) -> (Badge, &'static str) {
         if self.hook_down {
-            return (badge("bad", t.extensions_hook_down()), t.extensions_hook_advice());
+            return (badge("bad", t.hook_down()), t.extensions_hook_advice());
         }
         let down_count =
             self.webhooks.unwrap_or_default().iter().filter(|endpoint| endpoint.state() == EndpointState::Down).count();

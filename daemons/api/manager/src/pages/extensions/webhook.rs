@@ -17,10 +17,11 @@ use wk_proto::cluster::v1::dead_letter::Content as DeadLetterContent;
 
 use super::texts::{self, Badge};
 use super::{FetchResult, fetch, list_webhooks};
+use crate::lang::{Lang, texts};
 use crate::limits::DEAD_LETTER_RETRY_TIMEOUT;
+use crate::names::path;
 use crate::pages::context::{PageContext, PostedForm, shorten};
-use crate::pages::lang::{Lang, texts};
-use crate::pages::{Pages, not_found, path};
+use crate::pages::{Pages, not_found};
 
 texts! {
     webhook_test = "Send a test event", "发送测试事件";

@@ -5,8 +5,8 @@ use wk_telemetry::trace::BEFORE_SEND_HOOK;
 use wk_types::{ChannelType, Reason};
 
 use super::refusal_reason;
-use crate::pages::lang::{Lang, texts};
-use crate::pages::path;
+use crate::lang::{Lang, texts};
+use crate::names::path;
 
 texts! {
     advice_add_member(user, channel) = "Add {user} to {channel}", "将 {user} 加入 {channel}";

@@ -10,9 +10,10 @@ use wk_proto::api::v1::Endpoint;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::lookup::MessageInfo;
+use crate::lang::{Lang, texts};
+use crate::names::path;
+use crate::pages::Pages;
 use crate::pages::extensions::list_webhooks;
-use crate::pages::lang::{Lang, texts};
-use crate::pages::{Pages, path};
 
 /// Number of receivers on a page.
 const PAGE_ROWS: u32 = 20;

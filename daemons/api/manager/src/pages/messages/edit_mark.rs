@@ -4,8 +4,8 @@ use wk_business::dto::MessageResp;
 use wk_business::edits::Recall;
 use wk_proto::cluster::v1::MessageChange;
 
-use crate::pages::lang::{Lang, texts};
-use crate::pages::names::inline_name;
+use crate::lang::{Lang, texts};
+use crate::names::inline_name;
 
 texts! {
     message_changed = "Changed", "更改";

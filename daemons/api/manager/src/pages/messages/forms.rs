@@ -14,11 +14,11 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::MessageQuery;
 use super::lookup::{SearchResult, find_message};
+use crate::lang::texts;
+use crate::names::{inline_name, path};
+use crate::pages::Pages;
 use crate::pages::context::PostedForm;
-use crate::pages::lang::texts;
-use crate::pages::names::inline_name;
 use crate::pages::users::user_url;
-use crate::pages::{Pages, path};
 
 texts! {
     message_delete_button = "Delete this message…", "删除此消息…";

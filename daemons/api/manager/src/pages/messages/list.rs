@@ -20,11 +20,13 @@ use super::channel_names::{candidate_channels, resolve_channels};
 use super::lookup::{MessageInfo, SearchResult, result_from_error, search};
 use super::recorded::Recorded;
 use super::{MessageQuery, append_cursor, multi_channel, refusal_reason, text_search};
+use crate::lang::{Lang, texts};
 use crate::limits::ID_SEARCH_TIMEOUT;
+use crate::names;
+use crate::names::path;
+use crate::pages::Pages;
 use crate::pages::context::{PageContext, is_cross_site};
-use crate::pages::lang::{Lang, texts};
 use crate::pages::refusals::{RefusalContext, describe_refusal};
-use crate::pages::{Pages, names, path};
 
 /// Number of messages on a page.
 const PAGE_ROWS: u32 = 20;

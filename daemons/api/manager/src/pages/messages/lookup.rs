@@ -16,7 +16,9 @@ use super::channel_names::resolve_channels;
 use super::edit_mark::EditMark;
 use super::{MessageQuery, multi_channel};
 use crate::limits::ID_SEARCH_TIMEOUT;
-use crate::pages::{Pages, names, path};
+use crate::names;
+use crate::names::path;
+use crate::pages::Pages;
 
 /// Maximum number of messages that are shown for one rounded id.
 const CANDIDATES_MAX: u32 = 20;

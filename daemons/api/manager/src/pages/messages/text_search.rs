@@ -17,9 +17,9 @@ use super::MessageQuery;
 use super::channel_names::resolve_channels;
 use super::lookup::MessageInfo;
 use super::multi_channel::conversation_channels;
+use crate::lang::{Lang, texts};
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
-use crate::pages::lang::{Lang, texts};
 
 /// Number of hits on a page.
 const PAGE_HITS: u32 = 20;

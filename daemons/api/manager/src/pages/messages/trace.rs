@@ -3,7 +3,7 @@
 use wk_proto::lifecycle::v1::Step;
 use wk_types::{Daemon, InstanceName, NodeId, Reason};
 
-use super::super::lang::Lang;
+use crate::lang::Lang;
 
 /// A step that one process has recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,9 +11,9 @@ use wk_business::operators::stored_operators::OperatorError;
 use wk_business::operators::{Authenticator, Rights, SignInError, SignInOrigin};
 
 use super::{Lang, PAGE_PATH, Pages, texts};
+use crate::names::inline_name;
 use crate::pages::context::PostedForm;
 use crate::pages::login::{add_cookie, new_session_cookie};
-use crate::pages::names::inline_name;
 
 texts! {
     operator_created(name) = "{name} may sign in now.", "{name} 现在可以登录。";

@@ -4,9 +4,10 @@
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
 
-use super::problem_list::supervisor_advice;
-use crate::pages::lang::Lang;
-use crate::pages::{node_problems, path, root_cause};
+use crate::lang::Lang;
+use crate::names::path;
+use crate::problems::problem_list::supervisor_advice;
+use crate::problems::{node_problems, root_cause};
 
 /// The heading, the effect on clients, and the URL of the cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

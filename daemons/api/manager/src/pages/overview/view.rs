@@ -7,15 +7,16 @@ use wk_business::config::Config;
 use wk_proto::supervisor::v1::{Event, Snapshot};
 
 use super::heading::LastHourStats;
-use super::other_nodes::{node_of, outages_on};
-use super::state_cache::HealthSample;
 use crate::history::History;
 use crate::history::series::{Series, SeriesValues, to_u64};
+use crate::lang::Lang;
 use crate::pages::chart::{Axis, ChartLine, Span};
 use crate::pages::commands::{self, Author};
-use crate::pages::lang::Lang;
-use crate::pages::timeline::{Outage, Timeline};
-use crate::pages::{action_text, exit_reasons, root_cause};
+use crate::pages::{action_text, exit_reasons};
+use crate::problems::other_nodes::{node_of, outages_on};
+use crate::problems::root_cause;
+use crate::problems::state_cache::HealthSample;
+use crate::problems::timeline::{Outage, Timeline};
 
 /// Number of points in the large charts.
 const POINTS: u32 = 180;
@@ -91,7 +92,7 @@ impl Chart {
                     .map(|outage| (outage.from_ms, outage.to_ms.unwrap_or(to_ms)));
                 ProcessBar {
                     name: instance.name.clone(),
-                    href: crate::pages::path(&["processes", &instance.name]),
+                    href: crate::names::path(&["processes", &instance.name]),
                     in_crash_loop: root_cause::is_crash_looping(instance),
                     y: bar_y(index),
                     since_ms: timeline.and_then(|timeline| timeline.since_ms).unwrap_or(axis.from_ms),

@@ -4,10 +4,10 @@ use wk_business::operators::rights::RESOURCE_NODE;
 use wk_proto::supervisor::v1::{OpRequest, PlanRequest, Snapshot};
 use wk_types::{Daemon, InstanceName, Pool};
 
+use crate::lang::Lang;
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
-use crate::pages::lang::Lang;
-use crate::pages::supervisor_client::{Supervisor, call_with_timeout, describe_error};
+use crate::supervisor_client::{Supervisor, call_with_timeout, describe_error};
 
 /// The open dialog.
 #[derive(Debug, Default)]

@@ -5,8 +5,9 @@ use wk_proto::supervisor::v1::{InstanceStatus, LastExit, Snapshot, WhyLink, WhyR
 use wk_types::CrashCause;
 
 use super::summary::{self, Severity};
-use crate::pages::lang::Lang;
-use crate::pages::{exit_reasons, root_cause};
+use crate::lang::Lang;
+use crate::pages::exit_reasons;
+use crate::problems::root_cause;
 
 /// Explanation of a process's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -17,10 +17,10 @@ use wk_proto::supervisor::v1::{
 use wk_types::{Daemon, Pool};
 
 use super::{can_kill, dialog, read_client_counters, roll};
+use crate::lang::Lang;
 use crate::pages::Pages;
 use crate::pages::context::PostedForm;
-use crate::pages::lang::Lang;
-use crate::pages::supervisor_client::{Supervisor, call_with_timeout, describe_error};
+use crate::supervisor_client::{Supervisor, call_with_timeout, describe_error};
 
 /// SIGKILL.
 const SIGKILL: i32 = 9;

@@ -6,9 +6,10 @@ use tokio::time::timeout;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_proto::supervisor::v1::LogsRequest;
 
+use crate::names::path;
+use crate::pages::Pages;
 use crate::pages::context::PageContext;
-use crate::pages::supervisor_client::Supervisor;
-use crate::pages::{Pages, path};
+use crate::supervisor_client::Supervisor;
 
 /// Maximum number of lines.
 const LINES_MAX: u32 = 200;

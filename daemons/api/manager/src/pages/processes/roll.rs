@@ -11,7 +11,7 @@ use wk_business::node::monitor::ProcessMetrics;
 use wk_proto::supervisor::v1::{OpEvent, OpId, OpSummary, Snapshot, op_event};
 
 use crate::history::DROPPED_CONN_METRICS;
-use crate::pages::supervisor_client::Supervisor;
+use crate::supervisor_client::Supervisor;
 
 /// A finished upgrade is shown for this time. Unit: ms.
 const SHOW_FINISHED_MS: u64 = 10 * 60_000;

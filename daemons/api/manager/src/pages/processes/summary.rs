@@ -4,8 +4,9 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::table::NodeProcesses;
-use crate::pages::lang::Lang;
-use crate::pages::root_cause::{self, is_working};
+use crate::lang::Lang;
+use crate::problems::root_cause;
+use crate::problems::root_cause::is_working;
 
 /// Severity of a state. It also selects the colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -11,10 +11,11 @@ use wk_proto::node::v1::Instance;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::summary::{self, Severity};
+use crate::lang::Lang;
+use crate::names::path;
+use crate::pages::Pages;
 use crate::pages::chart::Axis;
-use crate::pages::lang::Lang;
-use crate::pages::timeline::{Outage, Timeline};
-use crate::pages::{Pages, path};
+use crate::problems::timeline::{Outage, Timeline};
 
 /// The processes of one node.
 #[derive(Debug, Default)]

@@ -1,6 +1,6 @@
 //! Texts of the Processes page. Many come in pairs: first the state, then what to do.
 
-use crate::pages::lang::texts;
+use crate::lang::texts;
 
 texts! {
     all_ready(count) = "{count} of {count} processes are ready", "{count} 个进程全部就绪";
@@ -58,8 +58,6 @@ texts! {
     is_unresponsive = "It is not responding, and will be replaced if this continues.",
         "它没有响应。若持续下去，将被替换。";
     is_stopping = "It is finishing its current work before it exits.", "它会完成已开始的工作，然后结束。";
-    is_stuck = "The kernel cannot kill it. The usual cause is an unresponsive disk.",
-        "内核无法结束它，通常是磁盘没有响应。";
     stays_held = "It is on hold: nothing restarts or replaces it until you release it.",
         "已保持：在解除之前不会被重启或替换。";
     is_stopped = "It was stopped by a command.", "已按命令停止。";

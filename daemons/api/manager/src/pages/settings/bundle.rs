@@ -16,10 +16,10 @@ use wk_business::operators::Operator;
 use wk_proto::supervisor::v1 as pb;
 
 use super::call_supervisor;
+use crate::lang::Lang;
 use crate::limits::BUNDLE_TIMEOUT;
 use crate::pages::Pages;
-use crate::pages::lang::Lang;
-use crate::pages::supervisor_client::Supervisor;
+use crate::supervisor_client::Supervisor;
 
 /// Number of lines from each log.
 const LOG_LINES: u32 = 500;

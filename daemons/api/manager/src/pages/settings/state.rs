@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use wk_proto::supervisor::v1 as pb;
 
-use crate::pages::lang::{Lang, texts};
+use crate::lang::{Lang, texts};
 
 texts! {
     settings_applied_all = "All settings are applied", "所有设置均已生效";

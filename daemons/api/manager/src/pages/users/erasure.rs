@@ -12,8 +12,8 @@ use wk_business::infra::text::format_minute;
 use wk_business::operators::rights::RESOURCE_USERS;
 
 use super::{Lang, PageContext, Pages, PathSegment, inline_name, texts, user_url};
+use crate::names::display_name;
 use crate::pages::context::PostedForm;
-use crate::pages::names::display_name;
 use crate::pages::not_found;
 
 texts! {

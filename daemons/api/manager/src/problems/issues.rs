@@ -6,11 +6,12 @@ use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::backup;
 use super::state_cache::{FailingPlugin, HealthSample, HookFailure, NodeHealth};
-use crate::pages::lang::Lang;
-use crate::pages::node_problems::{self, NodeProblem};
-use crate::pages::problem_key::ProblemKey;
-use crate::pages::timeline::Timeline;
-use crate::pages::{path, root_cause};
+use crate::lang::Lang;
+use crate::names::path;
+use crate::problems::key::ProblemKey;
+use crate::problems::node_problems::NodeProblem;
+use crate::problems::timeline::Timeline;
+use crate::problems::{node_problems, root_cause};
 
 /// Events that wait longer than this are reported. Unit: s.
 const WEBHOOK_LAG_S_MAX: i64 = 60;
@@ -28,11 +29,11 @@ pub struct Issue {
     /// The node with the problem. 0: this node, or the whole cluster.
     pub node: u32,
     /// True: the issue needs attention now. False: soon.
-    pub(super) is_urgent: bool,
+    pub(crate) is_urgent: bool,
     pub title: String,
     pub text: String,
     pub href: String,
-    pub(super) link_text: &'static str,
+    pub(crate) link_text: &'static str,
 }
 
 impl Issue {
@@ -106,7 +107,7 @@ pub fn collect_issues(
     issues
 }
 
-pub(super) fn process_issue(
+pub(crate) fn process_issue(
     t: Lang,
     instance: &InstanceStatus,
     timeline: Option<&Timeline>,
@@ -150,7 +151,7 @@ pub(super) fn process_issue(
     }
 }
 
-pub(super) fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
+pub(crate) fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
     let refused = (!status.config_refused.is_empty()).then(|| {
         settings_issue(t, ProblemKey::ConfigRefused, true, t.config_refused().into(), status.config_refused.clone())
     });
@@ -186,7 +187,7 @@ fn disk_issues(t: Lang, sample: &HealthSample, is_cluster: bool) -> Vec<Issue> {
     issues
 }
 
-pub(super) fn settings_issue(t: Lang, key: ProblemKey, is_urgent: bool, title: String, text: String) -> Issue {
+pub(crate) fn settings_issue(t: Lang, key: ProblemKey, is_urgent: bool, title: String, text: String) -> Issue {
     Issue { key, node: 0, is_urgent, title, text, href: path(&["settings"]), link_text: t.see_settings() }
 }
 
@@ -201,11 +202,9 @@ fn extension_issue(t: Lang, kind: fn(String) -> ProblemKey, name: &str, title: S
 fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
     let hook_effect = |refuses| if refuses { t.hook_effect_refuse() } else { t.hook_effect_allow() };
     let (key, title, text) = match failure {
-        HookFailure::HookDown { refuses } => (ProblemKey::Hook, t.extensions_hook_down(), hook_effect(refuses)),
+        HookFailure::HookDown { refuses } => (ProblemKey::Hook, t.hook_down(), hook_effect(refuses)),
         HookFailure::HookBadResponse { refuses } => (ProblemKey::Hook, t.hook_bad_response(), hook_effect(refuses)),
-        HookFailure::DatasourceDown => {
-            (ProblemKey::Datasource, t.extensions_datasource_down(), t.datasource_down_text())
-        }
+        HookFailure::DatasourceDown => (ProblemKey::Datasource, t.datasource_down(), t.datasource_down_text()),
         HookFailure::DatasourceBadResponse => {
             (ProblemKey::Datasource, t.datasource_bad_response(), t.datasource_down_text())
         }
@@ -218,7 +217,7 @@ fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
 }
 
 /// Returns an issue if a restart would give processes a new program or configuration.
-pub(super) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Option<Issue> {
+pub(crate) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Option<Issue> {
     let is_pending = |kind: &str| {
         status.is_some_and(|snapshot| {
             snapshot.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind))
@@ -241,7 +240,7 @@ pub(super) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Optio
 }
 
 /// Returns the page that explains a problem of another node.
-pub(super) fn node_issue_href(key: &ProblemKey, node: u32) -> String {
+pub(crate) fn node_issue_href(key: &ProblemKey, node: u32) -> String {
     match key {
         ProblemKey::Process(name) if name.contains('@') => format!("{}?node={node}", path(&["processes", name])),
         _ => path(&["cluster"]),

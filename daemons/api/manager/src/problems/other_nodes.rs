@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::history::History;
-use crate::pages::timeline::{Outage, Timeline, build_timelines};
+use crate::problems::timeline::{Outage, Timeline, build_timelines};
 
 /// Adds the processes of the other nodes to those of this node.
-pub(super) fn add_timelines(mut all: BTreeMap<String, Timeline>, history: &History) -> BTreeMap<String, Timeline> {
+pub(crate) fn add_timelines(mut all: BTreeMap<String, Timeline>, history: &History) -> BTreeMap<String, Timeline> {
     for (node, timelines) in history.map_remote_events(build_timelines) {
         let is_current = !history.missing_nodes().contains(&node.0);
         for (name, mut timeline) in timelines {
@@ -19,11 +19,11 @@ pub(super) fn add_timelines(mut all: BTreeMap<String, Timeline>, history: &Histo
 }
 
 /// Returns the node in the name of a process. `None`: it runs on this node.
-pub(super) fn node_of(name: &str) -> Option<u16> {
+pub(crate) fn node_of(name: &str) -> Option<u16> {
     name.split_once('/')?.0.parse().ok()
 }
 
 /// Returns the outages of all processes of a node.
-pub(super) fn outages_on(timelines: &BTreeMap<String, Timeline>, node: u16) -> impl Iterator<Item = &Outage> {
+pub(crate) fn outages_on(timelines: &BTreeMap<String, Timeline>, node: u16) -> impl Iterator<Item = &Outage> {
     timelines.iter().filter(move |(name, _)| node_of(name) == Some(node)).flat_map(|(_, timeline)| &timeline.outages)
 }

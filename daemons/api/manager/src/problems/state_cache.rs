@@ -1,4 +1,4 @@
-//! State of the node for the overview, read once for all viewers.
+//! State of the node for pages and alerts, read once for all viewers.
 //!
 //! The state of the processes is read at most every other second. Everything else belongs to a [`HealthSample`] and
 //! changes every ten seconds, so parts of the page that have not changed need not be sent again.
@@ -19,19 +19,16 @@ use wk_proto::api::v1::ReportRequest;
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::node::v1::State;
 use wk_proto::plugin::v1 as plugin;
-use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest, WhyReply};
+use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest};
 use wk_rpc::{InstanceRow, Table};
-use wk_types::Daemon;
+use wk_types::{Daemon, NodeId};
 
+use super::Sources;
 use crate::history::series::{Series, to_u64};
 use crate::limits::HISTORY_INTERVAL;
-use crate::pages::Pages;
-use crate::pages::chart::Span;
-use crate::pages::context::PageContext;
-use crate::pages::lang::Lang;
-use crate::pages::root_cause::is_working;
-use crate::pages::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
-use crate::pages::timeline::{Outage, Timeline, build_timelines};
+use crate::problems::root_cause::is_working;
+use crate::problems::timeline::{Outage, Timeline, build_timelines};
+use crate::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
 
 /// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current
 /// state, because the operator may just have changed it.
@@ -59,30 +56,30 @@ pub struct WebhookBacklog {
     /// Waiting time of the oldest event. Unit: s.
     pub(crate) lag_s: i64,
     /// Number of dead letters.
-    pub(super) dead_letters: i64,
+    pub(crate) dead_letters: i64,
 }
 
 /// A plugin that fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FailingPlugin {
-    pub(super) name: String,
-    pub(super) error: Reason,
+pub(crate) struct FailingPlugin {
+    pub(crate) name: String,
+    pub(crate) error: Reason,
 }
 
 /// The report of one node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct NodeHealth {
-    pub(super) node: u32,
+pub(crate) struct NodeHealth {
+    pub(crate) node: u32,
     /// `None`: the node has no supervisor, or it did not answer.
-    pub(super) status: Option<Snapshot>,
+    pub(crate) status: Option<Snapshot>,
     /// Settings that are unsafe in production.
-    pub(super) risks: Vec<Reason>,
-    pub(super) free_bytes: Option<u64>,
+    pub(crate) risks: Vec<Reason>,
+    pub(crate) free_bytes: Option<u64>,
 }
 
 /// A backend that decides about messages or channels, and whose last answer cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum HookFailure {
+pub(crate) enum HookFailure {
     /// The `beforeSend` hook does not answer. `refuses`: messages are then refused.
     HookDown { refuses: bool },
     /// The answer of the hook cannot be read.
@@ -99,38 +96,38 @@ pub struct HealthSample {
     /// Time of this data. Unit: ms since 1970.
     pub(crate) now_ms: i64,
     /// When the metrics were read. `None`: not recently, or a gateway did not answer. Unit: ms since 1970.
-    pub(super) metrics_read_ms: Option<i64>,
+    pub(crate) metrics_read_ms: Option<i64>,
     /// State of the processes when the sample was taken. The chart uses this instead of the latest state, so that it
     /// changes less often.
-    pub(super) status: Option<Arc<Snapshot>>,
+    pub(crate) status: Option<Arc<Snapshot>>,
     pub events: Arc<Vec<Event>>,
     /// Timelines of the processes, made from the events.
     pub timelines: BTreeMap<String, Timeline>,
     /// Connections that this node closed in the last hour although their clients wanted to keep them.
-    pub(super) dropped_conns: u64,
+    pub(crate) dropped_conns: u64,
     /// Messages of the last hour whose senders got a timeout.
-    pub(super) timed_out_sends: u64,
+    pub(crate) timed_out_sends: u64,
     /// No client has ever connected or sent anything.
-    pub(super) never_had_clients: bool,
+    pub(crate) never_had_clients: bool,
     /// When this node began to count the effect on its clients. Before that, another node served. `None`: it has always
     /// counted. Unit: ms since 1970.
-    pub(super) serving_since_ms: Option<i64>,
+    pub(crate) serving_since_ms: Option<i64>,
     /// A client has connected or sent something at some time.
-    pub(super) has_had_clients: bool,
+    pub(crate) has_had_clients: bool,
     /// Clients need no token, although the node is in production.
-    pub(super) token_auth_disabled: bool,
+    pub(crate) token_auth_disabled: bool,
     /// The node is in production, not a test node.
-    pub(super) is_production: bool,
+    pub(crate) is_production: bool,
     /// Time of the last backup. 0: there is none. `None`: unknown. Unit: ms since 1970.
-    pub(super) backup_ms: Option<u64>,
-    pub(super) free_bytes: Option<u64>,
+    pub(crate) backup_ms: Option<u64>,
+    pub(crate) free_bytes: Option<u64>,
     /// Time until the disk is full, if usage continues to grow like this.
-    pub(super) full_in_ms: Option<u64>,
+    pub(crate) full_in_ms: Option<u64>,
     pub webhooks: Vec<WebhookBacklog>,
-    pub(super) plugins: Vec<FailingPlugin>,
-    pub(super) hook_failures: Vec<HookFailure>,
+    pub(crate) plugins: Vec<FailingPlugin>,
+    pub(crate) hook_failures: Vec<HookFailure>,
     /// The nodes that have answered, including this one.
-    pub(super) reports: Vec<NodeHealth>,
+    pub(crate) reports: Vec<NodeHealth>,
 }
 
 impl HealthSample {
@@ -148,7 +145,7 @@ impl HealthSample {
     }
 
     /// Returns whether the metrics are recent enough to include the effect of this outage on clients.
-    pub(super) fn includes_impact(&self, outage: &Outage) -> bool {
+    pub(crate) fn includes_impact(&self, outage: &Outage) -> bool {
         let Some(end_ms) = outage.to_ms else { return false };
         // An outage with an end in the future is from before the clock was set back.
         end_ms > self.now_ms + 60_000
@@ -198,40 +195,38 @@ impl NodeSnapshot {
     }
 }
 
-/// Cached explanation of a process's state: name of the process, time of the [`NodeSnapshot`] that it belongs to, and
-/// the answer.
-type CachedExplanation = (String, Option<Instant>, Arc<WhyReply>);
-
-/// A rendered part of the page: language and span, the sample that it shows, and the HTML.
-type CachedPart = ((Lang, Span), Arc<HealthSample>, Arc<str>);
-
 /// The last state of the node, shared by all viewers.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct StateCache {
+    sources: Arc<Sources>,
     snapshot: Arc<Mutex<NodeSnapshot>>,
-    rendered: Arc<parking_lot::Mutex<Vec<CachedPart>>>,
-    explanations: Arc<parking_lot::Mutex<Vec<CachedExplanation>>>,
 }
 
 impl StateCache {
+    pub fn new(sources: Sources) -> Self {
+        Self { sources: Arc::new(sources), snapshot: Arc::default() }
+    }
+
+    /// The node whose state is read.
+    pub(crate) fn node(&self) -> NodeId {
+        self.sources.config.node
+    }
+
+    /// Returns a new snapshot, read without an operator's name.
+    pub(crate) async fn refresh(&self) -> NodeSnapshot {
+        self.get(self.sources.supervisor.anonymous_client(), true).await
+    }
+
     /// Returns the last snapshot, or a new one if that is too old. Concurrent readers get the same one.
-    pub async fn get(&self, pages: &Pages, ctx: &PageContext) -> NodeSnapshot {
-        self.get_with(pages, pages.supervisor.client_for(&ctx.operator), ctx.is_full_page()).await
-    }
-
-    /// Returns a new snapshot, read without an operator's name. Used for alerts.
-    pub async fn refresh(&self, pages: &Pages) -> NodeSnapshot {
-        self.get_with(pages, pages.supervisor.anonymous_client(), true).await
-    }
-
-    async fn get_with(&self, pages: &Pages, mut supervisor: Supervisor, force_refresh: bool) -> NodeSnapshot {
+    pub(crate) async fn get(&self, mut supervisor: Supervisor, force_refresh: bool) -> NodeSnapshot {
+        let sources = &*self.sources;
         let started = Instant::now();
         let mut cached = self.snapshot.lock().await;
         let sample_ms = millis_i64(HISTORY_INTERVAL);
-        let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, pages.node_table.get());
+        let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, sources.node_table.get());
         // A new sample begins when new metrics arrive. If none arrive, it begins a little later.
-        let is_due =
-            pages.history.last_sample_ms() != cached.newest_row_ms || (now_ms - cached.sample.now_ms).abs() > sample_ms;
+        let is_due = sources.history.last_sample_ms() != cached.newest_row_ms
+            || (now_ms - cached.sample.now_ms).abs() > sample_ms;
         let max_age = if force_refresh {
             Duration::ZERO
         } else if !is_due && cached.is_stable(&node_table) {
@@ -245,7 +240,7 @@ impl StateCache {
         let fetched_at = Instant::now();
         let (status, nodes) = join(
             call_with_timeout(supervisor.status(StatusRequest::default())),
-            timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.nodes()),
+            timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.nodes()),
         )
         .await;
         if let Ok(Ok(nodes)) = nodes {
@@ -253,24 +248,24 @@ impl StateCache {
         }
         cached.status = status
             .ok()
-            .or_else(
-                || if pages.supervisor.socket_exists() { None } else { status_from_table(&pages.node_table.get()) },
-            )
+            .or_else(|| {
+                if sources.supervisor.socket_exists() { None } else { status_from_table(&sources.node_table.get()) }
+            })
             .map(Arc::new);
         if is_due || !cached.sample.is_current(cached.status.as_deref()) {
             let last_event_ms = cached.sample.events.last().map_or(0, |event| event.wall_ms);
             let (events, plugins, backup_ms, reports) = join4(
                 fetch_events(supervisor, now_ms, last_event_ms),
-                failing_plugins(pages),
-                last_backup_ms(pages),
-                fetch_reports(pages),
+                failing_plugins(sources),
+                last_backup_ms(sources),
+                fetch_reports(sources),
             )
             .await;
             let mut all_events = Arc::clone(&cached.sample.events);
             merge_events(Arc::make_mut(&mut all_events), events, now_ms - EVENT_RETENTION_MS);
-            let timelines = super::other_nodes::add_timelines(build_timelines(&all_events), &pages.history);
+            let timelines = super::other_nodes::add_timelines(build_timelines(&all_events), &sources.history);
             // Read this time before the sums. If a new row arrives in between, the next check calculates them again.
-            cached.newest_row_ms = pages.history.last_sample_ms();
+            cached.newest_row_ms = sources.history.last_sample_ms();
             cached.sample = Arc::new(HealthSample {
                 status: cached.status.clone(),
                 events: all_events,
@@ -282,59 +277,12 @@ impl StateCache {
                     .nodes
                     .as_ref()
                     .filter(|nodes| nodes.nodes.len() > 1)
-                    .map(|_| pages.history.started_ms()),
-                ..local_sample(pages, now_ms, cached.sample.has_had_clients)
+                    .map(|_| sources.history.started_ms()),
+                ..local_sample(sources, now_ms, cached.sample.has_had_clients)
             });
         }
         cached.fetched_at = Some(fetched_at);
         cached.clone()
-    }
-
-    /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the snapshot
-    /// taken at `fetched_at`, and otherwise awaits `fetch`.
-    pub(crate) async fn get_explanation(
-        &self,
-        name: &str,
-        fetched_at: Option<Instant>,
-        fetch: impl Future<Output = WhyReply>,
-    ) -> Arc<WhyReply> {
-        let cached = self
-            .explanations
-            .lock()
-            .iter()
-            .find(|(cached_name, cached_at, _)| cached_name == name && *cached_at == fetched_at)
-            .map(|(.., reply)| Arc::clone(reply));
-        if let Some(reply) = cached {
-            return reply;
-        }
-        let reply = Arc::new(fetch.await);
-        let mut cache = self.explanations.lock();
-        cache.retain(|(cached_name, cached_at, _)| *cached_at == fetched_at && cached_name != name);
-        cache.push((name.to_owned(), fetched_at, Arc::clone(&reply)));
-        reply
-    }
-
-    /// Renders a part that depends only on the sample, once for all readers.
-    pub(super) fn render_cached(
-        &self,
-        key: (Lang, Span),
-        sample: &Arc<HealthSample>,
-        render: impl FnOnce() -> askama::Result<String>,
-    ) -> Arc<str> {
-        let mut rendered = self.rendered.lock();
-        if let Some((.., part)) = rendered
-            .iter()
-            .find(|(cached_key, cached_sample, _)| *cached_key == key && Arc::ptr_eq(cached_sample, sample))
-        {
-            return Arc::clone(part);
-        }
-        let part: Arc<str> = render()
-            .inspect_err(|err| tracing::error!(%err, "a part of the overview could not be drawn"))
-            .unwrap_or_default()
-            .into();
-        rendered.retain(|(cached_key, ..)| *cached_key != key);
-        rendered.push((key, Arc::clone(sample), Arc::clone(&part)));
-        part
     }
 }
 
@@ -367,8 +315,8 @@ fn merge_events(stored: &mut Vec<Event>, events: Vec<Event>, oldest_ms: i64) {
 }
 
 /// Returns the plugins that fail.
-async fn failing_plugins(pages: &Pages) -> Vec<FailingPlugin> {
-    let call = pages.plugins.call(|mut host| async move { host.list(plugin::ListRequest::default()).await });
+async fn failing_plugins(sources: &Sources) -> Vec<FailingPlugin> {
+    let call = sources.plugins.call(|mut host| async move { host.list(plugin::ListRequest::default()).await });
     let found = timeout(OPTIONAL_CALL_TIMEOUT, call)
         .await
         .ok()
@@ -383,14 +331,14 @@ async fn failing_plugins(pages: &Pages) -> Vec<FailingPlugin> {
         .collect()
 }
 
-async fn fetch_reports(pages: &Pages) -> Option<Vec<NodeHealth>> {
+async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
     let request = ReportRequest {
         daemons: vec![Daemon::Cluster.name().into()],
         metrics: vec![DISK_FREE_METRIC.into()],
         status: true,
         ..ReportRequest::default()
     };
-    let replies = timeout(REPORTS_TIMEOUT, pages.monitor.reports(request)).await.ok()?.replies;
+    let replies = timeout(REPORTS_TIMEOUT, sources.monitor.reports(request)).await.ok()?.replies;
     let reports = replies.into_iter().map(|(node, report)| NodeHealth {
         node: node.0.into(),
         // The gauge is 0 until the daemon has measured it.
@@ -402,13 +350,13 @@ async fn fetch_reports(pages: &Pages) -> Option<Vec<NodeHealth>> {
 }
 
 /// Returns the time of the last backup.
-async fn last_backup_ms(pages: &Pages) -> Option<u64> {
-    timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.raft_groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
+async fn last_backup_ms(sources: &Sources) -> Option<u64> {
+    timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.raft_groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
 }
 
 /// Collects the data that is available in this process, without calling others.
-fn local_sample(pages: &Pages, now_ms: i64, had_clients_before: bool) -> HealthSample {
-    let (config, history) = (&pages.config, &pages.history);
+fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> HealthSample {
+    let (config, history) = (&sources.config, &sources.history);
     let metrics_read_ms = history.last_sample_ms();
     let (hour, day) = (history.window(now_ms, 3_600_000, 60), history.window(now_ms, 86_400_000, 24));
     let latest = history.latest(now_ms);
@@ -430,14 +378,14 @@ fn local_sample(pages: &Pages, now_ms: i64, had_clients_before: bool) -> HealthS
         token_auth_disabled: config.is_release_mode && !config.monitoring.token_auth_on,
         free_bytes: latest.map(|latest| latest.get(Series::DiskFree)).filter(|free| !free.is_nan()).map(to_u64),
         full_in_ms: time_until_full(&day.series(Series::DiskFree), u64::from(day.step_s) * 1000),
-        webhooks: parse_webhook_metrics(&pages.registry.gather()),
-        hook_failures: hook_failures(pages),
+        webhooks: parse_webhook_metrics(&sources.registry.gather()),
+        hook_failures: hook_failures(sources),
         ..HealthSample::default()
     }
 }
 
-fn hook_failures(pages: &Pages) -> Vec<HookFailure> {
-    let (config, metrics) = (&pages.config, &pages.metrics);
+fn hook_failures(sources: &Sources) -> Vec<HookFailure> {
+    let (config, metrics) = (&sources.config, &sources.metrics);
     let refuses = config.before_send.on_timeout == OnTimeout::Refuse;
     let hook = if metrics.is_hook_unresponsive() {
         Some(HookFailure::HookDown { refuses })

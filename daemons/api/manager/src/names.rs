@@ -88,7 +88,7 @@ impl From<String> for PathSegment {
 }
 
 /// Returns a name for a URL, before it is percent-encoded.
-pub(super) fn escape_segment(name: &str) -> String {
+fn escape_segment(name: &str) -> String {
     if is_dot_segment(name) { format!("~{name}") } else { name.to_owned() }
 }
 
@@ -96,9 +96,26 @@ fn is_dot_segment(name: &str) -> bool {
     matches!(name.trim_start_matches('~'), "." | "..")
 }
 
+/// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is
+/// `/web/users/a%2Fb`.
+pub fn path(segments: &[&str]) -> String {
+    // Only in queries does `+` mean a space.
+    let encode = |text: &&str| {
+        form_urlencoded::byte_serialize(escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20")
+    };
+    format!("/web/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn path_escapes_any_name() {
+        assert_eq!(path(&["users", "a/b c+d@e"]), "/web/users/a%2Fb%20c%2Bd%40e");
+        assert_eq!(path(&["users", ".."]), "/web/users/%7E..");
+        assert_eq!(path(&["channels", "2", "群"]), "/web/channels/2/%E7%BE%A4");
+    }
 
     #[test]
     fn cursor_sorts_just_before_the_name() {

@@ -19,10 +19,10 @@ macro_rules! texts {
     (struct $wrapper:ident; $($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
         /// Texts of this page, and those of all pages.
         #[derive(Debug, Clone, Copy)]
-        pub(super) struct $wrapper(pub(super) $crate::pages::lang::Lang);
+        pub(super) struct $wrapper(pub(super) $crate::lang::Lang);
 
         impl std::ops::Deref for $wrapper {
-            type Target = $crate::pages::lang::Lang;
+            type Target = $crate::lang::Lang;
 
             fn deref(&self) -> &Self::Target {
                 &self.0
@@ -30,28 +30,28 @@ macro_rules! texts {
         }
 
         impl $wrapper {
-            $($crate::pages::lang::texts!(@wrapper_method $name ($($($arg),+)?) $en $zh);)+
+            $($crate::lang::texts!(@wrapper_method $name ($($($arg),+)?) $en $zh);)+
         }
     };
     (@wrapper_method $name:ident () $en:literal $zh:literal) => {
         pub(super) fn $name(self) -> &'static str {
             match self.0 {
-                $crate::pages::lang::Lang::English => $en,
-                $crate::pages::lang::Lang::Chinese => $zh,
+                $crate::lang::Lang::English => $en,
+                $crate::lang::Lang::Chinese => $zh,
             }
         }
     };
     (@wrapper_method $name:ident ($($arg:ident),+) $en:literal $zh:literal) => {
         pub(super) fn $name(self, $($arg: impl std::fmt::Display),+) -> String {
             match self.0 {
-                $crate::pages::lang::Lang::English => format!($en),
-                $crate::pages::lang::Lang::Chinese => format!($zh),
+                $crate::lang::Lang::English => format!($en),
+                $crate::lang::Lang::Chinese => format!($zh),
             }
         }
     };
     ($($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
-        impl $crate::pages::lang::Lang {
-            $($crate::pages::lang::texts!(@lang_method $name ($($($arg),+)?) $en $zh);)+
+        impl $crate::lang::Lang {
+            $($crate::lang::texts!(@lang_method $name ($($($arg),+)?) $en $zh);)+
         }
     };
     (@lang_method $name:ident () $en:literal $zh:literal) => {

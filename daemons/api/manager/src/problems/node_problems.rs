@@ -4,9 +4,9 @@
 use wk_proto::cluster::v1::{self as pb, NodesReply, TroubleKind};
 use wk_proto::reasons;
 
-use super::lang::{Lang, texts};
-use super::outages::{describe_blocker, describe_outages};
-use super::problem_key::ProblemKey;
+use crate::lang::{Lang, texts};
+use crate::problems::key::ProblemKey;
+use crate::problems::shard_outages::{describe_blocker, describe_outages};
 
 texts! {
     node_unreachable(node) = "Node {node} is unreachable", "节点 {node} 无法连接";

@@ -2,22 +2,23 @@
 
 use super::issues::Issue;
 use super::state_cache::HealthSample;
-use crate::pages::cluster::describe_last_backup;
-use crate::pages::lang::{Lang, texts};
-use crate::pages::path;
-use crate::pages::problem_key::ProblemKey;
+use crate::lang::{Lang, texts};
+use crate::names::path;
+use crate::problems::key::ProblemKey;
 
 /// A backup older than this is reported. The value allows for one missed daily backup. Unit: ms.
 const BACKUP_AGE_MS_MAX: u64 = 2 * 86_400_000;
 
 texts! {
+    no_backup = "There is no backup yet", "尚无备份";
+    last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
     backup_text = "If the disk fails, everything that is not in a backup is lost.", "磁盘损坏会丢失未备份的一切。";
     see_backup = "Create a backup", "如何备份";
 }
 
 /// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do
 /// not need one.
-pub(super) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
+pub(crate) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
     let backup_ms = sample.backup_ms.filter(|_| sample.has_had_clients)?;
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
     let is_overdue = if backup_ms == 0 { sample.is_production } else { age_ms > BACKUP_AGE_MS_MAX };
@@ -34,9 +35,15 @@ pub(super) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
 
 /// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if
 /// [`backup_issue`] already reports it.
-pub(super) fn backup_note(t: Lang, sample: &HealthSample) -> Option<String> {
+pub(crate) fn backup_note(t: Lang, sample: &HealthSample) -> Option<String> {
     let backup_ms = sample.backup_ms.filter(|_| backup_issue(t, sample).is_none())?;
     Some(describe_last_backup(t, backup_ms, sample.now_ms))
+}
+
+/// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.
+pub(crate) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> String {
+    let age_ms = u64::try_from(now_ms).unwrap_or(0).saturating_sub(backup_ms);
+    if backup_ms == 0 { t.no_backup().into() } else { t.last_backup_age(t.duration(age_ms)) }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use wk_proto::cluster::v1::{NodesReply, ShardOutage};
 
-use super::lang::{Lang, texts};
+use crate::lang::{Lang, texts};
 
 texts! {
     shards_stopped(count, total) = "No messages are stored in {count} of {total} shards",

@@ -5,8 +5,8 @@ use wk_proto::reasons;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 use wk_types::{Daemon, InstanceName, Pool};
 
-use super::lang::Lang;
-use super::path;
+use crate::lang::Lang;
+use crate::names::path;
 
 /// Maximum normal start time. A process that takes longer counts as a problem. Unit: ms.
 const STARTUP_MS_MAX: u64 = 3_000;

@@ -7,15 +7,16 @@ use wk_proto::supervisor::v1::Snapshot;
 
 use super::issues::{Issue, collect_issues, config_issues, node_issue_href, process_issue, settings_issue};
 use super::state_cache::{HealthSample, NodeHealth};
-use crate::pages::lang::Lang;
-use crate::pages::node_problems::host_of;
-use crate::pages::path;
-use crate::pages::problem_key::ProblemKey;
-use crate::pages::root_cause::{self, ProcessProblem};
+use crate::lang::Lang;
+use crate::names::path;
+use crate::problems::key::ProblemKey;
+use crate::problems::node_problems::host_of;
+use crate::problems::root_cause;
+use crate::problems::root_cause::ProcessProblem;
 
 /// Returns all problems, the urgent ones first. A problem of one node has the id of this node. In a cluster, its title
 /// names the node too. `status`: that of the node `local`.
-pub(super) fn list_all(
+pub(crate) fn list_all(
     t: Lang,
     local: u32,
     status: Option<&Snapshot>,
@@ -59,7 +60,7 @@ pub(super) fn list_all(
 }
 
 /// Says what to do if the supervisor of this node does not answer.
-pub(super) fn supervisor_advice(t: Lang, nodes: Option<&NodesReply>) -> String {
+pub(crate) fn supervisor_advice(t: Lang, nodes: Option<&NodesReply>) -> String {
     match nodes.filter(|reply| reply.nodes.len() > 1) {
         Some(reply) => t.run_wkctl_status(host_of(t, reply, reply.node)),
         None => t.status_unknown_text().into(),

@@ -4,13 +4,13 @@ use tonic::{Request, Response, Status};
 use wk_proto::api::v1::problems_server::{Problems, ProblemsServer};
 use wk_proto::api::v1::{ListProblemsReply, ListProblemsRequest, Problem};
 
+use super::Sources;
 use super::issues::Issue;
 use super::problem_list::list_all;
 use super::state_cache::{NodeSnapshot, StateCache};
-use crate::pages::Pages;
-use crate::pages::lang::Lang;
+use crate::lang::Lang;
 
-impl Pages {
+impl Sources {
     /// Creates the service for the link socket.
     pub fn into_problems_service(self) -> ProblemsServer<Self> {
         ProblemsServer::new(self)
@@ -18,10 +18,10 @@ impl Pages {
 }
 
 #[tonic::async_trait]
-impl Problems for Pages {
+impl Problems for Sources {
     async fn list(&self, _: Request<ListProblemsRequest>) -> Result<Response<ListProblemsReply>, Status> {
         // Nothing is cached, because the operator may just have fixed a problem.
-        let NodeSnapshot { status, nodes, sample, .. } = StateCache::default().refresh(self).await;
+        let NodeSnapshot { status, nodes, sample, .. } = StateCache::new(self.clone()).refresh().await;
         let issues = list_all(Lang::English, self.config.node.0.into(), status.as_deref(), &sample, nodes.as_deref());
         let to_proto = |Issue { key, node, is_urgent, title, text, .. }| Problem {
             key: key.to_string(),

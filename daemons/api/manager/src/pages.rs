@@ -22,6 +22,7 @@ pub mod overview;
 pub mod processes;
 mod refusals;
 mod restrictions;
+pub mod route;
 mod search;
 pub(crate) mod settings;
 pub mod users;
@@ -33,7 +34,7 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::Response;
-use axum::routing::{get, post};
+use axum::routing::get;
 use axum::{Router, extract::DefaultBodyLimit};
 use wk_backends::endpoints::EndpointService;
 use wk_business::cluster::Services;
@@ -53,6 +54,7 @@ use crate::problems::state_cache::{NodeSnapshot, StateCache};
 use crate::supervisor_client::SupervisorConnection;
 use cache::PageCache;
 use context::PageContext;
+use route::{FormRetry, Route};
 
 /// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may
 /// frame a page or receive its forms.
@@ -96,24 +98,33 @@ impl Pages {
     }
 }
 
+fn all_routes() -> impl Iterator<Item = Route> {
+    let sections = [
+        login::routes(),
+        overview::routes(),
+        processes::routes(),
+        users::routes(),
+        search::routes(),
+        channels::routes(),
+        messages::routes(),
+        cluster::routes(),
+        extensions::routes(),
+        settings::routes(),
+        audit_log::routes(),
+        operators::routes(),
+    ];
+    sections.into_iter().flatten()
+}
+
+/// Path of each page, and whether a form that is posted to it may be repeated.
+pub fn retry_policies() -> impl Iterator<Item = (&'static str, FormRetry)> {
+    all_routes().map(|route| (route.path, route.retry))
+}
+
 /// Routes of all pages.
 pub fn router(pages: Pages) -> Router {
-    Router::new()
-        .route("/web/login", get(login::show).post(login::sign_in))
-        .route("/web/sign-out", post(login::sign_out))
-        .route("/web/look", get(login::set_preference))
-        .route("/web/session", get(login::csrf_token))
-        .merge(overview::routes())
-        .merge(processes::routes())
-        .merge(users::routes())
-        .merge(search::routes())
-        .merge(channels::routes())
-        .merge(messages::routes())
-        .merge(cluster::routes())
-        .merge(extensions::routes())
-        .merge(settings::routes())
-        .merge(audit_log::routes())
-        .merge(operators::routes())
+    all_routes()
+        .fold(Router::new(), |router, route| router.route(route.path, route.handler))
         .route("/web/{*rest}", get(not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(middleware::from_fn(add_security_headers))

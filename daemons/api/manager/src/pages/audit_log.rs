@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
@@ -18,6 +17,7 @@ use wk_proto::supervisor::v1::Event;
 
 use super::commands::{self, Author};
 use super::context::{PageContext, datetime_html};
+use super::route::Route;
 use super::{Pages, action_text};
 use crate::lang::{Lang, texts};
 
@@ -47,8 +47,8 @@ texts! {
     audit_older = "Older", "更早";
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/ledger", get(show)).route("/web/ledger.csv", get(download_csv))
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::view("/web/ledger", get(show)), Route::view("/web/ledger.csv", get(download_csv))]
 }
 
 #[derive(Template)]

@@ -10,26 +10,26 @@ mod message_rows;
 mod name;
 mod texts;
 
-use axum::Router;
 use axum::routing::{get, post};
 
-use super::Pages;
 use super::context::PageContext;
+use super::route::{FormRetry, Route};
 use crate::names::cursor_before;
 
 /// Maximum number of rows in each list.
 const PAGE_ROWS: u32 = 20;
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/channels", get(list::show))
-        .route("/web/channels/{kind}/{id}", get(detail::show))
-        .route("/web/channels/make", post(forms::create))
-        .route("/web/channels/members", post(forms::change_members))
-        .route("/web/channels/send", post(forms::send))
-        .route("/web/channels/ban", post(forms::ban))
-        .route("/web/channels/delete", post(forms::delete))
-        .route("/web/channels/texts", post(forms::reveal_content))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view("/web/channels", get(list::show)),
+        Route::view("/web/channels/{kind}/{id}", get(detail::show)),
+        Route::form("/web/channels/make", post(forms::create), FormRetry::Never),
+        Route::form("/web/channels/members", post(forms::change_members), FormRetry::Never),
+        Route::form("/web/channels/send", post(forms::send), FormRetry::Never),
+        Route::form("/web/channels/ban", post(forms::ban), FormRetry::Never),
+        Route::form("/web/channels/delete", post(forms::delete), FormRetry::Never),
+        Route::form("/web/channels/texts", post(forms::reveal_content), FormRetry::Never),
+    ]
 }
 
 /// URL of the current page. Its links keep all parameters except those that they change.

@@ -6,7 +6,6 @@ mod replication;
 use std::collections::BTreeMap;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
@@ -18,6 +17,7 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Pages;
 use super::context::PageContext;
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::problems::backup::describe_last_backup;
 use crate::problems::node_problems;
@@ -80,8 +80,9 @@ texts! {
     log_kind_messages = "Messages", "消息";
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/cluster", get(show).post(nodes::handle_action))
+pub(super) fn routes() -> Vec<Route> {
+    // A drain of the serving node can move the role before that node has responded.
+    vec![Route::form("/web/cluster", get(show).post(nodes::handle_action), FormRetry::Idempotent)]
 }
 
 /// A row of the table: all logs of one kind.

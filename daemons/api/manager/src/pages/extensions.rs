@@ -9,7 +9,6 @@ mod texts;
 mod webhook;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -29,17 +28,19 @@ use wk_proto::plugin::v1 as plugin_pb;
 
 use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
+use super::route::{FormRetry, Route};
 use crate::names::path;
 use texts::{Badge, ExtensionsHealth};
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/extensions", get(show))
-        .route("/web/extensions/install", post(install))
-        .route("/web/extensions/webhooks/{name}", get(webhook::show))
-        .route("/web/extensions/webhooks/{name}/{order}", post(webhook::handle_action))
-        .route("/web/extensions/plugins/{no}", get(plugin::show))
-        .route("/web/extensions/plugins/{no}/{order}", post(plugin::handle_action))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view("/web/extensions", get(show)),
+        Route::form("/web/extensions/install", post(install), FormRetry::Never),
+        Route::view("/web/extensions/webhooks/{name}", get(webhook::show)),
+        Route::form("/web/extensions/webhooks/{name}/{order}", post(webhook::handle_action), FormRetry::Never),
+        Route::view("/web/extensions/plugins/{no}", get(plugin::show)),
+        Route::form("/web/extensions/plugins/{no}/{order}", post(plugin::handle_action), FormRetry::Never),
+    ]
 }
 
 /// Answer of a part of the node, or the error text.

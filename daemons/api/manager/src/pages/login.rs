@@ -5,6 +5,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
+use axum::routing::{get, post};
 use wk_base::clock::millis;
 use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
 use wk_business::operators::{ADMIN, Authenticator, Operator, SignInError, SignInOrigin};
@@ -13,6 +14,7 @@ use super::Pages;
 use super::context::{
     PageContext, PostedForm, RequestInfo, cookie, html_response, is_cross_site, read_form_fields, redirect,
 };
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::limits::SIGN_IN_BYTES_MAX;
 
@@ -25,6 +27,15 @@ texts! {
     password_hint = "The password was shown at the first start of this node. To reset it: ",
         "密码在节点首次启动时显示过一次。重新设置：";
     no_password_yet = "No password is set yet. To create one: ", "还没有密码。请先创建：";
+}
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::form("/web/login", get(show).post(sign_in), FormRetry::Never),
+        Route::form("/web/sign-out", post(sign_out), FormRetry::Never),
+        Route::view("/web/look", get(set_preference)),
+        Route::view("/web/session", get(csrf_token)),
+    ]
 }
 
 #[derive(Template)]
@@ -56,7 +67,7 @@ fn login_page_with_error(pages: &Pages, request_info: &RequestInfo, name: &str, 
     )
 }
 
-pub(super) async fn show(State(pages): State<Pages>, request: Request) -> Response {
+async fn show(State(pages): State<Pages>, request: Request) -> Response {
     let request_info = RequestInfo {
         url: "/web/".to_owned(),
         ..RequestInfo::from_parts(&request.into_parts().0, &pages.config.proxies)
@@ -64,7 +75,7 @@ pub(super) async fn show(State(pages): State<Pages>, request: Request) -> Respon
     login_page(&pages, &request_info)
 }
 
-pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Result<Response, Response> {
+async fn sign_in(State(pages): State<Pages>, request: Request) -> Result<Response, Response> {
     let (parts, body) = request.into_parts();
     let fields = read_form_fields(body, SIGN_IN_BYTES_MAX).await?;
     let field = |name: &str| fields.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
@@ -116,7 +127,7 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
     }
 }
 
-pub(super) async fn sign_out(form: PostedForm) -> Response {
+async fn sign_out(form: PostedForm) -> Response {
     let (mut response, request_info) = (redirect("/web/login"), &form.ctx.request);
     add_cookie(
         &mut response,
@@ -148,12 +159,12 @@ fn auth_cookie(request_info: &RequestInfo, name: &str, value: &str, max_age_s: u
 
 /// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form
 /// that was opened in an earlier session can still be sent, and the typed text is not lost.
-pub(super) async fn csrf_token(ctx: PageContext) -> String {
+async fn csrf_token(ctx: PageContext) -> String {
     ctx.csrf_token
 }
 
 /// Saves the language or the colours in a cookie.
-pub(super) async fn set_preference(uri: Uri) -> Response {
+async fn set_preference(uri: Uri) -> Response {
     let pairs: Vec<_> = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
     let value = |name: &str| pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.as_str());
     let to = value("to");

@@ -19,7 +19,6 @@ mod text_search;
 mod trace;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -37,6 +36,7 @@ use wk_types::{BUCKETS, Bucket, ChannelType, Reason};
 use super::Pages;
 use super::context::{PageContext, redirect};
 use super::refusals::{RefusalContext, describe_refusal};
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::names;
 use crate::names::path;
@@ -124,12 +124,13 @@ texts! {
     trace_other = "a step recorded by a newer version", "更新版本记录的步骤";
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/messages", get(list::show))
-        .route("/web/messages/delete", post(forms::delete))
-        .route("/web/messages/recall", post(forms::recall))
-        .route("/web/messages/{id}", get(show))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view("/web/messages", get(list::show)),
+        Route::form("/web/messages/delete", post(forms::delete), FormRetry::Never),
+        Route::form("/web/messages/recall", post(forms::recall), FormRetry::Never),
+        Route::view("/web/messages/{id}", get(show)),
+    ]
 }
 
 /// Query of the URL: where to search, and what else the page shows.

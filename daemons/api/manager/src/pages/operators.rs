@@ -4,7 +4,6 @@
 mod forms;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -14,6 +13,7 @@ use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE
 
 use super::Pages;
 use super::context::PageContext;
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 
 /// URL of this page.
@@ -66,13 +66,14 @@ texts! {
     remove_submit = "Remove", "移除";
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route(PAGE_PATH, get(show))
-        .route("/web/operators/make", post(forms::create))
-        .route("/web/operators/change", post(forms::change))
-        .route("/web/operators/remove", post(forms::remove))
-        .route("/web/operators/password", post(forms::change_password))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view(PAGE_PATH, get(show)),
+        Route::form("/web/operators/make", post(forms::create), FormRetry::Never),
+        Route::form("/web/operators/change", post(forms::change), FormRetry::Never),
+        Route::form("/web/operators/remove", post(forms::remove), FormRetry::Never),
+        Route::form("/web/operators/password", post(forms::change_password), FormRetry::Never),
+    ]
 }
 
 /// A row of the list.

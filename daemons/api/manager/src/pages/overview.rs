@@ -11,7 +11,6 @@ mod view;
 use std::sync::Arc;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
@@ -20,6 +19,7 @@ use axum::routing::get;
 use super::Pages;
 use super::chart::Span;
 use super::context::PageContext;
+use super::route::Route;
 use crate::lang::Lang;
 use crate::problems::issues::{Issue, pending_restart_issue};
 use crate::problems::state_cache::HealthSample;
@@ -27,8 +27,8 @@ use crate::problems::{backup, problem_list};
 use heading::{Heading, LastHourStats, build_heading};
 use view::{Chart, EventRow, GettingStarted, Tile};
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/", get(show))
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::view("/web/", get(show))]
 }
 
 #[derive(Template)]

@@ -13,7 +13,6 @@ mod texts;
 use std::sync::Arc;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -30,6 +29,7 @@ use wk_types::{Daemon, InstanceName, NodeId};
 use super::Pages;
 use super::chart::{Axis, Span};
 use super::context::{PageContext, cookie};
+use super::route::{FormRetry, Route};
 use crate::lang::Lang;
 use crate::problems::timeline::{Timeline, build_timelines};
 use crate::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
@@ -45,10 +45,11 @@ const COUNTERS_COOKIE: &str = "wk_counted";
 /// Name of the supervisor's own row.
 const SUPERVISOR: &str = "supervisor";
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/processes", get(show_list).post(forms::handle_action))
-        .route("/web/processes/{name}", get(show_process))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::form("/web/processes", get(show_list).post(forms::handle_action), FormRetry::Never),
+        Route::view("/web/processes/{name}", get(show_process)),
+    ]
 }
 
 /// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only

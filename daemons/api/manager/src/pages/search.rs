@@ -6,7 +6,6 @@ mod substring;
 use std::collections::HashSet;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
@@ -21,6 +20,7 @@ use wk_types::{BUCKETS, ChannelType};
 
 use super::Pages;
 use super::context::{PageContext, redirect};
+use super::route::Route;
 use super::users::{self, FoundUsers};
 use crate::lang::{Lang, texts};
 use crate::names;
@@ -78,8 +78,8 @@ struct SearchPage<'a> {
     is_incomplete: bool,
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/find", get(show))
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::view("/web/find", get(show))]
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {

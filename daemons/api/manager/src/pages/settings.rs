@@ -7,7 +7,6 @@ mod bundle;
 mod state;
 
 use askama::Template;
-use axum::Router;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
@@ -19,6 +18,7 @@ use wk_proto::supervisor::v1 as pb;
 
 use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::supervisor_client::{call_with_timeout, describe_error};
 use state::{Change, Heading, SupervisorReplies, daemons_to_restart};
@@ -79,12 +79,13 @@ texts! {
 const LOG_LEVEL_DURATION_MS: u64 = 600_000;
 const LOG_LEVELS: [&str; 5] = ["debug", "trace", "info", "warn", "error"];
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/settings", get(show))
-        .route("/web/settings/read", post(reload))
-        .route("/web/settings/log", post(set_log_level))
-        .route("/web/settings/bundle", get(download_bundle))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view("/web/settings", get(show)),
+        Route::form("/web/settings/read", post(reload), FormRetry::Never),
+        Route::form("/web/settings/log", post(set_log_level), FormRetry::Never),
+        Route::view("/web/settings/bundle", get(download_bundle)),
+    ]
 }
 
 /// Returns the supervisor's answer, or an error text.

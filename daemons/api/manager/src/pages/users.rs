@@ -10,13 +10,13 @@ mod refused_logins;
 mod restricted;
 mod search;
 
-use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::{get, post};
 
 use super::Pages;
 use super::context::PageContext;
+use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::names::{PathSegment, inline_name, path};
 pub use search::{FoundUsers, find_by_prefix};
@@ -48,16 +48,17 @@ texts! {
         "{name} 没有响应：此处缺少它的数据。页面会自动恢复。";
 }
 
-pub(super) fn routes() -> Router<Pages> {
-    Router::new()
-        .route("/web/users", get(show))
-        .route("/web/users/{uid}", get(detail::show))
-        .route("/web/users/{uid}/kick", post(forms::kick))
-        .route("/web/users/{uid}/ban", post(forms::ban))
-        .route("/web/users/{uid}/send", post(forms::send))
-        .route("/web/users/{uid}/erase", post(erasure::start))
-        .route("/web/users/{uid}/erased", get(erasure::show))
-        .route("/web/users/{uid}/erased.txt", get(erasure::download_report))
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::view("/web/users", get(show)),
+        Route::view("/web/users/{uid}", get(detail::show)),
+        Route::form("/web/users/{uid}/kick", post(forms::kick), FormRetry::Never),
+        Route::form("/web/users/{uid}/ban", post(forms::ban), FormRetry::Never),
+        Route::form("/web/users/{uid}/send", post(forms::send), FormRetry::Never),
+        Route::form("/web/users/{uid}/erase", post(erasure::start), FormRetry::Never),
+        Route::view("/web/users/{uid}/erased", get(erasure::show)),
+        Route::view("/web/users/{uid}/erased.txt", get(erasure::download_report)),
+    ]
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {

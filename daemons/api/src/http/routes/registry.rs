@@ -6,13 +6,15 @@ use std::sync::LazyLock;
 use axum::extract::Request;
 use axum::http::Method;
 use utoipa_axum::router::OpenApiRouter;
+use wk_manager::pages;
+use wk_manager::pages::route::FormRetry;
 
 use super::policy::{Audit, Callers, Node, RoutePolicy, Thread};
 use super::table::{Handler, ROUTES};
 use super::{Api, docs};
 use crate::proxy::Retry;
 
-/// Policy of pages, and of paths that do not exist.
+/// Policy of paths that do not exist. Pages have it too, except that each declares its own retry.
 const PAGE_POLICY: RoutePolicy = RoutePolicy {
     node: Node::Serving,
     thread: Thread::Pool,
@@ -32,6 +34,18 @@ static BY_PATH: LazyLock<matchit::Router<Vec<&Endpoint>>> = LazyLock::new(|| {
     let mut router = matchit::Router::new();
     for (path, endpoints) in paths {
         router.insert(path, endpoints).expect("the paths of the table do not conflict");
+    }
+    router
+});
+
+static PAGES: LazyLock<matchit::Router<RoutePolicy>> = LazyLock::new(|| {
+    let mut router = matchit::Router::new();
+    for (path, form_retry) in pages::retry_policies() {
+        let retry = match form_retry {
+            FormRetry::Never => Retry::Never,
+            FormRetry::Idempotent => Retry::Idempotent,
+        };
+        router.insert(path, RoutePolicy { retry, ..PAGE_POLICY }).expect("the paths of the pages do not conflict");
     }
     router
 });
@@ -75,11 +89,7 @@ pub(crate) fn policy_for(request: &Request) -> RoutePolicy {
         (Some(endpoint), _) => endpoint.policy,
         // HEAD, OPTIONS and wrong methods change nothing. They are answered where the route is.
         (None, Some(endpoint)) => RoutePolicy { retry: Retry::Never, audit: Audit::No, ..endpoint.policy },
-        // A drain of the serving node can move the role before that node has responded.
-        (None, None) if request.uri().path() == "/web/cluster" => {
-            RoutePolicy { retry: Retry::Idempotent, ..PAGE_POLICY }
-        }
-        (None, None) => PAGE_POLICY,
+        (None, None) => PAGES.at(request.uri().path()).map_or(PAGE_POLICY, |found| *found.value),
     }
 }
 
@@ -104,6 +114,7 @@ mod tests {
             ("POST", "/plugin/bind", (Node::Serving, Retry::Never, Audit::Yes)),
             ("POST", "/cluster/channels/a%2Fb/2/stop", (Node::Serving, Retry::Never, Audit::Yes)),
             ("POST", "/web/cluster", (Node::Serving, Retry::Idempotent, Audit::No)),
+            ("POST", "/web/users/u1/erase", (Node::Serving, Retry::Never, Audit::No)),
             ("POST", "/message/unknown", (Node::Serving, Retry::Never, Audit::No)),
         ] {
             let policy = policy_for(&Request::builder().method(method).uri(path).body(Body::empty()).unwrap());

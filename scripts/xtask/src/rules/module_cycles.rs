@@ -1,17 +1,20 @@
-//! Checks that the top-level modules of the cluster's crates do not import each other in a cycle. The compiler checks
-//! this only between crates.
+//! Checks that the top-level modules of a crate do not import each other in a cycle. The compiler checks this only
+//! between crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
-const SOURCE_DIRS: [&str; 5] = [
+const SOURCE_DIRS: [&str; 8] = [
+    "supervisor/src/",
+    "daemons/api/manager/src/",
     "daemons/cluster/src/",
     "daemons/cluster/control/src/",
     "daemons/cluster/peer/src/",
     "daemons/cluster/state/src/",
     "daemons/cluster/table-host/src/",
+    "daemons/worker/src/",
 ];
 
 pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
@@ -21,7 +24,7 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
 fn check_crate(dir: &str, sources: &[SourceFile]) -> Vec<String> {
     let mut imports: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for source in sources {
-        let Some(path) = source.path.strip_prefix(dir).filter(|path| !path.ends_with("tests.rs")) else { continue };
+        let Some(path) = source.path.strip_prefix(dir).filter(|path| !is_test_file(path)) else { continue };
         let module = first_word(path);
         let imported = imported_names(&source.text, path.split('/').count());
         imports.entry(module).or_default().extend(imported.into_iter().filter(|name| name != module));
@@ -39,6 +42,10 @@ fn check_crate(dir: &str, sources: &[SourceFile]) -> Vec<String> {
         }
     }
     problems
+}
+
+fn is_test_file(path: &str) -> bool {
+    path.ends_with("tests.rs") || path.contains("/tests/")
 }
 
 /// Names in the root of the crate that a file uses outside of comments and tests. `depth`: 1 for a top-level module.
@@ -88,5 +95,8 @@ mod tests {
     #[test]
     fn ignores_comments_tests_and_own_submodules() {
         assert_eq!(problem_count("c/x.rs", "/// [`crate::a`]\nuse super::a;\nmod tests {\nuse crate::a;\n}"), 0);
+        let files = [("a.rs", "use crate::b::B;"), ("b.rs", ""), ("b/tests/x.rs", "use crate::a;")];
+        let sources = files.map(|(path, text)| SourceFile { path: path.into(), text: text.into() });
+        assert_eq!(check_crate("", &sources), Vec::<String>::new());
     }
 }

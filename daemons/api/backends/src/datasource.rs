@@ -161,6 +161,9 @@ impl SystemAccountSync {
 
 #[cfg(test)]
 mod tests {
+    use wk_business::direct_node::DirectNode;
+    use wk_testkit::fake_cluster::FakeCluster;
+
     use super::*;
 
     #[tokio::test]
@@ -186,7 +189,7 @@ mod tests {
             .route("/two", axum::routing::post(async || r#"["a","b"]"#))
             .route("/one", axum::routing::post(async || r#"["b"]"#));
         tokio::spawn(axum::serve(listener, routes).into_future());
-        let node: Arc<dyn Node> = Arc::new(wk_business::fake_cluster::FakeCluster::default());
+        let node: Arc<dyn Node> = Arc::new(DirectNode::new(FakeCluster::default(), FakeCluster::respond));
         let down_gauge = wk_telemetry::Metrics::new().gauge("wk_test_away", "For a test.");
         for (path, expected) in [("two", &["a", "b"][..]), ("empty", &["a", "b"]), ("one", &["b"]), ("empty", &["b"])] {
             let sync = SystemAccountSync::new(&format!("http://{addr}/{path}"), Arc::clone(&node), down_gauge.clone())

@@ -256,21 +256,21 @@ mod tests {
 
     use super::*;
     use crate::conversations::delete_for_user;
+    use crate::direct_node::fixtures::{TestNode, test_node};
     use crate::dto::MessageSync;
-    use crate::fake_cluster::FakeCluster;
     use crate::history::sync_for_view;
 
     fn single_command(routing_id: &str, change: Change) -> Vec<pb::Command> {
         vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]
     }
 
-    async fn put_row(cluster: &FakeCluster, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
+    async fn put_row(cluster: &TestNode, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
         let key = Some(pb::RowKey { table: table.into(), id: uid.to_owned(), sub });
         cluster.propose(single_command(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
     }
 
     /// Puts a user on a list of the channel, or takes the user off it.
-    async fn set_membership(cluster: &FakeCluster, list: pb::List, channel: &ChannelKey, uid: &str, is_listed: bool) {
+    async fn set_membership(cluster: &TestNode, list: pb::List, channel: &ChannelKey, uid: &str, is_listed: bool) {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
         let members = pb::ListChange { list, members: vec![uid.to_owned()] };
         cluster
@@ -292,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn authenticates_only_current_token_of_unbanned_user() {
-        let cluster = FakeCluster::default();
+        let cluster = test_node(0);
         let token = |token: &str| pb::DeviceRow { token: token.into(), ..Default::default() }.encode_to_vec();
         let ban = |until_ms| {
             let banned = Some(pb::RestrictionDetails { until_ms, ..pb::RestrictionDetails::default() });
@@ -347,7 +347,7 @@ mod tests {
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, SECRET.as_bytes());
         let token =
             wk_token::sign(&key, &serde_json::json!({"sub": "ann", "exp": 4_102_444_800_u64, "iat": 1000, "flag": 2}));
-        let (cluster, user_token_keys) = (FakeCluster::default(), UserTokenKeys::new([SECRET]));
+        let (cluster, user_token_keys) = (test_node(0), UserTokenKeys::new([SECRET]));
         let auth_error = async |uid: &str, user_token_keys: &UserTokenKeys| {
             error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await)
         };
@@ -364,7 +364,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_receivers_may_read_a_channel() {
-        let cluster = FakeCluster::default();
+        let cluster = test_node(0);
         let can_read =
             async |uid: &str, id: &str, kind: u8| error_code(authorize_read(&cluster, uid, id, kind).await).is_none();
         // Personal and agent channels: the two users in the id may read, regardless of the lists.
@@ -410,8 +410,8 @@ mod tests {
 
     #[tokio::test]
     async fn write_check_applies_lists_bans_and_mutes() {
-        let cluster = FakeCluster::default();
-        let group = crate::fake_cluster::group("room");
+        let cluster = test_node(0);
+        let group = crate::direct_node::fixtures::group("room");
         let ben = ChannelKey::new("ben", ChannelType::PERSON);
         let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
         let is_refused = async |channel: &ChannelKey, person_allowlist_enabled| {
@@ -475,7 +475,7 @@ mod tests {
     }
 
     /// Changes lists and conversations as the owner of the channel does.
-    async fn apply_step(cluster: &FakeCluster, group: &ChannelKey, step: Step, state: &mut [UserState; USERS.len()]) {
+    async fn apply_step(cluster: &TestNode, group: &ChannelKey, step: Step, state: &mut [UserState; USERS.len()]) {
         let change_conversation = |uid: &str, merge_mode: pb::MergeMode| {
             cluster.change_conversation(
                 uid,
@@ -517,8 +517,8 @@ mod tests {
         fn only_members_see_messages_they_have_not_deleted(steps in prop::collection::vec(step_strategy(), 1..40)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
-                let cluster = FakeCluster::default();
-                let group = crate::fake_cluster::group("g");
+                let cluster = test_node(0);
+                let group = crate::direct_node::fixtures::group("g");
                 let mut state = [UserState::default(); USERS.len()];
                 for step in steps {
                     apply_step(&cluster, &group, step, &mut state).await;

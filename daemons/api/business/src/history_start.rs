@@ -101,8 +101,8 @@ mod tests {
 
     use super::*;
     use crate::conversations::{ReadPermits, sync, sync_channels, sync_messages};
+    use crate::direct_node::fixtures::{TestNode, test_node};
     use crate::dto::{Conversation, MessageResp, MessageSync, decode};
-    use crate::fake_cluster::FakeCluster;
     use crate::history;
 
     fn seqs(messages: &[MessageResp]) -> Vec<u64> {
@@ -111,7 +111,7 @@ mod tests {
 
     /// Reads the chat with `peer` in six ways, and returns the sequences of each: newest page, oldest page, last
     /// message, conversation list, conversation by the peer's uid, and conversation by its internal id.
-    async fn read_all_ways(cluster: &FakeCluster, uid: &str, peer: &str) -> [Vec<u64>; 6] {
+    async fn read_all_ways(cluster: &TestNode, uid: &str, peer: &str) -> [Vec<u64>; 6] {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
         let page = async |start_message_seq, pull_mode| {
             let (login_uid, channel_id) = (uid.to_owned(), peer.to_owned());
@@ -149,7 +149,7 @@ mod tests {
     #[tokio::test]
     async fn reused_uid_reads_only_messages_after_erasure() {
         let (cluster, person_channel) =
-            (FakeCluster::default(), ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON));
+            (test_node(0), ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON));
         let write = |read_seq: u32| {
             cluster.store_message(&person_channel, "ben");
             for uid in ["kim", "ben"] {

@@ -21,14 +21,14 @@ pub mod cluster;
 pub mod config;
 pub mod connections;
 pub mod conversations;
+#[cfg(any(test, feature = "test-util"))]
+pub mod direct_node;
 pub mod dto;
 pub mod edits;
 pub mod erasure_steps;
 pub mod erasures;
 pub mod error;
 pub mod events;
-#[cfg(any(test, feature = "test-util"))]
-pub mod fake_cluster;
 pub mod fault_injection;
 pub mod history;
 pub mod history_start;

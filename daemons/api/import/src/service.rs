@@ -406,9 +406,10 @@ mod tests {
     use wk_business::metrics::ApiMetrics;
 
     use tokio::sync::watch;
-    use wk_business::fake_cluster::FakeCluster;
+    use wk_business::direct_node::DirectNode;
     use wk_rpc::{NodeTableWatch, Table};
     use wk_telemetry::Metrics;
+    use wk_testkit::fake_cluster::FakeCluster;
 
     use super::*;
 
@@ -431,7 +432,7 @@ mod tests {
             cluster: ClusterDataClient::connect(table.clone()),
             owners: Owners::new(table, metrics.owner_retries),
             conversation_reader: ConversationReader {
-                node: Arc::new(FakeCluster::default()),
+                node: Arc::new(DirectNode::new(FakeCluster::default(), FakeCluster::respond)),
                 permits: ReadPermits::new(metrics.conversations_truncated),
                 conversations_max: 1,
             },

@@ -27,7 +27,7 @@ async fn in_flight_send_completes_before_exit() {
     let (status, response) = sending.await.unwrap().unwrap();
     assert_eq!((status, process.exit_code().await), (200, Some(0)), "{response}");
     let stored: Vec<_> =
-        process.peers.state.message_log.lock().iter().map(|(.., id)| response["data"]["message_id"] == *id).collect();
+        process.peers.cluster.all_message_ids().iter().map(|id| response["data"]["message_id"] == *id).collect();
     assert_eq!(stored, [true], "the message that was answered, and no other");
 }
 

@@ -36,7 +36,7 @@ async fn requests_reach_workers_log_and_webhook() {
 
     let delivered = webhook_sink.wait_messages(|messages| messages.len() == 5).await.unwrap();
     assert_eq!(delivered.iter().map(|m| m["message_id"].as_i64().unwrap()).collect::<Vec<_>>(), ids);
-    eventually(|| (process.peers.state.cursors.lock().get(&("webhook".to_owned(), 0)) == Some(&5)).then_some(())).await;
+    eventually(|| (process.peers.cluster.cursor("webhook", 0, 0xffff) == Some(5)).then_some(())).await;
     let (status, page) = process.manager.get("/metrics").await.unwrap();
     assert_eq!(status, 200);
     assert!(page.contains("wk_api_webhook_messages_total{daemon=\"api\",slot=\"0\"} 5\n"), "{page}");
@@ -117,7 +117,7 @@ async fn failed_store_returns_an_error() {
     );
     process.peers.state.is_failing.store(false, Ordering::SeqCst);
     process.http.post_ok("/message/send", &send_body).await.unwrap();
-    assert_eq!(process.peers.state.message_log.lock().len(), 1);
+    assert_eq!(process.peers.cluster.all_message_ids().len(), 1);
     process.terminate();
     assert_eq!(process.exit_code().await, Some(0));
 }
@@ -137,7 +137,7 @@ async fn internal_request_succeeds_once_clients_are_allowed() {
     process.allow_clients().await;
     let response = pending_call.await.unwrap().unwrap();
     assert_eq!(response.status, 200, "{response:?}");
-    assert_eq!(process.peers.state.message_log.lock().len(), 1);
+    assert_eq!(process.peers.cluster.all_message_ids().len(), 1);
     process.terminate();
     assert_eq!(process.exit_code().await, Some(0));
 }

@@ -11,6 +11,8 @@ pub mod crash_copy;
 pub mod damage;
 pub mod debugger;
 pub mod disk;
+pub mod fake_cluster;
+pub mod fake_table;
 pub mod http;
 pub mod json_client;
 pub mod manager;
@@ -25,6 +27,7 @@ pub mod reload;
 pub mod reserved_port;
 pub mod sdk;
 pub mod shards;
+pub mod socket_server;
 pub mod systemd;
 pub mod webhook_sink;
 

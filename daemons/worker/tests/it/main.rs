@@ -3,7 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "a test ends where something it needs is missing")]
 
 mod chat;
-mod fake_cluster;
 mod fake_gateway;
 mod node;
 mod restarts;

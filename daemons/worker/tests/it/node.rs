@@ -12,14 +12,16 @@ use tokio_util::task::TaskTracker;
 use wk_link::outbox::Window;
 use wk_proto::node::v1 as pb;
 use wk_rpc::{ClusterDataClient, NodeTableWatch, Table};
+use wk_testkit::fake_cluster::FakeCluster;
 use wk_types::{Daemon, InstanceName, Pool};
 use wk_worker::service::{RunningPool, WorkerContext};
 
-use crate::fake_cluster::FakeCluster;
 use crate::fake_gateway::FakeGateway;
 
 /// Deadline for every wait.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) const RAFT_GROUPS: u32 = 4;
 
 /// A running worker.
 struct Worker {
@@ -54,7 +56,7 @@ impl TestNode {
         configure(&mut config);
         let table = watch::channel(Arc::new(Table::default())).0;
         let watch = NodeTableWatch::from_channel(table.subscribe());
-        let cluster = FakeCluster::default();
+        let cluster = FakeCluster::with_groups(RAFT_GROUPS as usize);
         let gateway = FakeGateway::start(watch, 77, &dir.path().join("gateway.sock"), window);
         let mut node = Self {
             cluster,

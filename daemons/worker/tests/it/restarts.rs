@@ -1,10 +1,12 @@
 //! Tests workers that crash or stop gracefully, and then start again.
 
 use wk_link::outbox::Window;
+use wk_rpc::Op;
+use wk_testkit::fake_cluster::Interception;
 use wk_types::{ChannelType, Pool, Reason};
 
 use crate::fake_gateway::{Ack, Client};
-use crate::node::{TestNode, eventually};
+use crate::node::{RAFT_GROUPS, TestNode, eventually};
 
 const PERSON: ChannelType = ChannelType::PERSON;
 
@@ -73,11 +75,11 @@ async fn push_worker_crash_loses_nothing() {
 #[tokio::test]
 async fn message_is_delivered_after_crash_before_append_reply() {
     let (mut node, u1, u2) = start().await;
-    node.cluster.0.lock().drop_append_replies = true;
+    node.cluster.intercept(|op| if matches!(op, Op::Append(_)) { Interception::LoseReply } else { Interception::Pass });
     send(&node, &u1, 1..=1);
     eventually(|| (node.cluster.message_ids("u2@u1", 1).len() == 1).then_some(())).await;
     node.kill(Pool::Channel);
-    node.cluster.0.lock().drop_append_replies = false;
+    node.cluster.intercept(|_| Interception::Pass);
     node.spawn(Pool::Channel);
     assert_all_delivered(&node, &u2, 1).await;
 }
@@ -110,10 +112,8 @@ async fn drain_delivers_everything_and_saves_cursors() {
     node.spawn(Pool::Channel);
     assert_all_delivered(&node, &u2, 50).await;
     node.stop(Pool::Channel).await;
-    let state = node.cluster.0.lock();
     let bucket = wk_types::Bucket::for_key("u2@u1").index();
-    let group = u32::from(bucket) % 4;
-    let last =
-        state.journal.keys().filter(|(entry_group, _)| *entry_group == group).map(|(_, index)| *index).max().unwrap();
-    assert!(state.cursors[&("dispatch".to_owned(), group, u32::from(bucket))] >= last);
+    let group = u32::from(bucket) % RAFT_GROUPS;
+    let last = node.cluster.last_journal_index(group).unwrap();
+    assert!(node.cluster.cursor("dispatch", group, bucket.into()).unwrap() >= last);
 }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use wk_link::item::{Body as _, EditNotice};
-use wk_link::record::{Message, encode_message};
+use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
 use wk_proto::node::v1 as node;
 use wk_rpc::{ClusterDataClient, NodeTableWatch, Table};
-use wk_types::features::{LEVEL_EDITS, to_wire_level};
+use wk_testkit::fake_cluster::{APPEND_TIME_S, FakeCluster};
+use wk_types::features::LEVEL_EDITS;
+use wk_types::{ChannelKey, ChannelType};
 use wk_worker::channel::stream::completion::{StreamEnd, complete_message};
-
-use crate::fake_cluster::FakeCluster;
 
 /// A cluster with a stream message.
 struct Fixture {
@@ -21,6 +22,10 @@ struct Fixture {
     client: ClusterDataClient,
     _table: watch::Sender<Arc<Table>>,
     _dir: tempfile::TempDir,
+}
+
+fn channel_key(channel: &pb::ChannelRef) -> ChannelKey {
+    ChannelKey::new(channel.id.as_str(), ChannelType(u8::try_from(channel.r#type).unwrap()))
 }
 
 async fn start_stream(payload: &[u8]) -> Fixture {
@@ -65,12 +70,10 @@ async fn start_stream_in(id: &str, channel_type: u32, payload: &[u8]) -> Fixture
         payload,
     };
     let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: "bot".into(), message_id: 7, deleted: false };
-    {
-        let mut cluster = cluster.0.lock();
-        cluster.features = to_wire_level(LEVEL_EDITS);
-        cluster.messages.insert((id.into(), channel_type), vec![(7, encode_message(&message).to_vec())]);
-        cluster.rows.insert((pb::Table::Stream.into(), "no".into(), 0), prost::Message::encode_to_vec(&row));
-    }
+    cluster.set_feature_level(LEVEL_EDITS);
+    cluster.append(&channel_key(&channel), &message);
+    let key = Some(pb::RowKey { table: pb::Table::Stream.into(), id: "no".into(), sub: 0 });
+    cluster.apply(Change::Put(pb::PutRow { key, value: prost::Message::encode_to_vec(&row) }));
     // The client learns the feature level of the cluster from the first reply.
     client.lookup(Vec::new()).await.unwrap();
     Fixture { channel, cluster, client, _table: table, _dir: dir }
@@ -83,7 +86,7 @@ impl Fixture {
         let completed =
             complete_message(&self.client, &StreamEnd { stream, text: text.into(), failed: false }).await.unwrap()?;
         // Other clients get the message as it is stored.
-        assert_eq!((completed.message_seq, completed.timestamp_s), (1, 1_700_000_000));
+        assert_eq!((completed.message_seq, completed.timestamp_s), (1, APPEND_TIME_S));
         assert_eq!(Message::decode(&completed.message).unwrap().payload, self.stored().0.as_bytes());
         let notice = completed.notice?;
         let notice = EditNotice::decode(&notice).unwrap();
@@ -97,9 +100,8 @@ impl Fixture {
 
     /// Payload and version of the message, and the number of edits.
     fn stored(&self) -> (String, u32, usize) {
-        let cluster = self.cluster.0.lock();
-        let (payload, version) = cluster.message(&(self.channel.id.clone(), self.channel.r#type), 7);
-        (String::from_utf8(payload).unwrap(), version, cluster.edits)
+        let (payload, version) = self.cluster.payload_and_version(&channel_key(&self.channel), 7).unwrap();
+        (String::from_utf8(payload).unwrap(), version, self.cluster.edit_count())
     }
 }
 
@@ -119,7 +121,7 @@ async fn concurrent_backend_edit_is_preserved() {
     let fixture = start_stream(br#"{"type":1,"content":""}"#).await;
     let recalled = br#"{"type":1,"content":""}"#;
     // Another owner has stored the end, and a backend edits the message between our read and our edit.
-    fixture.cluster.0.lock().competing_edits = vec![recalled];
+    fixture.cluster.add_competing_edit(recalled);
     assert_eq!(fixture.end_stream("a").await, None);
     // The message had ended with `stream.finish`. Now its text ends too.
     assert_eq!(fixture.end_stream("a").await, None);

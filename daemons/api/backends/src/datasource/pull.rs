@@ -261,12 +261,17 @@ fn log_failure(failure: &DatasourceError, channel_id: &str, channel_type: u8) {
 mod tests {
     use parking_lot::Mutex;
     use serde_json::Value;
-    use wk_business::fake_cluster::FakeCluster;
+    use wk_business::direct_node::DirectNode;
+    use wk_testkit::fake_cluster::FakeCluster;
 
     use super::*;
 
+    fn empty_node() -> Arc<DirectNode<FakeCluster>> {
+        Arc::new(DirectNode::new(FakeCluster::default(), FakeCluster::respond))
+    }
+
     /// Starts a backend whose responses the test can change, and creates a [`ChannelPuller`] that reads from it.
-    async fn start_puller(cluster: &Arc<FakeCluster>) -> (ChannelPuller, Arc<Mutex<Value>>) {
+    async fn start_puller(cluster: &Arc<DirectNode<FakeCluster>>) -> (ChannelPuller, Arc<Mutex<Value>>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         let responses: Arc<Mutex<Value>> = Arc::default();
@@ -292,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn empty_response_removes_no_members() {
-        let cluster = Arc::new(FakeCluster::default());
+        let cluster = empty_node();
         let (puller, responses) = start_puller(&cluster).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         let pull_with = async |subscribers: Value, denied: Value, info: Value| {
@@ -324,7 +329,7 @@ mod tests {
 
     #[tokio::test]
     async fn records_the_state_of_the_last_response() {
-        let (mut puller, responses) = start_puller(&Arc::new(FakeCluster::default())).await;
+        let (mut puller, responses) = start_puller(&empty_node()).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         *responses.lock() = json!({"getSubscribers": {"ann": 1}});
         assert!(puller.refresh(team).await.is_err() && puller.last_response.parse_error().is_some());
@@ -337,7 +342,7 @@ mod tests {
 
     #[tokio::test]
     async fn unknown_channel_is_neither_created_nor_reopened() {
-        let cluster = Arc::new(FakeCluster::default());
+        let cluster = empty_node();
         let (puller, responses) = start_puller(&cluster).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         let pull_with = async |subscribers: Value, info: Value| {

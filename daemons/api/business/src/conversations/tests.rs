@@ -4,8 +4,8 @@ use proptest::prelude::*;
 use wk_testkit::model::{ConversationModel, ConversationView};
 
 use super::*;
+use crate::direct_node::fixtures::{TestNode, group, test_node};
 use crate::dto::{Blob, CommandSync, CommandSyncAck, Conversation, ConversationSync, SyncByChannelsRequest, decode};
-use crate::fake_cluster::{FakeCluster, group};
 use crate::limits::{SYNC_BYTES_MAX, SYNC_CHANNELS_MAX};
 use crate::offline_commands;
 
@@ -52,7 +52,7 @@ fn step_strategy() -> impl Strategy<Value = Step> {
 
 /// The api on an in-memory cluster, and the model that gives the expected responses.
 struct Harness {
-    cluster: FakeCluster,
+    cluster: TestNode,
     permits: ReadPermits,
     model: ConversationModel,
 }
@@ -60,7 +60,7 @@ struct Harness {
 impl Harness {
     fn new(page_size: usize) -> Self {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
-        Self { cluster: FakeCluster::new(page_size), permits, model: ConversationModel::default() }
+        Self { cluster: test_node(page_size), permits, model: ConversationModel::default() }
     }
 
     /// Stores a message. For the first message of a personal chat, also creates the conversations, as the channel
@@ -329,7 +329,7 @@ async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
 
 #[tokio::test]
 async fn set_unread_by_seq_leaves_newer_messages_unread() {
-    let (cluster, channel) = (FakeCluster::new(0), group("a"));
+    let (cluster, channel) = (test_node(0), group("a"));
     (0..3).for_each(|_| cluster.store_message(&channel, "u1"));
     for (seen_seq, read) in
         [(Some(0), None), (Some(2), Some(2)), (Some(1), Some(2)), (Some(99), Some(3)), (None, Some(3))]
@@ -350,7 +350,7 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
 #[tokio::test]
 async fn mark_read_returns_unread_count_only_if_position_moved() {
     let (cluster, person_channel) =
-        (FakeCluster::default(), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
+        (test_node(0), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
     (0..5).for_each(|_| cluster.store_message(&person_channel, "ben"));
     let view = ChannelView { channel: person_channel, deleted_seq: 2 };
     let read = async |unread, seen_seq| mark_read_for_user(&cluster, "ann", &view, unread, seen_seq).await.unwrap();

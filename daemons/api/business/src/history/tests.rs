@@ -1,11 +1,11 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::fake_cluster::{FakeCluster, group};
+use crate::direct_node::fixtures::{TestNode, group, test_node};
 
 /// Log of the group `g1` with `last` messages. Each response has at most `page_size` of them.
-fn cluster_with_log(last: u64, page_size: usize) -> FakeCluster {
-    let cluster = FakeCluster::new(page_size);
+fn cluster_with_log(last: u64, page_size: usize) -> TestNode {
+    let cluster = test_node(page_size);
     (0..last).for_each(|_| cluster.store_message(&group("g1"), "u1"));
     cluster
 }
@@ -24,7 +24,7 @@ fn sync_request(start: u64, end: u64, limit: i64, pull_mode: i64) -> MessageSync
 }
 
 /// (sequences, more, start, end) of a response.
-fn run_sync(cluster: &FakeCluster, request: MessageSync) -> (Vec<u64>, u8, u64, u64) {
+fn run_sync(cluster: &TestNode, request: MessageSync) -> (Vec<u64>, u8, u64, u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let response = runtime.block_on(sync(cluster, request)).unwrap();
     let seqs = response.messages.iter().map(|m| m.message_seq).collect();

@@ -1,11 +1,45 @@
 //! Tests the cluster client: responses, refusals, deadlines, and the death of the cluster process.
 
+use std::path::Path;
 use std::time::Duration;
 
-use wk_proto::cluster::v1::{AllocIdsRequest, Code, ReadRequest};
+use tokio::sync::watch;
+use wk_proto::cluster::v1::{AllocIdsReply, AllocIdsRequest, Code, Error, IdLease, ReadRequest};
+use wk_rpc::client::ReplyResult;
 use wk_rpc::{CallError, ClusterDataClient, Op, table};
+use wk_testkit::TEST_TIMEOUT;
+use wk_testkit::fake_cluster::{FakeCluster, Interception};
+use wk_testkit::fake_table::FakeTable;
+use wk_testkit::socket_server::SocketServer;
 
-use crate::fake_servers::{ClusterServer, DEADLINE, TableServer, sample_table};
+use crate::sample_table;
+
+/// Starts a cluster that answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no response,
+/// and are counted in the returned value. A `Read` is answered only if that count is already above 0.
+fn start_cluster(socket: &Path) -> (SocketServer, watch::Sender<u32>) {
+    let cluster = FakeCluster::default();
+    let ignored_count = watch::Sender::new(0);
+    let counter = ignored_count.clone();
+    cluster.intercept(move |op| match op {
+        Op::AllocIds(AllocIdsRequest { owner: 13, .. }) => {
+            Interception::Refuse(Error { code: Code::Overloaded.into(), detail: "unlucky".into(), retry_after_ms: 5 })
+        }
+        Op::AllocIds(request) if request.owner % 2 == 0 => {
+            let lease = Some(IdLease { first: request.owner.cast_signed(), end: i64::MAX });
+            Interception::Reply(Box::new(ReplyResult::AllocIds(AllocIdsReply { lease })))
+        }
+        Op::Read(_) if *counter.borrow() > 0 => Interception::Pass,
+        _ => {
+            counter.send_modify(|count| *count += 1);
+            Interception::LoseRequest
+        }
+    });
+    (cluster.serve(socket), ignored_count)
+}
+
+async fn wait_for_ignored_request(ignored_count: &watch::Sender<u32>) {
+    tokio::time::timeout(TEST_TIMEOUT, ignored_count.subscribe().wait_for(|count| *count > 0)).await.unwrap().unwrap();
+}
 
 fn alloc(owner: u64) -> Op {
     Op::AllocIds(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
@@ -23,8 +57,8 @@ async fn alloc_ids(cluster: &ClusterDataClient, owner: u64) -> Result<i64, CallE
 async fn calls_return_responses_refusals_and_timeouts() {
     let dir = tempfile::tempdir().unwrap();
     let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
-    let _server = ClusterServer::start(&link);
-    let _table = TableServer::start(&node, sample_table(1, &link));
+    start_cluster(&link);
+    FakeTable::new(sample_table(1, &link)).serve(&node);
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     assert_eq!(alloc_ids(&cluster, 10).await.unwrap(), 10);
     match alloc_ids(&cluster, 13).await {
@@ -56,21 +90,22 @@ async fn restart_fails_pending_calls_and_serves_new_ones() {
     let node = dir.path().join("node.sock");
     let old = dir.path().join("c1.sock");
     let new = dir.path().join("c2.sock");
-    let mut first = ClusterServer::start(&old);
-    let table_server = TableServer::start(&node, sample_table(1, &old));
+    let (first, first_ignored) = start_cluster(&old);
+    let fake_table = FakeTable::new(sample_table(1, &old));
+    fake_table.serve(&node);
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
-        async move { cluster.call(alloc(7), DEADLINE).await }
+        async move { cluster.call(alloc(7), TEST_TIMEOUT).await }
     });
-    first.wait_for_ignored(1).await;
+    wait_for_ignored_request(&first_ignored).await;
     first.shutdown().await;
-    let _second = ClusterServer::start(&new);
-    table_server.tables.send_replace(sample_table(2, &new));
-    let outcome = tokio::time::timeout(DEADLINE, pending_call).await.unwrap().unwrap();
+    start_cluster(&new);
+    fake_table.table.send_replace(sample_table(2, &new));
+    let outcome = tokio::time::timeout(TEST_TIMEOUT, pending_call).await.unwrap().unwrap();
     assert!(matches!(outcome, Err(CallError::UnknownOutcome)), "{outcome:?}");
     // The next call waits for the new process.
-    assert_eq!(cluster.call(alloc(4), DEADLINE).await.map(|_| ()).map_err(|e| e.to_string()), Ok(()));
+    assert_eq!(cluster.call(alloc(4), TEST_TIMEOUT).await.map(|_| ()).map_err(|e| e.to_string()), Ok(()));
 }
 
 #[tokio::test]
@@ -79,21 +114,22 @@ async fn read_is_retried_after_restart() {
     let node = dir.path().join("node.sock");
     let old = dir.path().join("c1.sock");
     let new = dir.path().join("c2.sock");
-    let first = ClusterServer::start(&old);
-    let table_server = TableServer::start(&node, sample_table(1, &old));
+    let (_, first_ignored) = start_cluster(&old);
+    let fake_table = FakeTable::new(sample_table(1, &old));
+    fake_table.serve(&node);
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
         async move { cluster.read_messages(ReadRequest::default()).await }
     });
-    first.wait_for_ignored(1).await;
-    let second = ClusterServer::start(&new);
-    second.ignored_count.send_replace(1);
-    table_server.tables.send_replace(sample_table(2, &new));
-    let response = tokio::time::timeout(DEADLINE, pending_call).await.unwrap().unwrap();
+    wait_for_ignored_request(&first_ignored).await;
+    let (_, second_ignored) = start_cluster(&new);
+    second_ignored.send_replace(1);
+    fake_table.table.send_replace(sample_table(2, &new));
+    let response = tokio::time::timeout(TEST_TIMEOUT, pending_call).await.unwrap().unwrap();
     assert!(response.is_ok(), "{response:?}");
     // No response comes, so the deadline passes.
-    second.ignored_count.send_replace(0);
+    second_ignored.send_replace(0);
     assert!(matches!(cluster.read_messages(ReadRequest::default()).await, Err(CallError::UnknownOutcome)));
 }
 
@@ -101,13 +137,14 @@ async fn read_is_retried_after_restart() {
 async fn calls_continue_while_table_server_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
-    let _server = ClusterServer::start(&link);
-    let mut table_server = TableServer::start(&node, sample_table(1, &link));
+    start_cluster(&link);
+    let fake_table = FakeTable::new(sample_table(1, &link));
+    let table_server = fake_table.serve(&node);
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
-    tokio::time::timeout(DEADLINE, cluster.ready()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, cluster.ready()).await.unwrap();
     table_server.shutdown().await;
     // Calls continue with the last table.
     assert!(alloc_ids(&cluster, 2).await.is_ok());
-    table_server.listen();
+    fake_table.serve(&node);
     assert!(alloc_ids(&cluster, 2).await.is_ok());
 }

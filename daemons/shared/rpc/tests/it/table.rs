@@ -1,12 +1,23 @@
 //! Tests that the table watch follows changes, and reports stalls and epochs.
 
-use wk_proto::node::v1::State;
+use wk_proto::node::v1::{EpochReport, State};
 use wk_rpc::table;
+use wk_testkit::TEST_TIMEOUT;
+use wk_testkit::fake_table::FakeTable;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
-use crate::fake_servers::{DEADLINE, TableServer, sample_table};
+use crate::sample_table;
 
 const USER: Daemon = Daemon::Worker(Pool::User);
+
+async fn wait_for_reported_epoch(server: &FakeTable, epoch: u64) {
+    let expected = EpochReport { instance: "api@0".into(), incarnation: 9, epoch };
+    let mut epochs = server.epochs.subscribe();
+    tokio::time::timeout(TEST_TIMEOUT, epochs.wait_for(|epochs| epochs.last() == Some(&expected)))
+        .await
+        .unwrap()
+        .unwrap();
+}
 
 #[tokio::test]
 async fn follows_changes_and_reports_stalls() {
@@ -16,8 +27,9 @@ async fn follows_changes_and_reports_stalls() {
     let mut watch = table::watch(&sock, "api@0", 9);
     assert_eq!(watch.get().epoch, 0);
     // The server starts after the watch.
-    let server = TableServer::start(&sock, sample_table(3, &dir.path().join("c.sock")));
-    let first = tokio::time::timeout(DEADLINE, watch.changed()).await.unwrap();
+    let server = FakeTable::new(sample_table(3, &dir.path().join("c.sock")));
+    server.serve(&sock);
+    let first = tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
     assert_eq!((first.epoch, first.node_id.0), (3, 7));
     assert!(first.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1)]));
     let owner = first.owner(USER, Bucket::for_key("u1")).unwrap();
@@ -26,23 +38,23 @@ async fn follows_changes_and_reports_stalls() {
     let row = first.instance(cluster).unwrap();
     assert!(row.is_dialable() && row.incarnation == 3);
 
-    server.tables.send_modify(|t| t.instances[0].set_state(State::Backoff));
-    let next = tokio::time::timeout(DEADLINE, watch.changed()).await.unwrap();
+    server.table.send_modify(|t| t.instances[0].set_state(State::Backoff));
+    let next = tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
     assert!(!next.instance(cluster).unwrap().is_dialable());
 
-    watch.report_stall(cluster, 3, DEADLINE).await;
-    let stalls = server.stalls.lock().unwrap().clone();
+    watch.report_stall(cluster, 3, TEST_TIMEOUT).await;
+    let stalls = server.stalls.borrow().clone();
     assert_eq!((stalls.len(), stalls[0].reporter.as_str(), stalls[0].incarnation), (1, "api@0", 3));
 
     // Without ackers, an epoch counts as acknowledged when it arrives. With ackers, all must acknowledge it.
-    server.wait_for_epochs(|epochs| epochs.last() == Some(&("api@0".into(), 9, 3))).await;
+    wait_for_reported_epoch(&server, 3).await;
     let (one, other) = (watch.epoch_acker(), watch.epoch_acker());
-    server.tables.send_modify(|t| t.epoch = 4);
+    server.table.send_modify(|t| t.epoch = 4);
     watch.wait_for(|t| (t.epoch == 4).then_some(())).await;
     one.ack_epoch(4);
     assert_eq!((watch.acked_epoch(), server.epochs.borrow().len()), (Some(0), 1));
     other.ack_epoch(4);
-    server.wait_for_epochs(|epochs| epochs.last() == Some(&("api@0".into(), 9, 4))).await;
+    wait_for_reported_epoch(&server, 4).await;
 }
 
 #[test]

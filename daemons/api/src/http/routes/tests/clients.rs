@@ -8,7 +8,8 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::*;
 use crate::limits::{CLIENT_LIST_REQUESTS_MAX, CLIENT_REQUESTS_MAX};
-use wk_business::fake_cluster::FakeCluster;
+use wk_business::direct_node::DirectNode;
+use wk_testkit::fake_cluster::FakeCluster;
 
 /// Routes that name a channel.
 const CHANNEL_PATHS: [&str; 7] = [
@@ -22,7 +23,7 @@ const CHANNEL_PATHS: [&str; 7] = [
 ];
 
 struct ClientPort {
-    node: Arc<FakeCluster>,
+    node: Arc<DirectNode<FakeCluster>>,
     request_gate: RequestGate,
     router: Router,
 }
@@ -38,7 +39,8 @@ impl ClientPort {
     }
 
     async fn with_config(config: Config) -> Self {
-        let (node, api) = (Arc::new(FakeCluster::default()), test_server(config).api);
+        let node = Arc::new(DirectNode::new(FakeCluster::default(), FakeCluster::respond));
+        let api = test_server(config).api;
         let api = Api::from(ApiState { node: Arc::clone(&node) as Arc<dyn Node>, ..ApiState::clone(&api) });
         let port = Self {
             request_gate: api.request_gate.clone(),

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::http::Api;
+use wk_testkit::load::plan::Rng;
 use wk_testkit::node::{Node, NodeOptions};
 
-use crate::plan::Rng;
 use crate::report::print_report;
 
 /// Number of users that log in again and again. Half of them stay connected with a web client.

@@ -18,21 +18,23 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use tokio::task::JoinHandle;
 use wk_config::Env;
+use wk_testkit::load::Load;
+use wk_testkit::load::check::Violation;
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::recorder::Recorder;
 use wk_testkit::network::Network;
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::check::Violation;
 use crate::cluster::faults::Fault;
 use crate::cluster::harness::{ConfigStyle, NODE_COUNT, TestCluster, machine_number, node_id};
 use crate::cluster::reader::ReadFindings;
 use crate::cluster::stall_monitor::StallMonitor;
 use crate::faults::RecoveryTimes;
-use crate::load::{Load, start_sink, webhook_config};
-use crate::plan::LoadPlan;
-use crate::recorder::Recorder;
+use crate::model_workload::ModelWorkloads;
 use crate::report::{self, fault_impact, print_report};
 use crate::scenarios::ScenarioRun;
 use crate::single_node::IDLE_TIMEOUT;
+use crate::sink::{start_sink, webhook_config};
 
 /// Faults in their order. The first ones, one of each kind, are part of every run.
 const FAULTS: [Fault; 24] = [
@@ -121,6 +123,7 @@ pub(crate) async fn run_with_delays(run: &ScenarioRun) -> anyhow::Result<()> {
 struct ClusterStorm {
     recorder: Arc<Recorder>,
     load: Load,
+    workloads: ModelWorkloads,
     reader: JoinHandle<anyhow::Result<ReadFindings>>,
     _sink: Arc<WebhookSink>,
     cluster: TestCluster,
@@ -144,8 +147,9 @@ impl ClusterStorm {
         let cluster = TestCluster::start(network, config_style, with_disks, &webhook_config(&sink)).await?;
         let load = Load::spawn(&recorder, cluster.backend_api()?, &cluster.resolver()?, run.seed).await;
         let load = load.map_err(|err| err.context(cluster.log_tail()))?;
+        let workloads = ModelWorkloads::spawn(&recorder, &cluster.backend_api()?, run.seed);
         let reader = tokio::spawn(reader::run(Arc::clone(&recorder), cluster.reader_apis()?));
-        Ok(Some(Self { recorder, load, reader, _sink: sink, cluster }))
+        Ok(Some(Self { recorder, load, workloads, reader, _sink: sink, cluster }))
     }
 
     /// Ends the load. Fails with the details if there was a `failure`, or if a guarantee was broken.
@@ -312,7 +316,7 @@ async fn check_results(
     run: &ScenarioRun,
     recoveries: &[RecoveryTimes],
 ) -> anyhow::Result<()> {
-    let ClusterStorm { cluster, recorder, load, reader, .. } = storm;
+    let ClusterStorm { cluster, recorder, load, workloads, reader, .. } = storm;
     let mut findings = load.drain_and_check(IDLE_TIMEOUT).await?;
     let reads = reader.await??;
     print_report(&format!(
@@ -325,7 +329,7 @@ async fn check_results(
         let serving = cluster.wait_in_sync().await?;
         cluster.nodes[serving].wkctl_ok(&["conversations", "rebuild"]).await.map(drop)
     };
-    if let Err(err) = load.finish_workloads(rebuild).await {
+    if let Err(err) = workloads.finish(rebuild).await {
         findings.violations.push(Violation::ConversationMismatch { reason: format!("{err:#}") });
     }
     print_report(&format!(

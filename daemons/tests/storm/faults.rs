@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use wk_proto::node::v1::State;
+use wk_testkit::load::plan::Rng;
 
-use crate::plan::Rng;
 use crate::single_node::Storm;
 
 /// A process that hangs is detected, killed and replaced within this time. It takes 3 s on an idle machine. If only the

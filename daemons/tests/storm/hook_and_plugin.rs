@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
+use wk_testkit::load::plan::{LoadPlan, Rng};
 use wk_testkit::moderator::FakeModerator;
 use wk_testkit::node::Node;
 use wk_testkit::plugin::PluginProcess;
 
 use crate::faults::{Fault, inject_fault};
-use crate::plan::{LoadPlan, Rng};
 use crate::scenarios::ScenarioRun;
 
 /// (channel, sequence) of a message.

@@ -2,9 +2,9 @@
 //! other scenarios would prove nothing.
 
 use anyhow::{Context as _, ensure};
+use wk_testkit::load::plan::{LoadPlan, Rng};
 
 use crate::faults::{Fault, inject_fault};
-use crate::plan::{LoadPlan, Rng};
 use crate::report;
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;

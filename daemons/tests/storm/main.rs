@@ -7,33 +7,26 @@
 //! named, and so do `copies` and `growth`. `nodes`, `original`, `damage`, `half_broken`, `delays`, `copies` and
 //! `growth` need root. All but the last take `--fault NAME` and `--limit MS`.
 //!
-//! Modules: `plan` generates all participants from the seed. `load_sources` has the connections and backends that
-//! record what they see. `model_workload` has users whose conversations are checked against a model. `load` runs all of
-//! these, and `recorder` holds their records. `faults` injects the faults, `check` compares the records with the
-//! history, and `report` prints the result.
+//! The load and its checker are [`wk_testkit::load`]. Beside it, `model_workload` has users whose conversations are
+//! checked against a model, and `sink` records the webhooks. `faults` injects the faults, and `report` prints the
+//! result.
 //!
 //! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and
 //! operators can see.
 
-mod check;
 mod churn;
 mod cluster;
 mod edit_model;
-mod endpoint;
 mod faults;
 mod hook_and_plugin;
 mod injected_bugs;
-mod load;
-mod load_sources;
 mod model_workload;
-mod plan;
 mod poison;
-mod recorder;
-mod records;
 mod reexec_faults;
 mod report;
 mod scenarios;
 mod single_node;
+mod sink;
 mod streams;
 
 use tokio::sync::Mutex;

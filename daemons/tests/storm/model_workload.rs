@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 use wk_testkit::http::Api;
+use wk_testkit::load::plan::Rng;
+use wk_testkit::load::recorder::{Phase, Recorder};
 use wk_testkit::model::{ConversationModel, ConversationView};
 use wk_types::channel::{person_channel_id, person_peer, split_person_id};
 use wk_types::{ChannelKey, ChannelType};
 
 use crate::edit_model::{EditModel, actual_texts};
-use crate::plan::Rng;
-use crate::recorder::{Phase, Recorder};
+use crate::report::print_report;
 
 /// Prefix of the uids and groups.
 pub(crate) const ID_PREFIX: &str = "circle";
@@ -40,6 +42,34 @@ pub(crate) struct ModelWorkload {
     timeout: Duration,
     /// Number of operations.
     pub operation_count: u64,
+}
+
+/// All model workloads of a storm.
+pub(crate) struct ModelWorkloads(JoinSet<anyhow::Result<ModelWorkload>>);
+
+impl ModelWorkloads {
+    /// Starts the workloads of the plan. They run while the load sends.
+    pub(crate) fn spawn(recorder: &Arc<Recorder>, api: &Api, seed: u64) -> Self {
+        let plan = &recorder.plan;
+        let run = |index| ModelWorkload::new(index, api.clone(), seed, plan.retry_timeout).run(Arc::clone(recorder));
+        Self((0..plan.model_workload_count).map(run).collect())
+    }
+
+    /// Waits for all workloads and checks their data. Then runs `rebuild`, which creates missing conversations, and
+    /// checks again: the rebuild must change nothing.
+    pub(crate) async fn finish(&mut self, rebuild: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+        let mut workloads = Vec::new();
+        while let Some(workload) = self.0.join_next().await {
+            workloads.push(workload??);
+        }
+        rebuild.await?;
+        for workload in &mut workloads {
+            workload.check_all().await.context("after a rebuild")?;
+        }
+        let operations: u64 = workloads.iter().map(|workload| workload.operation_count).sum();
+        print_report(&format!("{operations} operations on conversations and commands"));
+        Ok(())
+    }
 }
 
 impl ModelWorkload {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use wk_testkit::client::{Ack, Client, Event, Login};
+use wk_testkit::load::plan::LoadPlan;
 
-use crate::plan::LoadPlan;
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
 

@@ -8,9 +8,9 @@ use anyhow::{Context as _, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::NamedTempFile;
+use wk_testkit::load::plan::{LoadPlan, Rng};
 
 use crate::faults::{ACK_TIMEOUT, RecoveryTimes};
-use crate::plan::{LoadPlan, Rng};
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
 

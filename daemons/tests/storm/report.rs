@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use crate::check::CheckFindings;
+use wk_testkit::load::check::CheckFindings;
+use wk_testkit::load::records::SourceRecord;
+
 use crate::faults::RecoveryTimes;
-use crate::records::SourceRecord;
 
 /// Maximum number of printed violations of each kind.
 const EXAMPLES_MAX: usize = 5;

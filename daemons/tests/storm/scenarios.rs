@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use wk_config::Env;
 use wk_proto::supervisor::v1::Snapshot;
+use wk_testkit::load::plan::{LoadPlan, Rng};
 use wk_testkit::node::Node;
 
 use crate::faults::{ACK_TIMEOUT, Fault, RecoveryTimes, inject_fault};
-use crate::plan::{LoadPlan, Rng};
 use crate::report;
 use crate::single_node::Storm;
 

@@ -6,14 +6,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use wk_testkit::load::Load;
+use wk_testkit::load::check::{CheckFindings, Violation};
+use wk_testkit::load::endpoint::{Endpoint, EndpointResolver};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::recorder::Recorder;
+use wk_testkit::load::records::SourceRecord;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::check::{CheckFindings, Violation};
-use crate::endpoint::{Endpoint, EndpointResolver};
-use crate::load::{Load, start_sink, webhook_config};
-use crate::plan::LoadPlan;
-use crate::recorder::Recorder;
+use crate::model_workload::ModelWorkloads;
+use crate::sink::{start_sink, webhook_config};
 
 /// Time without a new record after which missing messages count as lost. It is longer than one webhook retry (10 s
 /// without an answer).
@@ -27,6 +30,7 @@ pub(crate) struct Storm {
     pub sink: Arc<WebhookSink>,
     pub recorder: Arc<Recorder>,
     load: Load,
+    workloads: ModelWorkloads,
 }
 
 impl Storm {
@@ -52,7 +56,8 @@ impl Storm {
         let load = Load::spawn(&recorder, node.api().await?, &EndpointResolver::Single(endpoint), seed)
             .await
             .map_err(|e| e.context(node.log_tail()))?;
-        Ok(Self { node, sink, recorder, load })
+        let workloads = ModelWorkloads::spawn(&recorder, &node.api().await?, seed);
+        Ok(Self { node, sink, recorder, load, workloads })
     }
 
     /// Stops the sending, waits until all messages have arrived (or there is no more progress), and checks the records.
@@ -71,7 +76,7 @@ impl Storm {
             self.load.drain_and_check(idle_timeout).await.map_err(|e| e.context(self.node.log_tail()))?;
         if check_workloads {
             let rebuild = async { self.node.wkctl_ok(&["conversations", "rebuild"]).await.map(drop) };
-            if let Err(err) = self.load.finish_workloads(rebuild).await {
+            if let Err(err) = self.workloads.finish(rebuild).await {
                 findings.violations.push(Violation::ConversationMismatch { reason: format!("{err:#}") });
             }
         }
@@ -94,6 +99,6 @@ impl Storm {
 /// Result of a storm.
 pub(crate) struct StormOutcome {
     pub findings: CheckFindings,
-    pub sources: Vec<crate::records::SourceRecord>,
+    pub sources: Vec<SourceRecord>,
     pub node: Node,
 }

@@ -15,6 +15,7 @@ pub mod fake_cluster;
 pub mod fake_table;
 pub mod http;
 pub mod json_client;
+pub mod load;
 pub mod manager;
 pub mod model;
 pub mod moderator;

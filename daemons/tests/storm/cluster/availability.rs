@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
 use serde_json::json;
+use wk_testkit::load::recorder::Recorder;
 use wk_types::Bucket;
 
 use crate::cluster::harness::{POLL_INTERVAL, TestCluster};
-use crate::load::PROBE_UID;
-use crate::recorder::Recorder;
+use crate::sink::PROBE_UID;
 
 /// A request may wait at the broken node for longer than the recovery takes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use wk_testkit::damage::{FileFault, damage_table};
+use wk_testkit::load::recorder::Recorder;
 use wk_testkit::node::Node;
 use wk_testkit::shards::{HomeCounts, wait_home_counts};
 use wk_testkit::wait_until;
 
 use crate::cluster::delays::{LONG_ROUND_TRIP, SLOW_SYNC, SUPPORTED_ROUND_TRIP};
 use crate::cluster::harness::{NODE_COUNT, TestCluster, machine_number, node_id};
-use crate::recorder::Recorder;
 
 /// Shortest time for which a node hangs, even if another one serves sooner.
 const HANG_DURATION: Duration = Duration::from_secs(8);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::shards::wait_home_counts;
 
 use crate::cluster::harness::{ConfigStyle, NODE_COUNT, node_id};
 use crate::cluster::{ACK_TIMEOUT, ClusterStorm, RETRY_TIMEOUT};
 use crate::faults::RecoveryTimes;
-use crate::plan::LoadPlan;
 use crate::report::print_report;
 use crate::scenarios::ScenarioRun;
 

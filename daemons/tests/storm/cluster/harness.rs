@@ -15,6 +15,8 @@ use wk_rpc::{ClusterDataClient, Op};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::disk::SimulatedDisk;
 use wk_testkit::http::Api;
+use wk_testkit::load::endpoint::EndpointResolver;
+use wk_testkit::load::plan::{ChannelSpec, LoadPlan};
 use wk_testkit::network::{Machine, Network, SlowLink};
 use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
 use wk_testkit::shards::{wait_home_counts, wait_spread};
@@ -22,8 +24,6 @@ use wk_types::channel::person_channel_id;
 
 use crate::cluster::compose_setup::{self, Proxy};
 use crate::cluster::send_plugin;
-use crate::endpoint::EndpointResolver;
-use crate::plan::{ChannelSpec, LoadPlan};
 
 /// Number of nodes at the start. Clients and backends use only these.
 pub(super) const NODE_COUNT: usize = 3;

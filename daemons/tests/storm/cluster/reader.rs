@@ -8,12 +8,12 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use wk_testkit::http::Api;
+use wk_testkit::load::check::Violation;
+use wk_testkit::load::parse_history_entry;
+use wk_testkit::load::recorder::{Phase, Recorder};
+use wk_testkit::load::records::AckedMessage;
 
-use crate::check::Violation;
 use crate::cluster::harness::node_id;
-use crate::load::parse_history_entry;
-use crate::recorder::{Phase, Recorder};
-use crate::records::AckedMessage;
 use crate::scenarios::ScenarioRun;
 
 /// Largest number of reads in flight at one node. Further messages are skipped, because a late read proves nothing.

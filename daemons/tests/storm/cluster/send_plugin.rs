@@ -7,10 +7,9 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wk_testkit::http::Api;
-
-use crate::check::Violation;
-use crate::load::parse_history_entry;
-use crate::plan::LoadPlan;
+use wk_testkit::load::check::Violation;
+use wk_testkit::load::parse_history_entry;
+use wk_testkit::load::plan::LoadPlan;
 
 /// Configuration with which no message may bypass the plugin.
 pub(super) const CONFIG: &str = "plugin:\n  required: [wk.plugin.stamp]\n  warmup: 0s\n  timeout: 2s";

@@ -1,20 +1,22 @@
-//! Participants of a storm: users, connections, channels and their members, all generated from the seed.
+//! Participants of a load: users, connections, channels and their members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_testkit::TEST_TIMEOUT;
+use crate::TEST_TIMEOUT;
 
-/// Random number generator (splitmix64). The same seed gives the same storm on every machine.
+/// Random number generator (splitmix64). The same seed gives the same numbers on every machine.
 #[derive(Debug, Clone)]
-pub(crate) struct Rng(u64);
+pub struct Rng(u64);
 
 impl Rng {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// Creates a generator.
+    pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    pub(crate) fn next(&mut self) -> u64 {
+    /// The next number.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,11 +25,12 @@ impl Rng {
     }
 
     /// A number below `bound` (which is not 0).
-    pub(crate) fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound as u64).unwrap_or(0)
+    pub fn below(&mut self, bound: usize) -> usize {
+        usize::try_from(self.next_u64() % bound as u64).unwrap_or(0)
     }
 
-    pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
+    /// Puts the items in a random order.
+    pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for index in (1..items.len()).rev() {
             items.swap(index, self.below(index + 1));
         }
@@ -36,7 +39,7 @@ impl Rng {
 
 /// Protocol of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub enum Protocol {
     /// Binary protocol of this version over TCP.
     Binary(u8),
     /// JSON-RPC over WebSocket.
@@ -45,10 +48,12 @@ pub(crate) enum Protocol {
 
 /// One connection.
 #[derive(Debug, Clone)]
-pub(crate) struct ConnSpec {
+pub struct ConnSpec {
     /// Index of the user.
     pub user: usize,
+    /// Device class of the login.
     pub device_flag: u8,
+    /// Protocol and transport.
     pub protocol: Protocol,
     /// The connection logs in and then never reads. It has no guarantees, and may be closed.
     pub is_stuck: bool,
@@ -56,15 +61,23 @@ pub(crate) struct ConnSpec {
 
 /// One channel.
 #[derive(Debug, Clone)]
-pub(crate) enum ChannelSpec {
+pub enum ChannelSpec {
     /// Two users.
     Person(usize, usize),
-    /// A group. `members` have a connection, and the `offline_members` members have none.
-    Group { id: String, members: Vec<usize>, offline_members: Vec<String> },
+    /// A group.
+    Group {
+        /// Channel id.
+        id: String,
+        /// Users with a connection.
+        members: Vec<usize>,
+        /// Uids of the members without a connection.
+        offline_members: Vec<String>,
+    },
 }
 
 impl ChannelSpec {
-    pub(crate) fn has_member(&self, user: usize) -> bool {
+    /// Whether the user with this index is a member.
+    pub fn has_member(&self, user: usize) -> bool {
         match self {
             Self::Person(a, b) => *a == user || *b == user,
             Self::Group { members, .. } => members.contains(&user),
@@ -72,7 +85,7 @@ impl ChannelSpec {
     }
 
     /// First user of the channel.
-    pub(crate) fn first_member(&self) -> usize {
+    pub fn first_member(&self) -> usize {
         match self {
             Self::Person(a, _) => *a,
             Self::Group { members, .. } => members.first().copied().unwrap_or(0),
@@ -80,12 +93,15 @@ impl ChannelSpec {
     }
 }
 
-/// Plan of a storm. A *source* is a connection, or a backend that sends through the API. Backends are numbered after
+/// Plan of a load. A *source* is a connection, or a backend that sends through the API. Backends are numbered after
 /// the connections.
 #[derive(Debug, Clone)]
-pub(crate) struct LoadPlan {
+pub struct LoadPlan {
+    /// Uids. Other fields refer to a user by its index here.
     pub users: Vec<String>,
+    /// Connections. Each is a source.
     pub conns: Vec<ConnSpec>,
+    /// Channels. Records refer to a channel by its index here.
     pub channels: Vec<ChannelSpec>,
     /// Number of sources that send through the API.
     pub backend_count: usize,
@@ -93,7 +109,7 @@ pub(crate) struct LoadPlan {
     pub allows_reconnect: bool,
     /// After a reconnect, clients also read the history, so that no message may be missing.
     pub fetches_missed: bool,
-    /// Number of closed sets of users whose conversations are checked.
+    /// Number of closed sets of users whose conversations a storm checks beside this load.
     pub model_workload_count: usize,
     /// Mean time between two sends of one connection.
     pub send_interval: Duration,
@@ -117,19 +133,19 @@ impl LoadPlan {
     /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send
     /// about 1,600 messages per second, which does not saturate the machine. So any pause comes from the server, not
     /// from overload.
-    pub(crate) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         let size = PlanSize { users: 48, conns: 64, person_channels: 120, groups: 80, backends: 2, model_workloads: 6 };
         Self::with_size(seed, &size, Duration::from_millis(40))
     }
 
     /// About a fifth of [`LoadPlan::new`], for a machine that runs three nodes.
-    pub(crate) fn small(seed: u64) -> Self {
+    pub fn small(seed: u64) -> Self {
         let size = PlanSize { users: 15, conns: 20, person_channels: 24, groups: 12, backends: 1, model_workloads: 1 };
         Self { allows_reconnect: true, fetches_missed: true, ..Self::with_size(seed, &size, Duration::from_millis(60)) }
     }
 
     /// 32 connections that send about 1,000 messages per second to 36 channels, without waiting for responses.
-    pub(crate) fn open_loop(seed: u64) -> Self {
+    pub fn open_loop(seed: u64) -> Self {
         let size = PlanSize { users: 24, conns: 32, person_channels: 24, groups: 12, backends: 1, model_workloads: 0 };
         Self { in_flight_max: usize::MAX, ..Self::with_size(seed, &size, Duration::from_millis(30)) }
     }
@@ -180,7 +196,7 @@ impl LoadPlan {
     }
 
     /// Adds a user whose only connection never reads, as a member of every fourth group.
-    pub(crate) fn add_stuck_user(&mut self) {
+    pub fn add_stuck_user(&mut self) {
         let user = self.users.len();
         self.users.push("stuck".into());
         self.conns.push(ConnSpec { user, device_flag: 0, protocol: Protocol::Binary(5), is_stuck: true });
@@ -193,12 +209,13 @@ impl LoadPlan {
         }
     }
 
-    pub(crate) fn source_count(&self) -> usize {
+    /// Number of connections and backends.
+    pub fn source_count(&self) -> usize {
         self.conns.len() + self.backend_count
     }
 
     /// Returns channel id and type as `user` sees them.
-    pub(crate) fn channel_for_user(&self, channel: usize, user: usize) -> (String, u8) {
+    pub fn channel_for_user(&self, channel: usize, user: usize) -> (String, u8) {
         match &self.channels[channel] {
             ChannelSpec::Person(a, b) => (self.users[if *a == user { *b } else { *a }].clone(), 1),
             ChannelSpec::Group { id, .. } => (id.clone(), 2),
@@ -206,20 +223,20 @@ impl LoadPlan {
     }
 
     /// The channels a user can send to.
-    pub(crate) fn user_channels(&self, user: usize) -> Vec<usize> {
+    pub fn user_channels(&self, user: usize) -> Vec<usize> {
         (0..self.channels.len()).filter(|&c| self.channels[c].has_member(user)).collect()
     }
 
     /// Returns the connections that must receive a message from `source` to `channel`: all connections of all members,
     /// except for the sending one.
-    pub(crate) fn receivers(&self, channel: usize, source: usize) -> impl Iterator<Item = usize> + '_ {
+    pub fn receivers(&self, channel: usize, source: usize) -> impl Iterator<Item = usize> + '_ {
         let channel = &self.channels[channel];
         (0..self.conns.len())
             .filter(move |&n| n != source && !self.conns[n].is_stuck && channel.has_member(self.conns[n].user))
     }
 
     /// Whether a channel's messages also go to a connection that never reads.
-    pub(crate) fn has_stuck_member(&self, channel: usize) -> bool {
+    pub fn has_stuck_member(&self, channel: usize) -> bool {
         self.conns.iter().any(|c| c.is_stuck && self.channels[channel].has_member(c.user))
     }
 }

@@ -1,8 +1,8 @@
 //! Tests the checker with made-up records: a clean run passes, and each kind of violation is found.
 
 use super::*;
-use crate::plan::{ChannelSpec, ConnSpec, Protocol};
-use crate::records::{Delivery, SendResponse, SentMessage};
+use crate::load::plan::{ChannelSpec, ConnSpec, Protocol};
+use crate::load::records::{Delivery, SendResponse, SentMessage};
 
 /// Ann (two devices), Ben and Cat; a person channel and a group; one backend.
 struct FakeRun {

@@ -6,15 +6,15 @@ use std::fmt;
 use wk_base::clock::micros;
 use wk_types::limits::SEND_DEADLINE;
 
-use crate::plan::LoadPlan;
-use crate::records::{HistoryEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
+use crate::load::plan::LoadPlan;
+use crate::load::records::{HistoryEntry, MessageKey, SentMessage, SourceRecord, WebhookRecord};
 
 #[cfg(test)]
 mod tests;
 
 /// All records of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RunRecords<'a> {
+pub struct RunRecords<'a> {
     pub plan: &'a LoadPlan,
     /// By source number.
     pub sources: &'a [SourceRecord],
@@ -25,7 +25,7 @@ pub(crate) struct RunRecords<'a> {
 
 /// A broken guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Violation {
+pub enum Violation {
     /// A connection ended too early.
     ConnectionEnded { source: usize, reason: String },
     /// A send got no answer.
@@ -72,12 +72,12 @@ pub(crate) enum Violation {
 
 impl Violation {
     /// Whether the violation may disappear, because the message may still be on its way.
-    pub(crate) fn may_be_transient(&self) -> bool {
+    pub fn may_be_transient(&self) -> bool {
         matches!(self, Self::NotDelivered { .. } | Self::WebhookMissing { .. } | Self::NoResponse(_))
     }
 
     /// Name of the kind, for counting.
-    pub(crate) fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> &'static str {
         match self {
             Self::ConnectionEnded { .. } => "connection ended",
             Self::NoResponse(_) => "unanswered",
@@ -112,7 +112,7 @@ impl fmt::Display for Violation {
 
 /// Numbers of messages, for the report.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct MessageCounts {
+pub struct MessageCounts {
     pub sent: u64,
     pub acked: u64,
     /// Sends that were refused with reason 15, which a fault may cause.
@@ -127,14 +127,14 @@ pub(crate) struct MessageCounts {
 
 /// Result of the checker.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CheckFindings {
+pub struct CheckFindings {
     pub violations: Vec<Violation>,
     pub counts: MessageCounts,
 }
 
 impl CheckFindings {
     /// Number of violations of each kind.
-    pub(crate) fn counts_by_kind(&self) -> Vec<(&'static str, usize)> {
+    pub fn counts_by_kind(&self) -> Vec<(&'static str, usize)> {
         let mut kinds: Vec<(&'static str, usize)> = Vec::new();
         for violation in &self.violations {
             match kinds.iter_mut().find(|(kind, _)| *kind == violation.kind()) {
@@ -150,7 +150,7 @@ impl CheckFindings {
 const SYSTEM_ERROR: u8 = 15;
 
 /// Checks all guarantees.
-pub(crate) fn check(records: &RunRecords<'_>) -> CheckFindings {
+pub fn check(records: &RunRecords<'_>) -> CheckFindings {
     let mut findings = CheckFindings::default();
     let stored = check_histories(records, &mut findings);
     check_responses(records, &stored, &mut findings);
@@ -344,5 +344,6 @@ fn find_sent<'a>(records: &RunRecords<'a>, key: MessageKey) -> Option<&'a SentMe
 }
 
 fn is_acked(records: &RunRecords<'_>, key: MessageKey) -> bool {
-    find_sent(records, key).is_some_and(|s| s.responses.first().is_some_and(crate::records::SendResponse::is_success))
+    find_sent(records, key)
+        .is_some_and(|s| s.responses.first().is_some_and(crate::load::records::SendResponse::is_success))
 }

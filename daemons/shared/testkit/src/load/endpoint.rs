@@ -7,32 +7,38 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::Value;
-use wk_testkit::http::Api;
+
+use crate::http::Api;
 
 /// Time without an answer after which a connection checks whether its node still serves clients.
-pub(crate) const PROBE_AFTER_SILENCE: Duration = Duration::from_secs(1);
+pub(super) const PROBE_AFTER_SILENCE: Duration = Duration::from_secs(1);
 /// Interval of these checks.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Failed checks after which the node counts as down.
-pub(crate) const PROBE_FAILURES_MAX: usize = 5;
+pub(super) const PROBE_FAILURES_MAX: usize = 5;
 
 /// Addresses of both listeners of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
+    /// Index of the node.
     pub node: usize,
+    /// Address for the binary protocol.
     pub tcp: SocketAddr,
+    /// URL for JSON-RPC.
     pub ws: String,
 }
 
 /// Addresses of a server with one or several nodes.
 #[derive(Debug, Clone)]
-pub(crate) enum EndpointResolver {
+pub enum EndpointResolver {
     /// A single node.
     Single(Endpoint),
     /// Several nodes. Each is asked for its own address, one after the other.
     Routed {
+        /// API of each node.
         nodes: Arc<[Api]>,
+        /// API from which clients read the messages that they have missed.
         history_api: Api,
         /// All nodes return the address of one proxy, which passes connections to any of them.
         has_shared_proxy: bool,
@@ -41,7 +47,7 @@ pub(crate) enum EndpointResolver {
 
 impl EndpointResolver {
     /// Returns the address for a connection. Each `attempt` asks another node.
-    pub(crate) async fn resolve(&self, attempt: usize) -> anyhow::Result<Endpoint> {
+    pub(super) async fn resolve(&self, attempt: usize) -> anyhow::Result<Endpoint> {
         match self {
             Self::Single(endpoint) => Ok(endpoint.clone()),
             Self::Routed { nodes, .. } => query_route(nodes, self.node_of(attempt)).await,
@@ -49,7 +55,7 @@ impl EndpointResolver {
     }
 
     /// Returns the node that is asked in this attempt.
-    pub(crate) fn node_of(&self, attempt: usize) -> usize {
+    pub(super) fn node_of(&self, attempt: usize) -> usize {
         match self {
             Self::Single(endpoint) => endpoint.node,
             Self::Routed { nodes, .. } => attempt % nodes.len(),
@@ -57,7 +63,7 @@ impl EndpointResolver {
     }
 
     /// Whether the node of this address still answers `/route`.
-    pub(crate) async fn is_reachable(&self, endpoint: &Endpoint) -> bool {
+    pub(super) async fn is_reachable(&self, endpoint: &Endpoint) -> bool {
         match self {
             Self::Single(_) => true,
             Self::Routed { nodes, has_shared_proxy: false, .. } => query_route(nodes, endpoint.node).await.is_ok(),
@@ -67,7 +73,7 @@ impl EndpointResolver {
     }
 
     /// Waits until the node has failed several checks.
-    pub(crate) async fn wait_unreachable(&self, endpoint: &Endpoint) {
+    pub(super) async fn wait_unreachable(&self, endpoint: &Endpoint) {
         if !matches!(self, Self::Routed { has_shared_proxy: false, .. }) {
             return pending().await;
         }
@@ -80,7 +86,7 @@ impl EndpointResolver {
     }
 
     /// Returns the API for the history, from which missed messages are read.
-    pub(crate) fn history_api(&self) -> Option<&Api> {
+    pub(super) fn history_api(&self) -> Option<&Api> {
         match self {
             Self::Single(_) => None,
             Self::Routed { history_api, .. } => Some(history_api),

@@ -8,14 +8,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use wk_testkit::client::{Client, Event, Login, Message};
-use wk_testkit::http::Api;
-use wk_testkit::json_client::JsonClient;
 
-use crate::endpoint::{Endpoint, EndpointResolver, PROBE_AFTER_SILENCE, PROBE_FAILURES_MAX, PROBE_INTERVAL};
-use crate::plan::{LoadPlan, Protocol, Rng};
-use crate::recorder::{Phase, Recorder};
-use crate::records::{Delivery, MessageKey};
+use crate::client::{Client, Event, Login, Message};
+use crate::http::Api;
+use crate::json_client::JsonClient;
+use crate::load::endpoint::{Endpoint, EndpointResolver, PROBE_AFTER_SILENCE, PROBE_FAILURES_MAX, PROBE_INTERVAL};
+use crate::load::plan::{LoadPlan, Protocol, Rng};
+use crate::load::recorder::{Phase, Recorder};
+use crate::load::records::{Delivery, MessageKey};
 
 /// Mean time between two messages of a backend.
 const BACKEND_SEND_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,14 +38,14 @@ const IN_FLIGHT_WINDOW_US: u64 = 2_000_000;
 
 /// A logged-in connection of either kind.
 #[derive(Debug)]
-pub(crate) enum AnyClient {
+pub(super) enum AnyClient {
     Binary(Box<Client>),
     Json(Box<JsonClient>),
 }
 
 impl AnyClient {
     /// Logs in as connection `source` of the plan.
-    pub(crate) async fn connect(plan: &LoadPlan, source: usize, endpoint: &Endpoint) -> anyhow::Result<Self> {
+    pub(super) async fn connect(plan: &LoadPlan, source: usize, endpoint: &Endpoint) -> anyhow::Result<Self> {
         let conn = &plan.conns[source];
         let mut login = Login { device_flag: conn.device_flag, ..Login::new(&plan.users[conn.user]) };
         login.device_id = format!("{}-{source}", login.device_id);
@@ -82,7 +82,7 @@ fn make_payload(plan: &LoadPlan, key: MessageKey, channel: usize) -> Vec<u8> {
 }
 
 /// Task of one connection. It ends at [`Phase::Stop`], or with its connection if the plan has no reconnects.
-pub(crate) struct LoadClient {
+pub(super) struct LoadClient {
     recorder: Arc<Recorder>,
     source: usize,
     client: AnyClient,
@@ -111,7 +111,7 @@ pub(crate) struct LoadClient {
 
 impl LoadClient {
     /// Logs in as connection `source` of the plan.
-    pub(crate) async fn connect(
+    pub(super) async fn connect(
         recorder: &Arc<Recorder>,
         source: usize,
         resolver: &EndpointResolver,
@@ -145,7 +145,7 @@ impl LoadClient {
         })
     }
 
-    pub(crate) async fn run(mut self) {
+    pub(super) async fn run(mut self) {
         while let Err(err) = self.run_connection().await {
             let reconnected = if self.recorder.plan.allows_reconnect { self.reconnect().await } else { Err(err) };
             if let Err(err) = reconnected {
@@ -350,7 +350,7 @@ fn sender_matches(plan: &LoadPlan, key: MessageKey, from: &str) -> bool {
 }
 
 /// A connection that logs in and never reads. It stays open until [`Phase::Stop`].
-pub(crate) async fn run_stuck_client(recorder: Arc<Recorder>, client: LoadClient) {
+pub(super) async fn run_stuck_client(recorder: Arc<Recorder>, client: LoadClient) {
     while recorder.phase() != Phase::Stop {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -358,7 +358,7 @@ pub(crate) async fn run_stuck_client(recorder: Arc<Recorder>, client: LoadClient
 }
 
 /// A backend that sends one message at a time through the API, and repeats requests without an answer.
-pub(crate) async fn run_backend(recorder: Arc<Recorder>, source: usize, api: Api, seed: u64) {
+pub(super) async fn run_backend(recorder: Arc<Recorder>, source: usize, api: Api, seed: u64) {
     let mut rng = Rng::new(seed ^ ((source as u64 + 1) << 32));
     let mut ticker = tokio::time::interval(BACKEND_SEND_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

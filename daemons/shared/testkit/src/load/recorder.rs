@@ -1,4 +1,4 @@
-//! State that all tasks of a storm test share: the clock, the phase, and the records. *Sources* (clients and backends)
+//! State that all tasks of a load share: the clock, the phase, and the records. *Sources* (clients and backends)
 //! record what they send and receive. The *sink* records the webhooks.
 
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use wk_base::clock::micros;
 
-use crate::plan::LoadPlan;
-use crate::records::{AckedMessage, Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
+use crate::load::plan::LoadPlan;
+use crate::load::records::{AckedMessage, Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
 
 /// A subscriber that lags by more acknowledgements than this misses the oldest ones.
 const ACK_BACKLOG_MAX: usize = 256;
 
-/// Phase of a storm.
+/// Phase of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub enum Phase {
     /// Sources send and receive.
     Send,
     /// Sources only receive, and wait for outstanding answers.
@@ -26,9 +26,10 @@ pub(crate) enum Phase {
     Stop,
 }
 
-/// State that all tasks of a storm share.
+/// State that all tasks of a load share.
 #[derive(Debug)]
-pub(crate) struct Recorder {
+pub struct Recorder {
+    /// The participants.
     pub plan: LoadPlan,
     started_at: Instant,
     phase: AtomicU8,
@@ -45,7 +46,8 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    pub(crate) fn new(plan: LoadPlan) -> Arc<Self> {
+    /// Creates a recorder without records. The clock of the run starts now.
+    pub fn new(plan: LoadPlan) -> Arc<Self> {
         let count = plan.source_count();
         Arc::new(Self {
             plan,
@@ -61,11 +63,12 @@ impl Recorder {
     }
 
     /// µs since the run began.
-    pub(crate) fn now_us(&self) -> u64 {
+    pub fn now_us(&self) -> u64 {
         micros(self.started_at.elapsed())
     }
 
-    pub(crate) fn phase(&self) -> Phase {
+    /// The current phase.
+    pub fn phase(&self) -> Phase {
         match self.phase.load(Ordering::Relaxed) {
             0 => Phase::Send,
             1 => Phase::Drain,
@@ -73,16 +76,20 @@ impl Recorder {
         }
     }
 
-    pub(crate) fn set_phase(&self, phase: Phase) {
+    /// Tells the sources to enter a phase.
+    pub fn set_phase(&self, phase: Phase) {
         self.phase.store(phase as u8, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_rebalancing(&self) -> bool {
+    pub(super) fn is_rebalancing(&self) -> bool {
         self.is_rebalancing.load(Ordering::Relaxed)
     }
 
     /// Spreads the clients evenly over the first `node_count` nodes again, and waits until they get acknowledgements.
-    pub(crate) async fn rebalance_clients(&self, node_count: usize, timeout: Duration) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// That did not happen within `timeout`.
+    pub async fn rebalance_clients(&self, node_count: usize, timeout: Duration) -> anyhow::Result<()> {
         let misplaced = || -> Vec<usize> {
             let clients = 0..self.plan.conns.len();
             clients.filter(|source| self.sources[*source].lock().node != source % node_count).collect()
@@ -96,7 +103,7 @@ impl Recorder {
     }
 
     /// Records a message before it is sent. Returns its index.
-    pub(crate) fn record_send(&self, source: usize, channel: usize) -> u32 {
+    pub(super) fn record_send(&self, source: usize, channel: usize) -> u32 {
         let at_us = self.now_us();
         let mut record = self.sources[source].lock();
         record.sent.push(SentMessage { channel, at_us, responses: Vec::new() });
@@ -104,7 +111,7 @@ impl Recorder {
     }
 
     /// Returns the channel of a recorded message.
-    pub(crate) fn sent_channel(&self, source: usize, message_index: u32) -> usize {
+    pub(super) fn sent_channel(&self, source: usize, message_index: u32) -> usize {
         let sent = &self.sources[source].lock().sent;
         usize::try_from(message_index)
             .ok()
@@ -113,7 +120,7 @@ impl Recorder {
     }
 
     /// Records an answer to a message. `None`: it matches no message.
-    pub(crate) fn record_response(&self, source: usize, message_index: Option<u32>, reason: u8, id: i64, seq: u64) {
+    pub(super) fn record_response(&self, source: usize, message_index: Option<u32>, reason: u8, id: i64, seq: u64) {
         let at_us = self.now_us();
         let mut record = self.sources[source].lock();
         let node = record.node;
@@ -136,45 +143,45 @@ impl Recorder {
     }
 
     /// Subscribes to the acknowledgements that connections get from now on.
-    pub(crate) fn subscribe_acks(&self) -> broadcast::Receiver<AckedMessage> {
+    pub fn subscribe_acks(&self) -> broadcast::Receiver<AckedMessage> {
         self.acks.subscribe()
     }
 
-    pub(crate) fn record_delivery(&self, source: usize, delivery: Delivery) {
+    pub(super) fn record_delivery(&self, source: usize, delivery: Delivery) {
         self.sources[source].lock().deliveries.push(delivery);
     }
 
-    pub(crate) fn record_end(&self, source: usize, reason: String) {
+    pub(super) fn record_end(&self, source: usize, reason: String) {
         self.sources[source].lock().end_reason = Some(reason);
     }
 
     /// Records that a source had no connection from `from_us` until now.
-    pub(crate) fn record_reconnect(&self, source: usize, from_us: u64) {
+    pub(super) fn record_reconnect(&self, source: usize, from_us: u64) {
         self.sources[source].lock().outages.push((from_us, self.now_us()));
     }
 
-    pub(crate) fn record_timeout(&self, source: usize) {
+    pub(super) fn record_timeout(&self, source: usize) {
         self.sources[source].lock().timeouts += 1;
     }
 
     /// Records the node to which a source is connected.
-    pub(crate) fn record_node(&self, source: usize, node: usize) {
+    pub(super) fn record_node(&self, source: usize, node: usize) {
         self.sources[source].lock().node = node;
     }
 
     /// Returns the node of each source, and the number of its connections that the server or the network has ended.
-    pub(crate) fn nodes_and_reconnects(&self) -> Vec<(usize, usize)> {
+    pub fn nodes_and_reconnects(&self) -> Vec<(usize, usize)> {
         let sources = self.sources.iter().map(|source| source.lock());
         sources.map(|source| (source.node, source.outages.len().saturating_sub(source.timeouts))).collect()
     }
 
     /// Returns the number of sources with an acknowledgement for a message that they sent after `since_us`.
-    pub(crate) fn count_acked_since(&self, since_us: u64) -> usize {
+    pub fn count_acked_since(&self, since_us: u64) -> usize {
         self.last_acked_us.iter().filter(|sent_us| sent_us.load(Ordering::Relaxed) > since_us).count()
     }
 
-    /// Describes the unanswered messages of a source and its last disconnect, for the output of failing storms.
-    pub(crate) fn describe_source(&self, source: usize) -> String {
+    /// Describes the unanswered messages of a source and its last disconnect, for the output of failing tests.
+    pub fn describe_source(&self, source: usize) -> String {
         let (now_us, record) = (self.now_us(), self.sources[source].lock());
         let ago = |us: &u64| Duration::from_micros(now_us.saturating_sub(*us));
         let pending = record.sent.iter().enumerate().filter(|(_, sent)| sent.responses.is_empty());
@@ -190,25 +197,27 @@ impl Recorder {
     }
 
     /// Returns the number of reconnects of all sources.
-    pub(crate) fn reconnect_count(&self) -> usize {
+    pub fn reconnect_count(&self) -> usize {
         self.sources.iter().map(|source| source.lock().outages.len()).sum()
     }
 
-    pub(crate) fn record_webhooks(&self, webhooks: impl IntoIterator<Item = WebhookRecord>) {
+    /// Records messages that the sink has received.
+    pub fn record_webhooks(&self, webhooks: impl IntoIterator<Item = WebhookRecord>) {
         self.webhooks.lock().extend(webhooks);
     }
 
-    pub(crate) fn webhook_count(&self) -> usize {
+    /// Number of messages that the sink has received, with duplicates.
+    pub fn webhook_count(&self) -> usize {
         self.webhooks.lock().len()
     }
 
     /// Returns a copy of all records.
-    pub(crate) fn records(&self) -> (Vec<SourceRecord>, Vec<WebhookRecord>) {
+    pub fn records(&self) -> (Vec<SourceRecord>, Vec<WebhookRecord>) {
         (self.sources.iter().map(|s| s.lock().clone()).collect(), self.webhooks.lock().clone())
     }
 
     /// Returns the number of records of any kind. It grows as long as messages or answers arrive.
-    pub(crate) fn record_count(&self) -> u64 {
+    pub fn record_count(&self) -> u64 {
         let delivery_count: u64 = self.sources.iter().map(|s| s.lock().deliveries.len() as u64).sum();
         delivery_count + self.webhooks.lock().len() as u64 + *self.response_count.borrow()
     }
@@ -217,7 +226,7 @@ impl Recorder {
     ///
     /// # Errors
     /// Returns the sources that have no such acknowledgement within `timeout`.
-    pub(crate) async fn wait_acks_since(&self, since_us: u64, timeout: Duration) -> Result<(), Vec<usize>> {
+    pub async fn wait_acks_since(&self, since_us: u64, timeout: Duration) -> Result<(), Vec<usize>> {
         let lagging = || -> Vec<usize> {
             (0..self.last_acked_us.len())
                 .filter(|&s| !self.plan.conns.get(s).is_some_and(|c| c.is_stuck))
@@ -232,7 +241,7 @@ impl Recorder {
 
     /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered
     /// after `timeout`.
-    pub(crate) async fn wait_all_responses(&self, timeout: Duration) -> bool {
+    pub(super) async fn wait_all_responses(&self, timeout: Duration) -> bool {
         let has_pending = |s: &Mutex<SourceRecord>| {
             let record = s.lock();
             record.end_reason.is_none() && record.sent.iter().rev().take(64).any(|m| m.responses.is_empty())

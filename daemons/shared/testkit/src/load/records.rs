@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// Id of a message for the whole run. Its payload begins with it (`source/index/`), so records can be matched without
 /// the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct MessageKey {
+pub struct MessageKey {
     pub source: u16,
     pub index: u32,
 }
@@ -30,14 +30,14 @@ impl FromStr for MessageKey {
 
 impl MessageKey {
     /// Reads the key in a payload. `None`: the message is not from this run.
-    pub(crate) fn from_payload(payload: &[u8]) -> Option<Self> {
+    pub fn from_payload(payload: &[u8]) -> Option<Self> {
         std::str::from_utf8(payload).ok()?.parse().ok()
     }
 }
 
 /// An answer to a SEND. Times are µs since the run began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SendResponse {
+pub struct SendResponse {
     pub reason: u8,
     pub id: i64,
     /// 0: the answer has no sequence (API).
@@ -46,14 +46,14 @@ pub(crate) struct SendResponse {
 }
 
 impl SendResponse {
-    pub(crate) fn is_success(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         self.reason == 1
     }
 }
 
 /// A message as its source sent it. The index in its key is its position in [`SourceRecord::sent`].
 #[derive(Debug, Clone)]
-pub(crate) struct SentMessage {
+pub struct SentMessage {
     pub channel: usize,
     pub at_us: u64,
     pub responses: Vec<SendResponse>,
@@ -61,7 +61,7 @@ pub(crate) struct SentMessage {
 
 /// A message that was acknowledged to a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AckedMessage {
+pub struct AckedMessage {
     /// Node of the connection.
     pub node: usize,
     pub channel: usize,
@@ -71,7 +71,7 @@ pub(crate) struct AckedMessage {
 
 /// A message as a connection received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Delivery {
+pub struct Delivery {
     /// `None`: the message is not from this run.
     pub key: Option<MessageKey>,
     /// `None`: the channel or the sender does not match the plan.
@@ -82,7 +82,7 @@ pub(crate) struct Delivery {
 
 /// Records of one source.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SourceRecord {
+pub struct SourceRecord {
     pub sent: Vec<SentMessage>,
     pub deliveries: Vec<Delivery>,
     /// Answers that match no SEND of this source.
@@ -100,20 +100,20 @@ pub(crate) struct SourceRecord {
 
 impl SourceRecord {
     /// Whether the message was in flight while this source had no connection.
-    pub(crate) fn was_disconnected(&self, sent: &SentMessage) -> bool {
+    pub fn was_disconnected(&self, sent: &SentMessage) -> bool {
         let responded_us = sent.responses.first().map_or(u64::MAX, |response| response.at_us);
         self.outages.iter().any(|(from, to)| sent.at_us <= *to && responded_us >= *from)
     }
 
     /// Whether the source has reconnected since it sent this message.
-    pub(crate) fn has_reconnected_since(&self, sent: &SentMessage) -> bool {
+    pub fn has_reconnected_since(&self, sent: &SentMessage) -> bool {
         self.outages.iter().any(|(_, to)| sent.at_us <= *to)
     }
 }
 
 /// One stored message, as `POST /channel/messagesync` returns it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct HistoryEntry {
+pub struct HistoryEntry {
     pub seq: u64,
     pub id: i64,
     pub key: Option<MessageKey>,
@@ -122,7 +122,7 @@ pub(crate) struct HistoryEntry {
 
 /// One message as the webhook sink got it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct WebhookRecord {
+pub struct WebhookRecord {
     pub key: Option<MessageKey>,
     pub id: i64,
     pub seq: u64,

@@ -10,11 +10,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::{LoadPlan, pair_uids};
+use wk_testkit::load::records::SentMessage;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
-
-use crate::load::{Load, pair_uids};
 
 /// Creates a backup and returns the result of the command.
 pub(crate) async fn create_backup(node: &Node, target: &Path, extra_args: &[&str]) -> anyhow::Result<Value> {
@@ -133,14 +134,13 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     let before = query_all(&api).await?;
     wait_status_contains(&old_node, "no backup").await?;
 
-    let load = Load::start(old_node.tcp_addr().await?, 2);
-    load.wait_acked(200).await?;
+    let load = Load::on_node(LoadPlan::pairs(2), &old_node).await?;
+    load.wait_more_acks(200).await?;
     let acked_before_backup = load.acked_count();
     let result = create_backup(&old_node, &file, &[]).await?;
     assert_eq!(result["bytes"], std::fs::metadata(&file)?.len());
-    load.wait_acked(acked_before_backup + 100).await?;
-    let mut acked = load.finish().await?;
-    acked.sort_by_key(|message| message.message_seq);
+    load.wait_more_acks(100).await?;
+    let recording = load.finish().await;
     wait_status_contains(&old_node, "last backup").await?;
     let config = old_node.dir().join("wukongim.yaml");
     let refused = old_node
@@ -165,16 +165,9 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     let mut restored_count = 0;
     for pair in 0..2 {
         let (sender_uid, receiver_uid) = pair_uids(pair);
-        for (message, acked) in api
-            .history(&sender_uid, &receiver_uid, 1)
-            .await?
-            .iter()
-            .zip(acked.iter().filter(|acked| acked.pair == pair))
-        {
-            assert_eq!(
-                (&message["message_id"], &message["message_seq"]),
-                (&json!(acked.message_id), &json!(acked.message_seq))
-            );
+        let acks = recording.sources[pair].sent.iter().filter_map(SentMessage::ack);
+        for (message, ack) in api.history(&sender_uid, &receiver_uid, 1).await?.iter().zip(acks) {
+            assert_eq!((&message["message_id"], &message["message_seq"]), (&json!(ack.id), &json!(ack.seq)));
             restored_count += 1;
         }
     }

@@ -1,19 +1,19 @@
 //! Kills each daemon with SIGKILL while clients stay connected, and then the whole node.
 
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::node::{Node, NodeOptions};
-
-use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 
 async fn assert_survives_kill(instance: &str) -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let load = Load::start(node.tcp_addr().await?, PAIRS);
-    load.wait_acked(100).await?;
+    let load = Load::on_node(LoadPlan::pairs(PAIRS), &node).await?;
+    load.wait_more_acks(100).await?;
     node.kill_and_wait_ready(instance).await?;
-    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
-    let acked = load.finish().await?;
-    check_history(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
+    let recording = load.finish().await;
+    recording.check_history(&node.api().await?).await.map_err(|e| e.context(node.log_tail()))
 }
 
 #[tokio::test]
@@ -39,15 +39,15 @@ async fn clients_survive_push_worker_kill() -> anyhow::Result<()> {
 #[tokio::test]
 async fn acked_messages_survive_node_kill() -> anyhow::Result<()> {
     let mut node = Node::start(&NodeOptions::default()).await?;
-    let load = Load::start(node.tcp_addr().await?, PAIRS);
-    load.wait_acked(200).await?;
+    let load = Load::on_node(LoadPlan::pairs(PAIRS), &node).await?;
+    load.wait_more_acks(200).await?;
     node.kill_all().await?;
-    let acked = load.finish().await?;
+    let recording = load.finish().await;
     node.restart().await?;
-    check_history(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))?;
+    recording.check_history(&node.api().await?).await.map_err(|e| e.context(node.log_tail()))?;
     // The history continues without a gap or duplicate.
-    let load = Load::start(node.tcp_addr().await?, PAIRS);
-    load.wait_acked(8).await?;
-    drop(load.finish().await?);
+    let load = Load::on_node(LoadPlan::pairs(PAIRS), &node).await?;
+    load.wait_more_acks(8).await?;
+    load.finish().await;
     Ok(())
 }

@@ -11,10 +11,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
+use wk_testkit::load::plan::pair_uids;
 use wk_testkit::systemd::SystemdNode;
 use wk_types::InstanceName;
-
-use crate::load::pair_uids;
 
 const PAIRS: usize = 4;
 

@@ -3,9 +3,9 @@
 
 use serde_json::json;
 use wk_testkit::client::{Client, Login};
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::node::{Node, NodeOptions};
-
-use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 const MEMBERS: usize = 24;
@@ -30,7 +30,7 @@ async fn assert_messages_flow(extra_yaml: &str) -> anyhow::Result<()> {
     for uid in &uids {
         members.push(Client::connect(tcp, &Login::new(uid)).await?);
     }
-    let load = Load::start(tcp, PAIRS);
+    let load = Load::on_node(LoadPlan::pairs(PAIRS), &node).await?;
     for n in 0..GROUP_MESSAGES {
         let body = json!({"from_uid": "backend", "channel_id": "crowd", "channel_type": 2, "payload": "aGk=",
             "client_msg_no": format!("n{n}")});
@@ -41,9 +41,9 @@ async fn assert_messages_flow(extra_yaml: &str) -> anyhow::Result<()> {
             assert_eq!(member.next_message().await?.message_seq, seq as u64, "{}", node.log_tail());
         }
     }
-    load.wait_acked(500).await?;
-    let acked = load.finish().await?;
-    check_history(&api, PAIRS, &acked).await?;
+    load.wait_more_acks(500).await?;
+    let recording = load.finish().await;
+    recording.check_history(&api).await?;
     assert_eq!(node.stop().await?, Some(0), "{}", node.log_tail());
     Ok(())
 }

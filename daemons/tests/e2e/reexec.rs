@@ -2,9 +2,9 @@
 
 use anyhow::{Context as _, ensure};
 use wk_testkit::client::{Client, Event, Login};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
-
-use crate::chat_load::{ChatLoad, check_delivery};
 
 fn reactor_options(reactor: &str) -> NodeOptions {
     NodeOptions { extra_yaml: format!("mode: test\ngateway:\n  reactor: {reactor}") }
@@ -16,7 +16,7 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
         let node = Node::start(&reactor_options(reactor)).await?;
         let before = node.instance("gateway@0").await?;
         let mut idle_client = Client::connect(node.tcp_addr().await?, &Login::new("quiet")).await?;
-        let mut load = ChatLoad::start(&node).await?;
+        let load = Load::on_node(LoadPlan::chat(), &node).await?;
         let run = async {
             load.wait_more_acks(200).await?;
             for (round, command) in ["roll", "restart", "roll", "restart"].into_iter().enumerate() {
@@ -28,7 +28,7 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
             node.wkctl_ok(&["reload", "--apply"]).await?;
             node.wait_status("up to date", |s| s.instances.iter().all(|i| i.pending_restart.is_empty())).await?;
             load.wait_more_acks(200).await?;
-            check_delivery(&load.finish().await?, true)?;
+            load.check_undisturbed(Duplicates::Forbidden).await?;
             let after = node.instance("gateway@0").await?;
             ensure!((after.pid, after.generation) == (before.pid, before.generation), "another process serves");
             let log = std::fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
@@ -66,7 +66,7 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
     let env = [fault_env, ("WK_SUPERVISOR_DAEMONS_GATEWAY_ORPHANS", "kill")];
     let mut node = Node::start_with_env(&reactor_options("auto"), &env).await?;
     let gateway_pid = node.instance("gateway@0").await?.pid;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         let rollback_text = "the old program keeps running";
         // For the last fault, another thread has to end the new program.
@@ -93,7 +93,7 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
         std::fs::write(&fault_file, "pack:error")?;
         node.wkctl_ok(&["roll", "gateway"]).await?;
         load.wait_more_acks(100).await?;
-        check_delivery(&load.finish().await?, true)?;
+        load.check_undisturbed(Duplicates::Forbidden).await?;
         ensure!(node.instance("gateway@0").await?.pid == gateway_pid, "another process serves");
         Ok(())
     };
@@ -111,7 +111,7 @@ async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
     let env = [("WK_FAULT_REEXEC", fault_file.path().to_str().context("a path that is text")?)];
     let node = Node::start_with_env(&reactor_options("auto"), &env).await?;
     let gateway_pid = node.instance("gateway@0").await?.pid;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         let accepted = None;
         let too_new = Some("too new");
@@ -139,7 +139,7 @@ async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
             );
         }
         load.wait_more_acks(100).await?;
-        check_delivery(&load.finish().await?, true)?;
+        load.check_undisturbed(Duplicates::Forbidden).await?;
         let log = std::fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
         ensure!(log.matches("clients stayed connected").count() == 6, "programs were not exchanged");
         ensure!(node.instance("gateway@0").await?.pid == gateway_pid, "another process serves");

@@ -11,12 +11,13 @@ use anyhow::{Context as _, ensure};
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{Snapshot, StatusRequest};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions, bin_dir};
-
-use crate::chat_load::{ChatLoad, WORKER_POOLS, check_delivery};
 
 /// Programs that the supervisor starts.
 pub(crate) const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+pub(crate) const WORKER_POOLS: [&str; 3] = ["worker.user", "worker.channel", "worker.push"];
 const FAILING_SCRIPT: &str = "#!/bin/sh\nexit 3\n";
 
 fn two_workers_per_pool() -> NodeOptions {
@@ -58,7 +59,7 @@ async fn track_min_ready<T>(node: &Node, work: impl Future<Output = anyhow::Resu
 #[tokio::test]
 async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()> {
     let node = Node::start(&two_workers_per_pool()).await?;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         for (surge, expected_min) in [(&[][..], 1), (&["--surge", "1"][..], 2)] {
@@ -73,7 +74,7 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
             node.wait_status(&format!("rolled once: {expected:?}"), |s| worker_generations(s) == expected).await?;
             load.wait_more_acks(200).await.with_context(|| format!("after {args:?}"))?;
         }
-        check_delivery(&load.finish().await?, true)
+        load.check_undisturbed(Duplicates::Forbidden).await
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
@@ -124,7 +125,7 @@ async fn incompatible_downgrade_is_refused_before_any_stop() -> anyhow::Result<(
 async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<()> {
     let (node, dir) = start_with_own_bin_dir(&two_workers_per_pool()).await?;
     let real_bin_dir = bin_dir()?;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         let before = worker_generations(&node.status().await?);
@@ -159,7 +160,7 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
         let text = node.wkctl_ok(&args).await?;
         ensure!(text.contains("rolled 6"), "{text}");
         load.wait_more_acks(200).await?;
-        check_delivery(&load.finish().await?, true)
+        load.check_undisturbed(Duplicates::Forbidden).await
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }

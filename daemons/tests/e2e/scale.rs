@@ -14,11 +14,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::systemd::SystemdNode;
 use wk_types::{Daemon, InstanceName, ProcessAddr};
 
-use crate::chat_load::{ChatLoad, WORKER_POOLS, check_delivery};
+use crate::roll_worker::WORKER_POOLS;
 
 /// Number of users who connect and disconnect during the test.
 const CHURN_USERS: usize = 8;
@@ -39,7 +41,7 @@ async fn scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
 #[tokio::test]
 async fn pools_scale_under_load_without_client_impact() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         for slots in [4, 1, 2, 3, 1] {
@@ -48,7 +50,7 @@ async fn pools_scale_under_load_without_client_impact() -> anyhow::Result<()> {
                 load.wait_more_acks(200).await.with_context(|| format!("after {pool}={slots}"))?;
             }
         }
-        check_delivery(&load.finish().await?, true)
+        load.check_undisturbed(Duplicates::Forbidden).await
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
@@ -56,7 +58,7 @@ async fn pools_scale_under_load_without_client_impact() -> anyhow::Result<()> {
 #[tokio::test]
 async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let mut load = ChatLoad::start(&node).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         for (pool, victims) in WORKER_POOLS.iter().flat_map(|pool| [(pool, [0, 1]), (pool, [0, 2])]) {
@@ -76,7 +78,7 @@ async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
                 node.wkctl_ok(&["start"]).await?;
             }
         }
-        check_delivery(&load.finish().await?, false)
+        load.check_undisturbed(Duplicates::Allowed).await
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
@@ -143,7 +145,7 @@ async fn login_loop(
 #[tokio::test]
 async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp_addr()?).await?;
+    let load = Load::start(LoadPlan::chat(), node.api()?, node.tcp_addr()?).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         for pool in WORKER_POOLS {
@@ -167,7 +169,7 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
                 load.wait_more_acks(200).await.with_context(|| format!("without {pool} {slots:?}"))?;
             }
         }
-        check_delivery(&load.finish().await?, true)
+        load.check_undisturbed(Duplicates::Forbidden).await
     };
     let outcome = run.await;
     outcome.map_err(|e: anyhow::Error| e.context(node.log_tail()))
@@ -178,7 +180,7 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
 #[tokio::test]
 async fn unit_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let mut load = ChatLoad::start_tcp(node.api()?, node.tcp_addr()?).await?;
+    let load = Load::start(LoadPlan::chat(), node.api()?, node.tcp_addr()?).await?;
     let run = async {
         load.wait_more_acks(200).await?;
         for pool in WORKER_POOLS {
@@ -200,7 +202,7 @@ async fn unit_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
             wait_bucket_owners(&node, pool, &[]).await?;
             load.wait_more_acks(200).await.with_context(|| format!("without {name}"))?;
         }
-        check_delivery(&load.finish().await?, false)
+        load.check_undisturbed(Duplicates::Allowed).await
     };
     let outcome = run.await;
     outcome.map_err(|e: anyhow::Error| e.context(node.log_tail()))

@@ -1,5 +1,7 @@
 //! Tests the start of a node: its output, the error message after a failed start, and a start with many slot groups.
 
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::node::{Node, NodeOptions};
 
 #[tokio::test]
@@ -68,10 +70,10 @@ async fn metrics_page_has_the_series_of_the_supervisor() -> anyhow::Result<()> {
 async fn node_works_with_1024_slot_groups() -> anyhow::Result<()> {
     let extra_yaml = "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 1024".to_owned();
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
-    let load = crate::load::Load::start(node.tcp_addr().await?, 4);
-    load.wait_acked(100).await?;
-    let acked = load.finish().await?;
-    crate::load::check_history(&node.api().await?, 4, &acked).await
+    let load = Load::on_node(LoadPlan::pairs(4), &node).await?;
+    load.wait_more_acks(100).await?;
+    let recording = load.finish().await;
+    recording.check_history(&node.api().await?).await
 }
 
 #[tokio::test]

@@ -1,9 +1,9 @@
 //! Kills only the supervisor with SIGKILL. Clients and daemons must not be affected.
 
 use wk_testkit::client::{Client, Login};
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::node::{Node, NodeOptions};
-
-use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 
@@ -49,14 +49,14 @@ async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()
 #[tokio::test]
 async fn supervisor_kill_under_load_loses_no_message() -> anyhow::Result<()> {
     let mut node = Node::start(&NodeOptions::default()).await?;
-    let load = Load::start(node.tcp_addr().await?, PAIRS);
-    load.wait_acked(100).await?;
+    let load = Load::on_node(LoadPlan::pairs(PAIRS), &node).await?;
+    load.wait_more_acks(100).await?;
     for _ in 0..3 {
         node.kill_supervisor().await?;
-        load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
+        load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
         node.restart().await?;
-        load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
+        load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
     }
-    let acked = load.finish().await?;
-    check_history(&node.api().await?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    let recording = load.finish().await;
+    recording.check_history(&node.api().await?).await.map_err(|e| e.context(node.log_tail()))
 }

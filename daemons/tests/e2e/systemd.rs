@@ -4,10 +4,11 @@
 use nix::sys::signal::Signal;
 use wk_rpc::RowState;
 use wk_testkit::client::{Client, Login};
+use wk_testkit::load::Load;
+use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::systemd::SystemdNode;
 use wk_types::{Daemon, InstanceName, Pool};
 
-use crate::load::{Load, check_history};
 use crate::scale::bucket_owners;
 
 const PAIRS: usize = 8;
@@ -57,11 +58,9 @@ async fn users_chat_and_stop_leaves_no_process_or_socket() -> anyhow::Result<()>
 #[tokio::test]
 async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp_addr()?, PAIRS);
+    let load = Load::start(LoadPlan::pairs(PAIRS), node.api()?, node.tcp_addr()?).await?;
     for name in ["worker.channel@0", "worker.user@0", "worker.push@0", "cluster@0", "plugin-host@0"] {
-        load.wait_acked(load.acked_count() + 50)
-            .await
-            .map_err(|e| e.context(format!("before {name}\n{}", node.log_tail())))?;
+        load.wait_more_acks(50).await.map_err(|e| e.context(format!("before {name}\n{}", node.log_tail())))?;
         let before = node.wait_ready_in_table(instance_name(name)).await?;
         node.kill_and_restart(instance_name(name)).await?;
         let after = node
@@ -71,9 +70,9 @@ async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
             .await?;
         assert!(after.generation > before.generation, "{name}: {before:?} {after:?}");
     }
-    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
-    let acked = load.finish().await?;
-    check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
+    let recording = load.finish().await;
+    recording.check_history(&node.api()?).await.map_err(|e| e.context(node.log_tail()))
 }
 
 /// An additional worker process takes over some buckets when it joins, and returns them when it leaves. Both happen
@@ -81,8 +80,8 @@ async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
 #[tokio::test]
 async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp_addr()?, PAIRS);
-    load.wait_acked(50).await?;
+    let load = Load::start(LoadPlan::pairs(PAIRS), node.api()?, node.tcp_addr()?).await?;
+    load.wait_more_acks(50).await?;
     let (extra_worker, pool) = (instance_name("worker.push@1"), Daemon::Worker(Pool::Push));
     let first_epoch = node.wait_node_table("its epoch", |t| Some(t.epoch).filter(|e| *e > 0)).await?;
     node.spawn(extra_worker)?;
@@ -90,15 +89,15 @@ async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let shared_epoch =
         node.wait_node_table("that two share", |t| (bucket_owners(t, pool)[0] == [0, 1]).then_some(t.epoch)).await?;
     assert!(shared_epoch > first_epoch);
-    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
+    load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
     assert_eq!(node.signal_and_wait(extra_worker, Signal::SIGTERM).await?, Some(0), "{}", node.log_tail());
     node.wait_node_table("that one is left", |t| {
         (bucket_owners(t, pool)[0] == [0] && t.epoch > shared_epoch).then_some(())
     })
     .await?;
-    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
-    let acked = load.finish().await?;
-    check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
+    let recording = load.finish().await;
+    recording.check_history(&node.api()?).await.map_err(|e| e.context(node.log_tail()))
 }
 
 /// The command that `wk-quiesce.service` runs before a stop: all sent messages are answered, then connections close,
@@ -106,13 +105,13 @@ async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
 #[tokio::test]
 async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp_addr()?, PAIRS);
-    load.wait_acked(200).await?;
+    let load = Load::start(LoadPlan::pairs(PAIRS), node.api()?, node.tcp_addr()?).await?;
+    load.wait_more_acks(200).await?;
     let mut command = tokio::process::Command::new(wk_testkit::node::bin_dir()?.join("wkctl"));
     let output = command.arg("--runtime").arg(node.runtime_dir()).arg("quiesce").output().await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(text.starts_with("quiesced: lost 0 "), "{text}{output:?}\n{}", node.log_tail());
-    let acked = load.wait_closed().await?;
+    let recording = load.wait_closed().await?;
     for daemon in Daemon::ALL.into_iter().rev() {
         node.signal_and_wait(InstanceName { daemon, slot: 0 }, Signal::SIGTERM).await?;
     }
@@ -120,7 +119,7 @@ async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<(
         node.spawn(InstanceName { daemon, slot: 0 })?;
         node.wait_ready(InstanceName { daemon, slot: 0 }).await?;
     }
-    check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    recording.check_history(&node.api()?).await.map_err(|e| e.context(node.log_tail()))
 }
 
 /// A worker that hangs (SIGSTOP) is detected by its peers, killed by the process that hosts the node table, and
@@ -128,17 +127,17 @@ async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<(
 #[tokio::test]
 async fn hung_worker_is_detected_and_killed() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
-    let load = Load::start(node.tcp_addr()?, PAIRS);
-    load.wait_acked(50).await?;
+    let load = Load::start(LoadPlan::pairs(PAIRS), node.api()?, node.tcp_addr()?).await?;
+    load.wait_more_acks(50).await?;
     let name = instance_name("worker.channel@0");
     node.freeze(name)?;
     node.wait_exit(name).await.map_err(|e| e.context(node.log_tail()))?;
     assert!(!kill_marker(&node, name).exists(), "a hang does not count as a kill from outside");
     node.spawn(name)?;
     node.wait_ready(name).await?;
-    load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
-    let acked = load.finish().await?;
-    check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
+    load.wait_more_acks(100).await.map_err(|e| e.context(node.log_tail()))?;
+    let recording = load.finish().await;
+    recording.check_history(&node.api()?).await.map_err(|e| e.context(node.log_tail()))
 }
 
 /// `ExecStopPost=` of a worker writes a file for its next process, which removes it.

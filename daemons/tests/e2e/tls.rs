@@ -12,10 +12,11 @@ use wk_proto::node::v1::State;
 use wk_testkit::cert_authority::CertAuthority;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
+use wk_testkit::load::endpoint::{Endpoint, EndpointResolver};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
-
-use crate::chat_load::{ChatLoad, check_delivery};
 
 /// Replaces a file atomically, like a renewal of a certificate.
 fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
@@ -117,7 +118,8 @@ async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
     let extra_yaml = format!("tlsAddr: tcp://127.0.0.1:0\ntls: {{certFile: {}}}", file.display());
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let (tls, ca_pem) = (node.listener_addr("tls").await?.parse()?, authority.pem());
-    let mut load = ChatLoad::start_tls(node.api().await?, tls, &ca_pem).await?;
+    let endpoint = Endpoint { ca_pem: Some(ca_pem.clone()), ..Endpoint::tcp(0, tls) };
+    let load = Load::start(LoadPlan::chat(), node.api().await?, EndpointResolver::Fixed(vec![endpoint])).await?;
     // Meanwhile other clients connect and disconnect. Their handshakes are finished first, or start with the next
     // program.
     let (is_done, connect_count) = (AtomicBool::new(false), AtomicU32::new(0));
@@ -135,7 +137,7 @@ async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
         }
         load.wait_more_acks(200).await?;
         is_done.store(true, Ordering::Relaxed);
-        check_delivery(&load.finish().await?, true)?;
+        load.check_undisturbed(Duplicates::Forbidden).await?;
         let log = fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
         anyhow::ensure!(log.matches("clients stayed connected").count() == 4, "programs were not exchanged");
         anyhow::ensure!(!log.contains("connect again"), "clients were told to connect again");

@@ -344,7 +344,7 @@ async fn check_results(
             .as_ref()
             .map_or_else(|err| format!("{err:#}"), |messages| format!("{messages} messages are the same on all nodes")),
     );
-    let violations = report::format_violations(&findings);
+    let violations = findings.format_violations();
     ensure!(violations.is_empty(), "{violations}");
     ensure!(reads.answered > 0, "no read through another node was answered");
     comparison.map(drop)

@@ -4,13 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use wk_testkit::load::check::CheckFindings;
 use wk_testkit::load::records::SourceRecord;
 
 use crate::faults::RecoveryTimes;
-
-/// Maximum number of printed violations of each kind.
-const EXAMPLES_MAX: usize = 5;
 /// An answer that took longer than this counts as delayed by a fault. Unit: µs.
 const DELAY_THRESHOLD_US: u64 = 150_000;
 
@@ -90,18 +86,6 @@ pub(crate) fn impact_table(recoveries: &[RecoveryTimes], sources: &[SourceRecord
             column(|p| p.recovered_ms)
         )
         .expect("a String takes everything");
-    }
-    text
-}
-
-/// Number of violations by kind, and the first of each.
-pub(crate) fn format_violations(findings: &CheckFindings) -> String {
-    let mut text = String::new();
-    for (kind, count) in findings.counts_by_kind() {
-        writeln!(text, "VIOLATION {kind}: {count}").expect("a String takes everything");
-        for violation in findings.violations.iter().filter(|v| v.kind() == kind).take(EXAMPLES_MAX) {
-            writeln!(text, "    {violation:?}").expect("a String takes everything");
-        }
     }
     text
 }

@@ -101,7 +101,7 @@ impl ScenarioRun {
             return Ok(outcome.node);
         }
         let error = error.map(|e| format!("BROKEN: {e:#}\n")).unwrap_or_default();
-        let violations = report::format_violations(&outcome.findings);
+        let violations = outcome.findings.format_violations();
         let failure = format!("{summary}{error}{violations}repeat with: {}", self.repro_command());
         anyhow::bail!("{failure}\nthe node's story:\n{}\n{failure}", outcome.node.log_tail())
     }

@@ -52,8 +52,8 @@ impl Storm {
         let node =
             Node::start_with_env(&NodeOptions { extra_yaml: format!("{}\n{extra_yaml}", webhook_config(&sink)) }, env)
                 .await?;
-        let endpoint = Endpoint { node: 0, tcp: node.tcp_addr().await?, ws: node.ws_url().await? };
-        let load = Load::spawn(&recorder, node.api().await?, &EndpointResolver::Single(endpoint), seed)
+        let endpoint = Endpoint { node: 0, tcp: node.tcp_addr().await?, ws: node.ws_url().await?, ca_pem: None };
+        let load = Load::spawn(&recorder, node.api().await?, &EndpointResolver::Fixed(vec![endpoint]), seed)
             .await
             .map_err(|e| e.context(node.log_tail()))?;
         let workloads = ModelWorkloads::spawn(&recorder, &node.api().await?, seed);

@@ -1,4 +1,4 @@
-//! Shared parts of tests: a node of real processes, clients, drivers of SDKs, a webhook receiver.
+//! Shared parts of tests: a node of real processes, clients, a recording load, drivers of SDKs, and fakes.
 //!
 //! Tests always wait for a condition, with a deadline that only a broken build reaches. Nothing here sleeps to "let
 //! things settle".
@@ -24,6 +24,7 @@ pub mod node;
 pub mod original;
 pub mod phone;
 pub mod plugin;
+pub mod poll;
 pub mod reload;
 pub mod reserved_port;
 pub mod sdk;
@@ -34,26 +35,20 @@ pub mod webhook_sink;
 
 use std::time::Duration;
 
+use poll::Poller;
+
 /// Deadline for a condition, long enough for the busiest machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Polls until there is a result, for conditions without a notification.
+/// Short form of [`Poller::until`] with the default timeout and interval.
 ///
 /// # Errors
-/// Errors of `poll`, or no result within [`TEST_TIMEOUT`].
+/// Errors of `find`, or no result within [`TEST_TIMEOUT`].
 pub async fn wait_until<T>(
     description: &str,
-    mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
+    find: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let polling = async {
-        loop {
-            if let Some(result) = poll().await? {
-                return Ok(result);
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, polling).await.map_err(|_| anyhow::anyhow!("{description}: not in time"))?
+    Poller::DEFAULT.until(description, find).await
 }
 
 /// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all

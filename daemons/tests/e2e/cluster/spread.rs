@@ -7,12 +7,14 @@ mod route;
 mod tunnels;
 mod zones;
 
+use wk_testkit::load::endpoint::{Endpoint, EndpointResolver};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::shards::wait_home_counts;
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
 use super::*;
-use crate::chat_load::{ChatLoad, check_delivery};
 
 /// Number of groups or users with which each shard has some.
 const KEY_COUNT: u64 = 32;
@@ -126,8 +128,8 @@ async fn check_notices_of_all_nodes(nodes: &[Node; 3], sink: &WebhookSink) -> an
 /// each gets every message exactly once.
 async fn check_planned_moves(nodes: &mut [Node; 3], extra_yaml: &str) -> anyhow::Result<()> {
     let [first, second, third] = nodes;
-    let addrs = [first.tcp_addr().await?, second.tcp_addr().await?];
-    let mut load = ChatLoad::start_on_nodes(first.api().await?, &addrs).await?;
+    let endpoints = vec![Endpoint::tcp(0, first.tcp_addr().await?), Endpoint::tcp(1, second.tcp_addr().await?)];
+    let load = Load::start(LoadPlan::chat(), first.api().await?, EndpointResolver::Fixed(endpoints)).await?;
     load.wait_more_acks(FLOW_ACKS).await?;
 
     first.wkctl_ok(&["nodes", "drain", "1001"]).await?;
@@ -152,5 +154,5 @@ async fn check_planned_moves(nodes: &mut [Node; 3], extra_yaml: &str) -> anyhow:
     ensure!(third.stop().await? == Some(0), "the stop has failed");
     wait_spread(first, &[1001, 1002], SHARD_COUNT).await?;
     load.wait_more_acks(FLOW_ACKS).await.context("after the stop")?;
-    check_delivery(&load.finish().await?, true)
+    load.check_undisturbed(Duplicates::Forbidden).await
 }

@@ -12,6 +12,9 @@ use crate::load::records::{HistoryEntry, MessageKey, SentMessage, SourceRecord, 
 #[cfg(test)]
 mod tests;
 
+/// Maximum number of printed violations of each kind.
+const EXAMPLES_MAX: usize = 5;
+
 /// All records of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct RunRecords<'a> {
@@ -144,6 +147,24 @@ impl CheckFindings {
         }
         kinds
     }
+
+    /// Number of violations by kind, and the first of each.
+    pub fn format_violations(&self) -> String {
+        let mut lines = Vec::new();
+        for (kind, count) in self.counts_by_kind() {
+            lines.push(format!("VIOLATION {kind}: {count}\n"));
+            let examples = self.violations.iter().filter(|violation| violation.kind() == kind).take(EXAMPLES_MAX);
+            lines.extend(examples.map(|violation| format!("    {violation:?}\n")));
+        }
+        lines.concat()
+    }
+
+    /// # Errors
+    /// There are violations. The error lists them.
+    pub fn ensure_no_violations(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(self.violations.is_empty(), "{:?}\n{}", self.counts, self.format_violations());
+        Ok(())
+    }
 }
 
 /// Reason for a message that was not stored because of a fault or of overload.
@@ -155,7 +176,23 @@ pub fn check(records: &RunRecords<'_>) -> CheckFindings {
     let stored = check_histories(records, &mut findings);
     check_responses(records, &stored, &mut findings);
     check_deliveries(records, &stored, &mut findings);
-    check_webhooks(records, &stored, &mut findings);
+    if records.plan.expects_webhooks {
+        check_webhooks(records, &stored, &mut findings);
+    }
+    findings
+}
+
+/// Checks only that the histories are in order, and have every acknowledged message once. The server may have refused
+/// messages, and closed connections with unanswered ones.
+pub fn check_stored(records: &RunRecords<'_>) -> CheckFindings {
+    let mut findings = CheckFindings::default();
+    let stored = check_histories(records, &mut findings);
+    check_responses(records, &stored, &mut findings);
+    findings.violations.retain(|violation| match violation {
+        Violation::ConnectionEnded { .. } | Violation::Refused { .. } | Violation::RefusedButStored { .. } => false,
+        Violation::NoResponse(key) => records.sources[usize::from(key.source)].end_reason.is_none(),
+        _ => true,
+    });
     findings
 }
 
@@ -344,6 +381,5 @@ fn find_sent<'a>(records: &RunRecords<'a>, key: MessageKey) -> Option<&'a SentMe
 }
 
 fn is_acked(records: &RunRecords<'_>, key: MessageKey) -> bool {
-    find_sent(records, key)
-        .is_some_and(|s| s.responses.first().is_some_and(crate::load::records::SendResponse::is_success))
+    find_sent(records, key).and_then(SentMessage::ack).is_some()
 }

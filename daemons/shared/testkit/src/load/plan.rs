@@ -109,6 +109,12 @@ pub struct LoadPlan {
     pub allows_reconnect: bool,
     /// After a reconnect, clients also read the history, so that no message may be missing.
     pub fetches_missed: bool,
+    /// A client sends a refused message again until it is acknowledged.
+    pub repeats_refused: bool,
+    /// Each stored message must reach a webhook sink.
+    pub expects_webhooks: bool,
+    /// Token of all users. Empty: the server asks for none.
+    pub token: String,
     /// Number of closed sets of users whose conversations a storm checks beside this load.
     pub model_workload_count: usize,
     /// Mean time between two sends of one connection.
@@ -182,17 +188,56 @@ impl LoadPlan {
             channels.push(ChannelSpec::Group { id: format!("g{n}"), members, offline_members });
         }
         Self {
-            users,
             conns,
-            channels,
             backend_count: size.backends,
-            allows_reconnect: false,
-            fetches_missed: false,
+            expects_webhooks: true,
             model_workload_count: size.model_workloads,
             send_interval,
             in_flight_max: 2,
+            ..Self::closed_loop(users, channels)
+        }
+    }
+
+    /// Each user has one connection, and sends without a pause, with up to four messages in flight.
+    pub fn closed_loop(users: Vec<String>, channels: Vec<ChannelSpec>) -> Self {
+        let conn = |user| ConnSpec { user, device_flag: 0, protocol: Protocol::Binary(5), is_stuck: false };
+        Self {
+            conns: (0..users.len()).map(conn).collect(),
+            users,
+            channels,
+            backend_count: 0,
+            allows_reconnect: false,
+            fetches_missed: false,
+            repeats_refused: false,
+            expects_webhooks: false,
+            token: String::new(),
+            model_workload_count: 0,
+            send_interval: Duration::ZERO,
+            in_flight_max: 4,
             retry_timeout: TEST_TIMEOUT,
         }
+    }
+
+    /// Senders that each write to one receiver, who is offline. Pair `n` is source `n` and channel `n`, and has the
+    /// uids of [`pair_uids`].
+    pub fn pairs(count: usize) -> Self {
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(pair_uids).unzip();
+        // The history is read as the first user of a channel.
+        let channels = (0..count).map(|pair| ChannelSpec::Person(count + pair, pair)).collect();
+        let mut plan = Self::closed_loop([senders, receivers].concat(), channels);
+        plan.conns.truncate(count);
+        plan
+    }
+
+    /// 24 users who are all online. Each writes to three others, and to the group of all.
+    pub fn chat() -> Self {
+        const USERS: usize = 24;
+        let neighbours = (0..USERS).map(|user| ChannelSpec::Person(user, (user + 1) % USERS));
+        let opposites = (0..USERS / 2).map(|user| ChannelSpec::Person(user, user + USERS / 2));
+        let members = (0..USERS).collect();
+        let group = ChannelSpec::Group { id: "everybody".into(), members, offline_members: Vec::new() };
+        let users = (0..USERS).map(|user| format!("s{user}")).collect();
+        Self::closed_loop(users, neighbours.chain(opposites).chain([group]).collect())
     }
 
     /// Adds a user whose only connection never reads, as a member of every fourth group.
@@ -239,4 +284,9 @@ impl LoadPlan {
     pub fn has_stuck_member(&self, channel: usize) -> bool {
         self.conns.iter().any(|c| c.is_stuck && self.channels[channel].has_member(c.user))
     }
+}
+
+/// Uids of the sender and of the receiver of a pair.
+pub fn pair_uids(pair: usize) -> (String, String) {
+    (format!("left{pair}"), format!("right{pair}"))
 }

@@ -1,6 +1,7 @@
 //! State that all tasks of a load share: the clock, the phase, and the records. *Sources* (clients and backends)
 //! record what they send and receive. The *sink* records the webhooks.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -43,6 +44,8 @@ pub struct Recorder {
     /// Number of answers. Wakes tasks that wait for progress.
     response_count: watch::Sender<u64>,
     acks: broadcast::Sender<AckedMessage>,
+    /// Number of successful answers.
+    acked_count: AtomicU64,
 }
 
 impl Recorder {
@@ -59,6 +62,7 @@ impl Recorder {
             last_acked_us: (0..count).map(|_| AtomicU64::new(0)).collect(),
             response_count: watch::Sender::new(0),
             acks: broadcast::Sender::new(ACK_BACKLOG_MAX),
+            acked_count: AtomicU64::new(0),
         })
     }
 
@@ -132,6 +136,7 @@ impl Recorder {
         let response = SendResponse { reason, id, seq, at_us };
         sent.responses.push(response);
         if response.is_success() {
+            self.acked_count.fetch_add(1, Ordering::Relaxed);
             self.last_acked_us[source].fetch_max(sent.at_us, Ordering::Relaxed);
         }
         if response.is_success() && seq != 0 {
@@ -196,6 +201,26 @@ impl Recorder {
         )
     }
 
+    pub(super) fn acked_count(&self) -> u64 {
+        self.acked_count.load(Ordering::Relaxed)
+    }
+
+    /// Whether each channel has an acknowledged message that was sent after `since_us`.
+    pub(super) fn has_acks_in_all_channels(&self, since_us: u64) -> bool {
+        let mut channels = HashSet::new();
+        for source in &self.sources {
+            let record = source.lock();
+            let recent = record.sent.iter().rev().take_while(|sent| sent.at_us > since_us);
+            channels.extend(recent.filter(|sent| sent.ack().is_some()).map(|sent| sent.channel));
+        }
+        channels.len() == self.plan.channels.len()
+    }
+
+    /// Returns the reason of each source that has ended.
+    pub(super) fn end_reasons(&self) -> Vec<String> {
+        self.sources.iter().filter_map(|source| source.lock().end_reason.clone()).collect()
+    }
+
     /// Returns the number of reconnects of all sources.
     pub fn reconnect_count(&self) -> usize {
         self.sources.iter().map(|source| source.lock().outages.len()).sum()
@@ -250,7 +275,7 @@ impl Recorder {
     }
 
     /// Checks a condition after each answer until it is true.
-    async fn wait_progress(&self, timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    pub(super) async fn wait_progress(&self, timeout: Duration, condition: impl Fn() -> bool) -> bool {
         let mut responses = self.response_count.subscribe();
         let wait = async {
             while !condition() {

@@ -59,6 +59,13 @@ pub struct SentMessage {
     pub responses: Vec<SendResponse>,
 }
 
+impl SentMessage {
+    /// The first answer, if it is an acknowledgement.
+    pub fn ack(&self) -> Option<&SendResponse> {
+        self.responses.first().filter(|response| response.is_success())
+    }
+}
+
 /// A message that was acknowledged to a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct AckedMessage {

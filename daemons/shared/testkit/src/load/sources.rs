@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::client::{Client, Event, Login, Message};
+use crate::client::{Ack, Client, Event, Login, Message};
 use crate::http::Api;
 use crate::json_client::JsonClient;
 use crate::load::endpoint::{Endpoint, EndpointResolver, PROBE_AFTER_SILENCE, PROBE_FAILURES_MAX, PROBE_INTERVAL};
@@ -29,6 +29,8 @@ const PAYLOAD_BYTES_STUCK: usize = 8 * 1024;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Pause between two attempts to reconnect if a node is asked for the address first.
 const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(150);
+/// Pause before a refused message is sent again.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// After this time without an answer, a client connects again and repeats its SENDs. The server waits longer for an
 /// unknown outcome.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -48,11 +50,16 @@ impl AnyClient {
     pub(super) async fn connect(plan: &LoadPlan, source: usize, endpoint: &Endpoint) -> anyhow::Result<Self> {
         let conn = &plan.conns[source];
         let mut login = Login { device_flag: conn.device_flag, ..Login::new(&plan.users[conn.user]) };
+        login.token.clone_from(&plan.token);
         login.device_id = format!("{}-{source}", login.device_id);
         match conn.protocol {
             Protocol::Binary(version) => {
                 login.version = version;
-                Ok(Self::Binary(Box::new(Client::connect(endpoint.tcp, &login).await?)))
+                let client = match &endpoint.ca_pem {
+                    Some(ca_pem) => Client::connect_tls(endpoint.tcp, &login, ca_pem).await?,
+                    None => Client::connect(endpoint.tcp, &login).await?,
+                };
+                Ok(Self::Binary(Box::new(client)))
             }
             Protocol::Json => Ok(Self::Json(Box::new(JsonClient::connect(&endpoint.ws, &login).await?))),
         }
@@ -193,7 +200,7 @@ impl LoadClient {
     async fn check_liveness(&mut self) -> anyhow::Result<()> {
         let silence = self.last_response_at.elapsed();
         if self.in_flight.is_empty()
-            || self.resolver.history_api().is_none()
+            || !self.resolver.has_failover()
             || silence < PROBE_AFTER_SILENCE
             || self.last_probe_at.elapsed() < PROBE_INTERVAL
         {
@@ -251,8 +258,7 @@ impl LoadClient {
                 None | Some(Event::Pong) => {}
                 Some(Event::Ack(ack)) => {
                     self.last_response_at = Instant::now();
-                    let index = self.in_flight.remove(&ack.client_seq);
-                    self.recorder.record_response(self.source, index, ack.reason.0, ack.message_id, ack.message_seq);
+                    self.on_ack(&ack).await?;
                 }
                 Some(Event::Message(message)) => self.on_message(&message),
                 Some(Event::Disconnect(code, text)) => anyhow::bail!("disconnected with reason {code} {text}"),
@@ -279,6 +285,19 @@ impl LoadClient {
         self.in_flight.remove(&placeholder_seq(index));
         self.in_flight.insert(client_seq, index);
         Ok(())
+    }
+
+    async fn on_ack(&mut self, ack: &Ack) -> anyhow::Result<()> {
+        match self.in_flight.remove(&ack.client_seq) {
+            Some(index) if self.recorder.plan.repeats_refused && !ack.reason.is_success() => {
+                tokio::time::sleep(REFUSAL_RETRY_DELAY).await;
+                self.send(index).await
+            }
+            index => {
+                self.recorder.record_response(self.source, index, ack.reason.0, ack.message_id, ack.message_seq);
+                Ok(())
+            }
+        }
     }
 
     fn on_message(&mut self, message: &Message) {
@@ -310,7 +329,7 @@ async fn connect_with_retry(
     route_attempt: &mut usize,
 ) -> anyhow::Result<(Endpoint, AnyClient)> {
     let deadline = Instant::now() + plan.retry_timeout;
-    let delay = if resolver.history_api().is_some() { ROUTE_RETRY_DELAY } else { RECONNECT_DELAY };
+    let delay = if resolver.has_failover() { ROUTE_RETRY_DELAY } else { RECONNECT_DELAY };
     loop {
         match try_connect(plan, source, resolver, *route_attempt).await {
             Ok(connected) => return Ok(connected),
@@ -380,7 +399,9 @@ pub(super) async fn run_backend(recorder: Arc<Recorder>, source: usize, api: Api
         let started = Instant::now();
         let response = loop {
             match api.post("/message/send", &body).await {
-                Ok((200, response)) => break Some(response),
+                Ok((200, response)) if !plan.repeats_refused || response["data"]["reason"].is_null() => {
+                    break Some(response);
+                }
                 // The api died during the request, or does not know the outcome. The `client_msg_no` makes the repeat
                 // idempotent.
                 _ if started.elapsed() < plan.retry_timeout => tokio::time::sleep(Duration::from_millis(20)).await,

@@ -110,6 +110,23 @@ fn duplicates_and_system_errors_are_only_counted() {
 }
 
 #[test]
+fn check_of_stored_messages_allows_unanswered_ones_only_on_a_closed_connection() {
+    let mut run = FakeRun::clean();
+    let violations = |run: &FakeRun| {
+        let records = RunRecords { plan: &run.plan, sources: &run.sources, histories: &run.histories, webhooks: &[] };
+        check_stored(&records).counts_by_kind()
+    };
+    run.sources[2].deliveries.clear();
+    assert_eq!(violations(&run), []);
+    run.sources[0].sent.push(SentMessage { channel: 0, at_us: 0, responses: Vec::new() });
+    assert_eq!(violations(&run), [("unanswered", 1)]);
+    run.sources[0].end_reason = Some("closed by the server".into());
+    assert_eq!(violations(&run), []);
+    run.histories[0].pop();
+    assert_eq!(violations(&run), [("acknowledged but lost", 1)]);
+}
+
+#[test]
 fn detects_echo_to_sender() {
     let mut run = FakeRun::clean();
     let duplicate = run.sources[2].deliveries[0];

@@ -43,7 +43,7 @@ const SYSTEMD_ARGUMENTS: [&str; 3] =
 const BOOT_TIMEOUT_S: &str = "2400";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Use the release profile
     #[arg(long)]
     release: bool,
@@ -56,7 +56,7 @@ pub(crate) struct Options {
 }
 
 /// Builds the package, boots, and shows the output of the script.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(reason) = unsupported_reason(options.vm) {
         bail!("the boot test cannot run on this machine: {reason}");
     }

@@ -15,7 +15,7 @@ use crate::steps::{report_step, run_quiet, run_verbose, run_with_retry};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Only files whose names contain this
     #[arg(long)]
     only: Option<String>,
@@ -45,7 +45,7 @@ const TSC_ARGS: [&str; 12] = [
 ];
 
 /// Builds the programs, checks the scripts, and runs one file of tests for each core.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let (bin_dir, sdk) = (build_programs(&root, Profile::Dev, &[])?, PathBuf::from(prepare_sdks(&root)?));
     let manager = root.join("daemons/api/manager/assets");

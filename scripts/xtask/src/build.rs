@@ -13,7 +13,7 @@ pub(crate) const NODE_PACKAGES: [&str; 7] =
 
 /// Profiles of the root `Cargo.toml` with which programs are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Profile {
+pub enum Profile {
     /// Quick to build, with assertions. For tests and `scripts/up`.
     Dev,
     /// Profile that `cargo install` uses.
@@ -24,12 +24,12 @@ pub(crate) enum Profile {
 
 impl Profile {
     /// Profile for the option `--release` of an xtask command.
-    pub(crate) fn from_release_flag(release: bool) -> Self {
+    pub fn from_release_flag(release: bool) -> Self {
         if release { Self::Release } else { Self::Dev }
     }
 
     /// Name of the profile for cargo.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Dev => "dev",
             Self::Release => "release",
@@ -46,18 +46,13 @@ impl Profile {
 /// Builds all programs of a node and `extra_packages`, and returns their folder. It uses one cargo call,
 /// so that features are resolved only once. The development profile builds the whole workspace, as the tests do,
 /// because another selection would compile everything again.
-pub(crate) fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {
+pub fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {
     build(root, profile, extra_packages, &[])?;
     Ok(bin_dir(&target_dir(root), profile))
 }
 
 /// Builds the programs with these environment variables for cargo.
-pub(crate) fn build(
-    root: &Path,
-    profile: Profile,
-    extra_packages: &[&str],
-    env: &[(&str, String)],
-) -> anyhow::Result<()> {
+pub fn build(root: &Path, profile: Profile, extra_packages: &[&str], env: &[(&str, String)]) -> anyhow::Result<()> {
     let mut command = cargo_for(root, profile)?;
     command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);
@@ -89,12 +84,12 @@ pub(crate) fn cargo_for(root: &Path, profile: Profile) -> anyhow::Result<Command
 }
 
 /// Folder in which the programs of a profile are.
-pub(crate) fn bin_dir(target_dir: &Path, profile: Profile) -> PathBuf {
+pub fn bin_dir(target_dir: &Path, profile: Profile) -> PathBuf {
     target_dir.join(profile.dir_name())
 }
 
 /// Target folder of this cargo call.
-pub(crate) fn target_dir(root: &Path) -> PathBuf {
+pub fn target_dir(root: &Path) -> PathBuf {
     #[expect(clippy::disallowed_methods, reason = "the variable is cargo's")]
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from)
 }

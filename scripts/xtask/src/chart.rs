@@ -8,23 +8,23 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
+use crate::archive::tar;
 use crate::build::{Profile, build_programs};
-use crate::release::{VERSION, tar};
 use crate::steps::{Steps, run_quiet, stdout_of};
-use crate::workspace::root;
+use crate::workspace::{VERSION, root};
 
 mod pod_settings;
 mod quorum_hook;
 mod values;
 
 /// File name of the packed chart, as `helm package` would choose it.
-pub(crate) const PACKAGE_NAME: &str = concat!("wukongim-", env!("CARGO_PKG_VERSION"), ".tgz");
+pub const PACKAGE_NAME: &str = concat!("wukongim-", env!("CARGO_PKG_VERSION"), ".tgz");
 /// Values that turn on every optional object.
-pub(crate) const ALL_OPTIONS: &str = "scripts/helm/all-options.yaml";
+pub const ALL_OPTIONS: &str = "scripts/helm/all-options.yaml";
 const OPTIONAL_KINDS: [&str; 4] = ["Ingress", "NetworkPolicy", "PrometheusRule", "ServiceMonitor"];
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Use the programs in this folder, and build none
     #[arg(long, value_name = "FOLDER")]
     programs: Option<PathBuf>,
@@ -67,7 +67,7 @@ impl Manifests {
 }
 
 /// Runs all checks.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     run_quiet(helm().arg("version")).context("Helm is missing. This installs it: eval \"$(scripts/helm/install)\"")?;
     let bin_dir = options.programs.clone().map_or_else(|| build_programs(&root(), Profile::Dev, &[]), Ok)?;
     let work_dir = tempfile::tempdir()?;
@@ -119,7 +119,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Writes the packed chart. It is a plain archive, so a release can be made without Helm.
-pub(crate) fn pack(package: &Path) -> anyhow::Result<()> {
+pub fn pack(package: &Path) -> anyhow::Result<()> {
     let charts = root().join("scripts/helm");
     let chart: Value = serde_saphyr::from_str(&fs::read_to_string(charts.join("wukongim/Chart.yaml"))?)?;
     ensure!(

@@ -24,7 +24,7 @@ enum CheckGroup {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Only these groups of checks
     groups: Vec<CheckGroup>,
     /// Only the checks that need no compiler
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 }
 
 /// Runs the checks. The end lists those that failed.
-pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
+pub fn check(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let groups: &[CheckGroup] =
         if options.quick { &[CheckGroup::Rules, CheckGroup::UnitFiles] } else { &options.groups };
@@ -92,7 +92,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
 }
 
 /// Fixes everything that tools can fix.
-pub(crate) fn fix() -> anyhow::Result<()> {
+pub fn fix() -> anyhow::Result<()> {
     let root = root();
     run_verbose(cargo_for(&root, Profile::Dev)?.args([
         "clippy",

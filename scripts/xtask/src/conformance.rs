@@ -9,7 +9,7 @@ use crate::steps::{run_verbose, run_with_retry};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Only scenarios whose names match this regular expression
     #[arg(long)]
     only: Option<String>,
@@ -22,7 +22,7 @@ pub(crate) struct Options {
 }
 
 /// Builds the programs and runs the comparison. It uses the Python environment that `scripts/sdks` prepares.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::Dev, &[])?;
     let python = Path::new(&prepare_sdks(&root)?).join("venv/bin/python");

@@ -18,7 +18,7 @@ const CARGO_DEB_VERSION: &str = "3.8.0";
 const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Use the development profile, for tests of the package
     #[arg(long)]
     dev: bool,
@@ -28,19 +28,19 @@ pub(crate) struct Options {
 }
 
 /// Builds the package and prints its path.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     build(if options.dev { Profile::Dev } else { Profile::Dist }, options.output.as_deref())
 }
 
 /// Builds the programs and packs them.
-pub(crate) fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<()> {
+pub fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
     build_programs(&root, profile, &[])?;
     pack(profile, &target_dir(&root), output)
 }
 
 /// Packs programs from a target folder. Packages that are not published are stripped and compressed quickly.
-pub(crate) fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
+pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = bin_dir(target, profile);
     // Parallel runs must wait, because they would write manual pages and licences to the same folder.
@@ -112,7 +112,7 @@ fn ensure_cargo_deb(root: &Path) -> anyhow::Result<PathBuf> {
 
 /// Takes the lock for `name`, so that parallel runs do not create it at the same time. The lock is held while the file
 /// is open.
-pub(crate) fn lock_cache(name: &str) -> anyhow::Result<File> {
+pub fn lock_cache(name: &str) -> anyhow::Result<File> {
     let dir = cache_dir()?;
     fs::create_dir_all(&dir)?;
     let file = File::create(dir.join(format!("{name}.lock")))?;
@@ -121,7 +121,7 @@ pub(crate) fn lock_cache(name: &str) -> anyhow::Result<File> {
 }
 
 /// Cache folder of this machine.
-pub(crate) fn cache_dir() -> anyhow::Result<PathBuf> {
+pub fn cache_dir() -> anyhow::Result<PathBuf> {
     #[expect(clippy::disallowed_methods, reason = "variables of the shell, for tools")]
     let dir =
         std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));

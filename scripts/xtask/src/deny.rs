@@ -16,7 +16,7 @@ const DATABASE_NAME: &str = "advisory-db-3157b0e258782691";
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct AdvisoryOptions {
+pub struct AdvisoryOptions {
     /// Folder with a git clone of the RustSec database, for a machine that cannot download it
     #[arg(long, value_name = "FOLDER")]
     advisories: Option<PathBuf>,
@@ -26,12 +26,12 @@ pub(crate) struct AdvisoryOptions {
 }
 
 /// Fails if a licence is not allowed, or if a crate is used in two versions without a reason.
-pub(crate) fn check_dependencies() -> anyhow::Result<()> {
+pub fn check_dependencies() -> anyhow::Result<()> {
     run_quiet(deny_check().args(["licenses", "bans"]))
 }
 
 /// Fails if a package has a known vulnerability.
-pub(crate) fn check_advisories(options: &AdvisoryOptions) -> anyhow::Result<()> {
+pub fn check_advisories(options: &AdvisoryOptions) -> anyhow::Result<()> {
     let mut command = deny_check();
     let databases = tempfile::tempdir()?;
     if let Some(folder) = &options.advisories {

@@ -11,7 +11,7 @@ use crate::steps::{run_verbose, spinner};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Only tests whose names contain this
     filter: Option<String>,
     /// Use the release profile
@@ -26,7 +26,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct StormOptions {
+pub struct StormOptions {
     /// Random seed; a failing storm prints the seed that it used
     #[arg(long)]
     seed: Option<u64>,
@@ -48,7 +48,7 @@ pub(crate) struct StormOptions {
 }
 
 /// Runs the tests of whole nodes once.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
     let mut command = test_command(&root, "e2e", options.release)?;
@@ -62,7 +62,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Runs the storm tests. `daemons/tests/storm/main.rs` defines the names of the variables.
-pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
+pub fn storm(options: &StormOptions) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
     let mut command = test_command(&root, "storm", options.release)?;
@@ -89,12 +89,12 @@ fn test_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Comman
 }
 
 /// Folder of the prepared SDKs.
-pub(crate) fn prepare_sdks(root: &Path) -> anyhow::Result<String> {
+pub fn prepare_sdks(root: &Path) -> anyhow::Result<String> {
     run_prepare_script(root, "scripts/sdks", "WK_SDK_DIR")
 }
 
 /// Folder of the plugins that are built with the original's kit.
-pub(crate) fn prepare_plugins(root: &Path) -> anyhow::Result<String> {
+pub fn prepare_plugins(root: &Path) -> anyhow::Result<String> {
     run_prepare_script(root, "scripts/plugins", "WK_PLUGINS_DIR")
 }
 

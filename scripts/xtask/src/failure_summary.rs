@@ -17,13 +17,13 @@ const TAIL_LINES: usize = 8;
 const LINE_CHARS_MAX: usize = 240;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Output of a part of `scripts/test`
     file: PathBuf,
 }
 
 /// Prints the failures in a file.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     print_status(&summarize(&read(&options.file)?));
     Ok(())
 }

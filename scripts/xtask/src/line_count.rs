@@ -11,7 +11,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use crate::workspace::{SourceFile, read_files, root};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Commit, branch or tag
     #[arg(default_value = "HEAD")]
     commit: String,
@@ -34,7 +34,7 @@ impl CrateSize {
 }
 
 /// Prints a line for each crate of the commit, and the total.
-pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+pub fn run(options: &Options) -> anyhow::Result<()> {
     let tree = tempfile::tempdir()?;
     unpack(&options.commit, tree.path())?;
     let sizes = crate_sizes(&read_files(tree.path(), &["rs"])?, &read_files(tree.path(), &["toml"])?);

@@ -1,35 +1,16 @@
 //! Builds, checks and tests the project. `cargo xtask --help` lists the commands.
 //!
-//! `check` only reads, and `fix` writes. Commands that take long show what they are doing. The project's own rules are
-//! in `rules`, one per file.
+//! This program uses no crate of the workspace, so it builds in seconds. Commands that need the test kit are passed on
+//! to `xtask-nodes`.
 
-mod bench;
-mod boot;
-mod browser_tests;
-mod build;
-mod chart;
-mod check;
-mod conformance;
-mod container;
-mod deb;
-mod deny;
-mod e2e;
-mod failure_summary;
-mod install_test;
-mod kubernetes;
-mod line_count;
-mod metrics_doc;
-mod pgo;
-mod release;
-mod rootfs;
-mod rules;
-mod steps;
-mod third_party;
-mod workspace;
-
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use anyhow::Context as _;
+use clap::{Args, Parser, Subcommand};
+use xtask::workspace::root;
+use xtask::{boot, browser_tests, chart, check, conformance, deb, deny, e2e, failure_summary, line_count, steps};
 
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", about = "Build, check and test driver")]
@@ -60,22 +41,31 @@ enum Command {
     /// Builds the Debian package (profile `dist`)
     Deb(deb::Options),
     /// Makes the files of a release: package, archive, container image, Helm chart, licences, checksums
-    Release(release::Options),
+    Release(NodesArgs),
     /// Builds the container image and runs it as Docker would
-    Container(container::Options),
+    Container(NodesArgs),
     /// Checks the Helm chart without Kubernetes: lints it, and checks the settings of each pod
     Chart(chart::Options),
     /// Tests the Helm chart under load, on a real Kubernetes
-    Kubernetes(kubernetes::Options),
+    Kubernetes(NodesArgs),
     /// Starts a node from source, package, `cargo install` and image, and chats with each
     #[command(name = "places")]
-    InstallTest(install_test::Options),
+    InstallTest(NodesArgs),
     /// Measures a node (profile `dist`) and prints JSON lines
-    Bench(bench::Options),
+    Bench(NodesArgs),
     /// Counts code lines, tests and files of each crate of a commit
     Lines(line_count::Options),
     /// Prints a short summary of the failures in the output of tests
     Failures(failure_summary::Options),
+}
+
+/// Arguments that `xtask-nodes` reads, including `--help`.
+#[derive(Debug, Args)]
+#[command(disable_help_flag = true)]
+struct NodesArgs {
+    /// `--help` lists them
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    options: Vec<OsString>,
 }
 
 fn main() -> ExitCode {
@@ -89,20 +79,21 @@ fn main() -> ExitCode {
         Command::Storm(options) => e2e::storm(&options),
         Command::Boot(options) => boot::run(&options),
         Command::Deb(options) => deb::run(&options),
-        Command::Release(options) => release::run(&options),
-        Command::Container(options) => container::run(&options),
         Command::Chart(options) => chart::run(&options),
-        Command::Kubernetes(options) => kubernetes::run(&options),
-        Command::InstallTest(options) => install_test::run(&options),
-        Command::Bench(options) => bench::run(&options),
         Command::Lines(options) => line_count::run(&options),
         Command::Failures(options) => failure_summary::run(&options),
+        Command::Release(_)
+        | Command::Container(_)
+        | Command::Kubernetes(_)
+        | Command::InstallTest(_)
+        | Command::Bench(_) => exec_xtask_nodes(),
     };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(err) => {
-            steps::print_status(&format!("error: {err:#}"));
-            ExitCode::FAILURE
-        }
-    }
+    steps::exit_code(outcome)
+}
+
+/// Builds `xtask-nodes`, and replaces this process with it.
+fn exec_xtask_nodes() -> anyhow::Result<()> {
+    let mut cargo = steps::cargo(&std::env::current_dir()?);
+    cargo.args(["run", "--package", "xtask-nodes", "--manifest-path"]).arg(root().join("Cargo.toml"));
+    Err(cargo.arg("--").args(std::env::args_os().skip(1)).exec()).context("run cargo")
 }

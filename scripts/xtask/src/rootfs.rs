@@ -13,7 +13,7 @@ const SUITE: &str = "bookworm";
 
 /// Description of a file tree.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RootfsSpec {
+pub struct RootfsSpec {
     /// Name of its folder in the cache.
     pub(crate) folder: &'static str,
     /// Packages in addition to a minimal system, separated by commas.
@@ -23,11 +23,10 @@ pub(crate) struct RootfsSpec {
 }
 
 /// A minimal system without additional packages.
-pub(crate) const MINIMAL_ROOTFS: RootfsSpec =
-    RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
+pub const MINIMAL_ROOTFS: RootfsSpec = RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
 
 /// Path of the tree. If it is missing, it is created from the mirror that apt uses.
-pub(crate) fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {
+pub fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {
     let _lock = deb::lock_cache(folder)?;
     let cache = deb::cache_dir()?;
     let rootfs = cache.join(folder);

@@ -3,28 +3,39 @@
 use std::ffi::OsStr;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Writes a line to standard error. Standard output is for results.
-pub(crate) fn print_status(line: &str) {
+pub fn print_status(line: &str) {
     // A write error means that standard error is closed.
     drop(writeln!(std::io::stderr(), "{line}"));
 }
 
+/// Prints the error of a command, and returns its exit code.
+pub fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(err) => {
+            print_status(&format!("error: {err:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
 /// Results of several steps. A failed step does not stop the others.
 #[derive(Debug, Default)]
-pub(crate) struct Steps {
+pub struct Steps {
     failed: Vec<String>,
     total: usize,
 }
 
 impl Steps {
     /// Runs one step and reports its result. An error is shown at once.
-    pub(crate) fn run(&mut self, name: &str, step: impl FnOnce() -> anyhow::Result<()>) {
+    pub fn run(&mut self, name: &str, step: impl FnOnce() -> anyhow::Result<()>) {
         let started = Instant::now();
         let spinner = spinner(name);
         let outcome = step();
@@ -37,7 +48,7 @@ impl Steps {
     }
 
     /// Reports the total result.
-    pub(crate) fn finish(self) -> anyhow::Result<()> {
+    pub fn finish(self) -> anyhow::Result<()> {
         if self.failed.is_empty() {
             print_status(&format!("{} checks passed", self.total));
             return Ok(());
@@ -72,7 +83,7 @@ pub(crate) fn run_with_retry(
 }
 
 /// A spinner with the elapsed time. Without a terminal, prints a plain line.
-pub(crate) fn spinner(name: &str) -> ProgressBar {
+pub fn spinner(name: &str) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         print_status(&format!("  ...   {name}"));
         return ProgressBar::hidden();
@@ -85,7 +96,7 @@ pub(crate) fn spinner(name: &str) -> ProgressBar {
 }
 
 /// Creates a `cargo` command that runs in the root of the tree.
-pub(crate) fn cargo(root: &Path) -> Command {
+pub fn cargo(root: &Path) -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(root);
     // `cargo run` sets these variables to describe xtask. The build script of `ring` tracks them, so with them cargo
@@ -100,7 +111,7 @@ pub(crate) fn cargo(root: &Path) -> Command {
 }
 
 /// Runs a command and shows its output only if it fails.
-pub(crate) fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
+pub fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {}", command_line(command)))?;
     if output.status.success() {
         return Ok(());
@@ -110,7 +121,7 @@ pub(crate) fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
 }
 
 /// Runs a command and returns its standard output. The error has both outputs.
-pub(crate) fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
+pub fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("run {}", command_line(command)))?;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if !output.status.success() {
@@ -120,7 +131,7 @@ pub(crate) fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
 }
 
 /// Runs a command and shows its output.
-pub(crate) fn run_verbose(command: &mut Command) -> anyhow::Result<()> {
+pub fn run_verbose(command: &mut Command) -> anyhow::Result<()> {
     print_status(&format!("$ {}", command_line(command)));
     let status = command.status().with_context(|| format!("run {}", command_line(command)))?;
     if !status.success() {

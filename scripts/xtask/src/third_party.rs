@@ -13,7 +13,7 @@ use crate::steps::print_status;
 use crate::workspace::{Metadata, Package};
 
 /// File with all licence texts.
-pub(crate) const LICENSE_FILE: &str = "LICENSE-THIRD-PARTY";
+pub const LICENSE_FILE: &str = "LICENSE-THIRD-PARTY";
 /// Licences of Rust's standard library, as an HTML page of the toolchain.
 const STD_LICENSE_PATH: &str = "share/doc/rust/COPYRIGHT-library.html";
 /// HTML entities, and the characters that they stand for.
@@ -32,7 +32,7 @@ const VENDORED_LICENSES: [(&str, &[&str]); 4] = [
 const SEPARATOR: &str = "\n================================================================================\n";
 
 /// Writes these licences and the project's own into a folder, which is created anew.
-pub(crate) fn write(root: &Path, folder: &Path) -> anyhow::Result<()> {
+pub fn write(root: &Path, folder: &Path) -> anyhow::Result<()> {
     if folder.exists() {
         fs::remove_dir_all(folder)?;
     }

@@ -8,6 +8,9 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 
+/// Version of the release.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Parts of `cargo metadata` that the rules use.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Metadata {
@@ -64,7 +67,7 @@ pub(crate) struct DepKind {
 }
 
 /// Root of the tree, two folders above this crate.
-pub(crate) fn root() -> PathBuf {
+pub fn root() -> PathBuf {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     manifest_dir.ancestors().nth(2).unwrap_or(manifest_dir).to_path_buf()
 }

@@ -18,6 +18,7 @@ enum Layer {
     Testkit,
     Tool,
     Xtask,
+    XtaskNodes,
 }
 
 /// Layer of each crate of the workspace.
@@ -65,6 +66,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-load", Layer::Tool),
     ("wk-node-tests", Layer::Tool),
     ("xtask", Layer::Xtask),
+    ("xtask-nodes", Layer::XtaskNodes),
 ];
 
 /// External crates that only some crates may use.
@@ -131,6 +133,7 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
                 || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib(_)) | ("wk-api", Layer::ApiLib))
         }
         Layer::Testkit | Layer::Tool => to <= Layer::Framework,
+        Layer::XtaskNodes => to <= Layer::Framework || matches!(to, Layer::Testkit | Layer::Xtask),
     }
 }
 
@@ -166,6 +169,8 @@ mod tests {
             ("wk-supervisor", "rocksdb", false, false),
             ("wk-store", "rocksdb", false, true),
             ("wk-load", "wk-wire", false, true),
+            ("xtask", "wk-testkit", false, false),
+            ("xtask-nodes", "wk-testkit", false, true),
             ("wk-api", "serde", false, true),
         ] {
             assert_eq!(check_dependency(dependent, target, dev).is_none(), ok, "{dependent} -> {target}");

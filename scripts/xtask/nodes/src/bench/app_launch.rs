@@ -1,0 +1,203 @@
+//! Benchmark of what apps request when they are opened: login, conversations, commands, history. It measures the CPU
+//! time of all processes of the server for one request. With `--original`, the original server gets the same requests
+//! in turns.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use serde_json::{Map, Value, json};
+use xtask::steps::spinner;
+
+use super::Bench;
+use super::http::{HttpClient, READY_TIMEOUT};
+use super::idle::IdleClients;
+use super::original::OriginalServer;
+use super::procfs::{Pids, total_cpu_ns};
+use super::report::{Series, as_f64, round};
+use super::startup::sleep;
+
+/// Number of groups of each measured user.
+const GROUP_COUNTS: [usize; 3] = [20, 200, 1_000];
+/// Number of messages in the group whose history is read. The other groups have one message.
+const HISTORY_MESSAGES: usize = 15;
+/// Number of requests or logins in one measurement.
+const REQUESTS: u64 = 200;
+/// Groups whose history is read when an app is opened.
+const HISTORY_REQUESTS: f64 = 3.0;
+/// Duration of the measurement of an idle server.
+const IDLE_TIME: Duration = Duration::from_secs(3);
+
+/// A server that is measured.
+struct BenchTarget {
+    name: &'static str,
+    http: HttpClient,
+    api: String,
+    tcp: String,
+    pids: Pids,
+    /// CPU time without requests. Unit: ns per second.
+    idle_ns_per_s: f64,
+}
+
+/// Path and body of each request, by its name in the results.
+type Requests = BTreeMap<String, (&'static str, Value)>;
+
+impl Bench {
+    /// CPU time for each kind of request, and for one app launch with 200 groups.
+    pub(super) fn app_launch(&self, original: Option<&Path>) -> anyhow::Result<()> {
+        self.with_node("opening", &self.config, |node| {
+            let original_server =
+                original.map(|program| OriginalServer::start(program, self.data_dir("original"))).transpose()?;
+            let ours = ("opening", node.address("api")?, node.address("tcp")?, node.pids());
+            let theirs = original_server.as_ref().map(|original_server| {
+                ("opening-original", original_server.api.clone(), original_server.tcp.clone(), original_server.pids())
+            });
+            let mut servers = Vec::new();
+            for (name, api, tcp, pids) in [ours].into_iter().chain(theirs) {
+                let progress = spinner(&format!("{name}: {} groups with messages", GROUP_COUNTS[2]));
+                let mut server =
+                    BenchTarget { name, http: HttpClient::connect(&api)?, api, tcp, pids, idle_ns_per_s: 0.0 };
+                let requests = server.populate()?;
+                server.idle_ns_per_s = server.cpu_ns(|_| {
+                    sleep(IDLE_TIME);
+                    Ok(())
+                })? / IDLE_TIME.as_secs_f64();
+                progress.finish_and_clear();
+                servers.push((server, requests, Series::new(name)));
+            }
+            for round in 0..self.runs {
+                self.run_round(round, &mut servers)?;
+            }
+            let medians =
+                servers.into_iter().map(|(.., series)| series.finish()).collect::<anyhow::Result<Vec<_>>>()?;
+            if let [ours, theirs] = &medians[..] {
+                Series::new("opening-ratio").add(ratios(ours, theirs))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Measures each kind of request on all servers, one after the other.
+    fn run_round(&self, round_index: u32, servers: &mut [(BenchTarget, Requests, Series)]) -> anyhow::Result<()> {
+        let mut lines = vec![Map::new(); servers.len()];
+        let kinds: Vec<String> =
+            servers.first().map(|(_, requests, _)| requests.keys().cloned().collect()).unwrap_or_default();
+        for kind in &kinds {
+            for ((server, requests, _), line) in servers.iter_mut().zip(&mut lines) {
+                let (path, body) = requests.get(kind).context("all servers get the same requests")?;
+                let progress = spinner(&format!("{}: {kind}", server.name));
+                // Servers close connections that are idle for long. The first request on a new one costs more, so it is
+                // not measured.
+                server.http = HttpClient::connect(&server.api)?;
+                server.http.post(path, body)?;
+                let cpu_ns = server.cpu_ns(|http| (0..REQUESTS).try_for_each(|_| http.post(path, body).map(drop)))?;
+                progress.finish_and_clear();
+                line.insert(format!("{kind}_us"), json!(round(cpu_ns / as_f64(REQUESTS) / 1e3)));
+            }
+        }
+        for ((server, _, series), mut line) in servers.iter_mut().zip(lines) {
+            let address = server.tcp.clone();
+            let mut clients = IdleClients::default();
+            let mut opened = 0;
+            let logins = usize::try_from(REQUESTS)?;
+            let cpu_ns = server.cpu_ns(|_| {
+                opened = self.open_idle_conns(
+                    &address,
+                    "tcp",
+                    usize::try_from(round_index)? * logins,
+                    logins,
+                    &mut clients,
+                )?;
+                Ok(())
+            })?;
+            line.insert("login_us".into(), json!(round(cpu_ns / as_f64(opened.max(1) as u64) / 1e3)));
+            let us = |kind: &str| line.get(&format!("{kind}_us")).and_then(Value::as_f64).unwrap_or(0.0);
+            let total_us =
+                us("login") + us("conversations_200") + us("commands_200") + HISTORY_REQUESTS * us("history");
+            line.insert("opening_200_us".into(), json!(round(total_us)));
+            series.add(Value::Object(line))?;
+        }
+        Ok(())
+    }
+}
+
+impl BenchTarget {
+    /// CPU time that `work` costs the server, without what it needs when idle. Unit: ns.
+    fn cpu_ns(&mut self, work: impl FnOnce(&mut HttpClient) -> anyhow::Result<()>) -> anyhow::Result<f64> {
+        let (before, start) = (total_cpu_ns(&self.pids), Instant::now());
+        work(&mut self.http)?;
+        Ok(as_f64(total_cpu_ns(&self.pids).saturating_sub(before)) - self.idle_ns_per_s * start.elapsed().as_secs_f64())
+    }
+
+    /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already
+    /// up to date.
+    fn populate(&mut self) -> anyhow::Result<Requests> {
+        for group in 0..GROUP_COUNTS[2] {
+            let readers = GROUP_COUNTS.iter().filter(|size| group < **size).map(|size| format!("reader{size}"));
+            let members: Vec<String> = readers.chain(["speaker".to_owned()]).collect();
+            self.http.post_with_retry(
+                "/channel",
+                &json!({"channel_id": format!("g{group}"), "channel_type": 2, "subscribers": members}),
+            )?;
+            let message = json!({
+                "header": {"red_dot": 1}, "from_uid": "speaker", "channel_id": format!("g{group}"), "channel_type": 2,
+                    "payload": "eHh4".repeat(36),
+            });
+            let messages = if group == 0 { HISTORY_MESSAGES } else { 1 };
+            (0..messages).try_for_each(|_| self.http.post_with_retry("/message/send", &message))?;
+        }
+        let mut requests = Requests::new();
+        for size in GROUP_COUNTS {
+            let uid = format!("reader{size}");
+            let last_seqs = self.last_msg_seqs(&uid, size)?;
+            let conversations = json!({"uid": uid, "version": 1, "last_msg_seqs": last_seqs, "msg_count": 15});
+            ensure!(self.http.post("/conversation/sync", &conversations)? == "[]", "{}: {uid} has news", self.name);
+            requests.insert(format!("conversations_{size}"), ("/conversation/sync", conversations));
+            requests.insert(format!("commands_{size}"), ("/message/sync", json!({"uid": uid, "limit": 100})));
+        }
+        let history =
+            json!({"login_uid": "reader20", "channel_id": "g0", "channel_type": 2, "limit": 15, "pull_mode": 1});
+        requests.insert("history".into(), ("/channel/messagesync", history));
+        requests
+            .insert("acknowledgement".into(), ("/message/syncack", json!({"uid": "reader20", "last_message_seq": 1})));
+        Ok(requests)
+    }
+
+    /// Newest sequence of each conversation, as clients send it. Conversations appear a moment after their messages.
+    fn last_msg_seqs(&mut self, uid: &str, size: usize) -> anyhow::Result<String> {
+        let start = Instant::now();
+        loop {
+            let response: Value =
+                serde_json::from_str(&self.http.post("/conversation/sync", &json!({"uid": uid, "msg_count": 1}))?)?;
+            let conversations = response.as_array().context("conversations are a list")?;
+            let format_entry = |conversation: &Value| {
+                Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
+            };
+            if conversations.len() == size {
+                return Ok(conversations.iter().filter_map(format_entry).collect::<Vec<_>>().join("|"));
+            }
+            ensure!(start.elapsed() < READY_TIMEOUT, "{}: {uid} has {} conversations", self.name, conversations.len());
+        }
+    }
+}
+
+/// Ratio of our CPU time to that of the original, for each kind of request.
+fn ratios(ours: &Value, theirs: &Value) -> Value {
+    let kinds = ours.as_object().into_iter().flatten().filter(|(kind, _)| kind.ends_with("_us"));
+    let ratio = |(kind, us): (&String, &Value)| {
+        Some((kind.trim_end_matches("_us").to_owned(), round(us.as_f64()? / theirs.get(kind)?.as_f64()?)))
+    };
+    json!(kinds.filter_map(ratio).collect::<BTreeMap<_, _>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_cover_only_cpu_fields() {
+        let (ours, theirs) = (json!({"history_us": 100.0, "runs": 3}), json!({"history_us": 400.0, "runs": 3}));
+        assert_eq!(ratios(&ours, &theirs), json!({"history": 0.25}));
+    }
+}

@@ -1,0 +1,124 @@
+//! Control groups that limit CPU time, with cgroup v1 or v2.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use xtask::steps::print_status;
+
+use super::startup::sleep;
+
+const MOUNT_POINT: &str = "/sys/fs/cgroup";
+/// Period of the quota. It is short, because a group that has used its quota waits for the next period. Unit: µs.
+pub(super) const PERIOD_US: u32 = 20_000;
+/// Longest wait for killed processes to end.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A control group. A drop kills its processes and removes it.
+#[derive(Debug)]
+pub(super) struct Cgroup {
+    dir: PathBuf,
+    is_v2: bool,
+}
+
+impl Cgroup {
+    /// Creates a group without a quota.
+    pub(super) fn create(name: &str) -> anyhow::Result<Self> {
+        let root = Path::new(MOUNT_POINT);
+        let v2_controllers = fs::read_to_string(root.join("cgroup.subtree_control")).ok();
+        let is_v2 = v2_controllers.is_some();
+        ensure!(
+            v2_controllers.is_none_or(|names| names.split_whitespace().any(|controller| controller == "cpu")),
+            "the CPU controller is off: run `echo +cpu > {MOUNT_POINT}/cgroup.subtree_control`"
+        );
+        let dir = if is_v2 { root.join(name) } else { root.join("cpu").join(name) };
+        fs::create_dir(&dir).with_context(|| format!("create the control group {}", dir.display()))?;
+        Ok(Self { dir, is_v2 })
+    }
+
+    /// Creates a command that joins the group and then replaces itself with `program`.
+    pub(super) fn command(&self, program: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]).arg(self.dir.join("cgroup.procs")).arg(program);
+        command
+    }
+
+    /// Sets the CPU time that the group may use in each period. `None`: no limit. Unit: µs.
+    pub(super) fn set_quota(&self, quota_us: Option<u32>) -> anyhow::Result<()> {
+        for (file, text) in quota_files(self.is_v2, quota_us) {
+            let path = self.dir.join(file);
+            fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        let text = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
+        // A process of another pid namespace is listed as 0. A signal to 0 would reach our own process group.
+        text.lines().filter_map(|line| line.parse::<u32>().ok()).filter(|pid| *pid != 0).collect()
+    }
+
+    /// Kills all processes of the group, and waits for their end.
+    pub(super) fn kill_all(&self) -> anyhow::Result<()> {
+        let start = Instant::now();
+        loop {
+            let pids = self.pids();
+            if pids.is_empty() {
+                return Ok(());
+            }
+            ensure!(start.elapsed() < KILL_TIMEOUT, "the processes {pids:?} do not end");
+            for pid in pids {
+                // The process may have ended by itself.
+                kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL).ok();
+            }
+            sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn remove(&self) -> anyhow::Result<()> {
+        self.kill_all()?;
+        // The group is busy until the last thread of its processes has ended.
+        let start = Instant::now();
+        while let Err(err) = fs::remove_dir(&self.dir) {
+            ensure!(start.elapsed() < KILL_TIMEOUT, "{err}");
+            sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        if let Err(err) = self.remove() {
+            print_status(&format!("cannot remove {}: {err:#}", self.dir.display()));
+        }
+    }
+}
+
+/// Files that set a quota, with their contents.
+fn quota_files(is_v2: bool, quota_us: Option<u32>) -> Vec<(&'static str, String)> {
+    let unlimited = if is_v2 { "max" } else { "-1" };
+    let quota = quota_us.map_or_else(|| unlimited.to_owned(), |us| us.to_string());
+    if is_v2 {
+        vec![("cpu.max", format!("{quota} {PERIOD_US}"))]
+    } else {
+        vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quota_is_written_in_the_format_of_each_version() {
+        assert_eq!(quota_files(true, Some(6000)), [("cpu.max", "6000 20000".to_owned())]);
+        assert_eq!(quota_files(true, None), [("cpu.max", "max 20000".to_owned())]);
+        assert_eq!(quota_files(false, Some(6000))[1], ("cpu.cfs_quota_us", "6000".to_owned()));
+        assert_eq!(quota_files(false, None)[1], ("cpu.cfs_quota_us", "-1".to_owned()));
+    }
+}

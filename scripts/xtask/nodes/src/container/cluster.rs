@@ -1,0 +1,156 @@
+//! Tests `compose.cluster.yaml` without Docker: starts its services as containers with their settings, then kills the
+//! node that serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use serde::Deserialize;
+use serde_json::Value;
+use xtask::workspace::root;
+
+use super::network::Bridge;
+use super::{ContainerNode, Image, RunOptions, send_message, stored_message_ids};
+
+const COMPOSE_FILE: &str = "compose.cluster.yaml";
+/// Longest time until another node serves, on a busy machine with the development profile.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Parts of the file that this test uses.
+#[derive(Debug, Deserialize)]
+struct Compose {
+    services: BTreeMap<String, Service>,
+    volumes: BTreeMap<String, Option<()>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Service {
+    image: String,
+    /// Set if Docker builds the image for this service.
+    build: Option<Value>,
+    ports: Vec<String>,
+    environment: BTreeMap<String, String>,
+    volumes: Vec<String>,
+}
+
+/// Replaces `${NAME:-text}` by the text, as if the variable was not set.
+fn expand_defaults(text: &str) -> String {
+    let mut parts = text.split("${");
+    let mut expanded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (variable, rest) = part.split_once('}').unwrap_or((part, ""));
+        expanded.push_str(variable.split_once(":-").map_or("", |(_, default)| default));
+        expanded.push_str(rest);
+    }
+    expanded
+}
+
+/// Reads the compose file. Fails if two services publish the same port, or build the same image. Compose builds images
+/// in parallel, so two builds with the same name can conflict.
+fn read_compose() -> anyhow::Result<Compose> {
+    let compose: Compose = serde_saphyr::from_str(&fs::read_to_string(root().join(COMPOSE_FILE))?)
+        .with_context(|| format!("read {COMPOSE_FILE}"))?;
+    let services = || compose.services.values();
+    let ports: Vec<&str> =
+        services().flat_map(|service| &service.ports).filter_map(|port| Some(port.rsplit_once(':')?.0)).collect();
+    let built: Vec<&str> =
+        services().filter(|service| service.build.is_some()).map(|service| service.image.as_str()).collect();
+    for (what, names) in [("publishes a port", ports), ("builds an image", built)] {
+        ensure!(names.iter().collect::<BTreeSet<_>>().len() == names.len(), "{COMPOSE_FILE} {what} twice: {names:?}");
+    }
+    Ok(compose)
+}
+
+/// Starts the services, kills the node that serves, and finds its messages on another node.
+pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()> {
+    let compose = read_compose()?;
+    let bridge = Bridge::new()?;
+    let numbered = || (1..).zip(&compose.services);
+    let hosts: String = numbered().map(|(number, (name, _))| format!("{}\t{name}\n", bridge.address(number))).collect();
+    let mut nodes = Vec::new();
+    for (number, (name, service)) in numbered() {
+        let volume = service
+            .volumes
+            .iter()
+            .filter_map(|volume| volume.split_once(':'))
+            .find(|(_, mount_point)| *mount_point == "/root/wukongim");
+        ensure!(
+            volume.is_some_and(|(volume, _)| compose.volumes.contains_key(volume)),
+            "{name} has no volume of its own"
+        );
+        let env =
+            service.environment.iter().map(|(name, value)| format!("{name}={}", expand_defaults(value))).collect();
+        let network = Some((bridge.clone(), number));
+        // With Docker, each container has its own root file system. Here they share one.
+        let run_options = RunOptions {
+            volume: work_dir.join(name),
+            env,
+            read_only: true,
+            network,
+            extra_hosts: hosts.clone(),
+            ..RunOptions::default()
+        };
+        nodes.push(ContainerNode::spawn(image, &run_options).with_context(|| format!("start {name}"))?);
+    }
+    nodes.iter_mut().try_for_each(ContainerNode::wait_healthy)?;
+    let first = wait_serving_node(&nodes)?;
+    let message = send_message(&nodes[first])?;
+    // Wait for complete replicas, because until then the message is on one disk only.
+    nodes[first].wait_until("three whole copies", |node| {
+        let stdout = node.exec(&["wkctl", "nodes"])?.stdout;
+        Ok(String::from_utf8_lossy(&stdout).matches(" in sync  ").count() == 3)
+    })?;
+    nodes[first].kill_and_wait("KILL")?;
+    drop(nodes.remove(first));
+    let next = wait_serving_node(&nodes)?;
+    let stored = stored_message_ids(&nodes[next])?;
+    ensure!(stored == [message], "stored are {stored:?}, acknowledged was {message}");
+    Ok(())
+}
+
+/// Waits until a node serves, and returns its index. This asks `wkctl`, because every node answers HTTP requests.
+fn wait_serving_node(nodes: &[ContainerNode]) -> anyhow::Result<usize> {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = nodes.iter().position(is_serving) {
+            return Ok(found);
+        }
+        let logs = || nodes.iter().map(ContainerNode::log).collect::<Vec<_>>().join("\n");
+        ensure!(start.elapsed() < FAILOVER_TIMEOUT, "no node serves\n{}", logs());
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+/// Whether a node reports that it serves.
+fn is_serving(node: &ContainerNode) -> bool {
+    let stdout = node.exec(&["wkctl", "nodes", "-o", "json"]).map(|output| output.stdout).unwrap_or_default();
+    let status: Value = serde_json::from_slice(&stdout).unwrap_or_default();
+    let mut nodes = status.get("nodes").and_then(Value::as_array).into_iter().flatten();
+    nodes.any(|entry| entry.get("id") == status.get("node") && entry.get("serves") == Some(&Value::Bool(true)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_service_image_is_built_once() {
+        let compose = read_compose().unwrap();
+        let built: BTreeSet<&str> = compose
+            .services
+            .values()
+            .filter(|service| service.build.is_some())
+            .map(|service| service.image.as_str())
+            .collect();
+        assert!(compose.services.values().all(|service| built.contains(service.image.as_str())));
+    }
+
+    #[test]
+    fn variables_expand_to_defaults() {
+        assert_eq!(expand_defaults("ws://${WK_EXTERNAL_IP:-127.0.0.1}:5200"), "ws://127.0.0.1:5200");
+        assert_eq!(expand_defaults("1001@node1"), "1001@node1");
+    }
+}

@@ -76,7 +76,7 @@ impl Network {
     pub fn new(machine_count: u8) -> anyhow::Result<Self> {
         anyhow::ensure!(machine_count <= MACHINES_MAX, "at most {MACHINES_MAX} machines");
         let pid = std::process::id();
-        // The second half of the block for benchmarks (RFC 2544). Containers use the first half.
+        // Addresses from the block for benchmarks (RFC 2544).
         let subnet = u32::from(Ipv4Addr::new(198, 19, 0, 0)) | (pid % (1 << 12) * 16);
         let network = Self { name: format!("wk{pid}"), subnet, machine_count };
         let (name, host_ip) = (&network.name, network.host_ip());

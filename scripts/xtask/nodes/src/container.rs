@@ -19,11 +19,9 @@ mod archive;
 mod cluster;
 mod docker_defaults;
 mod image;
-mod network;
 mod node;
 
 pub(crate) use image::Image;
-pub(crate) use network::{Bridge, Network};
 pub(crate) use node::{ContainerNode, RunOptions};
 
 /// Health check in the compose files of the original, whose image contains BusyBox.

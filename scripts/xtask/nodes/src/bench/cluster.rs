@@ -7,7 +7,6 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,12 +14,12 @@ use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tempfile::TempDir;
+use wk_testkit::network::Network;
 
 use super::Bench;
 use super::cgroup::Cgroup;
 use super::procfs::Pids;
 use super::startup::sleep;
-use crate::container::{Bridge, Network};
 
 pub(super) const TCP_PORT: u16 = 5100;
 pub(super) const API_PORT: u16 = 5001;
@@ -50,6 +49,8 @@ pub(super) struct BenchCluster<'a> {
     /// Set by a signal that asks this program to end.
     interrupted: &'a AtomicBool,
     pub(super) nodes: Vec<ClusterNode>,
+    /// Dropped after the nodes.
+    network: Network,
     /// Number of nodes that keep the messages of each shard.
     copies: u8,
     /// Time from the start of the first node until the shards were spread.
@@ -62,7 +63,7 @@ pub(super) struct ClusterNode {
     pub(super) id: u32,
     supervisor: Child,
     cgroup: Cgroup,
-    network: Network,
+    ip: Ipv4Addr,
     dir: TempDir,
     runtime_base: TempDir,
 }
@@ -102,11 +103,11 @@ impl<'a> BenchCluster<'a> {
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Self> {
         let (ClusterSize { nodes: node_count, copies, .. }, started) = (size, Instant::now());
-        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), copies, start_time: Duration::ZERO };
+        let network = Network::new(node_count)?;
+        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), network, copies, start_time: Duration::ZERO };
         cluster.check_interrupt()?;
-        let bridge = Bridge::new()?;
         for number in 1..=node_count {
-            cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &bridge, number, size)?);
+            cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &cluster.network, number, size)?);
             // The first node creates the cluster. The others join it together.
             if number == 1 {
                 cluster.wait_ready()?;
@@ -207,36 +208,30 @@ impl<'a> BenchCluster<'a> {
 }
 
 impl ClusterNode {
-    fn spawn(
-        bench: &Bench,
-        bin_dir: &Path,
-        bridge: &Arc<Bridge>,
-        number: u8,
-        size: ClusterSize,
-    ) -> anyhow::Result<Self> {
+    fn spawn(bench: &Bench, bin_dir: &Path, network: &Network, number: u8, size: ClusterSize) -> anyhow::Result<Self> {
         let id = node_id(number);
         let dir = tempfile::Builder::new().prefix("bench-nodes-").tempdir_in(&bench.bin_dir)?;
         // Socket paths must be short, so the runtime folder is not below the target folder.
         let runtime_base = tempfile::Builder::new().prefix("wk").tempdir()?;
-        let network = Network::join(bridge, number)?;
+        let machine = network.machine(number);
         let cgroup = Cgroup::create(&format!("wk-bench-{}-{id}", std::process::id()))?;
         let file = dir.path().join("wukongim.yaml");
-        let seed_ip = (size.nodes > 1).then(|| bridge.address(1));
-        fs::write(&file, render_config(dir.path(), number, network.address, seed_ip, size.shards) + &bench.config)?;
+        let seed_ip = (size.nodes > 1).then(|| network.machine(1).ip);
+        fs::write(&file, render_config(dir.path(), number, machine.ip, seed_ip, size.shards) + &bench.config)?;
         let log = File::create(dir.path().join("supervisor.out"))?;
         let mut command = cgroup.command("nsenter");
-        command.arg(format!("--net={}", network.path())).arg(bin_dir.join("wksupervisor"));
+        command.arg(format!("--net={}", machine.namespace.display())).arg(bin_dir.join("wksupervisor"));
         command.args(["run", "--config"]).arg(&file).arg("--runtime").arg(runtime_base.path());
         command.env("WK_BIN_DIR", bin_dir).env("WK_FAULT_STABLE_AFTER_MS", "1000");
         command.env("WK_EXTERNAL_ROUTEBYUID", "true");
         // In its own process group, the supervisor does not get the Ctrl-C of the terminal.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let supervisor = command.spawn().context("start wksupervisor")?;
-        Ok(Self { id, supervisor, cgroup, network, dir, runtime_base })
+        Ok(Self { id, supervisor, cgroup, ip: machine.ip, dir, runtime_base })
     }
 
     pub(super) fn address(&self, port: u16) -> String {
-        format!("{}:{port}", self.network.address)
+        format!("{}:{port}", self.ip)
     }
 
     /// All processes of the node, by names of the form `node/program/pid`.

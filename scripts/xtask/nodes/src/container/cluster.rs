@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use serde_json::Value;
+use wk_testkit::network::Network;
 use xtask::workspace::root;
 
-use super::network::Bridge;
 use super::{ContainerNode, Image, RunOptions, send_message, stored_message_ids};
 
 const COMPOSE_FILE: &str = "compose.cluster.yaml";
@@ -67,9 +68,10 @@ fn read_compose() -> anyhow::Result<Compose> {
 /// Starts the services, kills the node that serves, and finds its messages on another node.
 pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()> {
     let compose = read_compose()?;
-    let bridge = Bridge::new()?;
+    let network = Arc::new(Network::new(u8::try_from(compose.services.len())?)?);
     let numbered = || (1..).zip(&compose.services);
-    let hosts: String = numbered().map(|(number, (name, _))| format!("{}\t{name}\n", bridge.address(number))).collect();
+    let hosts: String =
+        numbered().map(|(number, (name, _))| format!("{}\t{name}\n", network.machine(number).ip)).collect();
     let mut nodes = Vec::new();
     for (number, (name, service)) in numbered() {
         let volume = service
@@ -83,13 +85,12 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
         );
         let env =
             service.environment.iter().map(|(name, value)| format!("{name}={}", expand_defaults(value))).collect();
-        let network = Some((bridge.clone(), number));
         // With Docker, each container has its own root file system. Here they share one.
         let run_options = RunOptions {
             volume: work_dir.join(name),
             env,
             read_only: true,
-            network,
+            network: Some((Arc::clone(&network), number)),
             extra_hosts: hosts.clone(),
             ..RunOptions::default()
         };

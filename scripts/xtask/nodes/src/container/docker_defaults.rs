@@ -1,6 +1,8 @@
 //! Docker's default restrictions for a container, as a configuration for runc. Sources: `oci/defaults.go` and
 //! `profiles/seccomp/default.json` of moby.
 
+use std::path::Path;
+
 use serde_json::{Value, json};
 
 /// Capabilities of root in a container.
@@ -40,7 +42,7 @@ pub(super) fn capabilities(uid: u32) -> Value {
 }
 
 /// Namespaces, hidden and read-only paths, and forbidden system calls.
-pub(super) fn linux_config(network: &str, io_uring: bool) -> Value {
+pub(super) fn linux_config(network: &Path, io_uring: bool) -> Value {
     let forbidden: Vec<&str> = [FORBIDDEN_SYSCALLS, if io_uring { "" } else { IO_URING_SYSCALLS }]
         .into_iter()
         .flat_map(str::split_whitespace)

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde_json::json;
+use wk_testkit::network::{Machine, Network};
 
 use super::docker_defaults;
 use super::image::Image;
-use super::network::{Bridge, Network};
 
 /// Folder for data and logs in the image.
 const VOLUME: &str = "/root/wukongim";
@@ -36,7 +36,7 @@ pub(crate) struct RunOptions {
     /// Whether to allow io_uring. Docker's default profile forbids it.
     pub(crate) io_uring: bool,
     /// `--network`, and the number of this container in it. `None`: it is alone.
-    pub(crate) network: Option<(Arc<Bridge>, u8)>,
+    pub(crate) network: Option<(Arc<Network>, u8)>,
     /// Names of other containers, as lines of `/etc/hosts`. Docker's name server would know them.
     pub(crate) extra_hosts: String,
 }
@@ -46,7 +46,9 @@ pub(crate) struct RunOptions {
 pub(crate) struct ContainerNode {
     name: String,
     bundle: PathBuf,
-    network: Network,
+    machine: Machine,
+    /// Removed with the last of its containers.
+    _network: Arc<Network>,
     process: Child,
     health_check: Vec<String>,
 }
@@ -61,23 +63,23 @@ impl ContainerNode {
 
     /// Starts a container without waiting for its health check.
     pub(crate) fn spawn(image: &Image, options: &RunOptions) -> anyhow::Result<Self> {
-        let (bridge, number) = match &options.network {
-            Some((bridge, number)) => (Arc::clone(bridge), *number),
-            None => (Bridge::new()?, 1),
+        let (network, number) = match &options.network {
+            Some((network, number)) => (Arc::clone(network), *number),
+            None => (Arc::new(Network::new(1)?), 1),
         };
-        let network = Network::join(&bridge, number)?;
+        let machine = network.machine(number);
         let name = format!("wukongim-{}-{number}", std::process::id());
         let bundle = options.volume.with_extension("bundle");
         fs::create_dir_all(&bundle)?;
         fs::create_dir_all(&options.volume)?;
-        fs::write(bundle.join("config.json"), runc_config(image, options, &bundle, &network)?)?;
+        fs::write(bundle.join("config.json"), runc_config(image, options, &bundle, &machine)?)?;
         let log = File::options().create(true).append(true).open(bundle.join("log"))?;
         let mut run = runc(&bundle);
         run.args(["run", "--bundle"]).arg(&bundle).arg(&name).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let process = run.spawn().context("run runc (Debian package runc)")?;
         // The first word is CMD or CMD-SHELL, which says how to run the others.
         let health_check = image.config_list("/Healthcheck/Test").split_off(1);
-        Ok(Self { name, bundle, network, process, health_check })
+        Ok(Self { name, bundle, machine, _network: network, process, health_check })
     }
 
     /// Waits until its health check passes.
@@ -87,7 +89,7 @@ impl ContainerNode {
 
     /// Address of the container. The ports are those of the image.
     pub(crate) fn address(&self) -> Ipv4Addr {
-        self.network.address
+        self.machine.ip
     }
 
     /// Output of the container, as `docker logs` shows it.
@@ -145,7 +147,7 @@ fn runc(bundle: &Path) -> Command {
 }
 
 /// Configuration of the container for runc.
-fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, network: &Network) -> anyhow::Result<String> {
+fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, machine: &Machine) -> anyhow::Result<String> {
     let bind = |from: &Path, to: &str, mode: &str| {
         json!({ "destination": to, "type": "bind", "source": from,
         "options": ["rbind", "rprivate", mode] })
@@ -171,7 +173,7 @@ fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, network: &Net
             "capabilities": docker_defaults::capabilities(options.uid),
         },
         "mounts": mounts,
-        "linux": docker_defaults::linux_config(&network.path(), options.io_uring),
+        "linux": docker_defaults::linux_config(&machine.namespace, options.io_uring),
     });
     Ok(config.to_string())
 }

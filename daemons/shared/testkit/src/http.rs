@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use reqwest::header::AUTHORIZATION;
+use reqwest::header::{AUTHORIZATION, HeaderName};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
@@ -68,6 +68,18 @@ impl Api {
     pub fn with_tls(base_url: impl Into<String>, ca_pem: &str) -> anyhow::Result<Self> {
         let ca_cert = reqwest::Certificate::from_pem(ca_pem.as_bytes())?;
         let http = client_builder().tls_certs_only([ca_cert]).build()?;
+        Ok(Self::from_parts([base_url.into()].into(), http))
+    }
+
+    /// Creates a client for a balancer at `http://host:port`. Each request has the API token, and a new connection.
+    ///
+    /// # Errors
+    /// See [`Api::new`].
+    pub fn through_balancer(base_url: impl Into<String>, token: &str) -> anyhow::Result<Self> {
+        let headers = [(HeaderName::from_static("token"), token.parse()?)].into_iter().collect();
+        let builder = client_builder().default_headers(headers).pool_max_idle_per_host(0);
+        // The balancer may choose a node that is gone.
+        let http = builder.connect_timeout(Duration::from_secs(1)).timeout(Duration::from_secs(15)).build()?;
         Ok(Self::from_parts([base_url.into()].into(), http))
     }
 

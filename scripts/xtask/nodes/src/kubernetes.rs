@@ -17,9 +17,7 @@ use crate::container::Image;
 use crate::release::IMAGE_NAME;
 
 mod api;
-mod client;
 mod helm_release;
-mod history;
 mod installation;
 mod load;
 mod pod_logs;

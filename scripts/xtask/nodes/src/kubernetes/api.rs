@@ -15,13 +15,21 @@ pub(super) struct Api {
 }
 
 impl Api {
+    /// Returns the client of the test kit, for the load.
+    pub(super) fn client(&self) -> anyhow::Result<wk_testkit::http::Api> {
+        wk_testkit::http::Api::through_balancer(self.base_url()?, &self.token)
+    }
+
+    fn base_url(&self) -> anyhow::Result<String> {
+        Ok(format!("http://{}", SocketAddr::new(self.host.parse()?, 5001)))
+    }
+
     /// Sends a request over a new connection. It must be answered with 200.
     pub(super) fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--fail-with-body", "--connect-timeout", "1", "--max-time", "15"]);
         curl.args(["--header", &format!("token: {}", self.token), "--data", &body.to_string()]);
-        let address = SocketAddr::new(self.host.parse()?, 5001);
-        let response = stdout_of(curl.arg(format!("http://{address}{path}")))?;
+        let response = stdout_of(curl.arg(self.base_url()? + path))?;
         serde_json::from_str(&response).with_context(|| format!("POST {path} was answered with {response}"))
     }
 }

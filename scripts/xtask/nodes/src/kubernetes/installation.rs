@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use wk_testkit::load::Recording;
 use xtask::steps::print_status;
 
 use super::api::Api;
 use super::helm_release::{HelmRelease, secret, service_address};
-use super::history::{self, Message};
-use super::load::{self, Load};
+use super::load;
+use super::load::Services;
 use super::pods::{self, NAME};
 
 /// Number of pods before and after each step.
@@ -19,8 +20,9 @@ pub(super) const REPLICAS: usize = 3;
 #[derive(Debug)]
 pub(super) struct Installation<'a> {
     pub(super) release: &'a HelmRelease,
-    pub(super) load: Load,
-    pub(super) acknowledged: Vec<Message>,
+    pub(super) services: Services,
+    /// Runs of the load whose messages must be stored.
+    pub(super) recordings: Vec<Recording>,
     runs: usize,
 }
 
@@ -31,10 +33,9 @@ impl<'a> Installation<'a> {
         release.install(&[])?;
         pods::wait_ready(REPLICAS)?;
         print_status(&format!("        installed and ready after {:.0?}", start.elapsed()));
-        let load = find_services()?;
-        load.prepare()?;
+        let services = find_services()?;
         pods::wait_one_cluster(REPLICAS)?;
-        Ok(Self { release, load, acknowledged: Vec::new(), runs: 0 })
+        Ok(Self { release, services, recordings: Vec::new(), runs: 0 })
     }
 
     /// Runs an action under load, until `replicas` pods form one cluster. Then each pod must have every message that
@@ -47,27 +48,29 @@ impl<'a> Installation<'a> {
     ) -> anyhow::Result<Duration> {
         self.runs += 1;
         let start = Instant::now();
-        let outcome = self.load.during(self.runs, || action().and_then(|()| pods::wait_one_cluster(replicas)));
-        let report = outcome.context(name.to_owned())?;
-        let (pause, count) = (report.longest_pause, report.acknowledged.len());
+        let outcome =
+            self.services.record_during(self.runs, || action().and_then(|()| pods::wait_one_cluster(replicas)));
+        let recording = outcome.context(name.to_owned())?;
+        let pause = load::longest_pause(&recording);
+        let count = recording.acked_count();
         print_status(&format!(
             "        {name}: longest pause {:.1} s, {count} messages in {:.0?}\n          {}",
             pause.length.as_secs_f64(),
             start.elapsed(),
             pause.details
         ));
-        self.acknowledged.extend(report.acknowledged);
+        self.recordings.push(recording);
         for pod in pods::list()? {
-            let stored = load::stored_messages(&Api { host: pod.address, ..self.load.api.clone() });
-            let outcome = stored.and_then(|stored| history::compare(&self.acknowledged, &stored));
-            outcome.with_context(|| format!("{name}: history of {}", pod.name))?;
+            let api = Api { host: pod.address, ..self.services.api.clone() };
+            load::check_histories(&self.recordings, &api)
+                .with_context(|| format!("{name}: history of {}", pod.name))?;
         }
         Ok(pause.length)
     }
 }
 
 /// Reads the addresses and the token of the present release.
-pub(super) fn find_services() -> anyhow::Result<Load> {
+pub(super) fn find_services() -> anyhow::Result<Services> {
     let api = Api { host: service_address(&format!("{NAME}-api"))?, token: secret("managerToken")? };
-    Ok(Load { api, gateway: SocketAddr::new(service_address(NAME)?.parse()?, 5100) })
+    Ok(Services { api, gateway: SocketAddr::new(service_address(NAME)?.parse()?, 5100) })
 }

@@ -8,19 +8,20 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::json;
+use wk_testkit::client::{Client, Login};
 use xtask::chart::ALL_OPTIONS;
 use xtask::steps::{print_status, run_quiet, stdout_of};
 use xtask::workspace::{VERSION, root};
 
 use super::api::Api;
-use super::client::Client;
 use super::helm_release::{notes, rollback, secret};
 use super::installation::{Installation, REPLICAS, find_services};
-use super::load::PAYLOAD;
+use super::load::new_runtime;
 use super::pods::{self, NAME, NODE_SELECTOR, kubectl, kubectl_command, pod_name};
 use super::{pod_logs, rendered};
 use crate::release::IMAGE_NAME;
 
+const PAYLOAD: &str = "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGkifQ==";
 const DELETIONS: u32 = 30;
 /// Longest pause of a sender while the number of pods changes.
 const SCALING_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -71,8 +72,8 @@ pub(super) enum Step {
 impl Step {
     pub(super) fn run(self, installation: &mut Installation<'_>, seed: u64) -> anyhow::Result<()> {
         match self {
-            Self::Readme => readme(&installation.load.api),
-            Self::Visitor => visitor(&installation.load.api),
+            Self::Readme => readme(&installation.services.api),
+            Self::Visitor => visitor(&installation.services.api),
             Self::Options => options(installation),
             Self::Scale => scale(installation),
             Self::LoseVolume => [0, 2].into_iter().try_for_each(|ordinal| lose_volume(installation, ordinal)),
@@ -115,9 +116,13 @@ fn visitor(api: &Api) -> anyhow::Result<()> {
     let address = routes[0]["tcp_addr"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     let address = address.with_context(|| format!("the routes are {routes}"))?;
     ensure!(pods::list()?.iter().any(|pod| pod.address == address.ip().to_string()), "{address} is no pod");
-    ensure!(Client::connect(address, "guest___vstr", "").is_err(), "a visitor logs in without a token");
+    let runtime = new_runtime()?;
+    let log_in = |uid, token: &str| {
+        runtime.block_on(Client::connect(address, &Login { token: token.into(), ..Login::new(uid) })).map(drop)
+    };
+    ensure!(log_in("guest___vstr", "").is_err(), "a visitor logs in without a token");
     api.post("/user/token", &json!({"uid": "known___vstr", "token": "issued", "device_flag": 0}))?;
-    Client::connect(address, "known___vstr", "issued").map(drop)
+    log_in("known___vstr", "issued")
 }
 
 /// Without the objects of the Prometheus Operator, which this cluster does not know.
@@ -214,7 +219,7 @@ fn reload(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     release.upgrade(&["restartOnConfigChange=false"])?;
     wait_rolled()?;
     let before = pod_uids()?;
-    let address = format!("reload-{}.example.com:5100", installation.acknowledged.len());
+    let address = format!("reload-{}.example.com:5100", installation.recordings.len());
     let reload_pod = |pod: String| {
         let exec = |command: &[&str]| kubectl(&[&["exec", &pod, "--"], command].concat());
         pods::wait_for(|| Ok((!exec(&["cat", CONFIG_FILE])?.contains(&address)).then(|| "the file is old".into())))?;
@@ -259,18 +264,18 @@ fn restore(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     let (release, backup) = (installation.release, tempfile::NamedTempFile::new()?);
     // The backup must have the messages of this run, and may have some of the next.
     installation.under_load("before the backup", REPLICAS, || Ok(()))?;
-    let in_backup = installation.acknowledged.len();
+    let in_backup = installation.recordings.len();
     installation.under_load("backup", REPLICAS, || {
         run_quiet(kubectl_command(&["exec", &pod_name(0), "--", "wkctl", "backup", "-"]).stdout(backup.reopen()?))
     })?;
-    installation.acknowledged.truncate(in_backup);
+    installation.recordings.truncate(in_backup);
     release.install(&["restore=true"])?;
     let pod = format!("{NAME}-restore");
     let restore = ["exec", "-i", &pod, "--", "wkctl", "restore", "--config", CONFIG_FILE, "-"];
     stdout_of(kubectl_command(&restore).stdin(File::open(&backup)?))?;
     release.upgrade(&["restore=false"])?;
     pods::wait_ready(REPLICAS)?;
-    installation.load = find_services()?;
+    installation.services = find_services()?;
     installation.under_load("after the restore", REPLICAS, || Ok(())).map(drop)
 }
 
@@ -300,7 +305,7 @@ fn grow_disk(installation: &mut Installation<'_>) -> anyhow::Result<()> {
 
 /// This cluster does not enforce the NetworkPolicy.
 fn without_token(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let (release, backend) = (installation.release, Api { token: String::new(), ..installation.load.api.clone() });
+    let (release, backend) = (installation.release, Api { token: String::new(), ..installation.services.api.clone() });
     let password = json!({"stringData": {"managerPassword": "a \"quoted\" \\ 密码 7Kq2"}});
     kubectl(&["patch", "secret", NAME, "--patch", &password.to_string()])?;
     // The hook of the second upgrade removes a node while the pods still have no token.

@@ -2,7 +2,7 @@
 //! of them is the serving node.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -10,6 +10,7 @@ use tokio::sync::Mutex;
 use wk_lifecycle::NodeLease;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
 
@@ -26,6 +27,7 @@ mod stress;
 
 /// Longer than usual, because all three nodes start on one machine, next to other tests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL: Poller = Poller::new(CLUSTER_TIMEOUT).every(Duration::from_millis(100));
 /// Held by tests that need most of the machine.
 pub(crate) static MACHINE_LOCK: Mutex<()> = Mutex::const_new(());
 const TOKEN_CONFIG: &str = "token: sixteen letters.";
@@ -48,15 +50,6 @@ fn node_options(id: u16, port: u16, extra_yaml: &str) -> NodeOptions {
     }
 }
 
-async fn poll_until(description: &str, mut condition: impl AsyncFnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
-    let started_at = Instant::now();
-    while !condition().await? {
-        ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "{description}: not in time");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    Ok(())
-}
-
 /// Changes the configuration file of a node, like an operator.
 fn edit_config(node: &Node, from: &str, to: &str) -> anyhow::Result<()> {
     let file = node.dir().join("wukongim.yaml");
@@ -77,7 +70,7 @@ async fn send_during_failover(node: &Node, payload_base64: &str) -> anyhow::Resu
         "client_msg_no": payload_base64,
     });
     let api = node.api().await?;
-    poll_until("a stored message", async || Ok(api.post("/message/send", &message).await?.0 == 200)).await
+    POLL.until_true("a stored message", async || Ok(api.post("/message/send", &message).await?.0 == 200)).await
 }
 
 /// Returns the nodes in the output of `wkctl nodes`.
@@ -116,7 +109,7 @@ pub(crate) async fn start_three_nodes_with_env(
         Node::start_with_env(&node_options(1002, next_port()?, &join_config), env[1]).await?,
         Node::start_with_env(&node_options(1003, next_port()?, &join_config), env[2]).await?,
     ];
-    let polling = poll_until("whole copies", async || {
+    let polling = POLL.until_true("whole copies", async || {
         let nodes = list_nodes(&all[0]).await?;
         let is_in_sync =
             |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
@@ -129,16 +122,15 @@ pub(crate) async fn start_three_nodes_with_env(
 
 /// Waits for the node that serves.
 pub(crate) async fn wait_serving_node<const N: usize>(nodes: [(&Node, u16); N]) -> anyhow::Result<&Node> {
-    let started_at = Instant::now();
-    loop {
+    let find = async || {
         for (node, id) in nodes {
             if is_serving(node, id) && node.api().await?.get("/health").await.is_ok_and(|response| response.0 == 200) {
-                return Ok(node);
+                return Ok(Some(node));
             }
         }
-        ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "no node serves");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        Ok(None)
+    };
+    POLL.until("a node that serves", find).await
 }
 
 #[tokio::test]
@@ -160,7 +152,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         format!("  {token}\n  seed: 1001@127.0.0.1:{first_port}\nexternal:\n  tcpAddr: copy.example.com:5100\n")
     };
     let second = Node::spawn(&node_options(1002, next_port()?, &join_config("token: of another cluster.")))?;
-    let wait_for_reason = poll_until("a reason", async || {
+    let wait_for_reason = POLL.until_true("a reason", async || {
         let output = second.wkctl(&["why", "cluster"]).await?;
         Ok(String::from_utf8_lossy(&output.stdout).contains("cluster.token differs between the two nodes"))
     });
@@ -175,7 +167,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     second.wait_state("ready").await?;
     let third = Node::start(&node_options(1003, next_port()?, &join_config(TOKEN_CONFIG))).await?;
     send(&first, "dHdv").await?;
-    let polling = poll_until("three whole copies", async || {
+    let polling = POLL.until_true("three whole copies", async || {
         let nodes = list_nodes(&first).await?;
         Ok(nodes.len() == 3
             && nodes.iter().all(|node| {
@@ -209,7 +201,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     let erasure_report = first.api().await?.get("/user/erase?uid=cat").await?;
     ensure!(erasure_report.1.contains("\"done\":true"), "{erasure_report:?}");
     let read_api_file = |node: &Node, name: &str| std::fs::read(node.dir().join("data/api").join(name)).ok();
-    poll_until("what the api keeps on all nodes", async || {
+    POLL.until_true("what the api keeps on all nodes", async || {
         let is_replicated = |name| {
             [&second, &third].iter().all(|follower| {
                 read_api_file(follower, name).is_some_and(|text| read_api_file(&first, name) == Some(text))
@@ -237,7 +229,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     send_during_failover(successor, "dHJl").await?;
     // The lost node comes back as a follower.
     first.restart().await?;
-    poll_until("the one that is back rests", async || {
+    POLL.until_true("the one that is back rests", async || {
         Ok(!is_serving(&first, 1001) && first.api().await?.get("/route").await?.0 == 200)
     })
     .await?;
@@ -272,7 +264,7 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     send(&first, "b25l").await?;
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
     let wait_in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
-        let polling = poll_until("whole copies", async || {
+        let polling = POLL.until_true("whole copies", async || {
             let nodes = list_nodes(&first).await?;
             let is_in_sync =
                 |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
@@ -284,7 +276,7 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     let mut lost = Node::start(&node_options(1002, next_port()?, &join_config)).await?;
     wait_in_sync(&|| lost.log_tail(), [1001, 1002]).await?;
     lost.kill_all().await?;
-    poll_until("the loss", async || {
+    POLL.until_true("the loss", async || {
         Ok(list_nodes(&first).await?.iter().any(|node| node["id"] == 1002 && node["state"] == "away"))
     })
     .await?;
@@ -300,7 +292,7 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     let second = Node::start(&node_options(1003, next_port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
     wait_in_sync(&|| second.log_tail(), [1001, 1003]).await?;
     let wait_settings_diff = async |keys: Value| {
-        let polling = poll_until("settings that differ", async || {
+        let polling = POLL.until_true("settings that differ", async || {
             let nodes = list_nodes(&first).await?;
             Ok(nodes.iter().map(|node| &node["settings_unlike"]).eq([&json!([]), &keys]))
         });
@@ -331,7 +323,7 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
     // The nodes in `voters` are the only voters, and have complete replicas.
     let wait_in_sync = async |node: &Node, voters: &[u16]| {
-        poll_until("whole copies", async || {
+        POLL.until_true("whole copies", async || {
             let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
             let nodes = status["nodes"].as_array().context("nodes")?;
             let is_in_sync =

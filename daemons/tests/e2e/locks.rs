@@ -15,6 +15,7 @@ use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::plugin::connect_host;
+use wk_testkit::poll::Poller;
 
 use crate::cluster::{MACHINE_LOCK, start_three_nodes, wait_serving_node};
 
@@ -35,14 +36,8 @@ async fn try_acquire(api: &Api, name: &str, holder: &str, duration: Duration) ->
 }
 
 /// Repeats a step until it succeeds.
-pub(crate) async fn retry<T>(mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let started_at = Instant::now();
-    loop {
-        match step().await {
-            Err(_) if started_at.elapsed() < RECOVERY_TIMEOUT => sleep(POLL_INTERVAL).await,
-            result => return result,
-        }
-    }
+pub(crate) async fn retry<T>(step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    Poller::new(RECOVERY_TIMEOUT).every(POLL_INTERVAL).retry(step).await
 }
 
 /// Returns the holder and the number of a lock. `None`: it is free.

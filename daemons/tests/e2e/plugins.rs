@@ -1,15 +1,13 @@
 //! Tests plugins with a node and its clients. The plugins are built with the unchanged plugin kit of the original
 //! server.
 
-use std::time::Duration;
-
 use anyhow::ensure;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_proto::plugin::v1::{ConfigureRequest, Status};
-use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::plugin::{self, PluginProcess};
+use wk_testkit::poll::Poller;
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 /// No warm-up, because these plugins need none.
@@ -77,23 +75,16 @@ const ARCHIVE_PATH: &str = "plugins/plugindata/wk.plugin.archive/archive";
 /// Returns the lines that the archive has written, without duplicates and probe messages.
 async fn wait_archived(node: &Node, count: usize) -> anyhow::Result<Vec<String>> {
     let file = node.dir().join(ARCHIVE_PATH);
-    let read = async {
-        loop {
-            let text = std::fs::read_to_string(&file).unwrap_or_default();
-            let mut lines: Vec<String> =
-                text.lines().filter(|line| !line.starts_with(PROBE_GROUP)).map(str::to_owned).collect();
-            lines.sort();
-            lines.dedup();
-            if lines.len() >= count {
-                return lines;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, read).await.map_err(|_| {
+    let read = async || {
         let text = std::fs::read_to_string(&file).unwrap_or_default();
-        anyhow::anyhow!("{} of {count} messages are archived:\n{}", text.lines().count(), node.log_tail())
-    })
+        let mut lines: Vec<String> =
+            text.lines().filter(|line| !line.starts_with(PROBE_GROUP)).map(str::to_owned).collect();
+        lines.sort();
+        lines.dedup();
+        anyhow::ensure!(lines.len() >= count, "{} of {count} messages are archived", lines.len());
+        Ok(lines)
+    };
+    Poller::DEFAULT.retry(read).await.map_err(|err| err.context(node.log_tail()))
 }
 
 /// Sends to the group `g` until there is a decision. A slow node answers "try again".
@@ -173,18 +164,9 @@ async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
     ann.send("g", 2, "all").await?;
     ann.wait_message("echo: all").await?;
     ann.send("bot", 1, "tell one two three").await?;
-    let finished_stream = async {
-        loop {
-            let history = api.history("ann", "bot", 1).await?;
-            if let Some(streamed) = history.last().filter(|message| message["end"] == 1) {
-                return anyhow::Ok(streamed.clone());
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let streamed = tokio::time::timeout(TEST_TIMEOUT, finished_stream)
-        .await
-        .map_err(|_| anyhow::anyhow!("no stream:\n{}", node.log_tail()))??;
+    let finished_stream = async || Ok(api.history("ann", "bot", 1).await?.pop().filter(|message| message["end"] == 1));
+    let streamed =
+        Poller::DEFAULT.until("a stream", finished_stream).await.map_err(|err| err.context(node.log_tail()))?;
     let stream = base64::Engine::decode(
         &base64::engine::general_purpose::STANDARD,
         streamed["stream_data"].as_str().unwrap_or_default(),

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
 
 const GROUPS: usize = 8;
 const WRITERS: usize = 4;
@@ -91,12 +92,10 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
         }
     }
     let (elapsed, peak_bytes) = (started_at.elapsed(), peak_bytes.get());
-    let deadline = Instant::now() + wk_testkit::TEST_TIMEOUT;
     // Up to a quarter of the data may be deleted but not freed yet. With a small limit, other rows count too.
-    while dir_size(&folder) > limit_mb * 2_000_000 {
-        anyhow::ensure!(Instant::now() < deadline, "the folder has {} bytes\n{}", dir_size(&folder), node.log_tail());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_small = async || Ok(dir_size(&folder) <= limit_mb * 2_000_000);
+    let result = Poller::DEFAULT.every(Duration::from_millis(100)).until_true("a smaller folder", is_small).await;
+    result.map_err(|err| err.context(format!("the folder has {} bytes\n{}", dir_size(&folder), node.log_tail())))?;
     check_conversations(&api).await?;
     println!(
         "{written_mb} MB in {elapsed:?}, at most {} MB on disk, {} MB in the end",

@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -17,6 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
 
 use crate::cluster::MACHINE_LOCK;
 
@@ -84,13 +84,7 @@ fn env_u32(name: &str, default: u32) -> u32 {
 /// Waits until a new client is served.
 async fn wait_next_served(stats: &SharedStats) -> anyhow::Result<()> {
     let before = stats.lock().served;
-    let mut poll = interval(Duration::from_millis(10));
-    let served = async {
-        while stats.lock().served == before {
-            poll.tick().await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, served).await.context("nobody is served any more")
+    Poller::DEFAULT.until_true("a served connection", async || Ok(stats.lock().served != before)).await
 }
 
 /// Connects to both ports in turn, with `rate` connections per second in total, each in its own task. Ends when all are

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::{Attempt, Poller};
 use wk_testkit::webhook_sink::{ResponseFault, WebhookSink};
 
 struct Fixture {
@@ -47,18 +47,13 @@ impl Fixture {
 
     /// Polls `wkctl webhooks` until the state of `crm` satisfies `predicate`.
     async fn wait_crm_state(&self, predicate: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
-        let wait = async {
-            loop {
-                let text = self.node.wkctl_ok(&["webhooks", "-o", "json"]).await?;
-                let endpoints: Vec<Value> = serde_json::from_str(&text)?;
-                let crm = endpoints.into_iter().find(|endpoint| endpoint["name"] == "crm").unwrap_or_default();
-                if predicate(&crm) {
-                    return Ok(crm);
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+        let read = async || {
+            let text = self.node.wkctl_ok(&["webhooks", "-o", "json"]).await?;
+            let endpoints: Vec<Value> = serde_json::from_str(&text)?;
+            let crm = endpoints.into_iter().find(|endpoint| endpoint["name"] == "crm").unwrap_or_default();
+            Ok(Attempt::from_option(Some(crm).filter(&predicate), || text))
         };
-        tokio::time::timeout(TEST_TIMEOUT, wait).await?
+        Poller::DEFAULT.every(Duration::from_millis(100)).poll(read).await
     }
 }
 

@@ -9,6 +9,7 @@ use wk_testkit::load::plan::{LoadPlan, Rng};
 use wk_testkit::moderator::FakeModerator;
 use wk_testkit::node::Node;
 use wk_testkit::plugin::PluginProcess;
+use wk_testkit::poll::Poller;
 
 use crate::faults::{Fault, inject_fault};
 use crate::scenarios::ScenarioRun;
@@ -65,10 +66,7 @@ fn person_channel_name(first: &str, second: &str) -> String {
 /// Waits until the plugin has received all these messages.
 async fn wait_archived(node: &Node, stored: &BTreeSet<ChannelAndSeq>) -> anyhow::Result<()> {
     let file = node.dir().join("plugins/plugindata/wk.plugin.archive/archive");
-    let deadline = tokio::time::Instant::now() + ARCHIVE_TIMEOUT;
-    let mut poll = tokio::time::interval(Duration::from_millis(200));
-    loop {
-        poll.tick().await;
+    let compare = async || {
         let text = String::from_utf8_lossy(&tokio::fs::read(&file).await.unwrap_or_default()).into_owned();
         let parse_key = |line: &str| {
             let mut words = line.split(' ');
@@ -82,17 +80,10 @@ async fn wait_archived(node: &Node, stored: &BTreeSet<ChannelAndSeq>) -> anyhow:
         };
         let archived: BTreeSet<ChannelAndSeq> = text.lines().filter_map(parse_key).collect();
         let missing: Vec<&ChannelAndSeq> = stored.iter().filter(|key| !archived.contains(key)).collect();
-        if missing.is_empty() {
-            crate::report::print_report(&format!("{} messages archived", stored.len()));
-            return Ok(());
-        }
-        let first = missing.first();
-        ensure!(
-            tokio::time::Instant::now() < deadline,
-            "{} of {} never reached the plugin, {first:?}:\n{}",
-            missing.len(),
-            stored.len(),
-            node.log_tail()
-        );
-    }
+        ensure!(missing.is_empty(), "{} messages are not archived, first {:?}", missing.len(), missing.first());
+        Ok(())
+    };
+    Poller::new(ARCHIVE_TIMEOUT).every(Duration::from_millis(200)).retry(compare).await?;
+    crate::report::print_report(&format!("{} messages archived", stored.len()));
+    Ok(())
 }

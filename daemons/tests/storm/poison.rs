@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use wk_testkit::client::{Ack, Client, Event, Login};
 use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::poll::Poller;
 
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
@@ -101,19 +102,12 @@ async fn wait_ack(client: &mut Client, client_seq: u32) -> anyhow::Result<Ack> {
 /// Waits until the quarantine files have `expected_count` messages, and nothing else.
 async fn wait_quarantined(storm: &Storm, expected_count: usize) -> anyhow::Result<()> {
     let folder = storm.node.dir().join("data/quarantine");
-    let deadline = tokio::time::Instant::now() + REFUSAL_TIMEOUT;
-    let mut poll = tokio::time::interval(Duration::from_millis(50));
-    loop {
-        poll.tick().await;
+    let is_complete = async || {
         let files = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-        let lines: Vec<String> = files
-            .filter_map(|f| std::fs::read_to_string(f.path()).ok())
-            .flat_map(|t| t.lines().map(str::to_owned).collect::<Vec<_>>())
-            .collect();
-        if lines.len() == expected_count {
-            return Ok(());
-        }
-        ensure!(lines.len() < expected_count, "quarantine has {} lines: {lines:?}", lines.len());
-        ensure!(tokio::time::Instant::now() < deadline, "nothing new came into {}", folder.display());
-    }
+        let texts: Vec<String> = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+        let lines: Vec<&str> = texts.iter().flat_map(|text| text.lines()).collect();
+        ensure!(lines.len() <= expected_count, "quarantine has {} lines: {lines:?}", lines.len());
+        Ok(lines.len() == expected_count)
+    };
+    Poller::new(REFUSAL_TIMEOUT).until_true(&format!("a new line in {}", folder.display()), is_complete).await
 }

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
 
 /// Number of texts that are streamed at the same time. They are spread over `GROUPS` groups.
 const STREAMS: usize = 100;
@@ -95,17 +96,8 @@ async fn stream_text(api: &Api, index: usize) -> anyhow::Result<String> {
 
 /// Repeats a request until it is answered with 200.
 async fn post_until_ok(api: &Api, path: &str, body: &Value) -> anyhow::Result<()> {
-    let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
-    let mut retry = tokio::time::interval(Duration::from_millis(100));
-    loop {
-        retry.tick().await;
-        match api.post(path, body).await {
-            Ok((200, _)) => return Ok(()),
-            response => {
-                ensure!(tokio::time::Instant::now() < deadline, "POST {path} {body} still answers {response:?}")
-            }
-        }
-    }
+    let post = async || api.post_ok(path, body).await.map(drop);
+    Poller::new(RETRY_TIMEOUT).every(Duration::from_millis(100)).retry(post).await
 }
 
 /// Waits until a phone has all texts that have ended. The phone must never get an incomplete text.

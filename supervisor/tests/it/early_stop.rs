@@ -5,16 +5,14 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 use nix::unistd::{Pid, mkfifo};
 use tokio::net::unix::pipe;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
 
-use crate::harness::{NodeBuilder, WAIT_TIMEOUT};
+use crate::harness::{NodeBuilder, POLL};
 
 /// Runs a command as process 1, and signals it while it or its child waits for data from `fifo`. It must end with
 /// code 0.
@@ -29,16 +27,8 @@ async fn assert_stops_while_reading(builder: NodeBuilder, fifo: &Path, signal: S
         command.args(unshare_args).args(argv).kill_on_drop(true);
         command
     });
-    let open = async {
-        loop {
-            // Opening fails until the FIFO has a reader.
-            match pipe::OpenOptions::new().open_sender(fifo) {
-                Ok(sender) => return sender,
-                Err(_) => sleep(Duration::from_millis(5)).await,
-            }
-        }
-    };
-    let _sender = timeout(WAIT_TIMEOUT, open).await.unwrap();
+    // Opening fails until the FIFO has a reader.
+    let _sender = POLL.retry(async || Ok(pipe::OpenOptions::new().open_sender(fifo)?)).await.unwrap();
     kill(Pid::from_raw(node.wrapped_supervisor_pid().await.try_into().unwrap()), signal).unwrap();
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
 }

@@ -3,7 +3,6 @@
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
@@ -11,7 +10,7 @@ use nix::unistd::Pid;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_proto::node::v1::{StallReport, State, WatchRequest};
 
-use crate::harness::{FAULTS_DIR, NodeBuilder, TestNode, WAIT_TIMEOUT, remove_folder};
+use crate::harness::{FAULTS_DIR, NodeBuilder, POLL, TestNode, remove_folder};
 
 /// A start that takes longer than its timeout is not ended while the daemon makes progress.
 #[tokio::test]
@@ -78,12 +77,8 @@ async fn fault_25_daemon_logs_while_supervisor_is_stopped() {
     .await;
     node.suspend_supervisor();
     let log = node.dir().join("logs/worker.user@0.log");
-    let poll = async {
-        while std::fs::metadata(&log).map_or(0, |m| m.len()) < 16 << 20 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let written = tokio::time::timeout(WAIT_TIMEOUT, poll).await;
+    let is_large = async || Ok(std::fs::metadata(&log).is_ok_and(|metadata| metadata.len() >= 16 << 20));
+    let written = POLL.until_true("16 MiB in the log", is_large).await;
     node.signal_supervisor(Signal::SIGCONT);
     written.expect("16 MiB in its log");
     node.wait_for_restart("worker.user@0", old.generation).await;
@@ -100,12 +95,7 @@ async fn log_is_rotated_while_daemon_runs() {
     let log = node.dir().join("logs/worker.user@0.log");
     let rotated = node.dir().join("logs/worker.user@0.log.1");
     let size = |path: &std::path::Path| std::fs::metadata(path).map_or(0, |m| m.len());
-    let poll = async {
-        while size(&rotated) == 0 || size(&log) > 64 << 10 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), poll).await.expect("rotated at the next check");
+    node.wait_until("a rotation at the next check", || size(&rotated) != 0 && size(&log) <= 64 << 10).await;
     assert!(size(&rotated) <= 64 << 10, "the old file is bounded too: {}", size(&rotated));
     let before = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGUSR1).await;
@@ -141,16 +131,12 @@ async fn fault_27_daemon_runs_without_log_folder() {
     node.signal("worker.user@0", Signal::SIGKILL).await;
     node.wait_for_restart("worker.user@0", old.generation).await;
     let supervisor_log = || std::fs::read_to_string(moved_logs.join("supervisor.log")).unwrap();
-    let poll = async {
-        while !["log cannot be opened, using the supervisor's log", "nowhere to write"]
+    let is_logged = async || {
+        Ok(["log cannot be opened, using the supervisor's log", "nowhere to write"]
             .iter()
-            .all(|line| supervisor_log().contains(line))
-        {
-            // Poll, because nothing signals a change of the file.
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+            .all(|line| supervisor_log().contains(line)))
     };
-    assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{}", supervisor_log());
+    assert!(POLL.until_true("both lines", is_logged).await.is_ok(), "{}", supervisor_log());
 }
 
 /// The supervisor as the first process of a container: it handles SIGTERM, reaps orphans, and exits when all daemons
@@ -176,12 +162,7 @@ async fn fault_39_as_pid_1_reaps_orphans_and_exits() {
         let list = std::fs::read_to_string(format!("/proc/{init}/task/{init}/children")).unwrap_or_default();
         list.split_whitespace().count().saturating_sub(7)
     };
-    let poll = async {
-        while orphan_count() > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), poll).await.expect("orphans are reaped");
+    node.wait_until("that orphans are reaped", || orphan_count() == 0).await;
     kill(Pid::from_raw(i32::try_from(init).unwrap()), Signal::SIGTERM).unwrap();
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
     node.wait_for_output("clean 7").await;
@@ -222,14 +203,7 @@ async fn fault_50_recreates_deleted_runtime_folder() {
     assert_eq!((pids(&status), status.supervisor_pid), (pids(&before), before.supervisor_pid));
     node.wait_for_output("the runtime folder was cleaned").await;
     // The two sockets are created again independently.
-    let socket_restored = async {
-        while wk_rpc::dial(node.runtime_dir().join("node.sock")).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), socket_restored)
-        .await
-        .expect("the socket of the daemons is made again");
+    POLL.assert("a new node.sock", async || wk_rpc::dial(node.runtime_dir().join("node.sock")).await.is_ok()).await;
     let old = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGKILL).await;
     node.wait_for_restart("worker.user@0", old.generation).await;

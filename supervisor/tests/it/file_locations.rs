@@ -4,11 +4,10 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
 
 use wk_proto::supervisor::v1::Snapshot;
 
-use crate::harness::{NodeBuilder, TestNode, WAIT_TIMEOUT, remove_folder};
+use crate::harness::{NodeBuilder, TestNode, remove_folder};
 
 /// Data folder, hash of the configuration (which covers all folders), and pids.
 fn paths_and_pids(status: &Snapshot) -> (String, String, Vec<(String, u32)>) {
@@ -50,13 +49,8 @@ async fn relative_folders_resolve_against_original_cwd() {
 async fn wait_for_log_reopened(node: &TestNode, log: &str, pid: u32) {
     let inode = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
     let (path, stderr_path) = (node.dir().join("logs").join(log), format!("/proc/{pid}/fd/2"));
-    let poll = async {
-        while inode(&path).is_none_or(|current| Some(current) != inode(Path::new(&stderr_path))) {
-            // Poll, because nothing signals a change of the file.
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{log} is not written to:\n{}", node.output());
+    let is_reopened = || inode(&path).is_some_and(|current| Some(current) == inode(Path::new(&stderr_path)));
+    node.wait_until(&format!("a reopened {log}"), is_reopened).await;
 }
 
 #[tokio::test]
@@ -81,16 +75,8 @@ async fn moved_or_deleted_logs_are_reopened() {
             wait_for_log_reopened(&node, log, *pid).await;
         }
         node.wkctl_ok(&["restart", "api"]).await;
-        let poll = async {
-            while fs::metadata(logs.join("supervisor.log")).unwrap().len() == 0 {
-                // Poll, because nothing signals a change of the file.
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        assert!(
-            tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(),
-            "{scenario}: new lines are not in the old place"
-        );
+        let has_lines = || fs::metadata(logs.join("supervisor.log")).unwrap().len() > 0;
+        node.wait_until(&format!("{scenario}: new lines in the old place"), has_lines).await;
         if scenario == "removed with the folder" {
             node.kill_and_respawn_supervisor().await;
         }

@@ -16,6 +16,8 @@ use tokio::process::{Child, Command};
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{HelloRequest, InstanceStatus, Snapshot, StatusRequest};
+use wk_testkit::node::watch_status;
+use wk_testkit::poll::Poller;
 
 /// Folder with the fault files of the daemons, relative to the test's folder. It is in the runtime folder, where every
 /// daemon may write.
@@ -23,6 +25,7 @@ pub(crate) const FAULTS_DIR: &str = "r/1001/faults";
 
 /// Timeout of every wait. A busy machine needs a few seconds.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const POLL: Poller = Poller::new(WAIT_TIMEOUT).every(Duration::from_millis(5));
 pub(crate) const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 pub(crate) struct TestNode {
@@ -151,13 +154,13 @@ impl TestNode {
 
     /// Waits until this text is in the output. A separate thread writes the output, so it can be late.
     pub(crate) async fn wait_for_output(&self, text: &str) {
-        let poll = async {
-            while !self.output().contains(text) {
-                // Poll, because nothing signals a change of the file.
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{text}: not said\n{}", self.output());
+        self.wait_until(&format!("the output {text:?}"), || self.output().contains(text)).await;
+    }
+
+    /// Polls until a condition is true. A failure shows the output of the supervisor.
+    pub(crate) async fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
+        let result = POLL.until_true(description, async || Ok(condition())).await;
+        result.unwrap_or_else(|err| panic!("{err}\n{}", self.output()));
     }
 
     /// Events that the daemons have recorded: instance, generation, text.
@@ -177,19 +180,8 @@ impl TestNode {
         description: &str,
         find: impl Fn(&[(String, String, String)]) -> Option<T>,
     ) -> T {
-        let poll = async {
-            loop {
-                if let Some(found) = find(&self.daemon_events()) {
-                    return found;
-                }
-                // Poll, because nothing signals a change of the file.
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        match tokio::time::timeout(WAIT_TIMEOUT, poll).await {
-            Ok(found) => found,
-            Err(_) => panic!("{description}: {:?}", self.daemon_events()),
-        }
+        let result = POLL.until(description, async || Ok(find(&self.daemon_events()))).await;
+        result.unwrap_or_else(|err| panic!("{err}: {:?}", self.daemon_events()))
     }
 
     /// Waits for this event of an instance, and returns its position.
@@ -211,26 +203,8 @@ impl TestNode {
 
     /// Waits until a snapshot satisfies the condition.
     pub(crate) async fn wait_for_status(&self, description: &str, condition: impl Fn(&Snapshot) -> bool) -> Snapshot {
-        let watch = async {
-            loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
-                    && let Ok(stream) = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await
-                {
-                    let mut stream = stream.into_inner();
-                    while let Ok(Some(snapshot)) = stream.message().await {
-                        if condition(&snapshot) {
-                            return snapshot;
-                        }
-                    }
-                }
-                // The socket may not exist yet, so try again after a pause.
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        match tokio::time::timeout(WAIT_TIMEOUT, watch).await {
-            Ok(snapshot) => snapshot,
-            Err(_) => panic!("not {description}:\n{}\n{:?}", self.output(), self.daemon_events()),
-        }
+        let result = watch_status(&self.runtime_dir(), POLL, condition).await;
+        result.unwrap_or_else(|_| panic!("not {description}:\n{}\n{:?}", self.output(), self.daemon_events()))
     }
 
     pub(crate) async fn wait_for_instance(
@@ -290,28 +264,18 @@ impl TestNode {
 
     /// Waits until a process has ended. It may not be reaped yet.
     pub(crate) async fn wait_for_pid_exit(&self, pid: u32) {
-        let poll = async {
-            while !has_exited(pid) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{pid} lives:\n{}", self.output());
+        self.wait_until(&format!("the end of process {pid}"), || has_exited(pid)).await;
     }
 
     /// Waits until the supervisor has executed a new program, so that its `exec` id differs from `old_exec_id`.
     pub(crate) async fn wait_for_reexec(&self, old_exec_id: u64) {
-        let poll = async {
-            loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
-                    && let Ok(hello) = SupervisorClient::new(channel).hello(HelloRequest::default()).await
-                    && hello.into_inner().exec != old_exec_id
-                {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+        let check = async || {
+            let channel = wk_rpc::dial(self.runtime_dir().join("control.sock")).await?;
+            let hello = SupervisorClient::new(channel).hello(HelloRequest::default()).await?.into_inner();
+            anyhow::ensure!(hello.exec != old_exec_id, "the old program still runs");
+            Ok(())
         };
-        assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "not exchanged:\n{}", self.output());
+        POLL.retry(check).await.unwrap_or_else(|err| panic!("{err}\n{}", self.output()));
     }
 
     /// Kills only the supervisor (SIGKILL).

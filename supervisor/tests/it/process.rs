@@ -9,7 +9,7 @@ use landlock::{ABI, AccessFs, Ruleset, RulesetAttr};
 use nix::sys::signal::Signal;
 use wk_proto::node::v1::State;
 
-use crate::harness::{NodeBuilder, TestNode, has_exited};
+use crate::harness::{NodeBuilder, POLL, TestNode, has_exited};
 
 /// A control group (version 2) for this test, removed on drop. `None` if the machine does not allow it.
 struct TestCgroup(PathBuf);
@@ -165,12 +165,7 @@ async fn fault_38_unknown_zombies_are_reaped() {
             lists.flat_map(|l| l.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>()).collect();
         pids.into_iter().filter(|pid| s.instances.iter().all(|i| i.pid != *pid)).count()
     };
-    let poll = async {
-        while orphan_count(&node.status().await) > 0 {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(30), poll).await.expect("orphans stay");
+    POLL.assert("that orphans are reaped", async || orphan_count(&node.status().await) == 0).await;
     let old = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGUSR1).await;
     node.wait_for_restart("worker.user@0", old.generation).await;

@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::json;
+use wk_testkit::eventually;
 use wk_testkit::http::Api;
 
-use crate::process::{ApiProcess, eventually};
+use crate::process::ApiProcess;
 
 #[tokio::test]
 async fn in_flight_send_completes_before_exit() {

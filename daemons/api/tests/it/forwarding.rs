@@ -16,9 +16,10 @@ use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as node;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::Metrics;
+use wk_testkit::eventually;
 use wk_testkit::http::Api;
 
-use crate::process::{ApiProcess, eventually};
+use crate::process::ApiProcess;
 
 /// The ports of the forwarding node.
 struct Follower {

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::process::{Child, Command};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use command_fds::{CommandFdExt, FdMapping};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
@@ -17,7 +17,7 @@ use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::node::v1 as node;
 use wk_proto::node::v1::{Instance, State};
 use wk_rpc::{ApiHttpClient, NodeTableWatch, Table};
-use wk_testkit::TEST_TIMEOUT;
+use wk_testkit::eventually;
 use wk_testkit::http::Api;
 
 use crate::fake_peers::FakePeers;
@@ -151,14 +151,7 @@ impl ApiProcess {
 
     /// Waits for the exit code, at most for [`TEST_TIMEOUT`].
     pub(crate) async fn exit_code(&mut self) -> Option<i32> {
-        let started = Instant::now();
-        loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return status.code();
-            }
-            assert!(started.elapsed() < TEST_TIMEOUT, "the process does not end");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        eventually(|| self.child.try_wait().unwrap()).await.code()
     }
 
     /// Kills this process, and starts a new one with the same peers.
@@ -177,17 +170,5 @@ impl Drop for ApiProcess {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
-    }
-}
-
-/// Waits until `ready` returns a value, at most for [`TEST_TIMEOUT`].
-pub(crate) async fn eventually<T>(mut ready: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = ready() {
-            return value;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "the condition is never met");
-        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use serde_json::json;
 use wk_proto::api::v1::Request;
-use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::webhook_sink::WebhookSink;
+use wk_testkit::{TEST_TIMEOUT, eventually};
 
-use crate::process::{ApiProcess, eventually};
+use crate::process::ApiProcess;
 
 #[tokio::test]
 async fn requests_reach_workers_log_and_webhook() {

@@ -11,7 +11,7 @@ use wk_types::NodeId;
 
 use crate::client::Client;
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, wait_for_three_voters, wait_until, write_messages,
+    POLL, first_node_config, free_port, joining_config, list_nodes, wait_for_three_voters, write_messages,
 };
 use crate::node::Node;
 use crate::retention::{consume_journal, read_seqs};
@@ -29,7 +29,7 @@ async fn shift_clock(node: &Node, offset_ms: i64, all: &[&Node]) {
     links.shift_clock(offset_ms);
     let has_noticed =
         |other: &&Node| other.engine().reconciler().unwrap().clock_offsets().has_large_skew() == (offset_ms != 0);
-    wait_until("a new clock on all nodes", async || all.iter().all(has_noticed)).await;
+    POLL.assert("a new clock on all nodes", async || all.iter().all(has_noticed)).await;
 }
 
 #[tokio::test]
@@ -44,15 +44,17 @@ async fn node_with_skewed_clock_is_last_failover_choice() {
 
     // The serving node hands its work over by itself.
     shift_clock(&first, DAY_MS, &all).await;
-    wait_until("a handover", async || serving_node().await != 1001).await;
+    POLL.assert("a handover", async || serving_node().await != 1001).await;
     assert!(third.engine().reconciler().unwrap().clock_offsets().is_outlier(NodeId(1001)));
 
     // After a drain the first node would be next, because it has the lowest id.
     let drained = serving_node().await;
     let mut nodes_client = NodesClient::new(wk_rpc::dial(&third.socket).await.unwrap());
-    wait_until("a drain", async || nodes_client.drain(pb::DrainRequest { node: drained, drained: true }).await.is_ok())
-        .await;
-    wait_until("a handover to the other node with the right clock", async || {
+    POLL.assert("a drain", async || {
+        nodes_client.drain(pb::DrainRequest { node: drained, drained: true }).await.is_ok()
+    })
+    .await;
+    POLL.assert("a handover to the other node with the right clock", async || {
         ![1001, drained].contains(&serving_node().await)
     })
     .await;
@@ -74,7 +76,7 @@ async fn retention_pauses_while_clocks_differ() {
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     shift_clock(&first, DAY_MS, &[&first]).await;
     let paused = &first.engine().dispatcher().metrics.retention.clock_suspect;
-    wait_until("a pause of retention", async || paused.get() == 1).await;
+    POLL.assert("a pause of retention", async || paused.get() == 1).await;
     write_messages(&first, 1).await;
     let mut client = Client::connect(&first.socket).await;
     consume_journal(&mut client, u16::MAX).await;
@@ -82,11 +84,11 @@ async fn retention_pauses_while_clocks_differ() {
     // which they were stored.
     for _ in 0..30 {
         paused.set(0);
-        wait_until("a check", async || paused.get() == 1).await;
+        POLL.assert("a check", async || paused.get() == 1).await;
     }
     assert_eq!(read_seqs(&mut client, "h1").await.len(), 6);
     shift_clock(&first, 0, &[&first]).await;
-    wait_until("a removal", async || read_seqs(&mut client, "h1").await.len() == 1).await;
+    POLL.assert("a removal", async || read_seqs(&mut client, "h1").await.len() == 1).await;
     assert_eq!(paused.get(), 0);
     second.close().await;
     first.close().await;
@@ -98,7 +100,7 @@ async fn clone_that_replaced_a_member_is_reported() {
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let config = joining_config(folders[1].path(), 1002, first_port);
     let original = Node::open_with(folders[1].path(), &config).await.unwrap();
-    wait_until("a complete copy", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
+    POLL.assert("a complete copy", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
         .await;
     original.close().await;
     for part in ["cluster", "raft"] {
@@ -108,7 +110,7 @@ async fn clone_that_replaced_a_member_is_reported() {
     let clone = Node::open_with(folders[2].path(), &clone_config).await.unwrap();
     let clone_address = format!("127.0.0.1:{}", clone_config.peers.listen.port());
     let links = first.engine().reconciler().unwrap().links();
-    wait_until("a connection to the clone", async || {
+    POLL.assert("a connection to the clone", async || {
         links.peer_status(NodeId(1002)).connect_error.is_empty()
             && links.address_of(NodeId(1002)).as_ref() == Some(&clone_address)
     })
@@ -122,10 +124,10 @@ async fn clone_that_replaced_a_member_is_reported() {
             .iter()
             .any(|problem| problem.node == 1002 && problem.text.contains("two machines"))
     };
-    wait_until("a report", &is_reported).await;
+    POLL.assert("a report", &is_reported).await;
     assert!(!list_nodes(&first).await.summary.contains("All is well"));
     clone.close().await;
-    wait_until("the return of the original", async || list_nodes(&first).await.problems.is_empty()).await;
+    POLL.assert("the return of the original", async || list_nodes(&first).await.problems.is_empty()).await;
     original.close().await;
     first.close().await;
 }

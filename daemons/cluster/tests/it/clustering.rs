@@ -23,6 +23,7 @@ use wk_proto::peer::v1::JoinRequest;
 use wk_raft::RaftOptions;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_store::{Cf, DataDb, Direction, Options};
+use wk_testkit::poll::{Attempt, Poller};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_types::message_ids::first_id;
 use wk_types::{NodeId, features};
@@ -34,6 +35,7 @@ use crate::startup::Daemon;
 use crate::upgrade;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const POLL: Poller = Poller::new(WAIT_TIMEOUT);
 pub(crate) const SLOT_GROUPS: u16 = 2;
 const TOKEN: &str = "sixteen letters.";
 
@@ -82,14 +84,18 @@ pub(crate) async fn write_messages_to(sockets: &[&Path], first_id: i64) {
 /// Tries one node after the other until the message is stored. A repeated message is recognised by its id.
 pub(crate) async fn append_on_leader(clients: &mut [Client], channel: &str, id: i64) {
     let request = append_request(&[(channel, vec![TestMessage::new(id, "ann", "", b"text")])]);
-    let started = Instant::now();
-    loop {
+    let append = async || {
+        let mut errors = Vec::new();
         for client in &mut *clients {
-            let Some(error) = client.append(request.clone()).await.unwrap().remove(0).error else { return };
-            assert!(error.code().is_retryable() && started.elapsed() < WAIT_TIMEOUT, "message {id}: {error:?}");
+            let Some(error) = client.append(request.clone()).await.unwrap().remove(0).error else {
+                return Ok(Attempt::Ready(()));
+            };
+            assert!(error.code().is_retryable(), "message {id}: {error:?}");
+            errors.push(error);
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        Ok(Attempt::Pending(format!("message {id}: {errors:?}")))
+    };
+    POLL.poll(append).await.unwrap();
 }
 
 /// All rows except those that describe the node itself.
@@ -103,16 +109,8 @@ pub(crate) async fn list_nodes(node: &Node) -> pb::NodesReply {
     client.list(pb::NodesRequest {}).await.unwrap().into_inner()
 }
 
-pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{what} did not happen");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
-    wait_until("equal copies", async || {
+    POLL.assert("equal copies", async || {
         nodes.iter().all(|node| replicated_rows(node.engine().db()) == replicated_rows(nodes[0].engine().db()))
     })
     .await;
@@ -120,7 +118,7 @@ pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
 
 /// Waits until `first` leads every group, and each group has three voters.
 pub(crate) async fn wait_for_three_voters(first: &Node) {
-    wait_until("three votes in each group", async || {
+    POLL.assert("three votes in each group", async || {
         let groups = first.engine().dispatcher().shards.groups().list();
         groups.len() == 1 + 2 * usize::from(SLOT_GROUPS)
             && groups.iter().all(|group| group.is_leader() && group.status().voters.len() == 3)
@@ -156,7 +154,7 @@ async fn first_release_data_grows_to_three_nodes() {
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     upgrade::check_messages(&mut Client::connect(&first.socket).await).await;
     wait_for_three_voters(&first).await;
-    wait_until("a whole cluster, as a copy sees it", async || {
+    POLL.assert("a whole cluster, as a copy sees it", async || {
         let listing = list_nodes(&second).await;
         (listing.serving_node, listing.nodes.len()) == (1001, 3)
             && listing.nodes.iter().all(|node| node.has_all_replicas && node.waits_for.is_empty())
@@ -170,7 +168,7 @@ async fn first_release_data_grows_to_three_nodes() {
     let table = NodeTableWatch::from_channel(watch::channel(Arc::new(table)).1);
     let session_losses = |node: &Node| node.engine().reconciler().unwrap().node_lease().session_losses;
     join_all([1003, 1003, 1001].map(|id| table.report_lag(NodeId(id), Duration::from_secs(10)))).await;
-    wait_until("node 1003 learning that its clients count as lost", async || session_losses(&third) == 1).await;
+    POLL.assert("node 1003 learning that its clients count as lost", async || session_losses(&third) == 1).await;
     assert_eq!([&first, &second].map(session_losses), [0, 0]);
 
     // The third node is down for a while, and comes back with another address.
@@ -193,16 +191,15 @@ async fn first_release_data_grows_to_three_nodes() {
 
 /// Waits until one of the nodes serves, and returns it.
 pub(crate) async fn wait_for_serving_node<'a>(nodes: &[&'a Node]) -> &'a Node {
-    let started = Instant::now();
-    loop {
+    let find = async || {
         for node in nodes {
             if node.engine().failover().unwrap().confirm_serving().await.is_ok() {
-                return node;
+                return Ok(Some(*node));
             }
         }
-        assert!(started.elapsed() < WAIT_TIMEOUT, "no node serves");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        Ok(None)
+    };
+    POLL.until("a node that serves", find).await.unwrap()
 }
 
 /// Starts a node in a separate process, without blocking the nodes that run on this thread.
@@ -224,7 +221,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let second =
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
-    wait_until("three whole copies", async || {
+    POLL.assert("three whole copies", async || {
         let listing = list_nodes(&third).await;
         let has_three_voters = |node: &Node| {
             node.engine().dispatcher().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
@@ -253,7 +250,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let future_id = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
     write_messages_to(&[&first.socket, &second.socket, &third.socket], future_id).await;
     let knows_newest_id = |node: &Node| !node.engine().dispatcher().shards.newest_id().has_unscanned();
-    wait_until("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
+    POLL.assert("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
 
     first.kill();
     // The first node dies again after each start. The others must take over, although they hear from each new process.
@@ -262,7 +259,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
         let (mut process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
-        wait_until("a message from the restarted node", async || {
+        POLL.assert("a message from the restarted node", async || {
             process.assert_running();
             silence().is_some_and(|silence| silence < started.elapsed())
         })
@@ -276,7 +273,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     );
     write_messages_to(&[&second.socket, &third.socket], 100).await;
     let first = start_daemon(folders[0].path(), &yaml).await;
-    wait_until("the node that is back has all", async || {
+    POLL.assert("the node that is back has all", async || {
         let listing = list_nodes(successor).await;
         let first = listing.nodes.iter().find(|node| node.id == 1001).unwrap();
         listing.serving_node != 1001 && first.silent_ms.is_some_and(|silence| silence < 1_000) && first.lag_entries == 0
@@ -290,14 +287,14 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     for node in [1001, serving_node] {
         nodes_client.drain(pb::DrainRequest { node, drained: true }).await.unwrap();
     }
-    wait_until("a takeover from the drained node", async || list_nodes(successor).await.serving_node != serving_node)
+    POLL.assert("a takeover from the drained node", async || list_nodes(successor).await.serving_node != serving_node)
         .await;
     let refusal = nodes_client
         .remove(pb::RemoveRequest { node: list_nodes(successor).await.serving_node, ..Default::default() })
         .await
         .unwrap_err();
     assert!(refusal.message().contains("wkctl nodes drain"), "{refusal}");
-    wait_until("the drained node leads no group", async || {
+    POLL.assert("the drained node leads no group", async || {
         let is_other = |leader: NodeId| u32::from(leader.0) != serving_node;
         successor.engine().dispatcher().shards.groups().list().iter().all(|group| group.leader().is_some_and(is_other))
     })
@@ -307,13 +304,13 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let removed_id = list_nodes(successor).await.node;
     // The leader of the node group may still be moving, so the response can be "try again".
     let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
-    wait_until("a final answer", async || {
+    POLL.assert("a final answer", async || {
         !nodes_client.remove(pb::RemoveRequest { node: removed_id, ..Default::default() }).await.is_err_and(must_retry)
     })
     .await;
-    wait_until("it knows that it was taken out", async || list_nodes(successor).await.removed).await;
+    POLL.assert("it knows that it was taken out", async || list_nodes(successor).await.removed).await;
     let survivor = if removed_id == 1002 { &third } else { &second };
-    wait_until("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
+    POLL.assert("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
     let late_refusal = nodes_client.drain(pb::DrainRequest { node: 1001, drained: false }).await.unwrap_err();
     assert!(late_refusal.message().contains("no member any more"), "{late_refusal}");
     assert_eq!(first.stop().await, 0);
@@ -364,7 +361,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     assert!(longest < Duration::from_secs(10), "a message took {longest:?}");
 
     let third = start().await;
-    wait_until("the copy has all again", async || {
+    POLL.assert("the copy has all again", async || {
         let state = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
         state.has_all_replicas
             && state.lag_entries == 0
@@ -529,9 +526,9 @@ async fn follower_compacts_removed_messages() {
         client.append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", &payload)])])).await.unwrap();
     }
     let size = || follower.engine().db().stats().files_bytes;
-    wait_until("a flush of all messages", async || size() > 4_500_000).await;
+    POLL.assert("a flush of all messages", async || size() > 4_500_000).await;
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(pb::clear_request::Before::Seq(5)))).await, Ok(4));
-    wait_until("a compaction on the copy", async || size() < 3_500_000).await;
+    POLL.assert("a compaction on the copy", async || size() < 3_500_000).await;
     follower.close().await;
     first.close().await;
 }

@@ -20,7 +20,7 @@ use wk_types::message_ids::first_id;
 use crate::backup_restore::{backup, unpack};
 use crate::client::{Client, group_channel};
 use crate::clustering::{
-    append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_until,
+    POLL, append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas,
 };
 use crate::node::{Node, node_config};
 use crate::routing::write;
@@ -165,11 +165,11 @@ async fn assert_same_replies(nodes: &[Node], requests: &[Op], expected: &[(Op, R
 
 async fn set_copies(node: &Node, copies: u32) {
     let mut client = NodesClient::new(wk_rpc::dial(&node.socket).await.unwrap());
-    wait_until("the number is accepted", async || {
+    POLL.assert("the number is accepted", async || {
         client.set_copies(pb::SetCopiesRequest { replication_factor: copies, confirmed: true }).await.is_ok()
     })
     .await;
-    wait_until("the replicas have moved", async || list_nodes(node).await.shards_moving == 0).await;
+    POLL.assert("the replicas have moved", async || list_nodes(node).await.shards_moving == 0).await;
 }
 
 /// Number of shards of which a node has any rows of messages.
@@ -199,7 +199,7 @@ async fn every_node_answers_alike_with_three_copies() {
         nodes.push(Node::open_with(folder, &config).await.unwrap());
         configs.push(config);
     }
-    wait_until("each node has a shard", async || {
+    POLL.assert("each node has a shard", async || {
         list_nodes(&nodes[0]).await.nodes.iter().all(|node| node.home_shards == 1 && node.has_all_replicas)
     })
     .await;
@@ -208,7 +208,7 @@ async fn every_node_answers_alike_with_three_copies() {
     assert!(expected.len() > requests.len() + 30, "the lists have several pages");
 
     set_copies(&nodes[1], 3).await;
-    wait_until("each node keeps three shards", async || nodes.iter().all(|node| stored_shard_count(node) == 3)).await;
+    POLL.assert("each node keeps three shards", async || nodes.iter().all(|node| stored_shard_count(node) == 3)).await;
     assert_same_replies(&nodes, &requests, &expected).await;
     let status = list_nodes(&nodes[2]).await;
     assert!(
@@ -235,7 +235,7 @@ async fn every_node_answers_alike_with_three_copies() {
         let before: Vec<i64> = nodes.iter().map(last_change).collect();
         let delete = pb::FindRequest { channel: Some(channel(index)), seqs: vec![2], ..Default::default() };
         write(&mut Client::connect(&nodes[0].socket).await, Op::Delete(delete)).await;
-        wait_until("all nodes know of the change", async || {
+        POLL.assert("all nodes know of the change", async || {
             nodes.iter().zip(&before).all(|(node, before)| last_change(node) > *before)
         })
         .await;

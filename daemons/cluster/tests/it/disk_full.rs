@@ -8,8 +8,8 @@ use wk_types::NodeId;
 
 use crate::client::{Client, TestMessage, append_request};
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_serving_node,
-    wait_until, write_messages, write_messages_to,
+    POLL, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_serving_node,
+    write_messages, write_messages_to,
 };
 use crate::node::Node;
 
@@ -38,7 +38,7 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     let second = Node::open_with(folders[1].path(), &full_disk_config).await.unwrap();
     let state =
         async || -> Option<NodeState> { list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1002) };
-    wait_until("a reason for operators", async || {
+    POLL.assert("a reason for operators", async || {
         state().await.is_some_and(|node| {
             node.waits_for
                 .iter()
@@ -55,7 +55,7 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
 
     second.close().await;
     let second = Node::open_with(folders[1].path(), &join_config).await.unwrap();
-    wait_until("a whole copy", async || {
+    POLL.assert("a whole copy", async || {
         state().await.is_some_and(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
     .await;
@@ -75,11 +75,11 @@ async fn full_disk_triggers_failover() {
     let mut client = Client::connect(&first.socket).await;
     let is_refused =
         async || client.append(append_request(&[("g", vec![TestMessage::new(1, "ann", "", b"text")])])).await.is_err();
-    wait_until("a full disk", is_refused).await;
+    POLL.assert("a full disk", is_refused).await;
     assert_eq!(list_nodes(&second).await.serving_node, 1001, "no other node can serve yet");
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
 
-    wait_until("a node that has room serves", async || list_nodes(&third).await.serving_node != 1001).await;
+    POLL.assert("a node that has room serves", async || list_nodes(&third).await.serving_node != 1001).await;
     wait_for_serving_node(&[&second, &third]).await;
     write_messages_to(&[&second.socket, &third.socket], 1).await;
     let peer_state = third.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).last_state.unwrap();
@@ -89,7 +89,7 @@ async fn full_disk_triggers_failover() {
     let mut nodes_client = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
     let serving_node = list_nodes(&second).await.serving_node;
     nodes_client.drain(DrainRequest { node: serving_node, drained: true }).await.unwrap();
-    wait_until("the last node with room serves", async || {
+    POLL.assert("the last node with room serves", async || {
         ![serving_node, 1001].contains(&list_nodes(&second).await.serving_node)
     })
     .await;

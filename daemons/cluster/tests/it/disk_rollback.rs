@@ -5,8 +5,8 @@ use std::fs;
 use tempfile::TempDir;
 
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas,
-    wait_for_three_voters, wait_until, write_messages, write_messages_to,
+    POLL, first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas,
+    wait_for_three_voters, write_messages, write_messages_to,
 };
 use crate::node::Node;
 use crate::upgrade;
@@ -27,7 +27,7 @@ async fn node_recovers_lost_log_from_peers() {
     write_messages(&first, 1_101).await;
     let third = Node::open_with(folders[2].path(), &config).await.unwrap();
     wait_for_equal_replicas(&[&first, &second, &third]).await;
-    wait_until("three nodes that count", async || {
+    POLL.assert("three nodes that count", async || {
         let all = list_nodes(&first).await.nodes;
         all.len() == 3 && all.iter().all(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
@@ -71,23 +71,23 @@ async fn diverged_node_is_reset_from_snapshots() {
 
     // The first node stays down. It is the only one that has the entries which the other two lack.
     let (second, third) = tokio::join!(open(1), open(2));
-    wait_until("another node that serves", async || list_nodes(&second).await.serving_node != 1001).await;
+    POLL.assert("another node that serves", async || list_nodes(&second).await.serving_node != 1001).await;
     let serving_node = if list_nodes(&second).await.serving_node == 1002 { &second } else { &third };
     write_messages_to(&[&second.socket, &third.socket], 1_201).await;
 
     let mut first = open(0).await;
     let has_diverged = |node: &Node| node.engine().dispatcher().shards.groups().any_diverged();
-    wait_until("the difference is found", async || has_diverged(&first)).await;
+    POLL.assert("the difference is found", async || has_diverged(&first)).await;
     // Do what the daemon does: mark the diverged groups for a reset and restart, until there are none.
     while has_diverged(&first) {
         first.engine().dispatcher().shards.groups().mark_diverged_for_reset(77).await.unwrap();
         first.close().await;
         first = open(0).await;
         let is_in_sync = || replicated_rows(first.engine().db()) == replicated_rows(serving_node.engine().db());
-        wait_until("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
+        POLL.assert("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
     }
     wait_for_equal_replicas(&[&first, &second, &third]).await;
-    wait_until("three nodes that count", async || {
+    POLL.assert("three nodes that count", async || {
         list_nodes(serving_node).await.nodes.iter().all(|node| node.has_all_replicas)
     })
     .await;
@@ -95,7 +95,7 @@ async fn diverged_node_is_reset_from_snapshots() {
     assert!(groups.iter().any(|group| group.diverged_at_ms() == Some(77)));
     drop(groups);
     // Clients see the loss as a restore, whichever node serves.
-    wait_until("a new epoch of the messages", async || {
+    POLL.assert("a new epoch of the messages", async || {
         [&first, &second, &third].iter().all(|node| {
             let shards = &node.engine().dispatcher().shards;
             shards.refresh_content_epoch().unwrap();

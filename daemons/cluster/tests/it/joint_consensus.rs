@@ -5,7 +5,7 @@ use tempfile::TempDir;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_types::NodeId;
 
-use crate::clustering::{first_node_config, free_port, joining_config, wait_until};
+use crate::clustering::{POLL, first_node_config, free_port, joining_config};
 use crate::node::Node;
 
 #[tokio::test]
@@ -18,19 +18,19 @@ async fn first_node_may_fail_after_an_interrupted_change_to_three_voters() {
     }
     let group = |node: &Node| node.engine().dispatcher().shards.groups().get(NODE_GROUP).unwrap();
     let voters = [1001, 1002, 1003].map(NodeId);
-    wait_until("three voters", async || group(&nodes[0]).voters() == voters).await;
+    POLL.assert("three voters", async || group(&nodes[0]).voters() == voters).await;
 
-    wait_until("one voter", async || group(&nodes[0]).change_voters(&voters[..1]).await.is_ok()).await;
+    POLL.assert("one voter", async || group(&nodes[0]).change_voters(&voters[..1]).await.is_ok()).await;
     // One poll sends the first step. Dropping the future then has the same effect as a timeout.
     group(&nodes[0]).change_voters(&voters).now_or_never();
-    wait_until("the second step on all nodes", async || {
+    POLL.assert("the second step on all nodes", async || {
         let (status, index) = (group(&nodes[0]).status(), group(&nodes[0]).membership_index());
         status.voters == voters && !status.is_joint && nodes.iter().all(|node| group(node).membership_index() == index)
     })
     .await;
 
     nodes.remove(0).close().await;
-    wait_until("a new leader", async || nodes.iter().any(|node| group(node).lease_read_index().is_some())).await;
+    POLL.assert("a new leader", async || nodes.iter().any(|node| group(node).lease_read_index().is_some())).await;
     for node in nodes {
         node.close().await;
     }

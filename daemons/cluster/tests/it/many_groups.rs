@@ -5,7 +5,7 @@ use wk_cluster::config::Config;
 use wk_raft::MANY_GROUPS;
 
 use crate::clustering::{
-    first_node_config, free_port, joining_config, wait_for_equal_replicas, wait_until, write_messages_to,
+    POLL, first_node_config, free_port, joining_config, wait_for_equal_replicas, write_messages_to,
 };
 use crate::node::Node;
 
@@ -22,20 +22,20 @@ async fn nodes_join_and_all_groups_fail_over() {
         nodes.push(Node::open_with(folder, &Config { slot_groups: SHARDS, ..config }).await.unwrap());
     }
     let groups = |node: &Node| node.engine().dispatcher().shards.groups().list();
-    wait_until("three voters in each group", async || {
+    POLL.assert("three voters in each group", async || {
         let members = nodes.iter().flat_map(groups).filter_map(|group| group.committed_members());
         members.filter(|members| members.voters.len() == 3).count() == 3 * GROUPS
     })
     .await;
     // Three voters are also reported in the first step of the change, which still needs the first node for a quorum.
-    wait_until("the second step on all nodes", async || {
+    POLL.assert("the second step on all nodes", async || {
         nodes.iter().flat_map(groups).all(|group| !group.status().is_joint)
     })
     .await;
     write_messages_to(&[&nodes[0].socket, &nodes[1].socket, &nodes[2].socket], 1).await;
 
     nodes.remove(0).close().await;
-    wait_until("a lease in each group", async || {
+    POLL.assert("a lease in each group", async || {
         nodes.iter().flat_map(groups).filter(|group| group.lease_read_index().is_some()).count() == GROUPS
     })
     .await;

@@ -14,8 +14,7 @@ use wk_raft::RaftOptions;
 
 use crate::client::{Client, TIMEOUT, TestMessage, append_request};
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_three_voters,
-    wait_until,
+    POLL, first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_three_voters,
 };
 use crate::node::Node;
 
@@ -79,7 +78,7 @@ async fn lost_node_is_replaced_under_load() {
     for id in 1..=LARGE_MESSAGE_COUNT {
         store_with_retry(&mut client, id, &random_payload(id)).await;
     }
-    wait_until("logs that are too short for a new node", async || {
+    POLL.assert("logs that are too short for a new node", async || {
         let channels = first.engine().dispatcher().shards.channel_groups();
         channels.iter().all(|channel| {
             channel.raft_group().is_some_and(|group| group.status().purged.is_some_and(|purged| purged > 100))
@@ -100,7 +99,7 @@ async fn lost_node_is_replaced_under_load() {
     admin.remove(pb::RemoveRequest { node: 1003, ..Default::default() }).await.unwrap();
     let started = Instant::now();
     let fourth = join(3, 1004).await;
-    wait_until("a new node in place of the lost one", async || {
+    POLL.assert("a new node in place of the lost one", async || {
         let all = list_nodes(&first).await.nodes;
         all.iter().map(|node| node.id).eq([1001, 1002, 1004]) && all.iter().all(|node| node.has_all_replicas)
     })

@@ -13,6 +13,7 @@ use wk_cluster_peer::{LinkSettings, PeerAddress, PeerLinks};
 use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_raft::{Group, GroupId, RaftOptions};
 use wk_store::{DataDb, Options};
+use wk_testkit::poll::Poller;
 use wk_types::NodeId;
 
 use crate::clustering::free_port;
@@ -25,6 +26,7 @@ mod state_machine;
 
 const GROUP: GroupId = GroupId(1);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL: Poller = Poller::new(WAIT_TIMEOUT).every(Duration::from_millis(5));
 const NODE_IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn options() -> RaftOptions {
@@ -68,7 +70,7 @@ struct TestPeer {
 impl TestPeer {
     async fn open(folder: &Path, id: NodeId, listen: SocketAddr) -> Self {
         // The previous instance of this node may still be answering a request, and so keep the database open.
-        wait_until("free files", || DataDb::open(&folder.join("data"), &Options::new(8 << 20)).is_ok()).await;
+        POLL.assert("free files", async || DataDb::open(&folder.join("data"), &Options::new(8 << 20)).is_ok()).await;
         let links = PeerLinks::open(settings(id, listen), "c").unwrap();
         let node = Node::open(folder, id.0, links.network(), &options());
         links.set_groups(node.groups.clone());
@@ -104,26 +106,18 @@ fn connect_all(peers: &[TestPeer]) {
     }
 }
 
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < WAIT_TIMEOUT, "{what} did not happen");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Proposes a command until a peer accepts it. Returns the index of that peer, and how long it took.
 async fn propose(peers: &[TestPeer], command: &'static [u8]) -> (usize, Duration) {
     let started = Instant::now();
-    loop {
+    let propose = async || {
         for (index, peer) in peers.iter().enumerate() {
             if peer.group.propose(Bytes::from_static(command)).await.is_ok() {
-                return (index, started.elapsed());
+                return Ok(Some((index, started.elapsed())));
             }
         }
-        assert!(started.elapsed() < WAIT_TIMEOUT, "no engine took {command:?}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        Ok(None)
+    };
+    POLL.until(&format!("an engine that takes {command:?}"), propose).await.unwrap()
 }
 
 #[test]
@@ -133,8 +127,10 @@ fn leader_transfer_crash_and_restart_over_sockets() {
         peers[0].group.initialize(&NODE_IDS).await.unwrap();
         let (leader, elapsed) = propose(&peers, b"one").await;
         eprintln!("first leader after {elapsed:?}");
-        wait_until("replication", || peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one"]))
-            .await;
+        POLL.assert("replication", async || {
+            peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one"])
+        })
+        .await;
 
         let target = (leader + 1) % 3;
         let started = Instant::now();
@@ -152,7 +148,8 @@ fn leader_transfer_crash_and_restart_over_sockets() {
         // The dead node comes back on the same port. Then the other two restart, one after the other.
         peers.insert(target, TestPeer::open(folders[target].path(), NODE_IDS[target], listen).await);
         connect_all(&peers);
-        wait_until("catch-up", || deduped_commands(&peers[target].node.data, GROUP) == ["one", "two", "three"]).await;
+        POLL.assert("catch-up", async || deduped_commands(&peers[target].node.data, GROUP) == ["one", "two", "three"])
+            .await;
         for (index, command) in [((target + 1) % 3, b"four"), ((target + 2) % 3, b"five")] {
             let old = peers.remove(index);
             let listen = old.links.listen_addr();
@@ -161,7 +158,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
             connect_all(&peers);
             propose(&peers, command).await;
         }
-        wait_until("equal copies", || {
+        POLL.assert("equal copies", async || {
             peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one", "two", "three", "four", "five"])
         })
         .await;
@@ -204,15 +201,17 @@ fn snapshots_install_while_entries_are_applied() {
             }
             let purged = first.group.status().purged;
             first.links.set_peers(vec![peers[2].peer_address(), lagging.peer_address()]);
-            wait_until("a copy", || lagging.group.status().purged >= purged).await;
-            wait_until("entries behind the copy", || lagging.group.status().applied > lagging.group.status().purged)
-                .await;
+            POLL.assert("a copy", async || lagging.group.status().purged >= purged).await;
+            POLL.assert("entries behind the copy", async || {
+                lagging.group.status().applied > lagging.group.status().purged
+            })
+            .await;
         }
         stop.store(true, Ordering::Relaxed);
         let written = writer.await.unwrap();
         let all = applied_commands(&first.node.data, GROUP);
         assert!(all.len() >= written && written > 0, "{} rows of {written}", all.len());
-        wait_until("equal copies", || {
+        POLL.assert("equal copies", async || {
             peers[1..]
                 .iter()
                 .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&first.node.data, GROUP))
@@ -239,7 +238,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         first.add_learner(NODE_IDS[1]).await.unwrap();
         let is_receiving =
             |peer: &TestPeer| peer.node.data.stats().files_bytes < peer.node.data.stored_and_staged_bytes();
-        wait_until("a part of the copy", || is_receiving(&peers[1])).await;
+        POLL.assert("a part of the copy", async || is_receiving(&peers[1])).await;
         let dead = peers.remove(1);
         let listen = dead.links.listen_addr();
         dead.close().await;
@@ -247,7 +246,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         peers.insert(1, TestPeer::open(folders[1].path(), NODE_IDS[1], listen).await);
         assert!(!is_receiving(&peers[1]), "the incomplete snapshot is removed");
         connect_all(&peers);
-        wait_until("another part of a copy", || is_receiving(&peers[1])).await;
+        POLL.assert("another part of a copy", async || is_receiving(&peers[1])).await;
 
         let mut longest = Duration::ZERO;
         while peers[1].group.status().applied.is_none() {
@@ -258,7 +257,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         }
         eprintln!("a command beside the copy took {longest:?} at most");
         first.add_learner(NODE_IDS[2]).await.unwrap();
-        wait_until("equal copies", || {
+        POLL.assert("equal copies", async || {
             peers[1..]
                 .iter()
                 .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&peers[0].node.data, GROUP))
@@ -299,20 +298,21 @@ async fn handshake_refusal_states_the_mismatch() {
     ] {
         let links = PeerLinks::open(remote_settings, cluster).unwrap();
         links.set_peers(vec![PeerAddress { node: NodeId(target), address: local.listen_addr().to_string() }]);
-        wait_until(expected_text, || links.peer_status(NodeId(target)).connect_error.contains(expected_text)).await;
+        POLL.assert(expected_text, async || links.peer_status(NodeId(target)).connect_error.contains(expected_text))
+            .await;
     }
     let links = PeerLinks::open(node2_settings(), "c").unwrap();
     links.set_peers(vec![PeerAddress { node: NodeId(1), address: local.listen_addr().to_string() }]);
-    wait_until("a word of the other node", || local.peer_status(NodeId(2)).last_state.is_some()).await;
+    POLL.assert("a word of the other node", async || local.peer_status(NodeId(2)).last_state.is_some()).await;
     assert_eq!(links.peer_status(NodeId(1)).connect_error, "");
     local.set_peers(Vec::new());
-    wait_until("a node that was taken out", || {
+    POLL.assert("a node that was taken out", async || {
         links.peer_status(NodeId(1)).connect_error.contains("node 2 is no member any more")
     })
     .await;
     let joining = PeerLinks::open(settings(NodeId(4), any_port()), "").unwrap();
     links.set_peers(vec![PeerAddress { node: NodeId(4), address: joining.listen_addr().to_string() }]);
-    wait_until("a node that is not there yet", || {
+    POLL.assert("a node that is not there yet", async || {
         links.peer_status(NodeId(4)).connect_error.contains("node 4 is still joining")
     })
     .await;
@@ -340,7 +340,7 @@ async fn wait_for_full_mesh(all: &[&PeerLinks]) {
     };
     let is_full_mesh =
         || all.iter().all(|local| all.iter().all(|other| local.node() == other.node() || is_connected(local, other)));
-    wait_until("connections between all", is_full_mesh).await;
+    POLL.assert("connections between all", async || is_full_mesh()).await;
 }
 
 #[tokio::test]
@@ -367,7 +367,7 @@ async fn peers_are_found_after_address_change() {
 
     // Later node 3 moves too. Now all addresses in the list of members are outdated.
     let is_persisted = || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|text| text.lines().count() == 2);
-    wait_until("addresses for the next life", is_persisted).await;
+    POLL.assert("addresses for the next life", async || is_persisted()).await;
     drop(three);
     let three = open(NodeId(3));
     three.set_peers(vec![stale(1), stale(2)]);
@@ -429,19 +429,19 @@ async fn duplicate_node_id_is_refused_while_original_is_up() {
     let node = start(any_port());
     let address = node.listen_addr();
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: address.to_string() }]);
-    wait_until("a word of the node", || incarnation() != 0).await;
-    wait_until("a word to its address", || node.peer_status(NodeId(1)).last_state.is_some()).await;
+    POLL.assert("a word of the node", async || incarnation() != 0).await;
+    POLL.assert("a word to its address", async || node.peer_status(NodeId(1)).last_state.is_some()).await;
     let first = incarnation();
     let clone = start(any_port());
-    wait_until("a refusal", || is_refused(&clone)).await;
+    POLL.assert("a refusal", async || is_refused(&clone)).await;
     assert_eq!(incarnation(), first, "nothing of the clone was heard");
 
     // While the node is down, its clone is accepted. When the clone stops too, the node is accepted again.
     drop(node);
-    wait_until("a word of the clone", || incarnation() != first).await;
+    POLL.assert("a word of the clone", async || incarnation() != first).await;
     let clone_incarnation = incarnation();
     drop(clone);
     let node = start(address);
-    wait_until("a word of the node", || ![first, clone_incarnation].contains(&incarnation())).await;
+    POLL.assert("a word of the node", async || ![first, clone_incarnation].contains(&incarnation())).await;
     assert!(!is_refused(&node));
 }

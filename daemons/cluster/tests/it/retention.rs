@@ -9,6 +9,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_testkit::poll::Poller;
 use wk_types::ChannelType;
 
 use crate::client::{Client, TIMEOUT, TestMessage, append_request, group_channel};
@@ -137,12 +138,8 @@ async fn cleared_channel_continues_its_sequence() {
     // On a full disk, appends are refused, but messages can still be removed.
     let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..config }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let refused = async {
-        while client.append(append_request(&[("g", vec![test_message(200)])])).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, refused).await.unwrap();
+    let is_refused = async || client.append(append_request(&[("g", vec![test_message(200)])])).await.is_err();
+    Poller::new(TIMEOUT).assert("a refused append", is_refused).await;
     let single = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![90], ..Default::default() };
     assert_eq!(remove_messages(&mut client, Op::Delete(single)).await, Ok(1));
     assert!(remove_messages(&mut client, clear_op("g", None)).await.unwrap() >= 22);
@@ -249,12 +246,9 @@ async fn limits_trim_only_messages_read_by_all_consumers() {
     // `unconsumed_channel` too.
     for last in [50, 60] {
         consume_journal(&mut client, shard(&unconsumed_channel)).await;
-        let trimmed = async {
-            while read_seqs(&mut client, "many").await.len() > 10 || read_seqs(&mut client, "own").await.len() > 3 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, trimmed).await.unwrap();
+        let are_trimmed =
+            async || read_seqs(&mut client, "many").await.len() <= 10 && read_seqs(&mut client, "own").await.len() <= 3;
+        Poller::new(TIMEOUT).assert("a trim", are_trimmed).await;
         assert_eq!(read_seqs(&mut client, "many").await, (last - 9..=last).collect::<Vec<_>>());
         write(&mut client, "many", 51..=60).await;
     }
@@ -297,12 +291,9 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
     consume_journal(&mut client, u16::MAX).await;
     // The retention check visits the buckets in order. When both of these channels are empty, it has also checked
     // "kept", which is between them.
-    let removal = async {
-        while !read_seqs(&mut client, &before).await.is_empty() || !read_seqs(&mut client, &after).await.is_empty() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, removal).await.unwrap();
+    let are_removed =
+        async || read_seqs(&mut client, &before).await.is_empty() && read_seqs(&mut client, &after).await.is_empty();
+    Poller::new(TIMEOUT).assert("the removal of both channels", are_removed).await;
     assert_eq!(read_seqs(&mut client, "kept").await.len(), 20);
     node.close().await;
 }
@@ -336,12 +327,8 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     }
     consume_journal(&mut client, u16::MAX).await;
     let last_seq_query = Kind::LastSeq(channel("t____cmd").unwrap());
-    let removal = async {
-        while client.lookup(last_seq_query.clone()).await.number != 0 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, removal).await.unwrap();
+    let is_removed = async || client.lookup(last_seq_query.clone()).await.number == 0;
+    Poller::new(TIMEOUT).assert("the removal of the channel", is_removed).await;
     assert_eq!(client.lookup(Kind::Count(list().unwrap())).await.number, 0);
     let pending =
         Op::PendingUpdates(pb::PendingUpdatesRequest { buckets: vec![wk_types::Bucket::for_key("t").index().into()] });

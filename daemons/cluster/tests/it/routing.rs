@@ -12,13 +12,13 @@ use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::request::Op;
 
 use crate::client::{Client, group_channel};
-use crate::clustering::{append_on_leader, first_node_config, free_port, joining_config, list_nodes, wait_until};
+use crate::clustering::{POLL, append_on_leader, first_node_config, free_port, joining_config, list_nodes};
 use crate::node::Node;
 use crate::retention::{clear_op, read_seqs};
 
 /// Repeats a write whose group has no leader for a moment.
 pub(crate) async fn write(client: &mut Client, op: Op) {
-    wait_until("a write", async || match client.call(op.clone()).await {
+    POLL.assert("a write", async || match client.call(op.clone()).await {
         Ok(_) => true,
         Err(error) => {
             assert!(error.code().is_retryable(), "{error:?}");
@@ -37,7 +37,7 @@ async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSetti
         let config = Config { stable_after: Duration::ZERO, retention: retention.clone(), ..config };
         nodes.push(Node::open_with(folder, &config).await.expect("a node"));
     }
-    wait_until("the two shards are on two nodes", async || {
+    POLL.assert("the two shards are on two nodes", async || {
         list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.home_shards == 1).count() == 2
     })
     .await;
@@ -82,7 +82,7 @@ async fn stop_does_not_wait_for_the_barrier_of_a_retention_sweep() {
     let home = list_nodes(&nodes[0]).await.nodes.iter().position(|node| node.home_shards == 1).unwrap();
     let waits = nodes[home].engine().dispatcher().metrics.cluster.barrier_wait.clone();
     let earlier_count = waits.get_sample_count();
-    wait_until("a sweep that uses the barrier", async || waits.get_sample_count() > earlier_count).await;
+    POLL.assert("a sweep that uses the barrier", async || waits.get_sample_count() > earlier_count).await;
 
     let earlier_s = waits.get_sample_sum();
     nodes.remove(home).close().await;

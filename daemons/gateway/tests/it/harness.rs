@@ -16,6 +16,7 @@ use wk_gateway::messages::{
 use wk_gateway::metrics::Metrics;
 use wk_gateway::reactor::{ReactorDeps, Reactors, StartError};
 use wk_rpc::{IdAllocator, IdSource};
+use wk_testkit::poll::{Attempt, Poller};
 use wk_types::message_ids::first_id;
 use wk_types::{IdLease, NodeId, Reason};
 use wk_wire::jsonrpc::results;
@@ -211,11 +212,8 @@ impl Harness {
 
     /// Polls until `done` returns true.
     pub(crate) fn wait_until(&self, done: impl Fn() -> bool) {
-        let deadline = Instant::now() + TIMEOUT;
-        while !done() {
-            assert!(Instant::now() < deadline, "it does not come");
-            std::thread::yield_now();
-        }
+        let check = || Ok(Attempt::from_option(done().then_some(()), || "a condition".into()));
+        Poller::new(TIMEOUT).every(Duration::from_micros(100)).poll_blocking(check).unwrap();
     }
 
     pub(crate) fn next_login(&self) -> Login {

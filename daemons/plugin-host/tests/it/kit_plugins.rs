@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use wk_config::{ByteSize, Env};
 use wk_plugin::{Host, Plugin, Request, Response};
 use wk_proto::plugin::v1 as pb;
+use wk_testkit::poll::{Attempt, Poller};
 
 use crate::programs::Fixture;
 
@@ -25,16 +26,11 @@ impl Fixture {
     }
 
     async fn wait_for_plugin(&mut self, plugin_no: &str, predicate: impl Fn(&pb::Plugin) -> bool) -> pb::Plugin {
-        let started_at = Instant::now();
-        loop {
-            let found =
-                self.host.list(pb::ListRequest { no: plugin_no.into() }).await.unwrap().into_inner().plugins.pop();
-            if let Some(plugin) = found.clone().filter(&predicate) {
-                return plugin;
-            }
-            assert!(started_at.elapsed() < TIMEOUT, "{plugin_no}: {found:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let find = async || {
+            let found = self.host.list(pb::ListRequest { no: plugin_no.into() }).await?.into_inner().plugins.pop();
+            Ok(Attempt::from_option(found.clone().filter(&predicate), || format!("{plugin_no}: {found:?}")))
+        };
+        Poller::new(TIMEOUT).poll(find).await.unwrap()
     }
 
     /// Sends `GET path` to a plugin. Returns status and body.

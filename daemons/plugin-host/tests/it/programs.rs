@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -15,6 +15,7 @@ use wk_proto::lifecycle::v1::ActivateRequest;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
+use wk_testkit::poll::{Attempt, Poller};
 
 use crate::launch::spawn_with_config;
 
@@ -56,28 +57,22 @@ impl Fixture {
 
     /// Waits until `predicate` is true for a plugin, and returns that plugin.
     pub(crate) async fn wait_until(&mut self, predicate: impl Fn(&pb::Plugin) -> bool) -> pb::Plugin {
-        let started_at = Instant::now();
-        loop {
-            let plugins = self.host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins;
-            if let Some(plugin) = plugins.iter().find(|plugin| predicate(plugin)) {
-                return plugin.clone();
-            }
-            assert!(started_at.elapsed() < TIMEOUT, "{plugins:?}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let find = async || {
+            let plugins = self.host.list(pb::ListRequest::default()).await?.into_inner().plugins;
+            Ok(Attempt::from_option(plugins.iter().find(|plugin| predicate(plugin)).cloned(), || {
+                format!("{plugins:?}")
+            }))
+        };
+        Poller::new(TIMEOUT).every(Duration::from_millis(10)).poll(find).await.unwrap()
     }
 
     /// Waits until a program has printed this many lines, and returns them.
     async fn wait_for_lines(&mut self, name: &str, count: usize) -> Vec<String> {
-        let started_at = Instant::now();
-        loop {
-            let lines = self.host.log(pb::LogRequest { no: name.into(), lines: 0 }).await.unwrap().into_inner().lines;
-            if lines.len() >= count {
-                return lines;
-            }
-            assert!(started_at.elapsed() < TIMEOUT, "{lines:?}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let read = async || {
+            let lines = self.host.log(pb::LogRequest { no: name.into(), lines: 0 }).await?.into_inner().lines;
+            Ok(if lines.len() >= count { Attempt::Ready(lines) } else { Attempt::Pending(format!("{lines:?}")) })
+        };
+        Poller::new(TIMEOUT).poll(read).await.unwrap()
     }
 }
 
@@ -99,11 +94,7 @@ fn is_alive(pid: u32) -> bool {
 }
 
 async fn wait_exit(pid: u32) {
-    let started_at = Instant::now();
-    while is_alive(pid) {
-        assert!(started_at.elapsed() < TIMEOUT, "process {pid} does not end");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    Poller::new(TIMEOUT).assert(&format!("the end of process {pid}"), async || !is_alive(pid)).await;
 }
 
 #[tokio::test]

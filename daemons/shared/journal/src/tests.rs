@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_telemetry::Metrics;
+use wk_testkit::poll::Poller;
 
 use super::*;
 
@@ -22,6 +23,7 @@ mod outages;
 const CONSUMER_NAME: &str = "reader";
 const START_TIME_S: i64 = 1_700_000_000;
 const HOUR: Duration = Duration::from_secs(3_600);
+const POLL: Poller = Poller::new(HOUR).every(Duration::from_millis(50));
 
 /// An in-memory journal. Its clock begins at [`START_TIME_S`] and follows the clock of the test.
 struct MemoryJournal {
@@ -89,14 +91,9 @@ impl MemoryJournal {
     }
 
     async fn wait_saved(&self, group: u32, index: u64) {
-        let wait = async {
-            while self.cursor(group) != Some(index) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(Duration::from_secs(600), wait)
-            .await
-            .unwrap_or_else(|_| unreachable!("saved: {:?}", self.cursors.lock()));
+        let poller = Poller::new(Duration::from_secs(600)).every(Duration::from_millis(50));
+        let result = poller.until_true("the cursor", async || Ok(self.cursor(group) == Some(index))).await;
+        assert!(result.is_ok(), "saved: {:?}", self.cursors.lock());
     }
 }
 
@@ -273,14 +270,8 @@ impl Fixture {
     }
 
     async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        let wait = async {
-            while !condition(self) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(HOUR, wait).await.unwrap_or_else(|_| {
-            unreachable!("{:?} {:?}", self.consumer.accepted_ids(), self.journal.dead_letters.lock())
-        });
+        let result = POLL.until_true("a condition", async || Ok(condition(self))).await;
+        assert!(result.is_ok(), "{:?} {:?}", self.consumer.accepted_ids(), self.journal.dead_letters.lock());
     }
 
     async fn shutdown(self) -> (Arc<MemoryJournal>, Arc<FakeConsumer>) {

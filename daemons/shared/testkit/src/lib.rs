@@ -51,6 +51,15 @@ pub async fn wait_until<T>(
     Poller::DEFAULT.until(description, find).await
 }
 
+/// Polls until there is a value, for tests that fail by a panic.
+///
+/// # Panics
+/// There is no value within [`TEST_TIMEOUT`].
+pub async fn eventually<T>(mut find: impl FnMut() -> Option<T>) -> T {
+    let poller = Poller::DEFAULT.every(Duration::from_millis(2));
+    poller.until("a value", async || Ok(find())).await.expect("a condition of the test")
+}
+
 /// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all
 /// tests have to run.
 ///

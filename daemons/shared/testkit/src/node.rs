@@ -16,6 +16,7 @@ use wk_proto::supervisor::v1::{InstanceStatus, Snapshot, StatusRequest};
 use crate::TEST_TIMEOUT;
 use crate::http::Api;
 use crate::network::Machine;
+use crate::poll::Poller;
 
 /// If the folder of a node has this subfolder, the node sees it in place of `/sys/fs/cgroup`.
 const CGROUP_DIR: &str = "cgroup";
@@ -229,23 +230,7 @@ impl Node {
         description: &str,
         predicate: impl Fn(&Snapshot) -> bool,
     ) -> anyhow::Result<Snapshot> {
-        let wait = async {
-            loop {
-                if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
-                    && let Ok(stream) = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await
-                {
-                    let mut stream = stream.into_inner();
-                    while let Ok(Some(snapshot)) = stream.message().await {
-                        if predicate(&snapshot) {
-                            return snapshot;
-                        }
-                    }
-                }
-                // The socket does not exist yet, so polling is the only way.
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(TEST_TIMEOUT, wait)
+        watch_status(&self.runtime_dir(), Poller::DEFAULT, predicate)
             .await
             .map_err(|_| anyhow::anyhow!("node is not {description}:\n{}", self.log_tail()))
     }
@@ -587,4 +572,27 @@ pub(crate) fn list_files(dir: &Path) -> Vec<PathBuf> {
     }
     files.sort();
     files
+}
+
+/// Follows the status of the supervisor with this runtime folder until `predicate` is true. The supervisor may start
+/// later, or be replaced meanwhile.
+///
+/// # Errors
+/// The timeout of `poller` has passed.
+pub async fn watch_status(
+    runtime_dir: &Path,
+    poller: Poller,
+    predicate: impl Fn(&Snapshot) -> bool,
+) -> anyhow::Result<Snapshot> {
+    let watch = async || {
+        let channel = wk_rpc::dial(runtime_dir.join("control.sock")).await?;
+        let mut stream = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await?.into_inner();
+        loop {
+            let snapshot = stream.message().await?.context("the supervisor has ended")?;
+            if predicate(&snapshot) {
+                return Ok(snapshot);
+            }
+        }
+    };
+    poller.every(Duration::from_millis(10)).retry(watch).await
 }

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
@@ -17,6 +16,7 @@ use wk_types::{Daemon, InstanceName};
 
 use crate::TEST_TIMEOUT;
 use crate::node::Node;
+use crate::poll::Poller;
 
 /// Process of a plugin. Dropping it kills the process.
 #[derive(Debug)]
@@ -56,21 +56,11 @@ pub async fn wait_plugin(
     plugin_no: &str,
     predicate: impl Fn(&PluginInfo) -> bool,
 ) -> anyhow::Result<PluginInfo> {
-    let poll = async {
-        loop {
-            if let Ok(mut host) = connect_host(node).await
-                && let Ok(response) = host.list(ListRequest { no: plugin_no.into() }).await
-                && let Some(info) = response.into_inner().plugins.into_iter().find(&predicate)
-            {
-                return info;
-            }
-            // The host has no notification for changes, so poll.
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+    let find = async || {
+        let plugins = connect_host(node).await?.list(ListRequest { no: plugin_no.into() }).await?.into_inner().plugins;
+        plugins.into_iter().find(&predicate).with_context(|| format!("{plugin_no} is not as it should be"))
     };
-    tokio::time::timeout(TEST_TIMEOUT, poll)
-        .await
-        .map_err(|_| anyhow::anyhow!("{plugin_no} is not as it should be:\n{}", node.log_tail()))
+    Poller::DEFAULT.retry(find).await.with_context(|| node.log_tail())
 }
 
 impl PluginProcess {

@@ -22,6 +22,13 @@ pub enum Attempt<T> {
     Pending(String),
 }
 
+impl<T> Attempt<T> {
+    /// Ready if there is a value. Otherwise `missing` describes the state.
+    pub fn from_option(value: Option<T>, missing: impl FnOnce() -> String) -> Self {
+        value.map_or_else(|| Self::Pending(missing()), Self::Ready)
+    }
+}
+
 impl<T> From<anyhow::Result<T>> for Attempt<T> {
     fn from(result: anyhow::Result<T>) -> Self {
         result.map_or_else(|err| Self::Pending(format!("{err:#}")), Self::Ready)
@@ -87,9 +94,7 @@ impl Poller {
         description: &str,
         mut find: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
-        let result = self
-            .poll(async || Ok(find().await?.map_or_else(|| Attempt::Pending(description.to_owned()), Attempt::Ready)));
-        result.await
+        self.poll(async || Ok(Attempt::from_option(find().await?, || description.to_owned()))).await
     }
 
     /// Polls until a condition is true.

@@ -1,12 +1,13 @@
 //! Observes how the shards of a cluster are spread over its nodes, with `wkctl nodes -o json`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use crate::node::Node;
+use crate::poll::Poller;
 
 /// Timeout for all moves. It is long, because all nodes run on one machine.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
@@ -31,14 +32,12 @@ pub async fn wait_home_counts(
     description: &str,
     predicate: impl Fn(&HomeCounts) -> bool,
 ) -> anyhow::Result<HomeCounts> {
-    let started_at = Instant::now();
-    loop {
-        match home_counts(via).await {
-            Ok(counts) if predicate(&counts) => return Ok(counts),
-            last => ensure!(started_at.elapsed() < MOVES_TIMEOUT, "{description}: not in time: {last:?}"),
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let read = async || {
+        let counts = home_counts(via).await?;
+        ensure!(predicate(&counts), "{counts:?}");
+        Ok(counts)
+    };
+    Poller::new(MOVES_TIMEOUT).every(POLL_INTERVAL).retry(read).await.map_err(|err| err.context(description.to_owned()))
 }
 
 /// Waits until the nodes `ids` are the homes of all `shard_count` shards, and their numbers differ by one at most.

@@ -42,8 +42,8 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
     first.api().await?.post_ok("/user/erase", &json!({"uid": "early"})).await?;
     std::fs::create_dir_all(first.dir().join("plugins"))?;
     std::os::unix::fs::symlink(bin_dir()?.join("wk-assistant"), first.dir().join("plugins/assistant.wkp"))?;
-    poll_until("the plugin", async || Ok(plugin_settings(&first).await?.contains("model"))).await?;
-    poll_until("copies of the files", async || {
+    POLL.until_true("the plugin", async || Ok(plugin_settings(&first).await?.contains("model"))).await?;
+    POLL.until_true("copies of the files", async || {
         let has_eve = |node: &&Node| {
             std::fs::read_to_string(node.dir().join("data/api/operators")).is_ok_and(|text| text.contains("eve"))
         };
@@ -77,6 +77,8 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
         let report = successor.api().await?.get(&format!("/user/erase?uid={uid}")).await?.1;
         ensure!(serde_json::from_str::<Value>(&report)?["asked"] != 0, "the erasure of {uid} is lost");
     }
-    poll_until("the settings of the plugin", async || Ok(plugin_settings(successor).await?.contains("the-last-one")))
-        .await
+    POLL.until_true("the settings of the plugin", async || {
+        Ok(plugin_settings(successor).await?.contains("the-last-one"))
+    })
+    .await
 }

@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use wk_testkit::node::{Node, NodeOptions};
 
-use super::{MACHINE_LOCK, SHARD_COUNT, SLOW_RAFT_CONFIG, TOKEN_CONFIG, free_ports, poll_until, send_during_failover};
+use super::{MACHINE_LOCK, POLL, SHARD_COUNT, SLOW_RAFT_CONFIG, TOKEN_CONFIG, free_ports, send_during_failover};
 
 /// Five machines. Only their own ports differ, because they share a host.
 struct Machines {
@@ -51,7 +51,7 @@ impl Machines {
             node.wait_state("ready").await?;
             let is_whole =
                 async || Ok(node.manager_api().await?.get("/readyz?copy=whole").await.is_ok_and(|r| r.0 == 200));
-            poll_until("a whole copy", is_whole).await.with_context(|| node.log_tail())?;
+            POLL.until_true("a whole copy", is_whole).await.with_context(|| node.log_tail())?;
             let id = nodes_status(node).await?["node"].as_u64().context("an id")?;
             ensure!(u64::from(node.status().await?.node_id) == id, "the supervisor knows the id");
             ids.push(id);
@@ -59,7 +59,7 @@ impl Machines {
         let mut expected: Vec<(u64, String)> = (0..).zip(&ids).map(|(index, id)| (*id, self.address(index))).collect();
         expected.sort();
         let mut last = Value::Null;
-        let polling = poll_until("the expected members", async || {
+        let polling = POLL.until_true("the expected members", async || {
             last = nodes_status(&nodes[0]).await?;
             let rows = last["nodes"].as_array().context("nodes")?.iter().filter(|row| row["state"] == "up");
             let row_key = |row: &Value| Some((row["id"].as_u64()?, row["address"].as_str()?.to_owned()));
@@ -80,7 +80,7 @@ impl Machines {
         for node in nodes {
             let api = node.api().await?;
             let mut count = None;
-            poll_until("a history", async || {
+            POLL.until_true("a history", async || {
                 count = api.history("ann", "g", 2).await.ok().map(|history| history.len());
                 Ok(count.is_some())
             })
@@ -130,7 +130,7 @@ async fn emptied_first_node_creates_no_second_cluster() -> anyhow::Result<()> {
     // The third node still has the cluster, although it has no majority.
     let emptied = [machines.spawn(0)?, machines.spawn(1)?];
     let waits = format!("{}: has no cluster yet", machines.address(1));
-    poll_until("a complete round of requests", async || Ok(emptied[0].log_tail().contains(&waits))).await?;
+    POLL.until_true("a complete round of requests", async || Ok(emptied[0].log_tail().contains(&waits))).await?;
     ensure!(!emptied[0].dir().join("data/cluster/identity").exists(), "{}", emptied[0].log_tail());
     Ok(())
 }
@@ -153,9 +153,10 @@ async fn cluster_grows_and_shrinks_by_address_and_removed_nodes_join_again() -> 
     }
     ensure!(nodes_status(&nodes[1]).await?["may_fail"] == 1, "the command waits for the votes");
     ensure!(machines.wait_members(&nodes[..3]).await? == first_ids[..3], "a running node stays out");
-    poll_until("a restart of its api", async || Ok(nodes[3].instance("api@0").await?.generation > generation)).await?;
+    POLL.until_true("a restart of its api", async || Ok(nodes[3].instance("api@0").await?.generation > generation))
+        .await?;
     // It can still forward requests until the other nodes have closed their connections.
-    poll_until("a refusal that names the removal", async || {
+    POLL.until_true("a refusal that names the removal", async || {
         let (status, response) = removed_api.post("/user/token", &json!({"uid": "ann", "token": "t"})).await?;
         Ok(status == 503 && response.to_string().contains("This node was removed"))
     })
@@ -205,7 +206,7 @@ async fn emptied_node_with_a_fixed_id_is_refused_and_reported() -> anyhow::Resul
     nodes[2].respawn()?;
     ensure!(nodes[2].wait_exit().await? != Some(0) && nodes[2].log_tail().contains("or to auto"));
     let is_reported = async || Ok(nodes[1].wkctl_ok(&["nodes"]).await?.contains("came back with an empty data folder"));
-    poll_until("the reason on a follower", is_reported).await?;
+    POLL.until_true("the reason on a follower", is_reported).await?;
     let status = nodes_status(&nodes[1]).await?;
     ensure!(status["nodes"][2]["id"] == 1003 && !status.to_string().contains("NTP"), "{status}");
     Ok(())

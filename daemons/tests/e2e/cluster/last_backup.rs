@@ -11,9 +11,10 @@ async fn last_backup(node: &Node) -> anyhow::Result<Option<(u64, u64)>> {
 }
 
 async fn wait_reported(node: &Node, (time_ms, bytes): (u64, u64)) -> anyhow::Result<()> {
-    poll_until("the backup in the status", async || Ok(last_backup(node).await? == Some((time_ms, bytes)))).await?;
+    POLL.until_true("the backup in the status", async || Ok(last_backup(node).await? == Some((time_ms, bytes))))
+        .await?;
     let value = format!(" {}", time_ms / 1000);
-    poll_until("the backup in the metrics", async || {
+    POLL.until_true("the backup in the metrics", async || {
         let metrics = node.wkctl_ok(&["metrics"]).await?;
         Ok(metrics.lines().any(|line| line.starts_with("wk_cluster_backup_seconds") && line.ends_with(&value)))
     })
@@ -42,7 +43,7 @@ async fn backup_is_reported_by_all_nodes_after_its_node_is_lost() -> anyhow::Res
 
     // A node that has missed the backup learns of it from a node that did not make it.
     let record = second.dir().join("data/cluster/backed-up");
-    poll_until("the record on disk", async || Ok(record.exists())).await?;
+    POLL.until_true("the record on disk", async || Ok(record.exists())).await?;
     second.kill_all().await?;
     std::fs::remove_file(record)?;
     second.restart().await?;

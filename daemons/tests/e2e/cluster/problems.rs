@@ -39,7 +39,7 @@ fn page_titles(page: &str) -> impl Iterator<Item = &str> {
 async fn wait_listed(manager: &ManagerSession, nodes: &[&Node], titles: &[&str]) -> anyhow::Result<()> {
     let (expected, mut last) = (stable_titles(titles.iter().copied()), String::new());
     for node in nodes {
-        let listed = poll_until("the problems in the status", async || {
+        let listed = POLL.until_true("the problems in the status", async || {
             last = status_text(node).await?;
             let (is_empty, is_well) = (status_titles(&last).count() == 0, last.contains("All is well"));
             ensure!(is_empty || !is_well, "all is well beside a problem");
@@ -47,7 +47,7 @@ async fn wait_listed(manager: &ManagerSession, nodes: &[&Node], titles: &[&str])
         });
         listed.await.with_context(|| last.clone())?;
     }
-    let listed = poll_until("the problems in the manager", async || {
+    let listed = POLL.until_true("the problems in the manager", async || {
         last = manager.get("/web/").await?;
         Ok(stable_titles(page_titles(&last)) == expected)
     });
@@ -55,7 +55,7 @@ async fn wait_listed(manager: &ManagerSession, nodes: &[&Node], titles: &[&str])
 }
 
 async fn wait_shown(manager: &ManagerSession, language: &str, path: &str, text: &str) -> anyhow::Result<()> {
-    poll_until(text, async || Ok(manager.get_in(language, path).await?.contains(text))).await
+    POLL.until_true(text, async || Ok(manager.get_in(language, path).await?.contains(text))).await
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
     edit_config(&second, "webhook: {", "retention: {maxAge: 6m}\nwebhook: {")?;
     second.wkctl_ok(&["reload"]).await?;
     wait_listed(&manager, &[&first, &second, &third], &[WEBHOOK_TITLE, PLUGIN_TITLE, SETTING_TITLE]).await?;
-    poll_until("the setting in the JSON", async || {
+    POLL.until_true("the setting in the JSON", async || {
         let output = second.wkctl_ok(&["status", "-o", "json"]).await.context("warnings keep the exit code 0")?;
         let status: Value = serde_json::from_str(&output)?;
         let mut problems = status["problems"].as_array().into_iter().flatten();
@@ -100,7 +100,7 @@ async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
 async fn status_says_when_it_cannot_get_the_problems() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions { extra_yaml: "retention: {maxAge: 6m}\n".into() }).await?;
     let warning = "warning: A setting is unsafe in production\n    retention.maxAge is 6m";
-    poll_until(warning, async || Ok(node.wkctl_ok(&["status"]).await?.contains(warning))).await?;
+    POLL.until_true(warning, async || Ok(node.wkctl_ok(&["status"]).await?.contains(warning))).await?;
     node.wkctl_ok(&["stop", "api", "--force-alone"]).await?;
     let text = status_text(&node).await?;
     ensure!(text.contains("Problems may be missing here: the api of the serving node does not answer."), "{text}");

@@ -29,7 +29,7 @@ async fn start_filled() -> anyhow::Result<[Node; 3]> {
 /// response may lack a message.
 async fn wait_all_messages(node: &Node) -> anyhow::Result<()> {
     let api = node.api().await?;
-    poll_until("all messages", async || match count_unreadable(&api).await {
+    POLL.until_true("all messages", async || match count_unreadable(&api).await {
         Err(err) if err.to_string().contains("silently lacks") => Err(err),
         count => Ok(count.is_ok_and(|count| count == 0)),
     })
@@ -38,7 +38,7 @@ async fn wait_all_messages(node: &Node) -> anyhow::Result<()> {
 
 /// Waits until all nodes are in sync, and checks that each has all messages in intact files.
 async fn wait_repaired(nodes: &[Node; 3]) -> anyhow::Result<()> {
-    poll_until("three intact replicas", async || {
+    POLL.until_true("three intact replicas", async || {
         let is_in_sync = |node: &Value| node["state"] == "up" && node["groups_missing"] == 0;
         let mut is_repaired = list_nodes(&nodes[0]).await.is_ok_and(|nodes| nodes.iter().all(is_in_sync));
         for node in nodes {
@@ -101,7 +101,7 @@ async fn two_damaged_nodes_keep_their_data_and_a_lone_node_makes_no_backup() -> 
 }
 
 async fn wait_repair_blocked(node: &Node, reason: &str) -> anyhow::Result<()> {
-    poll_until(reason, async || Ok(wkctl(node, &["why", "cluster"]).await?.1.contains(reason))).await
+    POLL.until_true(reason, async || Ok(wkctl(node, &["why", "cluster"]).await?.1.contains(reason))).await
 }
 
 async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()> {
@@ -120,7 +120,7 @@ async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()
         wait_all_messages(node).await.context("the healthy node answers")?;
     }
     let api = nodes[1].api().await?;
-    poll_until("a new group", async || Ok(api.create_group("g", &["ann"]).await.is_ok())).await?;
+    POLL.until_true("a new group", async || Ok(api.create_group("g", &["ann"]).await.is_ok())).await?;
     send_during_failover(&nodes[2], "b25l").await?;
     let listed = list_nodes(&nodes[0]).await?;
     ensure!(listed.iter().all(|node| node["state"] == if node["id"] == 1001 { "up" } else { "damaged" }), "{listed:?}");

@@ -5,8 +5,7 @@ use serde_json::{Value, json};
 use wk_testkit::node::Node;
 
 use super::{
-    MACHINE_LOCK, TOKEN_CONFIG, edit_config, free_ports, node_options, poll_until, send_during_failover,
-    start_three_nodes,
+    MACHINE_LOCK, POLL, TOKEN_CONFIG, edit_config, free_ports, node_options, send_during_failover, start_three_nodes,
 };
 
 const WHOLE: &str = "/readyz?copy=whole";
@@ -19,7 +18,9 @@ async fn probe(node: &Node, path: &str) -> anyhow::Result<u16> {
 /// Waits until the node says that it is whole. Returns `wkctl nodes` of that moment.
 async fn wait_whole(node: &Node) -> anyhow::Result<Value> {
     node.wait_status("listening", |status| !status.addresses.is_empty()).await?;
-    poll_until("a whole copy", async || Ok(probe(node, WHOLE).await? == 200)).await.with_context(|| node.log_tail())?;
+    POLL.until_true("a whole copy", async || Ok(probe(node, WHOLE).await? == 200))
+        .await
+        .with_context(|| node.log_tail())?;
     let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
     let nodes = status["nodes"].as_array().context("nodes")?;
     let own = nodes.iter().find(|row| row["id"] == status["node"]).context("this node")?;

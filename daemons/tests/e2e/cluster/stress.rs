@@ -28,19 +28,20 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
             serde_json::from_slice(&node.wkctl(&["webhooks", "-o", "json"]).await?.stdout).unwrap_or_default();
         anyhow::Ok(webhooks.get("endpoints").unwrap_or(&webhooks)[0]["waiting"].as_u64())
     };
-    poll_until("stored events", async || Ok(backlog(&first).await? >= Some(10))).await?;
+    POLL.until_true("stored events", async || Ok(backlog(&first).await? >= Some(10))).await?;
     first.wkctl_ok(&["nodes", "drain", "1001"]).await?;
     let successor = wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
-    poll_until("a removal", async || Ok(successor.wkctl(&["nodes", "remove", "1001"]).await?.status.success())).await?;
+    POLL.until_true("a removal", async || Ok(successor.wkctl(&["nodes", "remove", "1001"]).await?.status.success()))
+        .await?;
     first.kill_all().await?;
-    poll_until("the same lag on the next node", async || Ok(backlog(successor).await? >= Some(10))).await?;
+    POLL.until_true("the same lag on the next node", async || Ok(backlog(successor).await? >= Some(10))).await?;
 
     sink.set_status(200);
     let all_arrived = |events: &[Value]| (1..=10).all(|seq| events.iter().any(|event| event["message_seq"] == seq));
-    poll_until("all events", async || Ok(all_arrived(&sink.events("msg.offline"))))
+    POLL.until_true("all events", async || Ok(all_arrived(&sink.events("msg.offline"))))
         .await
         .with_context(|| successor.log_tail())?;
-    poll_until("an empty spool", async || Ok(backlog(successor).await? == Some(0))).await
+    POLL.until_true("an empty spool", async || Ok(backlog(successor).await? == Some(0))).await
 }
 
 #[tokio::test]
@@ -92,14 +93,14 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
     let is_reported = |node: &Value| {
         node["id"] == 1003 && node["cannot_store"].as_str().is_some_and(|reason| reason.contains("for each write"))
     };
-    poll_until("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported)))
+    POLL.until_true("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported)))
         .await
         .with_context(|| slow.log_tail())?;
     wait_spread(&first, &[1001, 1002], SHARD_COUNT).await.with_context(|| first.log_tail())?;
     slow.wait_state("ready").await?;
     let api = slow.api().await?;
     for path in ["/readyz", "/route"] {
-        poll_until(path, async || Ok(api.get(path).await?.0 == 503)).await?;
+        POLL.until_true(path, async || Ok(api.get(path).await?.0 == 503)).await?;
     }
     let mut ann = Client::connect(slow.tcp_addr().await?, &Login::new("ann")).await?;
     let client_seq = ann.send("bob", 1, "no1", b"one").await?;
@@ -116,7 +117,7 @@ async fn follower_clients_survive_serving_node_restart() -> anyhow::Result<()> {
     first.kill_all().await?;
     first.restart().await?;
     wait_serving_node([(&first, 1001), (&second, 1002), (&third, 1003)]).await?;
-    poll_until("a stored message", async || {
+    POLL.until_true("a stored message", async || {
         let client_seq = ann.send("bob", 1, "no1", b"one").await?;
         Ok(ann.wait_ack(client_seq).await?.reason.is_success())
     })

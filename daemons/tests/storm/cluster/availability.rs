@@ -6,6 +6,7 @@ use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use wk_testkit::load::recorder::Recorder;
+use wk_testkit::poll::Poller;
 use wk_types::Bucket;
 
 use crate::cluster::harness::{POLL_INTERVAL, TestCluster};
@@ -53,13 +54,6 @@ impl TestCluster {
 }
 
 async fn retry_until(deadline: Instant, attempt: impl AsyncFn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    loop {
-        let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-        let result =
-            tokio::time::timeout_at(attempt_deadline.into(), attempt()).await.unwrap_or_else(|err| Err(err.into()));
-        if result.is_ok() || Instant::now() >= deadline {
-            return result;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let limited = async || tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await?;
+    Poller::new(deadline.saturating_duration_since(Instant::now())).every(POLL_INTERVAL).retry(limited).await
 }

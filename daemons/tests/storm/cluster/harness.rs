@@ -1,7 +1,7 @@
 //! Three or more nodes, each on its own simulated machine, set up as in `docs/operate/cluster.md`.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
@@ -19,6 +19,7 @@ use wk_testkit::load::endpoint::EndpointResolver;
 use wk_testkit::load::plan::{ChannelSpec, LoadPlan};
 use wk_testkit::network::{Machine, Network, SlowLink};
 use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
+use wk_testkit::poll::{Attempt, Poller};
 use wk_testkit::shards::{wait_home_counts, wait_spread};
 use wk_types::channel::person_channel_id;
 
@@ -295,21 +296,10 @@ impl TestCluster {
     /// Checks that a new client can log in at this node.
     pub(super) async fn wait_accepts_clients(&self, node: usize) -> anyhow::Result<()> {
         let [tcp, ..] = MACHINE_PORTS;
-        let (addr, started_at) = (SocketAddr::from((node_ip(&self.network, node), tcp)), Instant::now());
-        let try_login = async || Client::connect(addr, &Login::new("comes-back")).await.map(drop);
-        loop {
-            let reason = match tokio::time::timeout(LOGIN_TIMEOUT, try_login()).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(err)) => format!("{err:#}"),
-                Err(_) => "no answer".to_owned(),
-            };
-            ensure!(
-                started_at.elapsed() < LOGIN_TIMEOUT,
-                "node {} is back and takes no clients: {reason}",
-                node_id(node)
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let addr = SocketAddr::from((node_ip(&self.network, node), tcp));
+        let log_in = async || Client::connect(addr, &Login::new("comes-back")).await.map(drop);
+        let result = Poller::new(LOGIN_TIMEOUT).every(POLL_INTERVAL).retry(log_in).await;
+        result.map_err(|err| err.context(format!("node {} is back and takes no clients", node_id(node))))
     }
 
     /// Undoes all possible faults.
@@ -328,14 +318,8 @@ impl TestCluster {
 
     /// Waits until another node serves.
     pub(super) async fn wait_failover(&self, previous: usize) -> anyhow::Result<usize> {
-        let started_at = Instant::now();
-        loop {
-            if let Some(serving) = self.serving_nodes().await.into_iter().find(|serving| *serving != previous) {
-                return Ok(serving);
-            }
-            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "no other node serves");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let find = async || Ok(self.serving_nodes().await.into_iter().find(|serving| *serving != previous));
+        Poller::new(CLUSTER_TIMEOUT).every(POLL_INTERVAL).until("another serving node", find).await
     }
 
     /// Like [`Self::wait_in_sync`], and waits until all nodes have equal shares of the shards.
@@ -347,20 +331,14 @@ impl TestCluster {
 
     /// Waits until one node serves and all have complete replicas. Returns the one that serves.
     pub(super) async fn wait_in_sync(&self) -> anyhow::Result<usize> {
-        let started_at = Instant::now();
-        loop {
-            let candidates = self.serving_nodes().await;
-            let problem = match candidates.as_slice() {
-                [serving] => match self.sync_problem(*serving).await {
-                    Ok(None) => return Ok(*serving),
-                    Ok(Some(detail)) => detail,
-                    Err(err) => format!("{err:#}"),
-                },
-                _ => format!("nodes that serve: {candidates:?}"),
-            };
-            ensure!(started_at.elapsed() < CLUSTER_TIMEOUT, "whole copies: not in time: {problem}");
-            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
-        }
+        let check = async || match self.serving_nodes().await.as_slice() {
+            [serving] => match self.sync_problem(*serving).await? {
+                None => Ok(*serving),
+                Some(problem) => bail!("the copies are not complete: {problem}"),
+            },
+            candidates => bail!("nodes that serve: {candidates:?}"),
+        };
+        Poller::new(CLUSTER_TIMEOUT).every(SLOW_POLL_INTERVAL).retry(check).await
     }
 
     /// Output of `wkctl nodes -o json` on the node `via`.
@@ -384,22 +362,20 @@ impl TestCluster {
     /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of
     /// messages.
     pub(super) async fn wait_replicas_equal(&self, plan: &LoadPlan) -> anyhow::Result<u32> {
-        let started_at = Instant::now();
-        loop {
+        let compare = async || {
             let mut replicas = Vec::new();
             for node in &self.nodes {
                 replicas.push(read_replica(node, plan).await?);
             }
             let (first, count) = &replicas[0];
-            let Some(other) = replicas.iter().position(|(replica, _)| replica != first) else { return Ok(*count) };
-            if started_at.elapsed() > CONVERGE_TIMEOUT {
-                let differing =
-                    (0..first.len()).filter(|channel| first.get(*channel) != replicas[other].0.get(*channel));
-                let differing: Vec<_> = differing.map(|channel| &plan.channels[channel]).collect();
-                bail!("nodes {} and {} have different messages in {differing:?}", node_id(0), node_id(other));
-            }
-            tokio::time::sleep(SLOW_POLL_INTERVAL).await;
-        }
+            let Some(other) = replicas.iter().position(|(replica, _)| replica != first) else {
+                return Ok(Attempt::Ready(*count));
+            };
+            let differing = (0..first.len()).filter(|channel| first.get(*channel) != replicas[other].0.get(*channel));
+            let differing: Vec<_> = differing.map(|channel| &plan.channels[channel]).collect();
+            Ok(Attempt::Pending(format!("nodes {} and {} differ in {differing:?}", node_id(0), node_id(other))))
+        };
+        Poller::new(CONVERGE_TIMEOUT).every(SLOW_POLL_INTERVAL).poll(compare).await
     }
 
     /// Returns the last log lines of all nodes.

@@ -18,6 +18,7 @@ use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::{List, MergeMode};
 use wk_proto::node::v1 as node;
 use wk_rpc::{CallError, NodeTableWatch, Table};
+use wk_testkit::poll::Poller;
 use wk_types::{Bucket, Daemon, InstanceName, Pool};
 
 use super::pending_updates::PendingUpdates;
@@ -442,9 +443,8 @@ fn detects_change_without_pending_update() {
 
 /// Waits for the end of a rebuild. Returns the number of created conversations.
 async fn wait_for_rebuild(rebuild: &RebuildJob<FakeCluster>, cluster: &FakeCluster) -> u64 {
-    while cluster.0.lock().rebuild_markers.len() < 1024 {
-        sleep(Duration::from_millis(100)).await;
-    }
+    let poller = Poller::new(Duration::from_secs(3600)).every(Duration::from_millis(100));
+    poller.assert("the end of the rebuild", async || cluster.0.lock().rebuild_markers.len() >= 1024).await;
     rebuild.progress().rows
 }
 

@@ -6,10 +6,11 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::user_admin_client::UserAdminClient;
 use wk_proto::worker::v1::{ChangeRequest, OnlineRequest, QuitRequest, ReloadSystemUidsRequest, SetTokenRequest};
+use wk_testkit::eventually;
 use wk_types::{ChannelType, Pool, Reason};
 
 use crate::fake_gateway::Ack;
-use crate::node::{TestNode, eventually};
+use crate::node::TestNode;
 
 const GROUP: ChannelType = ChannelType::GROUP;
 const PERSON: ChannelType = ChannelType::PERSON;

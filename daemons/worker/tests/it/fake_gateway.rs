@@ -17,11 +17,12 @@ use wk_link::{
     RetainUntil,
 };
 use wk_rpc::NodeTableWatch;
+use wk_testkit::eventually;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};
 
-use crate::node::{eventually, instance_name};
+use crate::node::instance_name;
 
 /// One client of the gateway.
 #[derive(Clone)]

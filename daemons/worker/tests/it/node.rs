@@ -175,16 +175,3 @@ impl TestNode {
         self.table.send_replace(Arc::new(Table::from(table)));
     }
 }
-
-/// Waits until `check` gives a value.
-pub(crate) async fn eventually<T>(mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = check() {
-            return value;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "condition was not met in time");
-        // Other tasks of this runtime change the condition, so check it again a moment later.
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}

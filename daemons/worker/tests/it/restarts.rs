@@ -2,11 +2,12 @@
 
 use wk_link::outbox::Window;
 use wk_rpc::Op;
+use wk_testkit::eventually;
 use wk_testkit::fake_cluster::Interception;
 use wk_types::{ChannelType, Pool, Reason};
 
 use crate::fake_gateway::{Ack, Client};
-use crate::node::{RAFT_GROUPS, TestNode, eventually};
+use crate::node::{RAFT_GROUPS, TestNode};
 
 const PERSON: ChannelType = ChannelType::PERSON;
 

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use wk_raft::{Follower, Group, GroupId, ProposeError, RaftOptions};
 use wk_store::{DataDb, Options};
 use wk_testkit::crash_copy::copy_as_if_killed;
+use wk_testkit::poll::Poller;
 use wk_types::NodeId;
 
 use crate::loopback::Loopback;
@@ -14,6 +15,7 @@ use crate::state_machine::{
 
 const GROUP: GroupId = GroupId(1);
 const TIMEOUT: Duration = Duration::from_secs(180);
+const POLL: Poller = Poller::new(TIMEOUT).every(Duration::from_millis(5));
 
 struct Cluster {
     network: Loopback,
@@ -48,28 +50,18 @@ async fn cluster(size: u16) -> Cluster {
     Cluster { network, nodes, groups, dirs }
 }
 
-/// Polls until `condition` holds.
-async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what} did not happen");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 /// Proposes a command on the nodes in `alive` until one accepts it. Returns the index of that node, which is the
 /// leader.
 async fn propose_on_any(cluster: &Cluster, alive: &[usize], command: &'static [u8]) -> usize {
-    let start = Instant::now();
-    loop {
+    let propose = async || {
         for index in alive {
             if cluster.groups[*index].propose(Bytes::from_static(command)).await.is_ok() {
-                return *index;
+                return Ok(Some(*index));
             }
         }
-        assert!(start.elapsed() < TIMEOUT, "no node accepted a command");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        Ok(None)
+    };
+    POLL.until("a node that accepts a command", propose).await.unwrap()
 }
 
 #[test]
@@ -79,10 +71,12 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         let members = [NodeId(1), NodeId(2), NodeId(3)];
         cluster.groups[0].initialize(&members).await.unwrap();
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
-            .await;
+        POLL.assert("replication", async || {
+            cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])
+        })
+        .await;
         cluster.groups[leader].read_barrier().await.unwrap();
-        wait_until("the leader hears of both copies", || {
+        POLL.assert("the leader hears of both copies", async || {
             let status = cluster.groups[leader].status();
             status.followers.len() == 2
                 && status
@@ -104,8 +98,10 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         let new_leader = propose_on_any(&cluster, &alive, b"two").await;
         assert_ne!(new_leader, leader);
         for index in &alive {
-            wait_until("second command", || deduped_commands(&cluster.nodes[*index].data, GROUP) == ["one", "two"])
-                .await;
+            POLL.assert("second command", async || {
+                deduped_commands(&cluster.nodes[*index].data, GROUP) == ["one", "two"]
+            })
+            .await;
         }
 
         // The old leader comes back and catches up.
@@ -113,7 +109,7 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         let node = &cluster.nodes[leader];
         node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         cluster.network.attach(node.groups.node(), node.groups.clone());
-        wait_until("catch-up", || deduped_commands(&node.data, GROUP) == ["one", "two"]).await;
+        POLL.assert("catch-up", async || deduped_commands(&node.data, GROUP) == ["one", "two"]).await;
         for node in cluster.nodes {
             node.close().await;
         }
@@ -128,8 +124,10 @@ fn leadership_transfers_on_request() {
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
         let target = (leader + 1) % 3;
         let target_node = cluster.nodes[target].groups.node();
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
-            .await;
+        POLL.assert("replication", async || {
+            cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])
+        })
+        .await;
         transfer_leadership(&cluster.groups.iter().collect::<Vec<_>>(), target, target_node).await;
         assert_eq!(propose_on_any(&cluster, &[target], b"two").await, target);
         for node in cluster.nodes {
@@ -153,10 +151,12 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
         first.add_learner(NodeId(2)).await.unwrap();
         first.add_learner(NodeId(3)).await.unwrap();
         first.change_voters(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        wait_until("catch-up", || cluster.nodes.iter().all(|node| applied_commands(&node.data, GROUP).len() == 51))
-            .await;
+        POLL.assert("catch-up", async || {
+            cluster.nodes.iter().all(|node| applied_commands(&node.data, GROUP).len() == 51)
+        })
+        .await;
         // The log before the snapshot was purged, so after a crash now the rows must still exist.
-        wait_until("installed snapshot", || cluster.groups[1].status().flushed.is_some()).await;
+        POLL.assert("installed snapshot", async || cluster.groups[1].status().flushed.is_some()).await;
         let crashed = copy_as_if_killed(&cluster.dirs[1].path().join("data")).unwrap();
         let recovered = DataDb::open(crashed.path(), &Options::default()).unwrap();
         assert!(
@@ -215,7 +215,7 @@ fn idle_leader_sends_heartbeats_without_the_election_timer() {
         let late = Instant::now() + 3 * options().heartbeat_interval;
         let has_acked_late = |follower: &Follower| follower.since_last_ack.is_some_and(|age| age < late.elapsed());
         let followers = || cluster.groups[leader].status().followers;
-        wait_until("heartbeats", || followers().into_iter().filter(has_acked_late).count() == 2).await;
+        POLL.assert("heartbeats", async || followers().into_iter().filter(has_acked_late).count() == 2).await;
         for node in cluster.nodes {
             node.close().await;
         }
@@ -230,8 +230,10 @@ fn restarted_leader_is_reelected_immediately() {
         let mut cluster = cluster(3).await;
         cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
-            .await;
+        POLL.assert("replication", async || {
+            cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])
+        })
+        .await;
         cluster.groups.iter().for_each(|group| group.set_auto_election(false));
         cluster.groups[leader].shutdown().await;
         let node = &cluster.nodes[leader];
@@ -239,7 +241,7 @@ fn restarted_leader_is_reelected_immediately() {
         let restarted = Instant::now();
         let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         group.campaign().await.unwrap();
-        wait_until("an election", || group.is_leader()).await;
+        POLL.assert("an election", async || group.is_leader()).await;
         let elapsed = restarted.elapsed();
         assert!(elapsed < options().election_timeout_max, "it led again after {elapsed:?}");
         cluster.groups[leader] = group;

@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use wk_raft::{Group, GroupId, RaftOptions};
 use wk_store::{LogBackend, MetaTag, Options, RaftDb};
 use wk_testkit::crash_copy::copy_as_if_killed;
+use wk_testkit::poll::Poller;
 use wk_types::NodeId;
 
 use crate::loopback::Loopback;
@@ -20,6 +21,7 @@ use crate::state_machine::{Node, RowPerCommandMachine, block_on, deduped_command
 
 const GROUP: GroupId = GroupId(1);
 const NODE_IDS: [u16; 3] = [1, 2, 3];
+const POLL: Poller = Poller::DEFAULT.every(Duration::from_millis(5));
 
 fn options() -> RaftOptions {
     RaftOptions {
@@ -94,22 +96,14 @@ impl Harness {
     }
 
     async fn wait_until(&self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
-        let started = Instant::now();
-        while !condition(self) {
-            assert!(started.elapsed() < wk_testkit::TEST_TIMEOUT, "{what} did not happen");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        POLL.assert(what, async || condition(self)).await;
     }
 
     /// Stores commands through the current leader.
     async fn write(&mut self, count: usize) {
         for _ in 0..count {
             let command = Bytes::from(format!("{:0200}", self.acknowledged.len()));
-            let started = Instant::now();
-            while !self.try_propose(&command).await {
-                assert!(started.elapsed() < wk_testkit::TEST_TIMEOUT, "no node accepts a command");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            POLL.assert("a node that accepts a command", async || self.try_propose(&command).await).await;
             self.acknowledged.push(command);
         }
     }
@@ -134,12 +128,15 @@ impl Harness {
     /// Flushes until the beginning of the log is purged. This takes several attempts, because a node that was just
     /// switched off still counts as reachable for a while, and its entries are kept.
     async fn purge(&self, node_id: u16) {
-        let (Host { node, group, .. }, started) = (&self.running[&node_id], Instant::now());
-        while group.status().purged.is_none() {
-            assert!(started.elapsed() < wk_testkit::TEST_TIMEOUT, "the log keeps its beginning");
+        let Host { node, group, .. } = &self.running[&node_id];
+        let is_purged = async || {
+            if group.status().purged.is_some() {
+                return true;
+            }
             node.flush().await;
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            false
+        };
+        POLL.every(Duration::from_millis(50)).assert("a purge of the log", is_purged).await;
     }
 
     /// The leader and the other nodes.
@@ -298,11 +295,8 @@ fn diverged_node_is_reset_from_a_snapshot() {
         harness.start(rolled_back, old_disk).await;
         harness.start(lagging, lagging_disk).await;
         harness.acknowledged.push(Bytes::from(vec![b'n'; 200]));
-        let started = Instant::now();
-        while !harness.try_propose(&harness.acknowledged[common_count]).await {
-            assert!(started.elapsed() < wk_testkit::TEST_TIMEOUT, "the two do not agree");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        POLL.assert("that the two agree", async || harness.try_propose(&harness.acknowledged[common_count]).await)
+            .await;
 
         harness.start(leader, leader_disk).await;
         harness

@@ -1,7 +1,7 @@
 //! State machine for tests, with one row for each command in the data database.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use wk_raft::{
@@ -11,6 +11,7 @@ use wk_store::keys::{self, SysKind};
 use wk_store::{
     Batch, Cf, DataDb, Direction, Durability, GroupRows, LogItem, LogWrite, LogWriter, Options, RaftDb, WriterOptions,
 };
+use wk_testkit::poll::Poller;
 use wk_types::NodeId;
 
 pub(crate) struct RowPerCommandMachine {
@@ -71,17 +72,18 @@ pub(crate) fn deduped_commands(db: &DataDb, group: GroupId) -> Vec<Bytes> {
 /// Makes `replicas[target]` the leader. Repeats the request until it leads, because a request may be lost, or the
 /// leader may change meanwhile.
 pub(crate) async fn transfer_leadership(replicas: &[&Group], target: usize, node: NodeId) {
-    let started = Instant::now();
-    while !replicas[target].is_leader() {
-        assert!(started.elapsed() < Duration::from_secs(180), "node {node} does not lead");
-        for (index, replica) in replicas.iter().enumerate() {
-            if index != target {
-                // The call fails on all nodes except the leader.
-                drop(replica.transfer_leader(node).await);
-            }
+    let leads = async || {
+        if replicas[target].is_leader() {
+            return true;
         }
-        tokio::time::sleep(Duration::from_millis(250)).await;
-    }
+        for (_, replica) in replicas.iter().enumerate().filter(|(index, _)| *index != target) {
+            // The call fails on all nodes except the leader.
+            drop(replica.transfer_leader(node).await);
+        }
+        false
+    };
+    let poller = Poller::new(Duration::from_secs(180)).every(Duration::from_millis(250));
+    poller.assert(&format!("leadership of node {node}"), leads).await;
 }
 
 /// Environment variable with the number of threads for the groups of these tests.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use wk_raft::{GroupId, RaftOptions};
+use wk_testkit::poll::Poller;
 use wk_types::NodeId;
 
 use crate::loopback::Loopback;
@@ -33,13 +34,8 @@ fn unreachable_peer_is_retried_with_backoff() {
             groups.push(node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap());
         }
         groups[0].initialize(&[NodeId(1), NodeId(2), UNREACHABLE]).await.unwrap();
-        let start = Instant::now();
-        while groups[0].propose(Bytes::from_static(b"one")).await.is_err()
-            && groups[1].propose(Bytes::from_static(b"one")).await.is_err()
-        {
-            assert!(start.elapsed() < wk_testkit::TEST_TIMEOUT, "no node accepted a command");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let accepts = async |index: usize| groups[index].propose(Bytes::from_static(b"one")).await.is_ok();
+        Poller::DEFAULT.assert("a node that accepts a command", async || accepts(0).await || accepts(1).await).await;
 
         let (start, before) = (Instant::now(), attempts.load(Ordering::Relaxed));
         tokio::time::sleep(Duration::from_secs(2)).await;

@@ -122,13 +122,9 @@ impl Fixture {
     }
 
     async fn wait_for_all_but(&self, missing: usize) {
-        let wait = async {
-            while self.backend.received().len() + missing < self.stored.len() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        let result = timeout(HOUR, wait).await;
-        result.unwrap_or_else(|_| unreachable!("{:?} of {:?}", self.backend.received(), self.stored));
+        let have_arrived = async || Ok(self.backend.received().len() + missing >= self.stored.len());
+        let result = POLL.until_true("the messages", have_arrived).await;
+        assert!(result.is_ok(), "{:?} of {:?}", self.backend.received(), self.stored);
     }
 
     /// True when the messages of each channel arrived in order.

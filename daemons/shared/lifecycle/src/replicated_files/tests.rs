@@ -10,17 +10,15 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Duration, Instant, sleep};
 use tonic::service::Routes;
 use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{NodeTableWatch, ServeOptions, Table};
+use wk_testkit::poll::Poller;
 use wk_types::Daemon;
 
 use super::ReplicatedFiles;
 use super::receiver::FileReceiver;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A serving node.
 struct FakeServingNode {
@@ -98,14 +96,6 @@ fn table(previous: &Table, serving: &FakeServingNode) -> Arc<Table> {
     Arc::new(Table::merged(local, cluster, previous))
 }
 
-async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let started_at = Instant::now();
-    while !condition() {
-        assert!(started_at.elapsed() < TIMEOUT, "{description}");
-        sleep(Duration::from_millis(10)).await;
-    }
-}
-
 fn read_file(data: &Path, name: &str) -> Option<String> {
     fs::read_to_string(data.join("api").join(name)).ok()
 }
@@ -124,10 +114,11 @@ async fn follower_replicates_files_across_failover() {
     let (table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
     let follower = replicated_files(1002, follower_dir.path()).follow(NodeTableWatch::from_channel(table_rx)).unwrap();
     let has = |name: &'static str, expected: &str| read_file(follower_dir.path(), name).as_deref() == Some(expected);
-    wait_until("all files", || {
-        has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &log_text) && has("gone", "x")
-    })
-    .await;
+    Poller::DEFAULT
+        .assert("all files", async || {
+            has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &log_text) && has("gone", "x")
+        })
+        .await;
     assert!(has("erased/2a.json", "mine"), "what this node alone has stays");
     assert_eq!(read_file(follower_dir.path(), "erased/lock"), None);
     let mode =
@@ -146,11 +137,12 @@ async fn follower_replicates_files_across_failover() {
     write_file(first.data.path(), "erased/3b.json", "{}");
     fs::remove_file(first.data.path().join("api/gone")).unwrap();
     let appended_text = format!("{log_text}another\n");
-    wait_until("changes", || {
-        has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &appended_text)
-    })
-    .await;
-    wait_until("an end", || read_file(follower_dir.path(), "gone").is_none()).await;
+    Poller::DEFAULT
+        .assert("changes", async || {
+            has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &appended_text)
+        })
+        .await;
+    Poller::DEFAULT.assert("an end", async || read_file(follower_dir.path(), "gone").is_none()).await;
     assert_eq!(old_handle.metadata().unwrap().len(), appended_text.len() as u64, "only the end was sent");
 
     // Another node, with different files, becomes the serving node.
@@ -158,7 +150,7 @@ async fn follower_replicates_files_across_failover() {
     let second = FakeServingNode::start(1003, &[("operators", "eve")]);
     let next = table(&table_tx.borrow().clone(), &second);
     table_tx.send_replace(next);
-    wait_until("files of the next one", || has("operators", "eve")).await;
+    Poller::DEFAULT.assert("files of the next one", async || has("operators", "eve")).await;
     follower.stop().await;
     write_file(second.data.path(), "operators", "late");
     assert!(has("operators", "eve"), "nothing is written when this node serves");
@@ -175,11 +167,12 @@ async fn delete_extraneous_removes_local_only_files() {
     let (_table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
     let replica = ReplicatedFiles { delete_extraneous: true, ..replicated_files(1002, follower_dir.path()) };
     let follower = replica.follow(NodeTableWatch::from_channel(table_rx)).unwrap();
-    wait_until("the same files", || {
-        read_file(follower_dir.path(), "a.json").as_deref() == Some("set")
-            && read_file(follower_dir.path(), "removed.json").is_none()
-    })
-    .await;
+    Poller::DEFAULT
+        .assert("the same files", async || {
+            read_file(follower_dir.path(), "a.json").as_deref() == Some("set")
+                && read_file(follower_dir.path(), "removed.json").is_none()
+        })
+        .await;
     follower.stop().await;
     first.server.abort();
 }

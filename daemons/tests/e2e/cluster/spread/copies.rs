@@ -16,7 +16,7 @@ use wk_testkit::webhook_sink::WebhookSink;
 
 use super::KEY_COUNT;
 use crate::backup::create_backup;
-use crate::cluster::{MACHINE_LOCK, SHARD_COUNT, TOKEN_CONFIG, free_ports, node_options, path_str, poll_until};
+use crate::cluster::{MACHINE_LOCK, POLL, SHARD_COUNT, TOKEN_CONFIG, free_ports, node_options, path_str};
 use crate::edits::edit_message;
 
 const NODE_IDS: [u16; 4] = [1001, 1002, 1003, 1004];
@@ -109,7 +109,7 @@ async fn limit_copies(node: &Node) -> anyhow::Result<()> {
 
 /// Waits until no replica moves, and the members keep the messages of these numbers of shards.
 async fn wait_shards_kept(node: &Node, counts: &[u64]) -> anyhow::Result<()> {
-    poll_until(&format!("members that keep {counts:?} shards"), async || {
+    POLL.until_true(&format!("members that keep {counts:?} shards"), async || {
         let status = cluster_status(node).await?;
         let kept = status["nodes"].as_array().context("nodes")?.iter().filter_map(|node| node["copies"].as_u64());
         Ok(status["copies"] == 3 && status["shards_moving"] == 0 && kept.eq(counts.iter().copied()))
@@ -143,7 +143,7 @@ async fn populate(api: &Api) -> anyhow::Result<String> {
         ids.push(first_id);
     }
     // Conversations and commands become visible shortly after their messages.
-    poll_until("all conversations and commands", async || {
+    POLL.until_true("all conversations and commands", async || {
         let conversations = api.post_ok("/conversation/sync", &json!({"uid": "bob", "msg_count": 1})).await?;
         let commands = api.post_ok("/message/sync", &json!({"uid": "bob", "limit": 100})).await?;
         let count = |list: &Value| list.as_array().map_or(0, Vec::len);

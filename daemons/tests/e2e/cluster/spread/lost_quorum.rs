@@ -12,7 +12,7 @@ use wk_testkit::webhook_sink::WebhookSink;
 use wk_types::{Bucket, Reason};
 
 use super::copies::{SHARDS, cluster_status, start_nodes};
-use crate::cluster::{MACHINE_LOCK, poll_until};
+use crate::cluster::{MACHINE_LOCK, POLL};
 
 /// A name that belongs to a shard.
 pub(super) fn name_in(shard: u64, prefix: &str) -> String {
@@ -32,8 +32,10 @@ pub(super) async fn try_send(node: &Node, shard: u64, client_msg_no: &str) -> an
 /// Repeats a message in each of these shards until it is stored.
 pub(super) async fn send_to(node: &Node, shards: &BTreeSet<u64>, client_msg_no: &str) -> anyhow::Result<()> {
     for shard in shards {
-        poll_until(&format!("{client_msg_no} in shard {shard}"), async || try_send(node, *shard, client_msg_no).await)
-            .await?;
+        POLL.until_true(&format!("{client_msg_no} in shard {shard}"), async || {
+            try_send(node, *shard, client_msg_no).await
+        })
+        .await?;
     }
     Ok(())
 }
@@ -51,7 +53,7 @@ pub(super) async fn prepare(nodes: &[Node]) -> anyhow::Result<()> {
 }
 
 async fn wait_replicas_placed(node: &Node) -> anyhow::Result<()> {
-    poll_until("three replicas of each shard", async || {
+    POLL.until_true("three replicas of each shard", async || {
         let status = cluster_status(node).await?;
         let copies: u64 =
             status["nodes"].as_array().context("nodes")?.iter().filter_map(|node| node["copies"].as_u64()).sum();
@@ -95,7 +97,7 @@ impl Survivors<'_> {
         let shard = *self.working.first().context("no shard works")?;
         for node in self.nodes {
             node.kill_and_wait_ready("worker.channel@0").await?;
-            poll_until("a ready node", async || Ok(node.api().await?.get("/readyz").await?.0 == 200)).await?;
+            POLL.until_true("a ready node", async || Ok(node.api().await?.get("/readyz").await?.0 == 200)).await?;
         }
         self.send_and_wait_for_webhooks(&self.working, "after-restart").await?;
         let stopped_count = super::counter(&self.nodes[0], "wk_cluster_shards", "state=\"stopped\"").await?;
@@ -150,8 +152,10 @@ impl Survivors<'_> {
                 "shard {shard}: {seqs:?}"
             );
         }
-        poll_until("a new content epoch", async || Ok(self.nodes[0].api().await?.content_epoch().await? != old_epoch))
-            .await
+        POLL.until_true("a new content epoch", async || {
+            Ok(self.nodes[0].api().await?.content_epoch().await? != old_epoch)
+        })
+        .await
     }
 }
 
@@ -180,7 +184,7 @@ async fn shards_fail_alone_and_a_forced_removal_restarts_them() -> anyhow::Resul
         }
 
         let mut stopped = BTreeSet::new();
-        poll_until("a status that names only shards without a quorum", async || {
+        POLL.until_true("a status that names only shards without a quorum", async || {
             let status = cluster_status(&remaining[0]).await?;
             let [outage] = status["outages"].as_array().context("outages")?.as_slice() else { return Ok(false) };
             stopped = outage["shards"].as_array().context("shards")?.iter().filter_map(Value::as_u64).collect();
@@ -197,7 +201,7 @@ async fn shards_fail_alone_and_a_forced_removal_restarts_them() -> anyhow::Resul
         for node in &mut *lost {
             node.respawn()?;
         }
-        poll_until("the refusal of a lost node", async || {
+        POLL.until_true("the refusal of a lost node", async || {
             let output = lost[0].wkctl(&["nodes"]).await?;
             Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains("1001 is no member any more"))
         })

@@ -3,20 +3,20 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use wk_testkit::poll::{Attempt, Poller};
 use xtask::steps::print_status;
-
-use super::startup::sleep;
 
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 /// Period of the quota. It is short, because a group that has used its quota waits for the next period. Unit: µs.
 pub(super) const PERIOD_US: u32 = 20_000;
 /// Longest wait for killed processes to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const KILL_POLLER: Poller = Poller::new(KILL_TIMEOUT).every(Duration::from_millis(10));
 
 /// A control group. A drop kills its processes and removes it.
 #[derive(Debug)]
@@ -64,30 +64,20 @@ impl Cgroup {
 
     /// Kills all processes of the group, and waits for their end.
     pub(super) fn kill_all(&self) -> anyhow::Result<()> {
-        let start = Instant::now();
-        loop {
+        KILL_POLLER.poll_blocking(|| {
             let pids = self.pids();
-            if pids.is_empty() {
-                return Ok(());
-            }
-            ensure!(start.elapsed() < KILL_TIMEOUT, "the processes {pids:?} do not end");
-            for pid in pids {
+            for pid in &pids {
                 // The process may have ended by itself.
-                kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL).ok();
+                kill(Pid::from_raw(i32::try_from(*pid)?), Signal::SIGKILL).ok();
             }
-            sleep(Duration::from_millis(10));
-        }
+            Ok(Attempt::from_option(pids.is_empty().then_some(()), || format!("the processes {pids:?} do not end")))
+        })
     }
 
     fn remove(&self) -> anyhow::Result<()> {
         self.kill_all()?;
         // The group is busy until the last thread of its processes has ended.
-        let start = Instant::now();
-        while let Err(err) = fs::remove_dir(&self.dir) {
-            ensure!(start.elapsed() < KILL_TIMEOUT, "{err}");
-            sleep(Duration::from_millis(10));
-        }
-        Ok(())
+        KILL_POLLER.poll_blocking(|| Ok(fs::remove_dir(&self.dir).map_err(anyhow::Error::from).into()))
     }
 }
 

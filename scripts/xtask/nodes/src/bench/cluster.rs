@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use serde::Deserialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use tempfile::TempDir;
 use wk_testkit::network::Network;
+use wk_testkit::poll::Poller;
 
 use super::Bench;
 use super::cgroup::Cgroup;
@@ -131,16 +133,12 @@ impl<'a> BenchCluster<'a> {
 
     /// Repeats `check` until it succeeds.
     pub(super) fn wait_until(&self, mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let start = Instant::now();
-        loop {
-            self.check_interrupt()?;
-            let Err(err) = check() else { return Ok(()) };
-            if start.elapsed() > WAIT_TIMEOUT {
-                let outputs: String = self.nodes.iter().map(ClusterNode::output).collect();
-                bail!("after {} s: {err:#}{outputs}", WAIT_TIMEOUT.as_secs());
-            }
-            sleep(POLL_INTERVAL);
-        }
+        let result = Poller::new(WAIT_TIMEOUT)
+            .every(POLL_INTERVAL)
+            .poll_blocking(|| self.check_interrupt().map(|()| check().into()));
+        self.check_interrupt()?;
+        result
+            .map_err(|err| anyhow::anyhow!("{err:#}{}", self.nodes.iter().map(ClusterNode::output).collect::<String>()))
     }
 
     fn wait_ready(&mut self) -> anyhow::Result<()> {

@@ -2,15 +2,15 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-
-use super::startup::sleep;
+use wk_testkit::poll::Poller;
 
 /// Longest wait until a new server accepts requests, and shows their effects.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const READY_POLLER: Poller = Poller::new(READY_TIMEOUT).every(Duration::from_millis(100));
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A connection to a server.
@@ -30,13 +30,14 @@ impl HttpClient {
 
     /// Repeats a request until it succeeds: just after its start, the original has no leader for some groups.
     pub(super) fn post_with_retry(&mut self, path: &str, body: &Value) -> anyhow::Result<()> {
-        let start = Instant::now();
-        while let Err(err) = self.post(path, body) {
-            ensure!(start.elapsed() < READY_TIMEOUT, "{}: {err:#}", self.address);
-            sleep(Duration::from_millis(100));
-            *self = Self::connect(&self.address)?;
-        }
-        Ok(())
+        let post = || {
+            let result = self.post(path, body).map(drop).with_context(|| self.address.clone());
+            if result.is_err() {
+                *self = Self::connect(&self.address)?;
+            }
+            Ok(result.into())
+        };
+        READY_POLLER.poll_blocking(post)
     }
 
     /// Sends a request that must be answered with 200. Returns the response body.

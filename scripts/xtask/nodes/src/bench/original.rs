@@ -4,13 +4,11 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 
-use super::http::{HttpClient, READY_TIMEOUT};
+use super::http::{HttpClient, READY_POLLER};
 use super::procfs::Pids;
-use super::startup::sleep;
 
 /// A running original server. A drop ends it and removes its data.
 pub(super) struct OriginalServer {
@@ -44,11 +42,9 @@ impl OriginalServer {
         let process =
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
         let this = Self { process, dir, api: api.clone(), tcp: tcp.clone() };
-        let start = Instant::now();
-        while let Err(err) = HttpClient::connect(&this.api) {
-            ensure!(start.elapsed() < READY_TIMEOUT, "the original does not listen: {err:#}");
-            sleep(Duration::from_millis(100));
-        }
+        READY_POLLER
+            .poll_blocking(|| Ok(HttpClient::connect(&this.api).into()))
+            .context("the original does not listen")?;
         Ok(this)
     }
 

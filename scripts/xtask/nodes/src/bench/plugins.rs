@@ -3,9 +3,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
+use wk_testkit::poll::{Attempt, Poller};
 use xtask::e2e::prepare_plugins;
 use xtask::steps::spinner;
 use xtask::workspace::root;
@@ -14,7 +15,6 @@ use super::Bench;
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::report::Series;
-use super::startup::sleep;
 
 /// Plugins of `daemons/shared/testkit/plugins`, built with the original's kit. Each run uses the first ones.
 const PLUGINS: [&str; 3] = ["filter", "archive", "pages"];
@@ -62,10 +62,7 @@ fn install(programs: &Path, dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 
 /// Waits until this many plugins accept calls.
 fn wait_running(node: &BenchNode, count: usize) -> anyhow::Result<()> {
-    let started = Instant::now();
-    while node.running_plugins()? < count {
-        ensure!(started.elapsed() < START_TIMEOUT, "not all plugins run");
-        sleep(Duration::from_millis(100));
-    }
-    Ok(())
+    Poller::new(START_TIMEOUT).every(Duration::from_millis(100)).poll_blocking(|| {
+        Ok(Attempt::from_option((node.running_plugins()? >= count).then_some(()), || "not all plugins run".into()))
+    })
 }

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 use wk_testkit::network::Network;
+use wk_testkit::poll::{Attempt, Poller};
 use xtask::workspace::root;
 
 use super::{ContainerNode, Image, RunOptions, send_message, stored_message_ids};
@@ -114,15 +115,9 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
 
 /// Waits until a node serves, and returns its index. This asks `wkctl`, because every node answers HTTP requests.
 fn wait_serving_node(nodes: &[ContainerNode]) -> anyhow::Result<usize> {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = nodes.iter().position(is_serving) {
-            return Ok(found);
-        }
-        let logs = || nodes.iter().map(ContainerNode::log).collect::<Vec<_>>().join("\n");
-        ensure!(start.elapsed() < FAILOVER_TIMEOUT, "no node serves\n{}", logs());
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
+    let find = || Ok(Attempt::from_option(nodes.iter().position(is_serving), || "a node that serves".into()));
+    let result = Poller::new(FAILOVER_TIMEOUT).every(POLL_INTERVAL).poll_blocking(find);
+    result.with_context(|| nodes.iter().map(ContainerNode::log).collect::<Vec<_>>().join("\n"))
 }
 
 /// Whether a node reports that it serves.

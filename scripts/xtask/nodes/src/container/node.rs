@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
 use wk_testkit::network::{Machine, Network};
+use wk_testkit::poll::{Attempt, Poller};
 
 use super::docker_defaults;
 use super::image::Image;
@@ -119,17 +120,15 @@ impl ContainerNode {
         what: &str,
         mut condition: impl FnMut(&mut Self) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let start = Instant::now();
-        while !condition(self)? {
+        Poller::new(TIMEOUT).every(POLL_INTERVAL).poll_blocking(|| {
+            if condition(self)? {
+                return Ok(Attempt::Ready(()));
+            }
             if let Some(status) = self.process.try_wait()? {
                 bail!("the container ended with {status} before {what}\n{}", self.log());
             }
-            if start.elapsed() > TIMEOUT {
-                bail!("not within {} s: {what}\n{}", TIMEOUT.as_secs(), self.log());
-            }
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
-        Ok(())
+            Ok(Attempt::Pending(format!("{what}\n{}", self.log())))
+        })
     }
 }
 

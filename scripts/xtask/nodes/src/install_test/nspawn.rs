@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use wk_testkit::poll::{Attempt, Poller};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Ports for the nodes. They are below the range of ephemeral ports, so the kernel does not assign them to other
@@ -94,21 +94,15 @@ impl NspawnContainer {
     }
 
     fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
-        let start = Instant::now();
-        while [self.ws_addr, self.api_addr].iter().any(|address| TcpStream::connect(address).is_err()) {
+        Poller::new(timeout).every(POLL_INTERVAL).poll_blocking(|| {
+            if [self.ws_addr, self.api_addr].iter().all(|address| TcpStream::connect(address).is_ok()) {
+                return Ok(Attempt::Ready(()));
+            }
             if let Some(status) = self.child.try_wait()? {
                 bail!("it ended with {status}\n{}", self.log());
             }
-            if start.elapsed() > timeout {
-                bail!("no clients are accepted after {timeout:?}\n{}", self.log());
-            }
-            #[expect(
-                clippy::disallowed_methods,
-                reason = "the other side is a port; there is nothing else to wait for"
-            )]
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+            Ok(Attempt::Pending(format!("no clients are accepted\n{}", self.log())))
+        })
     }
 
     /// WebSocket address for clients.

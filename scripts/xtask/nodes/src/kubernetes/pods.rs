@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
 use serde_json::Value;
+use wk_testkit::poll::{Attempt, Poller};
 use xtask::steps::stdout_of;
 
 use super::pod_logs;
@@ -82,12 +83,9 @@ pub(super) fn list() -> anyhow::Result<Vec<Pod>> {
 
 /// Polls until `obstacle` returns none. An error ends the wait at once.
 pub(super) fn wait_for(mut obstacle: impl FnMut() -> anyhow::Result<Option<String>>) -> anyhow::Result<()> {
-    let start = Instant::now();
-    while let Some(obstacle) = obstacle()? {
-        ensure!(start.elapsed() < WAIT_TIMEOUT, "after {WAIT_TIMEOUT:?}, {obstacle}");
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
-    Ok(())
+    Poller::new(WAIT_TIMEOUT)
+        .every(POLL_INTERVAL)
+        .poll_blocking(|| Ok(obstacle()?.map_or(Attempt::Ready(()), Attempt::Pending)))
 }
 
 /// Waits until exactly `count` pods exist, and all are ready.

@@ -13,6 +13,7 @@ use wk_link::item::{Encoder, Receivers};
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
+use wk_testkit::poll::Poller;
 use wk_types::{ChannelType, ConnId, DeviceFlag};
 
 use super::store::NoticeStore;
@@ -250,14 +251,9 @@ impl Harness {
     }
 
     async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
-        let wait = async {
-            while !condition(self) {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(Duration::from_secs(300), wait)
-            .await
-            .unwrap_or_else(|_| unreachable!("{:?} {}", self.received_ids(), self.store.len()));
+        let poller = Poller::new(Duration::from_secs(300)).every(Duration::from_millis(10));
+        let result = poller.until_true("a condition", async || Ok(condition(self))).await;
+        assert!(result.is_ok(), "{:?} {}", self.received_ids(), self.store.len());
     }
 
     async fn shutdown(self) {

@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
+use std::collections::VecDeque;
+use std::io::Read as _;
+use std::net::Shutdown;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +15,7 @@ use tokio::process::Command;
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::HelloRequest;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
+use wk_supervisor::limits::CONTROL_BACKLOG;
 
 use crate::harness::{NodeBuilder, TestNode, copy_program};
 
@@ -54,8 +58,17 @@ async fn fault_52_reexec_refuses_no_connection() {
     let connector = std::thread::spawn({
         let (stop, connects) = (stop.clone(), connects.clone());
         move || {
+            let mut waiting = VecDeque::new();
             while !stop.load(Ordering::Relaxed) {
-                std::os::unix::net::UnixStream::connect(&socket).expect("the control socket refuses");
+                let conn = std::os::unix::net::UnixStream::connect(&socket).expect("the control socket refuses");
+                // This fails only if the supervisor has closed the connection already.
+                drop(conn.shutdown(Shutdown::Write));
+                waiting.push_back(conn);
+                // A slow supervisor must not get a full backlog, in which the test's own calls would fail.
+                if waiting.len() > CONTROL_BACKLOG.unsigned_abs() as usize / 2 {
+                    // The supervisor closes a connection after it has accepted it, with or without a reset.
+                    drop(waiting.pop_front().unwrap().read_to_end(&mut Vec::new()));
+                }
                 connects.fetch_add(1, Ordering::Relaxed);
                 std::thread::park_timeout(std::time::Duration::from_millis(1));
             }

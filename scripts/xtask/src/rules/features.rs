@@ -13,7 +13,8 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let in_tests = external_crates(root, &["--workspace"])?;
     let mut problems = Vec::new();
     // `cargo install` leaves out the assistant, which is a plugin.
-    for package in NODE_PACKAGES.into_iter().filter(|package| *package != "wk-assistant") {
+    let programs = NODE_PACKAGES.into_iter().filter(|package| *package != "wk-assistant");
+    for package in programs.chain(["xtask-nodes"]) {
         for line in external_crates(root, &["--package", package, "--edges", "no-dev"])?.difference(&in_tests) {
             problems.push(format!("{package} has only {line}: enable the other features in wk-workspace-hack"));
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use wk_config::Secret;
 use wk_types::NodeId;
+use wk_types::visitors::Visitors;
 
 use crate::client_info::TrustedProxies;
 
@@ -69,6 +70,8 @@ pub struct Config {
     pub clients: wk_config::Clients,
     /// `whitelistOffOfPerson: false`: users get personal messages only from users on their own allow list.
     pub person_allowlist_enabled: bool,
+    /// `customerService`: the users who may log in without a token.
+    pub visitors: Visitors,
 }
 
 /// Settings of the chat demo.
@@ -205,6 +208,7 @@ impl Config {
             }),
             clients: config.clients.clone(),
             person_allowlist_enabled: !config.whitelist_off_of_person,
+            visitors: config.visitors(),
         })
     }
 }

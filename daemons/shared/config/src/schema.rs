@@ -338,10 +338,10 @@ section! {
     /// Customer service.
     CustomerService {
         /// Suffix of the uids of visitors.
-        visitors_suffix: String = "___vstr".into(), "visitorsSuffix" => restart(GATEWAY | USER);
+        visitors_suffix: String = "___vstr".into(), "visitorsSuffix" => restart(GATEWAY | API | USER);
         /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set
         /// for that visitor.
-        visitors_on: Option<bool> = None, "visitorsOn" => restart(CLUSTER | GATEWAY | USER);
+        visitors_on: Option<bool> = None, "visitorsOn" => restart(CLUSTER | GATEWAY | API | USER);
     }
 }
 

@@ -45,6 +45,7 @@ mod subscriptions;
 mod supervisor_restart;
 mod systemd;
 mod tls;
+mod user_rights;
 mod webhook;
 mod webhook_endpoints;
 mod wrong_clock;

@@ -10,10 +10,11 @@ use wk_telemetry::OkOrReport as _;
 use wk_token::{LoginAttempt, TokenRefusal, UserTokenKeys};
 use wk_types::channel::{CMD_SUFFIX, Recipients, addressee, internal_id, person_peer, recipients};
 use wk_types::permission::{self, ChannelFlags, PermissionData, PermissionQuery};
-use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason};
+use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason, visitors};
 
 use crate::channel_log::{ChannelView, resolve_channel_strict};
 use crate::channels::ChannelTarget;
+use crate::config::Config;
 use crate::dto::Conversation;
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, ErrorCode, internal_error};
 use crate::infra::text::constant_time_eq;
@@ -44,20 +45,16 @@ pub async fn authenticate_user(
     if check_uid(uid).is_err() || token.is_empty() {
         return Err(unauthorized());
     }
-    let row_query = |table: pb::Table, sub| pb::Query {
-        kind: Some(Kind::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
-    };
-    let ban_query = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
-    let queries = [ban_query]
+    let queries = [ban_query(uid)]
         .into_iter()
-        .chain(DeviceFlag::STANDARD.map(|device_flag| row_query(pb::Table::Device, device_flag.0.into())))
+        .chain(DeviceFlag::STANDARD.map(|device_flag| row_query(pb::Table::Device, uid, device_flag.0.into())))
         .collect();
     let mut found = lookup_all(node, queries)
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
         .into_iter()
         .map(|response| response.value.unwrap_or_default());
-    let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default()).ok_or_report_row("channel row", uid);
+    let ban_row = found.next().unwrap_or_default();
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
     let (mut is_valid, mut cause) = (false, TokenRefusal::FlagMismatch);
@@ -79,9 +76,36 @@ pub async fn authenticate_user(
     if !is_valid {
         return Err(unauthorized());
     }
-    let is_banned = ban_row
+    check_ban(uid, &ban_row)
+}
+
+/// Checks a user in whose name a backend or a plugin asks. It is [`authenticate_user`] without the token.
+///
+/// # Errors
+/// [`ErrorCode::Banned`] or [`ErrorCode::Unavailable`].
+pub async fn authorize_user(node: &dyn Node, uid: &str) -> Result<(), ApiError> {
+    check_ban(uid, &read_row(node, ban_query(uid)).await?.unwrap_or_default())
+}
+
+fn row_query(table: pb::Table, uid: &str, sub: u32) -> pb::Query {
+    pb::Query { kind: Some(Kind::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })) }
+}
+
+fn ban_query(uid: &str) -> pb::Query {
+    row_query(pb::Table::ChannelInfo, uid, ChannelType::PERSON.0.into())
+}
+
+async fn read_row(node: &dyn Node, query: pb::Query) -> Result<Option<Vec<u8>>, ApiError> {
+    let mut found = lookup_all(node, vec![query]).await.map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
+    Ok(found.pop().and_then(|response| response.value))
+}
+
+/// Refuses a banned user. `row`: the result of [`ban_query`], empty if there is none.
+fn check_ban(uid: &str, row: &[u8]) -> Result<(), ApiError> {
+    let is_banned = pb::ChannelInfoRow::decode(row)
+        .ok_or_report_row("channel row", uid)
         .ok_or_else(|| to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into()))?
-        .without_expired(now_ms)
+        .without_expired(unix_ms())
         .ban;
     if is_banned { Err(ApiError::Coded(ErrorCode::Banned, "this user is banned".into())) } else { Ok(()) }
 }
@@ -173,7 +197,7 @@ pub(crate) async fn is_receiver_of(
 
 /// Checks that the user may write to a channel now, by the rules for a SEND (`docs/reference/semantics.md` §4). Edits
 /// need this check too, because other users see the new text. `person_allowlist_enabled`: see
-/// [`crate::config::Config`].
+/// [`Config`].
 ///
 /// # Errors
 /// [`ErrorCode::MayNotWrite`] or [`ErrorCode::Unavailable`].
@@ -183,7 +207,7 @@ pub async fn authorize_write(
     channel: &ChannelKey,
     person_allowlist_enabled: bool,
 ) -> Result<(), ApiError> {
-    match send_reason(node, uid, channel, person_allowlist_enabled).await? {
+    match permission_reason(node, uid, channel, person_allowlist_enabled).await? {
         Reason::SUCCESS => Ok(()),
         _ => Err(ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())),
     }
@@ -194,6 +218,21 @@ pub async fn authorize_write(
 /// # Errors
 /// [`ErrorCode::Unavailable`].
 pub async fn send_reason(
+    node: &dyn Node,
+    config: &Config,
+    uid: &str,
+    channel: &ChannelKey,
+) -> Result<Reason, ApiError> {
+    let needs_token = config.visitors.is_visitor(uid) && !visitors::can_write(uid, channel.kind, &channel.id);
+    // The row of a user is created with the first token (`docs/reference/client.md` §8.3).
+    if needs_token && read_row(node, row_query(pb::Table::User, uid, 0)).await?.is_none() {
+        return Ok(Reason::NOT_ALLOW_SEND);
+    }
+    permission_reason(node, uid, channel, config.person_allowlist_enabled).await
+}
+
+/// Returns the reason code for a user with a token: it depends on the user's mute, and the channel's flags and lists.
+async fn permission_reason(
     node: &dyn Node,
     uid: &str,
     channel: &ChannelKey,

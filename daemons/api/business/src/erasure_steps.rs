@@ -296,11 +296,26 @@ async fn remove_from_lists(services: Services<'_>, uid: &str, list_owners: &[(St
         )
         .await?;
         for ((target, list), _) in lists.iter().zip(memberships).filter(|(_, response)| response.number > 0) {
+            // Without the lock, parallel erasures of the last two writers would each count the other one.
+            let _guard = lock_row(target.id()).await;
+            if *list == pb::List::Allow && target.kind() != ChannelType::PERSON.0 {
+                keep_channel_closed(services.node, *target).await?;
+            }
             target.change_members(services.node, Vec::new(), *list, false, &[uid.to_owned()]).await?;
             removed += 1;
         }
     }
     Ok(removed)
+}
+
+/// Adds the system account to an allow list that is about to lose its last entry, because an empty list lets all
+/// members write. The new entry grants nothing: the system account may always write.
+async fn keep_channel_closed(node: &dyn Node, channel: ChannelTarget<'_>) -> Result<(), NodeError> {
+    let count = pb::Query { kind: Some(Kind::Count(channel.list_key(pb::List::Allow))) };
+    if lookup_all(node, vec![count]).await?.pop().is_some_and(|response| response.number == 1) {
+        channel.change_members(node, Vec::new(), pb::List::Allow, true, &[SYSTEM_UID.to_owned()]).await?;
+    }
+    Ok(())
 }
 
 /// Deletes the data under the uid itself. A ban or mute stays, so that an erasure does not lift it. Returns whether

@@ -20,19 +20,19 @@ use crate::limits::MEMBER_CACHE_TTL;
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem), (status = 403, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn sync(State(api): State<Api>, StrictJson(params): StrictJson<MessageSync>) -> HandlerResult {
-    check_login_uid(&params.login_uid)?;
+    authorize_login_uid(&api, &params.login_uid).await?;
     read_history(&api, params).await
 }
 
-/// Whether `login_uid` may write to a channel. The status is 403 if the user may not even read it.
+/// Whether `login_uid` may write to a channel. The status is 403 if the user is banned, or may not read it.
 #[utoipa::path(post, path = "/user/access", operation_id = "user_access", tag = "user", request_body = AccessQuery,
     responses((status = 200, body = Access), (status = 400, body = Problem), (status = 403, body = Problem),
         (status = 503, body = Problem)))]
 pub(super) async fn check(State(api): State<Api>, StrictJson(params): StrictJson<AccessQuery>) -> HandlerResult {
     let uid = &params.login_uid;
-    check_login_uid(uid)?;
+    authorize_login_uid(&api, uid).await?;
     let view = authorize_channel_read(&api, uid, &params.channel_id, params.channel_type).await?;
-    let reason = access::send_reason(&*api.node, uid, &view.channel, api.config.person_allowlist_enabled).await?;
+    let reason = access::send_reason(&*api.node, &api.config, uid, &view.channel).await?;
     ok(&Access { send_reason: reason.0 })
 }
 
@@ -58,7 +58,9 @@ pub(super) async fn authorize_channel_read(
     access::authorize_read(&*api.node, uid, channel_id, channel_type).await
 }
 
-fn check_login_uid(uid: &str) -> Result<(), ApiError> {
-    let is_valid = !uid.trim().is_empty() && uid.len() <= ID_BYTES_MAX;
-    if is_valid { Ok(()) } else { Err(ApiError::bad_request("login_uid is missing or too long")) }
+async fn authorize_login_uid(api: &Api, uid: &str) -> Result<(), ApiError> {
+    if uid.trim().is_empty() || uid.len() > ID_BYTES_MAX {
+        return Err(ApiError::bad_request("login_uid is missing or too long"));
+    }
+    access::authorize_user(&*api.node, uid).await
 }

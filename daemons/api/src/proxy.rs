@@ -5,7 +5,7 @@
 //! the preface when it accepts requests for that port. No request is sent before this answer, so if it is missing, no
 //! request was carried out. After it, the connection uses HTTP/1.1, and each request carries the address of its client.
 //!
-//! Deliberately absent: any check of the request's content. The caller says whether it may be sent twice.
+//! Deliberately absent: any validation of the request. The caller's [`Retry`] says whether it may be sent twice.
 
 mod client;
 mod headers;

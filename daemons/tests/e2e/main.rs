@@ -33,6 +33,7 @@ mod pipeline_settings;
 mod plugins;
 mod prometheus;
 mod reexec;
+mod repeated_requests;
 mod retention;
 mod roll_connections;
 mod roll_worker;

@@ -1,5 +1,7 @@
 //! Sends messages of backends.
 
+mod batch_msg_nos;
+
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout_at};
@@ -11,6 +13,7 @@ use wk_types::channel::{
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
 
+use self::batch_msg_nos::BatchMsgNos;
 use crate::channels::set_temp_members;
 use crate::dto::{BatchSendResult, MessageSend, MessageSendBatch, SendHeader, SendResult, SentMessage, Status};
 use crate::error::{ApiError, BUSY, INVALID_CHANNEL_ID, PAYLOAD_TOO_LARGE, internal_error};
@@ -165,7 +168,7 @@ fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId,
 
 /// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for
 /// that user. Users whose message was not started within [`SENDBATCH_TIME_LIMIT`] fail too. `base_msg_no`: base of the
-/// `client_msg_no`s of the messages. A retry uses the same one.
+/// `client_msg_no`s of the messages, if the request has no number. A retry uses the same one.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
@@ -195,8 +198,10 @@ pub async fn send_batch(
     // COMPAT: blank uids are skipped, and are not reported as failed.
     let uids: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
     let started = Instant::now();
-    let sends = uids.into_iter().enumerate().map(|(index, uid)| {
-        let (message, client_msg_no) = (request_for(&uid), batch_client_msg_no(base_msg_no, index));
+    let mut msg_nos = BatchMsgNos::new(&request, base_msg_no);
+    let sends = uids.into_iter().map(|uid| {
+        let message = request_for(&uid);
+        let client_msg_no = msg_nos.next_for(&uid);
         async move {
             let sent = if started.elapsed() < SENDBATCH_TIME_LIMIT {
                 let sent =
@@ -244,9 +249,7 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
     {
         return refuse(INVALID_CHANNEL_ID);
     }
-    // The caller's number is used only for a message to a channel. Commands to users get a new number.
-    let use_caller_msg_no = has_channel && !request.client_msg_no.trim().is_empty();
-    let client_msg_no = if use_caller_msg_no { request.client_msg_no } else { default_msg_no };
+    let client_msg_no = if request.client_msg_no.trim().is_empty() { default_msg_no } else { request.client_msg_no };
     let mut message = OutgoingMessage {
         channel: ChannelKey::new("", ChannelType::TEMP),
         external_id: String::new(),
@@ -347,12 +350,6 @@ pub fn new_client_msg_no() -> String {
         tracing::error!(%err, "cannot generate a random client_msg_no");
     }
     format!("{}0", hex(&bytes))
-}
-
-/// `client_msg_no` of the message at `index` of a batch. It contains the index, because a batch may list a user
-/// twice.
-fn batch_client_msg_no(base_msg_no: &str, index: usize) -> String {
-    format!("{base_msg_no:.24}{index:08x}0")
 }
 
 /// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members. Returns
@@ -500,7 +497,7 @@ mod tests {
         assert_eq!(temp_channel_id, "17922244540036557902");
         assert_eq!(&*message.channel.id, "17922244540036557902____cmd");
         assert_eq!(message.flags, 4);
-        assert_ne!(message.client_msg_no, "mine");
+        assert_eq!(message.client_msg_no, "mine");
     }
 
     fn command_request(no_persist: i64) -> MessageSend {
@@ -525,7 +522,7 @@ mod tests {
             ("systemcmdonline", ChannelType::TEMP, 1 | 4)
         );
         assert_eq!(receivers, ["u1", "u2"]);
-        assert_ne!(message.client_msg_no, "mine");
+        assert_eq!(message.client_msg_no, "mine");
     }
 
     #[test]
@@ -536,13 +533,6 @@ mod tests {
         assert_eq!(chunks.concat(), uids);
         let bytes = |chunk: &&[String]| chunk.iter().map(String::len).sum::<usize>();
         assert!(chunks.len() > 1 && chunks.iter().all(|chunk| bytes(chunk) <= COMMAND_RECEIVERS_BYTES + ID_BYTES_MAX));
-    }
-
-    #[test]
-    fn batch_client_msg_nos_are_stable_and_distinct() {
-        let base_msg_no = new_client_msg_no();
-        let [first, second] = [0, 1].map(|index| batch_client_msg_no(&base_msg_no, index));
-        assert!(first == batch_client_msg_no(&base_msg_no, 0) && first != second && first.len() == base_msg_no.len());
     }
 
     #[test]

@@ -32,7 +32,7 @@ use wk_types::NodeId;
 use super::Port;
 use super::headers::{UNPROCESSED_HEADER, prepare_request, strip_hop_by_hop};
 use super::replay_body::{ReplayBody, Upload};
-use super::retry::Retry;
+use super::retry::{Retry, marks_unread};
 use super::upstream::{Connector, Upstream};
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX,
@@ -172,7 +172,7 @@ impl Proxy {
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let failure = match self.try_send(&proxied, deadline).await {
-                Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.body.is_replayable() => {
+                Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.can_resend() => {
                     SendError::NotSent
                 }
                 Ok(response) => return proxied.into_client_response(response),
@@ -264,8 +264,16 @@ impl ProxyRequest {
         Self { port, retry, head, body: ReplayBody::new(body, budget_kib), upgrade }
     }
 
+    /// Whether the request may be sent again after the 503 of a stopping node. A mark may not, because on the port for
+    /// clients a write with an unknown outcome has this status too.
+    fn can_resend(&self) -> bool {
+        let is_mark = self.retry == Retry::UnlessMark && self.body.matches(marks_unread);
+        !is_mark && self.body.is_replayable()
+    }
+
+    /// Whether the request may be sent again after an unknown outcome.
     fn can_retry(&self) -> bool {
-        self.body.is_replayable() && self.retry.allows(&self.head.method)
+        self.can_resend() && self.retry.allows(&self.head.method)
     }
 
     fn to_http(&self, host: &str) -> hyper::Request<Upload> {

@@ -114,6 +114,11 @@ impl ReplayBody {
         state.is_replayable && !state.is_aborted
     }
 
+    /// Applies `predicate` to the bytes that were sent so far. There are none unless the body is replayable.
+    pub(super) fn matches(&self, predicate: fn(&[u8]) -> bool) -> bool {
+        predicate(&self.state.lock().buffer)
+    }
+
     /// Whether the client has disconnected before the end of the body.
     pub(super) fn is_aborted(&self) -> bool {
         self.state.lock().is_aborted

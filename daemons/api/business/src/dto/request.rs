@@ -251,6 +251,8 @@ request! {
     ) {
         /// Flags.
         header: SendHeader,
+        /// Idempotency key: a request with the same number, sender and payload stores no second message for a user.
+        client_msg_no: String,
         /// Sender.
         #[schema(min_length = 1)]
         from_uid: String,

@@ -48,7 +48,7 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     system::healthz                    => Own,     Inline,      Idempotent, No,  Backends;
     system::readyz                     => Own,     Inline,      Idempotent, No,  Backends;
     addresses::route                   => Own,     Inline,      Idempotent, No,  WebPages;
-    addresses::route_batch             => Own,     Pool,        Never,      No,  WebPages;
+    addresses::route_batch             => Own,     Pool,        Idempotent, No,  WebPages;
     user::token                        => Any,     Inline,      Idempotent, No,  Backends;
     user::device_quit                  => Serving, Pool,        Idempotent, Yes, Backends;
     user::onlinestatus                 => Any,     Pool,        Idempotent, No,  Backends;
@@ -115,7 +115,7 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     conversation::sync_messages        => Any,     Pool,        Idempotent, No,  Backends;
     conversation::channels             => Any,     Pool,        Idempotent, No,  Backends;
     conversation::clear_unread         => Any,     InlineFirst, Idempotent, No,  Clients(clear_unread);
-    conversation::set_unread           => Any,     InlineFirst, Idempotent, No,  Clients(set_unread);
+    conversation::set_unread           => Any,     InlineFirst, UnlessMark, No,  Clients(set_unread);
     conversation::delete               => Any,     InlineFirst, Idempotent, No,  Clients(delete_conversation);
     message::sync_commands             => Any,     InlineFirst, Idempotent, No,  ClientList(sync_commands);
     // A repeated request could acknowledge newer commands.

@@ -39,6 +39,7 @@ mod events;
 mod forwarded;
 mod internal_api;
 mod least_privilege;
+mod load_balancer;
 mod locks;
 mod message_pages;
 mod messages;

@@ -145,6 +145,32 @@ async fn unretryable_request_reports_unknown_outcome() {
 }
 
 #[tokio::test]
+async fn set_unread_is_retried_only_without_a_mark() {
+    for (body, expected_status) in [
+        (r#"{"unread":1}"#, 200),
+        (r#"{"uid":"mark_unread","mark_unread":false}"#, 200),
+        (r#"{"unread":1,"mark_unread":true}"#, 502),
+        (r#"{"Mark\u005fUnread":true,"mark_unread":null}"#, 502),
+        ("\u{feff}{\"mark_unread\":true}", 502),
+    ] {
+        let send = async |follower: &Follower| follower.post("/conversations/setUnread", body).await;
+        let ((status, _), [_, next]) = request_across_failover(send, ServingNode::kill).await;
+        assert_eq!(status, expected_status, "{body}");
+        assert_eq!(next.requests.lock().len(), usize::from(status == 200), "{body}");
+    }
+}
+
+#[tokio::test]
+async fn mark_that_fails_on_a_quiescing_node_is_not_sent_again() {
+    let routes = Router::new().fallback(|_body: String| async { (StatusCode::SERVICE_UNAVAILABLE, "write timed out") });
+    let node = ServingNode::start(1002, routes);
+    let follower = Follower::for_node(&node);
+    node.request_gate.quiesce();
+    let response = follower.post("/conversations/setUnread", r#"{"mark_unread":true}"#).await;
+    assert_eq!(response, (503, "write timed out".to_owned()));
+}
+
+#[tokio::test]
 async fn outcome_is_unknown_if_retry_finds_no_node() {
     let recorder = Recorder::default();
     let mut last_node = ServingNode::start(1002, recorder.routes(None));

@@ -6,6 +6,7 @@ import sys
 
 from made import Client
 from made.api.message import find_one, send, sync
+from made.api.user import onlinestatus
 from made.models import FindMessage, MessageSend, MessageSync, Sent, Status, SyncedMessages
 
 client = Client(base_url=sys.argv[1])
@@ -19,6 +20,9 @@ read = sync.sync(client=client, body=MessageSync(login_uid="ann", limit=1, **gro
 assert isinstance(read, SyncedMessages), read
 message = read.messages[0]
 print(message.from_uid, json.loads(base64.b64decode(message.payload))["content"])
+
+assert isinstance(onlinestatus.sync(client=client, body=[]), Status)
+assert onlinestatus.sync(client=client, body=["ann"]) == []
 
 missing = find_one.sync(client=client, body=FindMessage(login_uid="ann", client_msg_no="none", **group))
 print(missing.status if isinstance(missing, Status) else "a message")

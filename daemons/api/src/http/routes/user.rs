@@ -32,17 +32,27 @@ pub(super) async fn device_quit(State(api): State<Api>, Utf8Body(body): Utf8Body
     ok(&users::sign_out(&*api.node, parse_body(&body).await?, !api.config.clients.secret.is_empty()).await?)
 }
 
+/// Response of `/user/onlinestatus`.
+#[derive(Debug, serde::Serialize, utoipa::ToSchema)]
+#[serde(untagged)]
+pub(super) enum OnlineStatusResult {
+    /// One entry for each connection.
+    Connections(Vec<OnlineStatus>),
+    /// `{"status":200}`, if the request has no uids.
+    EmptyRequest(Status),
+}
+
 /// Live connections of users; offline users are left out.
 #[utoipa::path(post, path = "/user/onlinestatus", tag = "user",
     request_body(content = Vec<String>, example = json!(["u1", "u2"])),
-    responses((status = 200, body = Vec<OnlineStatus>), (status = 400, body = Problem)))]
+    responses((status = 200, body = OnlineStatusResult), (status = 400, body = Problem)))]
 pub(super) async fn onlinestatus(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_body(&body).await?;
     if uids.is_empty() {
         // COMPAT: an empty request is answered with an object.
-        return ok(&Status::OK);
+        return ok(&OnlineStatusResult::EmptyRequest(Status::OK));
     }
-    ok(&users::online_status(&*api.node, uids).await?)
+    ok(&OnlineStatusResult::Connections(users::online_status(&*api.node, uids).await?))
 }
 
 /// Makes users system accounts: they may write to every channel that is neither banned nor disbanded.

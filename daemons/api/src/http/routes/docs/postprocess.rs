@@ -15,7 +15,7 @@ const STATUS_DESCRIPTIONS: [(&str, &str); 9] = [
     ("200", "Done"),
     ("400", "Refused: `msg` has the reason as the original server words it, and `hint` has it in English"),
     ("401", "The header `token` is missing or wrong"),
-    ("403", "The user may not read this channel"),
+    ("403", "The user is banned, or may not read this channel"),
     ("404", "Not found"),
     ("409", "The message has changed since the caller read it: read it again"),
     ("422", "The message is a command or an unfinished stream, so it cannot be edited"),
@@ -38,6 +38,11 @@ pub(in crate::http::routes) fn finalize(document: &OpenApi) -> Value {
                 if parameter["in"] == "query" {
                     parameter["required"] = rejects_empty(&parameter["schema"]).into();
                 }
+            }
+            if path == "/health" {
+                // A follower passes on the 500 of the serving node as 503, with its body.
+                let bodies = ["Problem", "Health"].map(|name| json!({"$ref": format!("#/components/schemas/{name}")}));
+                operation["responses"]["503"] = json!({"content": {"application/json": {"schema": {"oneOf": bodies}}}});
             }
             add_common_responses(is_probe(path), operation);
         }

@@ -114,10 +114,8 @@ pub(super) async fn validate_response(request: Request, next: Next) -> Response 
         assert!(item.is_object(), "{path} is not in the description");
         let responses = &item[&method]["responses"];
         let status = if responses.get(head.status.as_str()).is_some() { head.status.as_str() } else { "default" };
-        // COMPAT: two answers are not in the document: the answer to an empty `/user/onlinestatus`, and the 401 of the
-        // manager port.
-        let is_exception =
-            path == "/user/onlinestatus" && json_body == json!({"status": 200}) || json_body.get("error").is_some();
+        // COMPAT: the 401 of the manager port is not in the document.
+        let is_exception = json_body.get("error").is_some();
         let location = format!("/paths {path} {method} responses {status} content application/json");
         // A request with a wrong method has no documented answers.
         if !is_exception && responses.is_object() {
@@ -198,6 +196,26 @@ async fn required_fields_match_validation() {
         }
     }
     assert!(checked > 60 && errors.is_empty(), "{checked}\n{}", errors.join("\n"));
+}
+
+/// [`validate_response`] checks the responses.
+#[tokio::test]
+async fn responses_to_empty_requests_are_documented() {
+    let (server, _) = monitor::server_with_monitor("");
+    for (path, method, operation) in SPEC.operations() {
+        for body in [json!([]), json!([""]), json!({}), Value::Null] {
+            let request = ExampleRequest { body, query: Vec::new(), ..ExampleRequest::new(&path, &method, operation) };
+            request.send_without(&server, "").await;
+        }
+    }
+}
+
+#[test]
+fn both_503_bodies_of_health_are_documented() {
+    let location = "/paths /health get responses 503 content application/json";
+    for body in [json!({"status": "error", "message": "slot not ready"}), json!({"status": 503, "msg": "stopping"})] {
+        assert_eq!(SPEC.validation_error(location, &body), None);
+    }
 }
 
 /// The example request of a route.

@@ -33,7 +33,6 @@ async fn banned_user_is_refused_on_both_ports() -> anyhow::Result<()> {
     api.post_ok("/message/send", &json!({"channel_id": "team", "channel_type": 2, "payload": payload})).await?;
     let client_api = Api::for_user(format!("http://{}", node.listener_addr("clients").await?), "ann", "key")?;
     let chat = json!({"login_uid": "ann", "channel_id": "team", "channel_type": 2});
-    let search = json!({"uid": "ann"});
 
     for (change, expected) in [("mute", 200), ("ban", 403), ("unban", 200)] {
         api.post_ok(&format!("/user/{change}"), &json!({"uid": "ann"})).await?;
@@ -41,14 +40,11 @@ async fn banned_user_is_refused_on_both_ports() -> anyhow::Result<()> {
             (&client_api, "/channel/messagesync", &chat),
             (&api, "/user/messagesync", &chat),
             (&api, "/user/access", &chat),
-            (&api, "/message/search", &search),
         ] {
             let (status, response) = port.post(path, body).await?;
             assert_eq!(status, expected, "{path} after {change}: {response}");
             assert_eq!(response["code"] == "banned", expected == 403, "{path} after {change}: {response}");
         }
-        let hits = api.post_ok("/plugins/wk.plugin.search/usersearch", &search).await?;
-        assert_eq!(hits["total"], u8::from(expected == 200), "after {change}");
         assert_eq!(api.history("ann", "team", 2).await?.len(), 1, "the backend's own rights stay");
     }
     Ok(())

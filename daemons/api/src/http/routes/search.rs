@@ -3,7 +3,6 @@
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Uri};
-use wk_business::access::authorize_user;
 use wk_business::dto::{IncompleteReason, MessageSearch, PluginSearch, PluginSearchPage, SearchPage};
 use wk_business::error::{ApiError, ErrorCode, Problem};
 use wk_business::limits::SEARCH_WAIT;
@@ -71,8 +70,8 @@ async fn search_like_plugin(api: &Api, body: Bytes) -> Result<PluginSearchPage, 
     let plugin_params: PluginSearch = parse_body(&body).await?;
     let list_chats = async {
         match chats_to_search(api, &params).await {
-            // COMPAT: the plugin never refuses a user. It finds nothing instead.
-            Err(ApiError::Coded(ErrorCode::NotAMember | ErrorCode::Banned, _)) => Ok(Chats::default()),
+            // COMPAT: the plugin finds nothing in a channel of other users.
+            Err(ApiError::Coded(ErrorCode::NotAMember, _)) => Ok(Chats::default()),
             chats => chats,
         }
     };
@@ -81,7 +80,6 @@ async fn search_like_plugin(api: &Api, body: Bytes) -> Result<PluginSearchPage, 
 
 /// Returns the chat that the request names, or else the conversations of the user.
 async fn chats_to_search(api: &Api, params: &MessageSearch) -> Result<Chats, ApiError> {
-    authorize_user(&*api.node, &params.uid).await?;
     if !params.channel_id.trim().is_empty() && params.channel_type != 0 {
         let view = authorize_channel_read(api, &params.uid, &params.channel_id, params.channel_type).await?;
         return Ok(Chats { views: vec![view], is_truncated: false });

@@ -80,6 +80,7 @@ conversation:
   syncInterval: 1m                # no effect yet
   syncOnce: 100                   # no effect yet
   userMaxCount: 1000
+  exact: false                    # true is recommended for apps
 messageRetry:
   interval: 60s
   scanInterval: 30s

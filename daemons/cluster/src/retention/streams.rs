@@ -101,7 +101,7 @@ pub(super) fn list_open_streams(db: &DataDb) -> Result<Vec<String>, Refusal> {
         let after = client_msg_nos.last().cloned().unwrap_or_default();
         let page = read::scan_members(
             db,
-            &pb::ScanRequest { list: Some(open_streams_key()), after, limit: ROWS_PER_READ_MAX },
+            &pb::ScanRequest { list: Some(open_streams_key()), after, limit: ROWS_PER_READ_MAX, changes_after: None },
         )?;
         client_msg_nos.extend(page.members.into_iter().map(|member| member.uid));
         if !page.more {

@@ -1,4 +1,5 @@
-//! Periodically checks the channels of the groups that this node leads, and removes messages over a limit.
+//! Periodically checks the channels of the groups that this node leads, and removes messages over a limit. The same
+//! sweep removes expired metadata.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,9 +8,10 @@ use tokio_util::sync::CancellationToken;
 use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::reclaim::stored_bytes;
+use wk_cluster_state::metadata::expiry;
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
-use wk_types::features::LEVEL_RETENTION;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_RETENTION};
 use wk_types::{BUCKETS, Bucket};
 
 use super::plan::{self, TrimPlanner};
@@ -25,6 +27,10 @@ const TRUST_CLOCK_AFTER: Duration = Duration::from_secs(86_400);
 /// If the system clock jumps ahead by more than this, its plausibility is checked again. A suspended machine also
 /// causes such a jump. Unit: ms.
 const CLOCK_JUMP_MIN_MS: i64 = 60_000;
+/// Lifetime of the conversation of a removed member, as a multiple of the minimum age of an hour: 30 days.
+const TOMBSTONE_TTL_HOURS: u32 = 30 * 24;
+/// The conversations of a bucket are read in one of this many sweeps: every 6 hours.
+const SWEEPS_PER_CONVERSATION_SCAN: u64 = 36;
 
 /// Periodic sweep through all channels.
 #[derive(Debug)]
@@ -46,6 +52,8 @@ pub struct Sweeper {
     reclaim_backlog_loaded: bool,
     /// See [`TrimPlanner::forced_age_limit_s`].
     forced_age_limit_s: Option<u64>,
+    /// Number of this sweep. It begins at an arbitrary value, so that frequent restarts leave out no bucket.
+    round: u64,
 }
 
 /// Trust in the system clock. A trusted clock stays trusted until it jumps.
@@ -76,6 +84,7 @@ impl Sweeper {
             clock_trust,
             reclaim_backlog_loaded: false,
             forced_age_limit_s: None,
+            round: unix_ms().unsigned_abs(),
         }
     }
 
@@ -111,6 +120,7 @@ impl Sweeper {
             return Ok(());
         }
         self.enforce_total_size().await?;
+        self.round += 1;
         let mut removed = 0;
         for group in self.remover.shards.channel_groups().to_vec() {
             if group.raft_group().is_none_or(|group| !group.is_leader()) {
@@ -137,6 +147,9 @@ impl Sweeper {
                     return Ok(());
                 };
                 caught_up?;
+                if let Err(err) = self.expire_metadata(bucket, now_s, cutoff_s).await {
+                    tracing::warn!(%err, "expired metadata is removed later");
+                }
                 let (planner, unused_since_s) = (
                     planner.clone(),
                     cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
@@ -165,6 +178,28 @@ impl Sweeper {
             tracing::info!(messages = removed, "messages over a limit were removed");
         }
         Ok(())
+    }
+
+    /// Removes changes of members that no delivery needs any more, and old conversations of non-members. All messages
+    /// from before `cutoff_s` are delivered.
+    async fn expire_metadata(&self, bucket: Bucket, now_s: i64, cutoff_s: i64) -> Result<(), Refusal> {
+        if self.remover.shards.feature_level() < LEVEL_CHAT_STATE {
+            return Ok(());
+        }
+        let scans_conversations = (self.round + u64::from(bucket.index())).is_multiple_of(SWEEPS_PER_CONVERSATION_SCAN);
+        let left_before_s = now_s.saturating_sub_unsigned((self.settings.min_age * TOMBSTONE_TTL_HOURS).as_secs());
+        let is_clock_trusted = self.clock_trust == ClockTrust::Trusted;
+        let find_expired = move |db: &DataDb| {
+            let mut commands = expiry::member_changes(db, bucket, cutoff_s.saturating_mul(1000))?;
+            if scans_conversations {
+                let expired = expiry::conversations(db, bucket, left_before_s.saturating_mul(1000))?;
+                if !expired.is_empty() && (is_clock_trusted || safeguards::is_clock_plausible(db, now_s)?) {
+                    commands.extend(expired);
+                }
+            }
+            Ok(commands)
+        };
+        self.remover.propose_metadata(self.read(find_expired).await?).await
     }
 
     /// Waits for the local replicas. The limits of a channel and its streams are in groups that other nodes may lead.

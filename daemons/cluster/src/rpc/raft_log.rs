@@ -70,6 +70,8 @@ fn change_name(command: &pb::Command) -> &'static str {
         Some(Change::RecordCommandSync(_)) => "offer",
         Some(Change::AckCommandSync(_)) => "ack",
         Some(Change::ExpireChannel(_)) => "expire",
+        Some(Change::RecordMemberChange(_)) => "member change",
+        Some(Change::ExpireRow(_)) => "expire row",
         Some(Change::RemoveEvents(_)) => "forget events",
         Some(Change::DeadLetter(_)) => "dead letter",
         Some(Change::RemoveDeadLetter(_)) => "remove dead letter",

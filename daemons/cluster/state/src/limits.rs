@@ -45,7 +45,7 @@ pub const SPOOL_NAME_BYTES_MAX: usize = 128;
 
 /// Maximum number of queries in one lookup.
 pub const QUERIES_PER_LOOKUP_MAX: usize = 4_096;
-/// Number of channels whose last sequence numbers are kept in memory. Each takes 16 bytes.
+/// Number of channels whose last sequence numbers are kept in memory. Each takes 20 bytes.
 pub const LAST_SEQ_CACHE_SLOTS: usize = 1 << 20;
 /// Maximum number of messages in one request that counts readers.
 pub const READ_COUNT_MESSAGES_MAX: usize = 100;
@@ -64,9 +64,21 @@ pub const READ_POSITIONS_CHANNELS_MAX: usize = 64;
 pub const READ_POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 /// Maximum number of rows in one read or scan.
 pub const ROWS_PER_READ_MAX: u32 = 10_000;
-/// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older
-/// deletions still count as unread.
-pub const UNREAD_TOMBSTONES_MAX: usize = 1_000;
+/// Maximum number of deletions, and of runs of messages without the red dot, that are subtracted from an unread count,
+/// the newest ones first. Older ones still count as unread.
+pub const UNREAD_INDEX_ROWS_MAX: usize = 20_000;
+/// Maximum number of ranges of commands that a conversation skips. Above it, the commands between the two oldest ranges
+/// are dropped.
+/// INVARIANT: the state machine uses this limit and the next one, so they must be the same on all nodes.
+pub const SKIPPED_COMMAND_RANGES_MAX: usize = 32;
+/// An acknowledgement adds no range above this number, so that the rest is left for absences. Its command is then sent
+/// again.
+pub const ACKED_COMMAND_RANGES_MAX: usize = 8;
+/// Maximum size of the member changes in one reply. Older ones are left out, so they also apply to earlier messages
+/// that are not delivered yet. Unit: bytes.
+pub const MEMBER_CHANGES_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of expired rows that one sweep removes from a table of one bucket. A later sweep continues.
+pub const EXPIRED_ROWS_MAX: usize = 10_000;
 /// Maximum number of messages that a search by sender and `client_msg_no` reads, if it does not know the payload. These
 /// messages have the same `client_msg_no`, but different payloads. An append knows the payload, so it has no such
 /// limit.

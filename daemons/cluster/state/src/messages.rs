@@ -20,6 +20,7 @@ pub mod rows;
 pub mod senders;
 pub mod state_machine;
 pub mod tombstones;
+mod unread;
 mod writer;
 
 pub use state_machine::ChannelStateMachine;

@@ -99,6 +99,7 @@ const IDX_CLIENT_MSG_NO: u8 = 2;
 const IDX_SENDER_SEQ: u8 = 4;
 const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
+const IDX_SILENT_RUN: u8 = 7;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -211,9 +212,17 @@ pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 
     key
 }
 
+/// Key of the index row for consecutive messages without the red dot. `seq`: sequence number of the last of them. The
+/// value is that of the first.
+pub fn idx_silent_run(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
+    let mut key = [0; 19];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_SILENT_RUN).u64(channel.0).u64(seq);
+    key
+}
+
 /// Prefixes of all index rows of a channel, except those by message id.
-pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 4] {
-    [IDX_CLIENT_MSG_NO, IDX_SENDER_SEQ, IDX_TOMBSTONE, IDX_EDITED].map(|kind| {
+pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 5] {
+    [IDX_CLIENT_MSG_NO, IDX_SENDER_SEQ, IDX_TOMBSTONE, IDX_EDITED, IDX_SILENT_RUN].map(|kind| {
         let mut key = [0; 11];
         Writer(&mut key).u16(bucket.index()).u8(kind).u64(channel.0);
         key
@@ -237,7 +246,9 @@ pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
         IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => {
             (bucket, channel, value.u64()?)
         }
-        IdxKey::Tombstone { bucket, channel, seq } => (bucket, channel, seq),
+        IdxKey::Tombstone { bucket, channel, seq } | IdxKey::SilentRun { bucket, channel, seq } => {
+            (bucket, channel, seq)
+        }
         IdxKey::SenderSeq { .. } => return None,
     };
     Some(MessageRef { bucket, channel, seq })
@@ -274,6 +285,13 @@ pub enum IdxKey {
         /// Last of these sequence numbers.
         seq: u64,
     },
+    /// Consecutive messages without the red dot.
+    SilentRun {
+        bucket: Bucket,
+        channel: ChannelNumber,
+        /// Sequence number of the last of these messages.
+        seq: u64,
+    },
     /// Edited messages by the time of their last edit.
     Edited {
         bucket: Bucket,
@@ -299,6 +317,7 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
         }
         IDX_SENDER_SEQ => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
         IDX_TOMBSTONE => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IDX_SILENT_RUN => IdxKey::SilentRun { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
         IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
         _ => return None,
     };

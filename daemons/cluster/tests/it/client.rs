@@ -177,7 +177,8 @@ impl TestMessage {
     pub(crate) fn as_record(&self) -> Message<'_> {
         Message {
             message_id: self.id,
-            flags: 2,
+            // Some messages lack the red dot.
+            flags: if self.id % 3 == 0 { 0 } else { 2 },
             setting: 0,
             expire: 0,
             client_seq: 1,

@@ -13,8 +13,9 @@ use wk_cluster_state::messages::command::{
 use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
 use wk_cluster_state::metadata::command::SlotCommand;
 use wk_cluster_state::metadata::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
+use wk_cluster_state::metadata::expiry;
 use wk_cluster_state::metadata::read::conversations;
-use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
+use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -24,7 +25,7 @@ use wk_store::{DataDb, Options};
 use wk_types::channel::{CMD_SUFFIX, person_channel_id};
 use wk_types::history_start::{MARKER_ROW_SUBKEY, channel_row_subkey};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
-use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
+use wk_types::{Bucket, ChannelKey, ChannelType, SYSTEM_UID};
 
 use crate::client::{Client, TestMessage, append_request, group_channel};
 use crate::node::{self, node_config};
@@ -209,7 +210,11 @@ impl Fixture {
                 ..base_change
             },
             Step::Leave => pb::ConversationChange { kinds: 0, merge_mode: pb::MergeMode::Leave.into(), ..base_change },
-            Step::Deny => pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..base_change },
+            Step::Deny => pb::ConversationChange {
+                merge_mode: pb::MergeMode::Suspend.into(),
+                membership: pb::Membership::Denied.into(),
+                ..base_change
+            },
             Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..base_change },
             Step::Hide => pb::ConversationChange { deleted: Some(last), ..base_change },
             Step::Acknowledge(seq) => {
@@ -247,19 +252,31 @@ fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::Syn
             (0, Some(row.commands))
         };
         let (floor, counted) = (after_seq.unwrap_or(0), Some(row.read.max(row.deleted)));
+        let whole_log = vec![pb::HeadQuery { channel: Some(channel.clone()), ..Default::default() }];
+        let newest = read_recent(db, &pb::RecentRequest { channels: whole_log, limit: 1 }).expect("heads are read");
+        let newest = StoredMessage::read_all(&newest.channels[0].records).expect("records");
+        let last_seq = newest.first().map_or(0, |message| u32::try_from(message.message_seq).expect("a short log"));
         let channels = vec![pb::HeadQuery {
             channel: Some(channel),
             uid: uid.into(),
             after_seq: floor,
             count_after_seq: counted,
-            newest_count: 0,
+            ..pb::HeadQuery::default()
         }];
         let recents = read_recent(db, &pb::RecentRequest { channels, limit: request.message_limit });
         let recent = recents.expect("heads are read").channels.remove(0);
         let head = recent.head.expect("each channel has a head");
-        if head.last > hidden_seq.max(head.first.saturating_sub(1)) {
-            let (last_seq, last_ms, recent) = (head.last, head.last_ms, is_chat.then_some(recent));
-            visible.push(pb::SyncEntry { conversation: Some(row), last_seq, last_ms, after_seq, recent });
+        if last_seq > hidden_seq {
+            let last_ms = head.remaining_ms.unwrap_or(head.last_ms);
+            let recent = is_chat.then_some(recent);
+            visible.push(pb::SyncEntry {
+                conversation: Some(row),
+                last_seq,
+                last_ms,
+                after_seq,
+                recent,
+                has_new_state: false,
+            });
         }
     }
     let is_changed = |entry: &&pb::SyncEntry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq);
@@ -312,18 +329,71 @@ proptest! {
                 let db = &fixture.machines.db;
                 let entries = sync_conversations(db, &last_seq_cache, &request, u32::MAX).unwrap().entries;
                 prop_assert_eq!(&entries, &naive_sync(db, &request), "step {}, {:?}: {:?}", step_index, step, request);
-                // A node that lacks the channels finds the same entries, without their messages.
-                let candidates = SyncCandidates::find(db, &request, u32::MAX).unwrap();
-                let changed = find_changed(db, &last_seq_cache, &candidates.to_request(), u32::MAX).unwrap();
-                let bare = entries.into_iter().map(|entry| pb::SyncEntry { recent: None, ..entry });
-                prop_assert_eq!(candidates.to_reply(&changed).unwrap().entries, bare.collect::<Vec<_>>());
+                assert_remote_sync_agrees(db, &last_seq_cache, &request);
+                if request.kinds() == pb::Kinds::Chat {
+                    // The conversations have changed at `NOW_MS`, and the channels later.
+                    let since_ms = NOW_MS + fixture.next_id % 2 * (fixture.next_id - 3);
+                    let incremental = pb::ConversationSyncRequest { since_ms, include_removed: true, ..request };
+                    assert_remote_sync_agrees(db, &last_seq_cache, &incremental);
+                }
             }
         }
     }
 }
 
+/// A node that lacks the channels finds the same entries, without their messages.
+fn assert_remote_sync_agrees(db: &DataDb, cache: &LastSeqCache, request: &pb::ConversationSyncRequest) {
+    let mut entries = sync_conversations(db, cache, request, u32::MAX).expect("rows are read").entries;
+    entries.iter_mut().for_each(|entry| entry.recent = None);
+    let candidates = SyncCandidates::find(db, request, u32::MAX).expect("rows are read");
+    let changed = find_changed(db, cache, &candidates.to_request(), u32::MAX).expect("channels are read");
+    assert_eq!(candidates.to_reply(&changed).expect("a reply").entries, entries, "{request:?}");
+}
+
 fn run_sync(fixture: &Fixture, request: &pb::ConversationSyncRequest) -> pb::ConversationSyncReply {
     sync_conversations(&fixture.machines.db, &LastSeqCache::default(), request, u32::MAX).expect("rows are read")
+}
+
+#[test]
+fn only_old_conversations_of_non_members_expire() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let set_membership = |fixture: &mut Fixture, membership: pb::Membership| {
+        let mut change = pb::ConversationChange { membership: membership.into(), ..Default::default() };
+        change.set_kinds(pb::Kinds::Both);
+        change.set_merge_mode(pb::MergeMode::Enter);
+        fixture.change("u0", &channel(2), change);
+    };
+    // u0 is a member of g0, has a leftover row of g1, has left g2, and has a personal chat.
+    (0..4).for_each(|channel_index| fixture.apply_step(0, channel_index, Step::Join));
+    let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g0")) });
+    fixture.propose("g0", Change::Add(pb::ListChange { list, members: vec!["u0".into()] }));
+    set_membership(&mut fixture, pb::Membership::Left);
+    let db = fixture.machines.db.clone();
+    let expired = |before_ms| expiry::conversations(&db, Bucket::for_key("u0"), before_ms).unwrap();
+    assert_eq!(expired(NOW_MS), []);
+    let commands = expired(NOW_MS + 1);
+    assert_eq!(commands.len(), 2);
+    // The user joins again before the commands are applied.
+    set_membership(&mut fixture, pb::Membership::Member);
+    commands.into_iter().for_each(|command| fixture.propose(&command.routing_id, command.change.unwrap()));
+    let rows = conversations(&db, &pb::ConversationsRequest { uid: "u0".into(), after: None, limit: 9 }).unwrap();
+    let ids: Vec<_> = rows.conversations.into_iter().map(|row| row.channel.unwrap().id).collect();
+    assert_eq!(ids, [&*channel(3).id, "g0", "g2"]);
+}
+
+#[test]
+fn member_changes_expire() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let change = pb::MemberChange { channel: Some(group_channel("g0")), last_seq: 1, ..Default::default() };
+    fixture.propose("g0", Change::RecordMemberChange(change));
+    let db = fixture.machines.db.clone();
+    let expired = |before_ms| expiry::member_changes(&db, Bucket::for_key("g0"), before_ms).unwrap();
+    assert_eq!(expired(NOW_MS), []);
+    let command = expired(NOW_MS + 1).remove(0);
+    fixture.propose(&command.routing_id, command.change.unwrap());
+    assert_eq!(expired(i64::MAX), []);
 }
 
 fn message_counts(reply: &pb::ConversationSyncReply) -> Vec<Option<u32>> {

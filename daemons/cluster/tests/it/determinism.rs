@@ -10,9 +10,9 @@ use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::command::{
-    BASE_VERSION, CursorChange, Delete, Edit, Import, RECOVERY_VERSION, RETENTION_VERSION, RemoveChannel,
-    TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
-    encode_record_loss, encode_remove_channel, encode_trims,
+    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, Import, RECOVERY_VERSION, RETENTION_VERSION,
+    RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit,
+    encode_import, encode_record_loss, encode_remove_channel, encode_trims,
 };
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::metadata::MetadataStateMachine;
@@ -102,15 +102,14 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     });
     let frame = (0..4_u8, prop::collection::vec(message, 0..4))
         .prop_map(|(channel, messages)| (format!("c{channel}"), messages));
-    let append = (BASE_VERSION..=TRACK_SENDERS_VERSION, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(
-        |(version, now, list)| {
-            let list: Vec<(&str, Vec<TestMessage>)> =
-                list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
-            let mut command = begin_append(version, now * 700, 0);
-            command.put_slice(&encode_batches(&list));
-            command.freeze()
-        },
-    );
+    let version = prop_oneof![BASE_VERSION..=TRACK_SENDERS_VERSION, Just(CHAT_STATE_VERSION)];
+    let append = (version, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(|(version, now, list)| {
+        let list: Vec<(&str, Vec<TestMessage>)> =
+            list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
+        let mut command = begin_append(version, now * 700, 0);
+        command.put_slice(&encode_batches(&list));
+        command.freeze()
+    });
     let version = prop_oneof![Just(BASE_VERSION), Just(RETENTION_VERSION)];
     let cursor = (version, 0..2_u8, 0..1024_u16, 0..2000_u64, any::<bool>()).prop_map(
         |(version, consumer, bucket, index, remove)| {

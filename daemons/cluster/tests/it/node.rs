@@ -451,7 +451,9 @@ async fn metadata_and_ids_survive_a_restart() {
     }
     let member = |uid: &str| Kind::Contains(pb::MemberKey { list: Some(subscribers("g")), member: uid.into() });
     assert_eq!((client.lookup(member("b")).await.number, client.lookup(member("x")).await.number), (1, 0));
-    let scan = |after: &str| Op::Scan(pb::ScanRequest { list: Some(subscribers("g")), after: after.into(), limit: 2 });
+    let scan = |after: &str| {
+        Op::Scan(pb::ScanRequest { list: Some(subscribers("g")), after: after.into(), limit: 2, changes_after: None })
+    };
     let uids = |result: ReplyResult| match result {
         ReplyResult::Scan(reply) => {
             (reply.members.into_iter().map(|member| member.uid).collect::<Vec<_>>(), reply.more)

@@ -311,6 +311,9 @@ section! {
         sync_once: u32 = 100, "syncOnce", 1..=100_000 => restart(ALL);
         /// Maximum number of conversations considered for each user.
         user_max_count: u32 = 1000, "userMaxCount", 1..=100_000 => restart(ALL);
+        /// True: a sync with `version` returns every change of state, and only messages with `red_dot` are unread.
+        /// Recommended for apps.
+        exact: bool = false, "exact" => restart(API | CHANNEL);
     }
 }
 

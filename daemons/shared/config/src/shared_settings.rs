@@ -12,7 +12,7 @@ use crate::value::ITEM_TERMINATOR;
 
 /// Keys and whole sections that affect clients and backends.
 /// Nodes of different releases compare them by index, so add new entries at the end and never remove one.
-const SHARED_KEYS: [&str; 54] = [
+const SHARED_KEYS: [&str; 55] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -67,6 +67,7 @@ const SHARED_KEYS: [&str; 54] = [
     "clients.secret",
     "channel.streamTimeout",
     "allowedOrigins",
+    "conversation.exact",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.

@@ -19,7 +19,7 @@ struct Message {
 }
 
 /// State of a user in a channel. All numbers are sequences.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 struct UserChannelState {
     is_member: bool,
     has_conversation: bool,
@@ -27,6 +27,8 @@ struct UserChannelState {
     read_seq: u32,
     deleted_seq: u32,
     acked_command_seq: u32,
+    /// Commands that were stored while the user was no member.
+    missed_commands: Vec<u32>,
 }
 
 /// A conversation as a user sees it.
@@ -81,6 +83,10 @@ impl ConversationModel {
                 (state.has_conversation, state.read_seq) = (true, previous_seq);
             }
         }
+        if channel.is_cmd() && person_uids.is_none() {
+            let absent = self.states.iter_mut().filter(|((_, key), state)| *key == base_channel && !state.is_member);
+            absent.for_each(|(_, state)| state.missed_commands.push(previous_seq + 1));
+        }
         self.clock += 1;
         self.messages.entry(channel.clone()).or_default().push(Message {
             from: from.to_owned(),
@@ -106,9 +112,12 @@ impl ConversationModel {
         is_new
     }
 
-    /// Removes a member.
+    /// Removes a member, who still gets the commands from before.
     pub fn leave(&mut self, uid: &str, channel: &ChannelKey) {
-        self.states.remove(&(uid.to_owned(), channel.clone()));
+        if let Some(state) = self.states.get_mut(&(uid.to_owned(), channel.clone())) {
+            state.is_member = false;
+            state.has_conversation = false;
+        }
     }
 
     /// Marks all except the last `unread` messages as read. Read messages never become unread again.
@@ -116,7 +125,8 @@ impl ConversationModel {
         let last_seq = self.last_seq(channel);
         let read_seq = if unread > last_seq { last_seq.saturating_sub(1) } else { last_seq - unread };
         let current_read_seq = self.states.get(&(uid.to_owned(), channel.clone())).map_or(0, |state| state.read_seq);
-        if read_seq > current_read_seq {
+        let is_member = self.states.get(&(uid.to_owned(), channel.clone())).is_some_and(|state| state.is_member);
+        if read_seq > current_read_seq && (is_member || channel.kind == ChannelType::PERSON) {
             let state = self.states.entry((uid.to_owned(), channel.clone())).or_default();
             (state.has_conversation, state.read_seq) = (true, read_seq);
         }
@@ -159,7 +169,8 @@ impl ConversationModel {
                 visible.map(|(seq, _)| seq).filter(|seq| *seq > state.deleted_seq).collect();
             visible_seqs.reverse();
             let unread = u32::try_from(visible_seqs.iter().filter(|seq| **seq > read_seq).count()).unwrap_or(u32::MAX);
-            if let (Some(last), false) = (messages.last(), visible_seqs.is_empty()) {
+            if let (Some(last), false) = (messages.iter().rfind(|message| !message.is_deleted), visible_seqs.is_empty())
+            {
                 views.push((last.time, ConversationView { channel: channel.clone(), unread, read_seq, visible_seqs }));
             }
         }
@@ -175,7 +186,9 @@ impl ConversationModel {
         {
             let command_channel = Self::command_channel(channel);
             let stored = (1..).zip(self.messages.get(&command_channel).map(Vec::as_slice).unwrap_or_default());
-            let unacked = stored.filter(|(seq, command)| *seq > state.acked_command_seq && !command.is_deleted);
+            let unacked = stored.filter(|(seq, command)| {
+                *seq > state.acked_command_seq && !command.is_deleted && !state.missed_commands.contains(seq)
+            });
             commands.extend(unacked.map(|(seq, _)| (command_channel.clone(), seq)));
         }
         // Sort by channel type first, like the server. [`ChannelKey`] itself sorts by id first.

@@ -47,6 +47,12 @@ impl ChannelType {
     pub const AGENT: Self = Self(11);
     /// Group of agents.
     pub const AGENT_GROUP: Self = Self(12);
+
+    /// Whether channels of this type are also used without a member list. While such a channel has no members, any
+    /// user may have a conversation with it.
+    pub fn has_optional_members(self) -> bool {
+        matches!(self, Self::INFO | Self::DATA | Self::LIVE)
+    }
 }
 
 /// Internal identity of a channel: the id it is stored under and its type.
@@ -160,6 +166,16 @@ pub enum Recipients<'a> {
     Fixed(Vec<&'a str>),
     /// The members of the base channel, and optionally one more uid that is part of the channel id.
     Members(Option<&'a str>),
+}
+
+impl Recipients<'_> {
+    /// Whether the channel id names this user, who then receives messages without being on the member list.
+    pub fn names(&self, uid: &str) -> bool {
+        match self {
+            Self::Fixed(uids) => uids.contains(&uid),
+            Self::Members(embedded_uid) => *embedded_uid == Some(uid),
+        }
+    }
 }
 
 /// Returns the user who receives the messages of `sender` because the channel id names this user. That user's deny list

@@ -19,10 +19,13 @@ pub const LEVEL_MESSAGE_CHANGES: u32 = 7;
 pub const LEVEL_DISTRIBUTED: u32 = 8;
 /// Forced removals, zones, the files of operators and plugins in the log, and the running time of locks.
 pub const LEVEL_RECOVERY: u32 = 9;
+/// Memberships and unread marks in conversations, single acknowledgements of commands, positions of member changes,
+/// and the index of messages without the red dot.
+pub const LEVEL_CHAT_STATE: u32 = 10;
 /// Newest level that this release knows.
-pub const LEVEL_NEWEST: u32 = LEVEL_RECOVERY;
+pub const LEVEL_NEWEST: u32 = LEVEL_CHAT_STATE;
 /// Highest level that a cluster of one node enables automatically.
-pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_RECOVERY;
+pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_CHAT_STATE;
 
 /// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
 /// replies of the first release lack the field, so it reads as 0. Only this function and [`from_wire_level`] use this

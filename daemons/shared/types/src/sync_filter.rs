@@ -28,6 +28,11 @@ impl<'a> SyncFilter<'a> {
         Self { known_seqs: seqs, only_unread, excluded_types }
     }
 
+    /// Whether the client says that it has this conversation.
+    pub fn is_known(&self, channel_id: &str, kind: ChannelType) -> bool {
+        self.known_seqs.contains_key(&(channel_id, kind.0))
+    }
+
     /// Returns the sequence number above which the client wants messages, or `None` if the conversation is excluded.
     /// `channel_id` is the channel id from [`user_facing_id`]. `read_seq` is the highest sequence number that the user
     /// has read.

@@ -12,11 +12,11 @@ use wk_base::clock::unix_ms;
 use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::GroupPlacement;
-use wk_cluster_state::messages::command::{BASE_VERSION, ChannelResult, TRACK_SENDERS_VERSION};
+use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, ChannelResult, TRACK_SENDERS_VERSION};
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_types::features::LEVEL_CONVERSATIONS;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 
 use super::pending::PendingAppend;
 use super::queue::{Item, PreparedEntry, Queue, ReplyTo};
@@ -229,8 +229,11 @@ impl ChannelGroup {
     }
 
     fn next_entry(&self) -> Option<PreparedEntry> {
-        let version =
-            if self.cluster_state.feature_level() < LEVEL_CONVERSATIONS { BASE_VERSION } else { TRACK_SENDERS_VERSION };
+        let version = match self.cluster_state.feature_level() {
+            LEVEL_CHAT_STATE.. => CHAT_STATE_VERSION,
+            LEVEL_CONVERSATIONS.. => TRACK_SENDERS_VERSION,
+            _ => BASE_VERSION,
+        };
         let entry_items = self.state.lock().queue.pop_entry_items()?;
         let entry = entry_items.into_entry(version, unix_ms());
         self.metrics.queue_messages.sub(i64::try_from(entry.message_count).unwrap_or(0));

@@ -1,14 +1,46 @@
 //! Newest messages and counts of channels, from which conversations are built.
 
 use wk_proto::cluster::v1 as pb;
-use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
+use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
 
+use super::message_log::{MessageLog, decode_message, id_time_ms};
 use super::read::{SeqRange, read_channel, read_newest, row_key};
 use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
-use super::tombstones;
+use super::{tombstones, unread};
 use crate::error::Refusal;
-use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, UNREAD_TOMBSTONES_MAX};
+use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
+
+/// The part of a channel's state by which a list of chats is selected and sorted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ChannelActivity {
+    /// Sequence number of the newest message that was not removed. 0: none.
+    pub(crate) last_seq: u32,
+    /// Time of that message. Unit: ms since 1970.
+    pub(crate) last_ms: i64,
+    /// Time of the last append, edit or removal. Unit: ms since 1970.
+    pub(crate) changed_ms: i64,
+}
+
+impl ChannelActivity {
+    pub(crate) fn read(log: &MessageLog<'_>) -> Result<Self, StoreError> {
+        let row = &log.row;
+        let changed_ms = row.last_time_ms.max(row.last_edit_ms).max(row.last_removal_ms);
+        let empty = Self { changed_ms, ..Self::default() };
+        if row.last_seq < row.first_seq.max(1) {
+            return Ok(empty);
+        }
+        if u64::from(row.last_tombstone_seq) < row.last_seq {
+            return Ok(Self { last_seq: seq_u32(row.last_seq), last_ms: row.last_time_ms, changed_ms });
+        }
+        let Some((seq, value)) = log.nearest(row.last_seq, Direction::Backward)? else { return Ok(empty) };
+        let (time_s, message) = decode_message(&value)?;
+        // A message stores only its second. Its id orders the chats within that second.
+        let second_ms = time_s.saturating_mul(1000);
+        let last_ms = id_time_ms(message.message_id).clamp(second_ms, second_ms.saturating_add(999));
+        Ok(Self { last_seq: seq_u32(seq), last_ms, changed_ms })
+    }
+}
 
 /// State of a channel's log, as a user sees it.
 pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal> {
@@ -21,14 +53,17 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
     let last_sent_seq =
         if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
     let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
+    let log = MessageLog { db, bucket, row: *row };
+    let written_seq = if last_sent_seq > query.marked_seq { last_sent_seq } else { 0 };
     let count_after_seq =
-        query.count_after_seq.unwrap_or(query.after_seq).max(last_sent_seq).max(first_seq.saturating_sub(1));
-    let missing_count = tombstones::count_from(db, bucket, row, u64::from(count_after_seq) + 1, UNREAD_TOMBSTONES_MAX)?;
-    let newest_start_seq = if query.newest_count == 0 {
-        0
-    } else {
-        tombstones::first_seq_of_newest_with_deleted(db, bucket, row, query.newest_count.into())?
+        query.count_after_seq.unwrap_or(query.after_seq).max(written_seq).max(first_seq.saturating_sub(1));
+    let missing_count = unread::count_excluded(&log, u64::from(count_after_seq) + 1, query.red_dot_only)?;
+    let newest_start_seq = match query.newest_count.into() {
+        0 => 0,
+        count if query.red_dot_only => unread::first_seq_of_newest(&log, count)?,
+        count => tombstones::first_seq_of_newest_with_deleted(db, bucket, row, count)?,
     };
+    let activity = ChannelActivity::read(&log)?;
     Ok(pb::Head {
         first: first_seq,
         last: seq_u32(row.last_seq),
@@ -37,6 +72,7 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
         missing_count: seq_u32(missing_count),
         first_ms,
         newest_start_seq: seq_u32(newest_start_seq),
+        remaining_ms: (u64::from(activity.last_seq) < row.last_seq).then_some(activity.last_ms),
     })
 }
 
@@ -115,7 +151,7 @@ pub(crate) fn recent_for_channel(
         bucket,
         channel_number: row.channel_number,
         first: row.first_seq.max(u64::from(query.after_seq) + 1),
-        last: row.last_seq,
+        last: row.last_seq.min(query.up_to_seq.map_or(u64::MAX, u64::from)),
     };
     if limit > 0 && seq_range.first <= seq_range.last {
         let (count, records) = read_newest(db, &seq_range, usize::try_from(limit).unwrap_or(usize::MAX))?;

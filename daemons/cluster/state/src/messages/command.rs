@@ -27,6 +27,9 @@ pub const EDIT_VERSION: u8 = 5;
 pub const JOURNALED_CHANGE_VERSION: u8 = 6;
 /// Version of the restart of a group after a forced removal. Used only after the cluster has enabled the feature.
 pub const RECOVERY_VERSION: u8 = 7;
+/// Version of appends that record messages without the red dot, and of removals that record their time. Used only after
+/// the cluster has enabled the feature.
+pub const CHAT_STATE_VERSION: u8 = 8;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
 
@@ -227,7 +230,8 @@ pub enum CommandError {
     Malformed,
 }
 
-/// Begins an append command of [`BASE_VERSION`] or [`TRACK_SENDERS_VERSION`]. The caller adds the frames.
+/// Begins an append command of [`BASE_VERSION`], [`TRACK_SENDERS_VERSION`] or [`CHAT_STATE_VERSION`]. The caller adds
+/// the frames.
 pub fn begin_append(version: u8, now_ms: i64, capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + capacity);
     put_header(&mut out, version, KIND_APPEND, now_ms);
@@ -254,6 +258,24 @@ pub fn encode_journaled_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>
     let mut out = BytesMut::from(encode(JOURNALED_CHANGE_VERSION, KIND_DELETE, delete));
     deleted.encode(&mut out);
     out.freeze()
+}
+
+/// Converts an encoded removal to [`CHAT_STATE_VERSION`]. A deletion must be a journaled one.
+///
+/// # Panics
+/// `removal` is no encoded command.
+pub fn with_removal_time(removal: &[u8], now_ms: i64) -> Bytes {
+    let ([_, kind, ..], body) = removal.split_first_chunk::<HEADER_BYTES>().expect("a command has a header");
+    let mut out = BytesMut::with_capacity(removal.len());
+    put_header(&mut out, CHAT_STATE_VERSION, *kind, now_ms);
+    out.put_slice(body);
+    out.freeze()
+}
+
+/// The leader's time in a command of [`CHAT_STATE_VERSION`] or later. `None`: the command has an earlier version.
+pub(super) fn chat_state_time_ms(command: &[u8]) -> Option<i64> {
+    let [version, _, time @ ..] = *command.first_chunk::<HEADER_BYTES>()?;
+    (version >= CHAT_STATE_VERSION).then(|| i64::from_le_bytes(time))
 }
 
 /// Encodes a command that records the end of a stream.
@@ -322,7 +344,7 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ BASE_VERSION..=RECOVERY_VERSION) => {
+        Ok(version @ BASE_VERSION..=CHAT_STATE_VERSION) => {
             decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
         }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),

@@ -1,11 +1,12 @@
 //! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read
-//! channels that have no new messages.
+//! channels that have not changed.
 
 use std::hash::{BuildHasher, RandomState};
 
 use parking_lot::Mutex;
 use wk_store::DataDb;
 
+use super::channel_heads::ChannelActivity;
 use crate::limits::LAST_SEQ_CACHE_SLOTS;
 
 /// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may
@@ -17,14 +18,22 @@ use crate::limits::LAST_SEQ_CACHE_SLOTS;
 pub struct LastSeqCache {
     /// Hash function with a random key. Its 64 bits are enough to identify a channel.
     hasher: RandomState,
-    /// Hash (64 bits), version and last sequence number (32 bits each). Slots that were never written use no physical
-    /// memory.
-    slots: Mutex<Vec<u128>>,
+    slots: Mutex<Slots>,
+}
+
+/// Slots that were never written use no physical memory.
+#[derive(Debug)]
+struct Slots {
+    /// Hash (64 bits), version and last sequence number (32 bits each).
+    entries: Vec<u128>,
+    /// Time of the last change of each entry's channel. Unit: s since 1970.
+    changed_s: Vec<u32>,
 }
 
 impl Default for LastSeqCache {
     fn default() -> Self {
-        Self { hasher: RandomState::new(), slots: Mutex::new(vec![0; LAST_SEQ_CACHE_SLOTS]) }
+        let slots = Slots { entries: vec![0; LAST_SEQ_CACHE_SLOTS], changed_s: vec![0; LAST_SEQ_CACHE_SLOTS] };
+        Self { hasher: RandomState::new(), slots: Mutex::new(slots) }
     }
 }
 
@@ -35,20 +44,22 @@ impl LastSeqCache {
         (usize::try_from(hash).unwrap_or(0) % LAST_SEQ_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
     }
 
-    /// Last sequence number of a channel. `None`: unknown. Never waits for the lock, because a thread with low priority
-    /// may hold it.
-    pub fn get(&self, db: &DataDb, channel_key: &[u8]) -> Option<u32> {
+    /// Whether a channel is known to have no message after `seq`, and no change from `since_ms` on (0: ignore changes).
+    /// Never waits for the lock, because a thread with low priority may hold it.
+    pub(crate) fn is_unchanged(&self, db: &DataDb, channel_key: &[u8], seq: u32, since_ms: i64) -> bool {
         let (slot, entry_prefix) = self.locate(channel_key, db.channel_version(channel_key));
-        u32::try_from(self.slots.try_lock()?.get(slot)? ^ entry_prefix).ok()
+        self.slots.try_lock().is_some_and(|slots| {
+            u32::try_from(slots.entries[slot] ^ entry_prefix).is_ok_and(|last_seq| last_seq <= seq)
+                && (since_ms == 0 || i64::from(slots.changed_s[slot]) < since_ms / 1000)
+        })
     }
 
-    /// Stores a last sequence number. `version`: version of the row before the number was read.
-    pub fn put(&self, channel_key: &[u8], version: u32, last_seq: u32) {
+    /// Stores the activity of a channel. `version`: version of its row before the row was read.
+    pub(crate) fn put(&self, channel_key: &[u8], version: u32, activity: ChannelActivity) {
         let (slot, entry_prefix) = self.locate(channel_key, version);
-        if let Some(mut slots) = self.slots.try_lock()
-            && let Some(slot) = slots.get_mut(slot)
-        {
-            *slot = entry_prefix | u128::from(last_seq);
+        if let Some(mut slots) = self.slots.try_lock() {
+            slots.entries[slot] = entry_prefix | u128::from(activity.last_seq);
+            slots.changed_s[slot] = u32::try_from(activity.changed_ms / 1000).unwrap_or(u32::MAX);
         }
     }
 }
@@ -63,15 +74,18 @@ mod tests {
     fn entry_is_valid_until_its_row_changes() {
         let folder = tempfile::tempdir().unwrap();
         let (db, cache) = (DataDb::open(folder.path(), &Options::default()).unwrap(), LastSeqCache::default());
-        assert_eq!(cache.get(&db, b"a"), None);
-        cache.put(b"a", db.channel_version(b"a"), 7);
-        assert_eq!((cache.get(&db, b"a"), cache.get(&db, b"b")), (Some(7), None));
+        let activity = ChannelActivity { last_seq: 7, last_ms: 1_000, changed_ms: 2_500 };
+        assert!(!cache.is_unchanged(&db, b"a", 7, 0));
+        cache.put(b"a", db.channel_version(b"a"), activity);
+        let is_unchanged = |(seq, since_ms)| cache.is_unchanged(&db, b"a", seq, since_ms);
+        assert_eq!([(7, 0), (6, 0), (7, 2_500), (7, 3_000)].map(is_unchanged), [true, false, false, true]);
+        assert!(!cache.is_unchanged(&db, b"b", 7, 0));
         let old_version = db.channel_version(b"a");
         let mut batch = Batch::new();
         batch.put(Cf::Chan, b"a", b"new");
         db.write(&batch).unwrap();
-        assert_eq!(cache.get(&db, b"a"), None);
-        cache.put(b"a", old_version, 7);
-        assert_eq!(cache.get(&db, b"a"), None, "the row was read before it changed");
+        assert!(!is_unchanged((7, 0)));
+        cache.put(b"a", old_version, activity);
+        assert!(!is_unchanged((7, 0)), "the row was read before it changed");
     }
 }

@@ -181,7 +181,11 @@ impl MessageLog<'_> {
 
 /// Time at which a message id was created. Unit: s since 1970.
 pub fn id_time_s(id: i64) -> i64 {
-    (id >> ID_TIME_SHIFT).saturating_add_unsigned(EPOCH_MS).div_euclid(1000)
+    id_time_ms(id).div_euclid(1000)
+}
+
+pub(super) fn id_time_ms(id: i64) -> i64 {
+    (id >> ID_TIME_SHIFT).saturating_add_unsigned(EPOCH_MS)
 }
 
 #[cfg(test)]

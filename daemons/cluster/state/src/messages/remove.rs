@@ -44,6 +44,8 @@ pub(super) struct MessageRemover<'a> {
     pub(super) freed_bytes: &'a mut Vec<(Bucket, u64)>,
     /// Shard of the group, and number of shards.
     pub(super) shard_and_count: (u16, u16),
+    /// Time to record in the rows of the channels. `None`: the version of the command records none.
+    pub(super) now_ms: Option<i64>,
 }
 
 impl MessageRemover<'_> {
@@ -225,6 +227,7 @@ impl MessageRemover<'_> {
     /// Writes a row. A row of the first release is converted to the version that can record removals.
     fn put_row(&mut self, key: &[u8], mut row: ChannelRow) {
         row.senders.get_or_insert_default();
+        row.last_removal_ms = self.now_ms.unwrap_or(row.last_removal_ms);
         self.batch.put(Cf::Chan, key, row.encode());
         self.cache.put(key, row);
     }
@@ -266,6 +269,7 @@ mod tests {
         let cache = &mut cache;
         let trimmed_channels = &mut trimmed_channels;
         let mut remover = MessageRemover {
+            now_ms: None,
             db: &db,
             batch: &mut batch,
             overlay,

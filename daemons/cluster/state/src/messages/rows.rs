@@ -1,6 +1,6 @@
 //! Values of the rows of a channel group. Stored format: a version byte, then fixed little-endian fields.
 //!
-//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 3, journal rows 1 to 4). A row of an unknown version is an
+//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 4, journal rows 1 to 4). A row of an unknown version is an
 //! error.
 
 use std::ops::Range;
@@ -46,6 +46,15 @@ const SENDER_CHANNEL_IDS_VERSION: u8 = 3;
 const RECENT_SENDERS_VERSION: u8 = 2;
 /// Version of channel rows with the time of the last edit. Used only if a message of the channel was edited.
 const EDITED_VERSION: u8 = 3;
+/// Version of channel rows with the time of the last removal and a [`SilentRun`]. Used only if one of them is set.
+const CHAT_STATE_VERSION: u8 = 4;
+
+/// Consecutive messages without the red dot. Both ends are inclusive. 0: there are none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SilentRun {
+    pub first_seq: u32,
+    pub last_seq: u32,
+}
 
 /// State of one channel: value of a `chan` row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -70,18 +79,24 @@ pub struct ChannelRow {
     /// Time of the last edit of a message, even if that message is gone. It never decreases. 0: none. Unit: ms
     /// since 1970.
     pub last_edit_ms: i64,
+    /// Time at which messages were last deleted or trimmed. 0: never, or below feature level 10. Unit: ms since 1970.
+    pub last_removal_ms: i64,
+    /// Newest messages without the red dot. Earlier runs have index rows.
+    pub silent_run: SilentRun,
 }
 
 impl ChannelRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         debug_assert!(self.last_edit_ms == 0 || self.senders.is_some(), "an edit converts the row");
-        let mut out = Vec::with_capacity(59 + 12 * SENDERS_MAX);
-        out.put_u8(match &self.senders {
+        let mut out = Vec::with_capacity(75 + 12 * SENDERS_MAX);
+        let version = match &self.senders {
             None => VERSION,
+            Some(_) if self.last_removal_ms != 0 || self.silent_run.last_seq != 0 => CHAT_STATE_VERSION,
             Some(_) if self.last_edit_ms == 0 => RECENT_SENDERS_VERSION,
             Some(_) => EDITED_VERSION,
-        });
+        };
+        out.put_u8(version);
         out.put_u64_le(self.channel_number);
         out.put_u64_le(self.last_seq);
         out.put_u64_le(self.first_seq);
@@ -92,9 +107,14 @@ impl ChannelRow {
             out.put_u32_le(self.first_time_s);
             out.put_u32_le(self.last_tombstone_seq);
             senders.encode(&mut out);
-            if self.last_edit_ms != 0 {
-                out.put_i64_le(self.last_edit_ms);
-            }
+        }
+        if version >= EDITED_VERSION {
+            out.put_i64_le(self.last_edit_ms);
+        }
+        if version >= CHAT_STATE_VERSION {
+            out.put_i64_le(self.last_removal_ms);
+            out.put_u32_le(self.silent_run.first_seq);
+            out.put_u32_le(self.silent_run.last_seq);
         }
         out
     }
@@ -104,7 +124,7 @@ impl ChannelRow {
         let version = value
             .first()
             .copied()
-            .filter(|version| [RECENT_SENDERS_VERSION, EDITED_VERSION].contains(version))
+            .filter(|version| (RECENT_SENDERS_VERSION..=CHAT_STATE_VERSION).contains(version))
             .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
@@ -121,8 +141,14 @@ impl ChannelRow {
             }
             let (first_time_s, last_tombstone_seq) = (reader.u32("first_time_s")?, reader.u32("last_tombstone_seq")?);
             let senders = Some(RecentSenders::read(reader)?);
-            let last_edit_ms = if version == EDITED_VERSION { reader.i64("edited_ms")? } else { 0 };
-            Ok(Self { first_time_s, last_tombstone_seq, senders, last_edit_ms, ..row })
+            let last_edit_ms = if version >= EDITED_VERSION { reader.i64("edited_ms")? } else { 0 };
+            let mut row = Self { first_time_s, last_tombstone_seq, senders, last_edit_ms, ..row };
+            if version >= CHAT_STATE_VERSION {
+                row.last_removal_ms = reader.i64("last_removal_ms")?;
+                row.silent_run =
+                    SilentRun { first_seq: reader.u32("silent_first")?, last_seq: reader.u32("silent_last")? };
+            }
+            Ok(row)
         })
     }
 }
@@ -394,6 +420,21 @@ mod tests {
             last_message_id,
             ..ChannelRow::default()
         }
+    }
+
+    #[test]
+    fn golden_channel_row_v4() {
+        let row = ChannelRow {
+            channel_number: 7,
+            last_seq: 9,
+            first_seq: 1,
+            senders: Some(RecentSenders::default()),
+            last_removal_ms: 5,
+            silent_run: SilentRun { first_seq: 3, last_seq: 4 },
+            ..ChannelRow::default()
+        };
+        assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v4/channel.hex").trim());
+        assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
     }
 
     #[test]

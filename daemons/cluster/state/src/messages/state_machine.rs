@@ -198,11 +198,13 @@ impl ChannelStateMachine {
                 }
                 Ok(response)
             }
-            Command::Trim(trims) => self.remover().trim(&trims).map_err(to_error("read rows while trimming channels")),
+            Command::Trim(trims) => {
+                self.remover(entry).trim(&trims).map_err(to_error("read rows while trimming channels"))
+            }
             Command::RemoveChannel(removal) => {
                 let previous = state.removed_seq_max;
                 let removed = self
-                    .remover()
+                    .remover(entry)
                     .remove_channel(&removal, &mut state.removed_seq_max)
                     .map_err(to_error("read rows while removing a channel"))?;
                 if state.removed_seq_max > previous {
@@ -214,9 +216,10 @@ impl ChannelStateMachine {
                 }
                 Ok(removed)
             }
-            Command::Delete(delete, deleted) => {
-                self.remover().delete(&delete, deleted.as_ref()).map_err(to_error("read rows while deleting messages"))
-            }
+            Command::Delete(delete, deleted) => self
+                .remover(entry)
+                .delete(&delete, deleted.as_ref())
+                .map_err(to_error("read rows while deleting messages")),
             Command::Import(import) => self
                 .writer(state, entry, 0, true)
                 .import(&import)
@@ -295,11 +298,13 @@ impl ChannelStateMachine {
             command: &entry.command,
             now_ms,
             track_senders,
+            track_silent: command::chat_state_time_ms(&entry.command).is_some(),
         }
     }
 
-    fn remover(&mut self) -> MessageRemover<'_> {
+    fn remover(&mut self, entry: &Entry) -> MessageRemover<'_> {
         MessageRemover {
+            now_ms: command::chat_state_time_ms(&entry.command),
             db: &self.db,
             batch: &mut self.batch,
             overlay: &mut self.overlay,

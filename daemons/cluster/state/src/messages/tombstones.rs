@@ -41,24 +41,21 @@ pub(crate) fn count(db: &DataDb, bucket: Bucket, row: &ChannelRow, seqs: &Range<
     Ok(count)
 }
 
-/// Number of sequence numbers from `first_seq` on that have no message. Reads at most `rows_max` index rows, the newest
-/// first. This order ensures that the large gap of a restore is counted even if many deletions precede it.
-pub(crate) fn count_from(
+/// Ranges without a message that end at or after `first_seq`. Reads at most `rows_max` index rows, the newest first.
+/// This order ensures that the large gap of a restore is found even if many deletions precede it.
+pub(super) fn newest_ranges(
     db: &DataDb,
     bucket: Bucket,
     row: &ChannelRow,
     first_seq: u64,
     rows_max: usize,
-) -> Result<u64, StoreError> {
-    let mut count = 0;
-    let mut scanned = 0;
-    let seqs = first_seq..row.last_seq + 1;
+) -> Result<Vec<Range<u64>>, StoreError> {
+    let mut ranges = Vec::new();
     scan(db, bucket, row, first_seq, Direction::Backward, |_, missing| {
-        count += overlap(&missing, &seqs);
-        scanned += 1;
-        scanned < rows_max
+        ranges.push(missing);
+        ranges.len() < rows_max
     })?;
-    Ok(count)
+    Ok(ranges)
 }
 
 /// Number of sequence numbers in `seqs` that have no message, according to the newest [`RESTORE_SCAN_ROWS_MAX`] index
@@ -71,12 +68,8 @@ pub(super) fn count_missing_in_newest(
     seqs: &Range<u64>,
     pending: impl Iterator<Item = Range<u64>>,
 ) -> Result<u64, StoreError> {
-    let (mut rows, mut scanned): (Vec<_>, _) = (pending.collect(), 0);
-    scan(db, bucket, row, seqs.start, Direction::Backward, |_, missing| {
-        rows.push(missing);
-        scanned += 1;
-        scanned < RESTORE_SCAN_ROWS_MAX
-    })?;
+    let mut rows = newest_ranges(db, bucket, row, seqs.start, RESTORE_SCAN_ROWS_MAX)?;
+    rows.extend(pending);
     rows.sort_unstable_by_key(|missing| Reverse(missing.end));
     Ok(rows.iter().take(RESTORE_SCAN_ROWS_MAX).map(|missing| overlap(missing, seqs)).sum())
 }
@@ -210,7 +203,10 @@ mod tests {
         };
         let count = |seqs| count(&db, bucket, &row, &seqs).unwrap();
         assert_eq!([1..21, 1..3, 3..4, 4..8, 8..12, 12..17, 16..17, 18..21].map(count), [12, 0, 1, 2, 4, 4, 0, 0]);
-        let count = |(first_seq, rows)| count_from(&db, bucket, &row, first_seq, rows).unwrap();
+        let count = |(first_seq, rows)| {
+            let ranges = newest_ranges(&db, bucket, &row, first_seq, rows).unwrap();
+            ranges.iter().map(|missing| overlap(missing, &(first_seq..21))).sum::<u64>()
+        };
         assert_eq!(
             [(1, 9), (1, 3), (1, 2), (8, 9), (16, 9), (18, 9)].map(count),
             [12, 12, 11, 9, 1, 0],

@@ -21,6 +21,7 @@ use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
 use super::senders::LastSent;
 use super::tombstones::{count_missing_in_newest, deleted_message_id, overlap};
+use super::unread;
 use crate::error::Refusal;
 use crate::limits::{CHANNEL_ID_BYTES_MAX, MESSAGE_BYTES_MAX, MESSAGE_SEQ_MAX};
 
@@ -178,6 +179,8 @@ pub(super) struct MessageWriter<'a> {
     pub(super) now_ms: i64,
     /// Whether the rows of channels keep their last senders.
     pub(super) track_senders: bool,
+    /// Whether messages without the red dot are recorded.
+    pub(super) track_silent: bool,
 }
 
 impl MessageWriter<'_> {
@@ -301,6 +304,9 @@ impl MessageWriter<'_> {
             );
             self.put_index(bucket, &row, message, bytes, hash);
             self.put_sender(bucket, &mut row, message.from_uid);
+            if self.track_silent {
+                unread::record_message(self.batch, bucket, &mut row, message.flags);
+            }
             stored.push(StoredAt { message_id: message.message_id, seq: row.last_seq, duplicate: false });
             if !sender_channel_id.is_empty() {
                 sender_channel_ids.resize(sender_conns.len(), "".into());

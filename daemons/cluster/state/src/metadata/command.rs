@@ -5,11 +5,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use wk_link::codec::{Reader, put_text};
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::{LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 use wk_types::limits::STREAM_KEYS_MAX;
 use wk_types::{Bucket, ChannelType};
 
-use super::{dead_letters, keys, spool, stream_events};
+use super::{dead_letters, expiry, keys, member_changes, spool, stream_events};
 use crate::error::Refusal;
 use crate::limits::{
     COMMAND_SYNC_CHANNELS_MAX, COMMANDS_PER_REQUEST_MAX, LEGACY_COMMANDS_MAX, MEMBERS_PER_REQUEST_MAX, ROW_BYTES_MAX,
@@ -102,11 +102,27 @@ pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], lev
     if level < LEVEL_MESSAGE_CHANGES && request.commands.iter().any(needs_message_changes_level) {
         return Err(Refusal::not_ready(level_required("this change", LEVEL_MESSAGE_CHANGES)));
     }
+    if level < LEVEL_CHAT_STATE && request.commands.iter().any(needs_chat_state_level) {
+        return Err(Refusal::not_ready(level_required("this change", LEVEL_CHAT_STATE)));
+    }
     match level {
         ..=LEVEL_INITIAL => check_initial_level(request, buckets),
         LEVEL_RETENTION.. => Ok(()),
         _ => retention_feature()
             .map_or(Ok(()), |feature| Err(Refusal::not_ready(level_required(feature, LEVEL_RETENTION)))),
+    }
+}
+
+/// Whether a command needs the feature level [`LEVEL_CHAT_STATE`].
+fn needs_chat_state_level(command: &pb::Command) -> bool {
+    use pb::command::Change;
+    match &command.change {
+        Some(Change::Conversation(change)) => {
+            change.membership() != pb::Membership::Unspecified
+                || matches!(change.merge_mode(), pb::MergeMode::AckCommands | pb::MergeMode::MarkUnread)
+        }
+        Some(Change::AddPendingUpdate(update)) => update.membership() != pb::Membership::Unspecified,
+        change => matches!(change, Some(Change::RecordMemberChange(_) | Change::ExpireRow(_))),
     }
 }
 
@@ -180,11 +196,12 @@ fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Resu
     if all_supported { Ok(()) } else { Err(Refusal::rejected("a change that the features do not allow yet")) }
 }
 
-/// Whether the command removes events that wait for a backend. Such commands are accepted even when a disk is full.
+/// Whether the command removes expired rows, or events that wait for a backend. Such commands are accepted even when a
+/// disk is full.
 pub fn frees_disk_space(command: &pb::Command) -> bool {
     use pb::command::Change;
     match &command.change {
-        Some(Change::Unspool(_) | Change::RemoveDeadLetter(_)) => true,
+        Some(Change::Unspool(_) | Change::RemoveDeadLetter(_) | Change::ExpireRow(_)) => true,
         // A dead letter of kind `Passed` replaces the dead letters of many skipped messages, so it saves space too.
         Some(Change::DeadLetter(dead_letter)) => {
             matches!(dead_letter.content, Some(pb::dead_letter::Content::Skipped(_)))
@@ -233,7 +250,13 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
             pb::Kinds::try_from(change.kinds).map_err(|_| Refusal::rejected("`kinds` is out of range"))?;
-            let needs_kinds = !matches!(change.merge_mode(), pb::MergeMode::Leave | pb::MergeMode::IfPresent);
+            let needs_kinds = !matches!(
+                change.merge_mode(),
+                pb::MergeMode::Leave
+                    | pb::MergeMode::IfPresent
+                    | pb::MergeMode::AckCommands
+                    | pb::MergeMode::MarkUnread
+            );
             if change.merge_mode() == pb::MergeMode::Unspecified
                 || needs_kinds && change.kinds() == pb::Kinds::Unspecified
             {
@@ -248,7 +271,11 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             update.uids.iter().try_for_each(|uid| keys::check_uid(uid).map(drop))?;
             let is_supported = !matches!(
                 update.merge_mode(),
-                pb::MergeMode::Unspecified | pb::MergeMode::Change | pb::MergeMode::IfPresent
+                pb::MergeMode::Unspecified
+                    | pb::MergeMode::Change
+                    | pb::MergeMode::IfPresent
+                    | pb::MergeMode::AckCommands
+                    | pb::MergeMode::MarkUnread
             );
             if is_supported {
                 Ok(update.uids.len())
@@ -282,6 +309,11 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             stream_bucket if stream_bucket == bucket => Ok(0),
             _ => Err(Refusal::rejected("stream does not belong to the routing id")),
         },
+        Change::RecordMemberChange(change) => {
+            member_changes::key(change, 0)?;
+            check_bucket(&require_channel(change.channel.as_ref())?.id).map(|()| 0)
+        }
+        Change::ExpireRow(expire) => expiry::check(expire, bucket).map(|()| 0),
         Change::RemoveDeadLetter(key) => dead_letters::key(key).and_then(|_| check_bucket(&key.endpoint)).map(|()| 0),
     }
 }

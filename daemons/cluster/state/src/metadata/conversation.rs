@@ -1,15 +1,18 @@
 //! Conversations of users: format of their rows, and the effect of a change on a row.
 //!
-//! Positions are merged by maximum, so position changes may arrive in any order, and more than once. Only joining and
-//! leaving reset a position.
+//! Positions are merged by maximum, so position changes may arrive in any order, and more than once. Only joining,
+//! leaving and an unread mark reset a position.
+
+mod membership;
+mod skipped_commands;
 
 use bytes::BytesMut;
-use wk_link::codec::Body;
+use wk_link::codec::{Body, DecodeError};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::{Kinds, MergeMode};
+use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
 use wk_store::StoreError;
 
-use crate::messages::rows::decode_version;
+use crate::messages::rows::{decode_version, len_u32};
 
 const CHAT_FLAG: u8 = Kinds::Chat as u8;
 const COMMANDS_FLAG: u8 = Kinds::Commands as u8;
@@ -18,9 +21,11 @@ const VERSION: u8 = 1;
 /// Version of rows with [`ConversationRow::receipt_seq`] and [`ConversationRow::joined_seq`]. Used only if version 1
 /// cannot hold the row.
 const RECEIPTS_VERSION: u8 = 2;
+/// Version of rows with the fields from [`ConversationRow::membership`] on. Used only if version 2 cannot hold the row.
+const CHAT_STATE_VERSION: u8 = 3;
 
 /// Value of a conversation's row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConversationRow {
     /// Flags of [`Kinds`].
     pub kinds: u8,
@@ -39,39 +44,89 @@ pub struct ConversationRow {
     pub created_at_ms: i64,
     /// Time of the last change. Unit: ms since 1970.
     pub updated_at_ms: i64,
+    pub membership: Membership,
+    /// Last sequence number of the channel when the user was removed.
+    pub left_seq: u32,
+    /// Last sequence number of the channel when the chat was last marked as unread. 0: never.
+    pub marked_seq: u32,
+    /// Number of times that the chat was marked as unread.
+    pub mark_count: u32,
+    /// Commands that do not wait for the user. The ranges are ascending, and touch neither each other nor
+    /// `command_seq`.
+    pub skipped_commands: Vec<pb::SeqRange>,
 }
 
 impl ConversationRow {
     /// Encodes the row.
     pub fn encode(&self) -> BytesMut {
-        let has_receipts = (self.receipt_seq, self.joined_seq) != (self.read_seq, 0);
-        let mut out = BytesMut::from(&[if has_receipts { RECEIPTS_VERSION } else { VERSION }, self.kinds][..]);
+        let version = self.lowest_version();
+        let mut out = BytesMut::from(&[version, self.kinds][..]);
         [self.read_seq, self.deleted_seq, self.command_seq].iter().for_each(|seq| seq.encode(&mut out));
         [self.created_at_ms, self.updated_at_ms].iter().for_each(|time| time.encode(&mut out));
-        [self.receipt_seq, self.joined_seq].iter().filter(|_| has_receipts).for_each(|seq| seq.encode(&mut out));
+        if version >= RECEIPTS_VERSION {
+            [self.receipt_seq, self.joined_seq].iter().for_each(|seq| seq.encode(&mut out));
+        }
+        if version >= CHAT_STATE_VERSION {
+            (self.membership as u8).encode(&mut out);
+            if self.left_seq != 0 || self.mark_count != 0 || !self.skipped_commands.is_empty() {
+                let ranges = self.skipped_commands.iter().flat_map(|range| [range.first, range.last]);
+                let fields = [self.left_seq, self.marked_seq, self.mark_count, len_u32(self.skipped_commands.len())];
+                fields.into_iter().chain(ranges).for_each(|number| number.encode(&mut out));
+            }
+        }
         out
+    }
+
+    fn lowest_version(&self) -> u8 {
+        if self.membership != Membership::Unspecified || self.mark_count != 0 || !self.skipped_commands.is_empty() {
+            CHAT_STATE_VERSION
+        } else if (self.receipt_seq, self.joined_seq) != (self.read_seq, 0) {
+            RECEIPTS_VERSION
+        } else {
+            VERSION
+        }
     }
 
     /// Decodes the row.
     pub fn decode(value: &[u8]) -> Result<Self, StoreError> {
-        let has_receipts = value.first() == Some(&RECEIPTS_VERSION);
-        decode_version(value, if has_receipts { RECEIPTS_VERSION } else { VERSION }, "conversation row", |r| {
-            let (kinds, read_seq, deleted_seq, command_seq) =
-                (r.u8("kinds")?, r.u32("read")?, r.u32("deleted")?, r.u32("commands")?);
-            let (created_at_ms, updated_at_ms) = (r.i64("created_at_ms")?, r.i64("updated_at_ms")?);
-            let (receipt_seq, joined_seq) =
-                if has_receipts { (r.u32("seen")?, r.u32("joined")?) } else { (read_seq, 0) };
-            Ok(Self {
-                kinds,
-                read_seq,
-                receipt_seq,
-                joined_seq,
-                deleted_seq,
-                command_seq,
-                created_at_ms,
-                updated_at_ms,
-            })
+        let version = value.first().map_or(VERSION, |version| (*version).clamp(VERSION, CHAT_STATE_VERSION));
+        decode_version(value, version, "conversation row", |r| {
+            let mut row = Self {
+                kinds: r.u8("kinds")?,
+                read_seq: r.u32("read")?,
+                deleted_seq: r.u32("deleted")?,
+                command_seq: r.u32("commands")?,
+                created_at_ms: r.i64("created_at_ms")?,
+                updated_at_ms: r.i64("updated_at_ms")?,
+                ..Self::default()
+            };
+            row.receipt_seq = row.read_seq;
+            if version >= RECEIPTS_VERSION {
+                row.receipt_seq = r.u32("seen")?;
+                row.joined_seq = r.u32("joined")?;
+            }
+            if version < CHAT_STATE_VERSION {
+                return Ok(row);
+            }
+            let membership = i32::from(r.u8("membership")?);
+            row.membership = membership.try_into().map_err(|_| DecodeError::OutOfRange("membership"))?;
+            // Most rows end here.
+            if !r.is_empty() {
+                row.left_seq = r.u32("left")?;
+                row.marked_seq = r.u32("marked")?;
+                row.mark_count = r.u32("mark_count")?;
+                for _ in 0..r.u32("skipped_commands")? {
+                    row.skipped_commands.push(pb::SeqRange { first: r.u32("first")?, last: r.u32("last")? });
+                }
+            }
+            Ok(row)
         })
+    }
+
+    /// Sequence number up to which messages are not unread.
+    pub fn read_position(&self) -> u32 {
+        // COMPAT: below feature level 10, the deny list resets `read_seq`, but keeps the other two.
+        if self.marked_seq == 0 { self.read_seq.max(self.receipt_seq).max(self.joined_seq) } else { self.read_seq }
     }
 
     /// Whether the user has a chat with the channel, and not only commands.
@@ -89,13 +144,18 @@ impl ConversationRow {
         pb::Conversation {
             channel: Some(channel),
             kinds: self.kinds.into(),
-            read: self.read_seq,
-            seen: Some(self.receipt_seq).filter(|receipt_seq| *receipt_seq != self.read_seq),
+            read: self.read_position(),
+            seen: Some(self.receipt_seq).filter(|receipt_seq| *receipt_seq != self.read_position()),
             joined: self.joined_seq,
             deleted: self.deleted_seq,
             commands: self.command_seq,
             created_at_ms: self.created_at_ms,
             updated_at_ms: self.updated_at_ms,
+            membership: self.membership.into(),
+            left: self.left_seq,
+            skipped_commands: self.skipped_commands.clone(),
+            marked: self.marked_seq,
+            mark_count: self.mark_count,
         }
     }
 }
@@ -106,13 +166,50 @@ pub fn apply_change(
     change: &pb::ConversationChange,
     now_ms: i64,
 ) -> Option<ConversationRow> {
+    if change.membership() != Membership::Unspecified {
+        return membership::apply(old, change, now_ms);
+    }
+    match change.merge_mode() {
+        MergeMode::AckCommands => old.map(|mut row| {
+            row.acknowledge_commands(change.acked_commands.unwrap_or_default());
+            row
+        }),
+        MergeMode::MarkUnread => old.map(|row| mark_unread(row, change, now_ms)),
+        _ => {
+            // A change that names kinds replaces a tombstone.
+            let old = old.filter(|row| row.membership != Membership::Left || change.kinds() == Kinds::Unspecified);
+            let old_kinds = old.as_ref().map(|row| row.kinds);
+            let mut row = merge(old, change, now_ms)?;
+            // The author of this change has not read the lists, so readers have to.
+            if old_kinds != Some(row.kinds) {
+                row.membership = Membership::Unspecified;
+            }
+            row.advance_over_skipped_commands();
+            Some(row)
+        }
+    }
+}
+
+fn mark_unread(mut row: ConversationRow, change: &pb::ConversationChange, now_ms: i64) -> ConversationRow {
+    let mark = change.mark.unwrap_or_default();
+    if (row.read_position(), row.mark_count) == (mark.expected_read, mark.expected_mark_count) {
+        row.read_seq = change.read();
+        row.marked_seq = mark.last_seq;
+        row.mark_count = row.mark_count.wrapping_add(1).max(1);
+        row.updated_at_ms = now_ms;
+    }
+    row
+}
+
+/// Merges the kinds and positions of a change that has no membership.
+fn merge(old: Option<ConversationRow>, change: &pb::ConversationChange, now_ms: i64) -> Option<ConversationRow> {
     let mode = change.merge_mode();
     if mode == MergeMode::Leave {
         return remove_kinds(old?, change.kinds(), now_ms);
     }
     if mode == MergeMode::Suspend {
         let row = old?;
-        return remove_kinds(row, Kinds::Chat, now_ms).map(|remaining| ConversationRow {
+        return remove_kinds(row.clone(), Kinds::Chat, now_ms).map(|remaining| ConversationRow {
             deleted_seq: row.deleted_seq,
             receipt_seq: row.receipt_seq,
             joined_seq: row.joined_seq,
@@ -122,14 +219,15 @@ pub fn apply_change(
     if old.is_none() && mode == MergeMode::IfPresent {
         return None;
     }
+    let is_new_member = mode == MergeMode::Enter || mode == MergeMode::Stay && old.is_none();
     let before =
         old.unwrap_or(ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() });
     let requested_kinds = change.kinds() as u8 & (CHAT_FLAG | COMMANDS_FLAG);
-    let (missing_kinds, mut row) = (requested_kinds & !before.kinds, before);
+    let missing_kinds = requested_kinds & !before.kinds;
+    let mut row = before.clone();
     row.kinds |= requested_kinds;
     let only_missing = mode == MergeMode::IfMissing;
     let is_added = matches!(mode, MergeMode::Join | MergeMode::Enter | MergeMode::Stay);
-    let is_new_member = mode == MergeMode::Enter || mode == MergeMode::Stay && old.is_none();
     if !only_missing || missing_kinds & CHAT_FLAG != 0 {
         let read_seq = change.read.unwrap_or(0);
         row.read_seq = row.read_seq.max(read_seq);
@@ -170,124 +268,4 @@ fn remove_kinds(row: ConversationRow, kinds: Kinds, updated_at_ms: i64) -> Optio
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn change(
-        mode: MergeMode,
-        kinds: Kinds,
-        read_seq: u32,
-        deleted_seq: u32,
-        command_seq: u32,
-    ) -> pb::ConversationChange {
-        let positions = (Some(read_seq), Some(deleted_seq), Some(command_seq));
-        let (read_seq, deleted_seq, command_seq) = positions;
-        pb::ConversationChange {
-            kinds: kinds.into(),
-            read: read_seq,
-            deleted: deleted_seq,
-            commands: command_seq,
-            merge_mode: mode.into(),
-            ..Default::default()
-        }
-    }
-
-    fn positions(row: Option<ConversationRow>) -> Option<(u8, u32, u32, u32)> {
-        row.map(|row| (row.kinds, row.read_seq, row.deleted_seq, row.command_seq))
-    }
-
-    #[test]
-    fn positions_merge_by_maximum_in_any_order() {
-        let slow = change(MergeMode::Change, Kinds::Chat, 5, 0, 0);
-        let fast = change(MergeMode::Change, Kinds::Chat, 9, 2, 0);
-        for order in [[&slow, &fast], [&fast, &slow]] {
-            let row = order.iter().fold(None, |row, next| apply_change(row, next, 1));
-            assert_eq!(positions(row), Some((1, 9, 2, 0)));
-        }
-    }
-
-    #[test]
-    fn each_change_mode_updates_the_row_correctly() {
-        let row = apply_change(None, &change(MergeMode::Join, Kinds::Both, 7, 0, 3), 10);
-        assert_eq!(positions(row), Some((3, 7, 0, 3)));
-        let row = apply_change(row, &change(MergeMode::Change, Kinds::Chat, 0, 8, 0), 11);
-        assert_eq!(positions(row), Some((3, 7, 8, 3)));
-        assert_eq!(
-            apply_change(row, &change(MergeMode::IfMissing, Kinds::Both, 99, 99, 99), 12),
-            row,
-            "nothing is missing"
-        );
-        let rejoined = apply_change(row, &change(MergeMode::Join, Kinds::Both, 9, 0, 50), 12);
-        assert_eq!(
-            positions(rejoined),
-            Some((3, 9, 0, 3)),
-            "a join keeps the position of commands, and resets `deleted`"
-        );
-        assert_eq!(apply_change(row, &change(MergeMode::Leave, Kinds::Unspecified, 0, 0, 0), 13), None);
-        assert_eq!(apply_change(None, &change(MergeMode::IfPresent, Kinds::Chat, 9, 0, 0), 13), None);
-        let denied = apply_change(row, &change(MergeMode::Leave, Kinds::Chat, 0, 0, 0), 13);
-        assert_eq!(positions(denied), Some((2, 0, 0, 3)), "the user still gets commands");
-        assert_eq!(apply_change(denied, &change(MergeMode::Leave, Kinds::Chat, 0, 0, 0), 13), denied);
-        assert_eq!(apply_change(denied, &change(MergeMode::Leave, Kinds::Commands, 0, 0, 0), 13), None);
-        let commands_only = apply_change(None, &change(MergeMode::IfMissing, Kinds::Commands, 9, 9, 4), 13);
-        assert_eq!(positions(commands_only), Some((2, 0, 0, 4)), "only the requested kind is created");
-        let both = apply_change(commands_only, &change(MergeMode::IfMissing, Kinds::Both, 9, 0, 8), 14);
-        assert_eq!(positions(both), Some((3, 9, 0, 4)), "the chat was missing");
-        assert_eq!(both.map(|row| (row.created_at_ms, row.updated_at_ms)), Some((13, 14)));
-    }
-
-    #[test]
-    fn golden_row_v1() {
-        let row = ConversationRow {
-            kinds: 3,
-            read_seq: 5,
-            deleted_seq: 4,
-            command_seq: 2,
-            created_at_ms: 1,
-            updated_at_ms: 9,
-            joined_seq: 0,
-            receipt_seq: 5,
-        };
-        let hex: String = row.encode().iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(hex, include_str!("../../testdata/rows/v1/conversation.hex").trim());
-        assert_eq!(ConversationRow::decode(&row.encode()).expect("own row"), row);
-        assert!(ConversationRow::decode(&row.encode()[1..]).is_err() && ConversationRow::decode(&[2; 30]).is_err());
-    }
-
-    #[test]
-    fn rejoin_keeps_receipts_and_deleted_history() {
-        let positions = |row: Option<ConversationRow>| {
-            row.map(|row| (row.read_seq, row.receipt_seq, row.joined_seq, row.deleted_seq))
-        };
-        let after_enter = apply_change(None, &change(MergeMode::Enter, Kinds::Both, 7, 0, 3), 10);
-        assert_eq!(positions(after_enter), Some((7, 0, 7, 0)));
-        let after_read = apply_change(after_enter, &change(MergeMode::Change, Kinds::Chat, 8, 7, 0), 11);
-        let after_stay = apply_change(after_read, &change(MergeMode::Stay, Kinds::Both, 20, 0, 9), 12);
-        assert_eq!(positions(after_stay), Some((20, 8, 7, 7)), "only the unread count changes");
-        let suspended = apply_change(after_stay, &change(MergeMode::Suspend, Kinds::Chat, 0, 0, 0), 13);
-        assert!(suspended.is_some_and(|row| !row.is_chat()));
-        let resumed = apply_change(suspended, &change(MergeMode::IfMissing, Kinds::Both, 0, 0, 0), 14);
-        assert_eq!(positions(resumed), Some((0, 8, 7, 7)));
-        assert_eq!(
-            positions(apply_change(resumed, &change(MergeMode::Enter, Kinds::Both, 30, 0, 0), 15)),
-            Some((30, 8, 30, 0))
-        );
-    }
-
-    #[test]
-    fn golden_row_v2() {
-        let row = ConversationRow {
-            kinds: 3,
-            read_seq: 9,
-            receipt_seq: 5,
-            joined_seq: 4,
-            deleted_seq: 2,
-            command_seq: 1,
-            created_at_ms: 16,
-            updated_at_ms: 17,
-        };
-        let hex: String = row.encode().iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, include_str!("../../testdata/rows/v2/conversation.hex").trim());
-        assert_eq!(ConversationRow::decode(&row.encode()).unwrap(), row);
-    }
-}
+mod tests;

@@ -5,16 +5,17 @@
 //! newest message instead. The api sorts them, reads the messages of one page, and caches the order. The request for a
 //! later page names its channels.
 
+mod candidate;
 mod remote;
 
 use std::cmp::Reverse;
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::Kinds;
+use wk_proto::cluster::v1::{Kinds, Membership};
 use wk_store::keys::{chan, chan_decode, prefix_end};
-use wk_store::{Cf, DataDb, Direction, StoreError};
+use wk_store::{Cf, DataDb, Direction};
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
+use wk_types::channel::CMD_SUFFIX;
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelType, SYSTEM_UID, history_start};
 
@@ -23,45 +24,16 @@ use super::keys;
 use super::read::{self, decode_channel, key_after};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
-use crate::messages::channel_heads::{READ_BATCH_ROWS, recent_for_channel};
+use crate::messages::channel_heads::{ChannelActivity, READ_BATCH_ROWS, recent_for_channel};
 use crate::messages::last_seq_cache::LastSeqCache;
-use crate::messages::rows::{ChannelRow, len_u32, seq_u32};
+use crate::messages::message_log::MessageLog;
+use crate::messages::rows::{ChannelRow, len_u32};
 
-pub use remote::{SyncCandidates, find_changed};
+use candidate::{Candidate, Selection, malformed_key};
+pub use remote::{SyncCandidates, decode_activities, encode_activities, find_changed};
 
 /// Reading this many conversations costs as much as reading the row of one channel.
 const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
-
-/// The conversations that a reply lists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Selection {
-    /// Those with messages that the client lacks.
-    Changed,
-    /// All that have visible messages. The caller needs them to sort a list of several pages.
-    Visible,
-}
-
-/// Conversation that may belong to the selection.
-#[derive(Debug)]
-struct Candidate {
-    /// Key of the row of the channel, or of its command log.
-    channel_key: Vec<u8>,
-    row: ConversationRow,
-    /// The client lacks the messages after this sequence. `None`: the type of the channel is excluded.
-    after_seq: Option<u32>,
-    /// The conversation is selected if its channel has a message after this sequence.
-    threshold_seq: u32,
-}
-
-impl Candidate {
-    /// Entry of the reply, without messages.
-    fn to_entry(&self, last_seq: u32, last_ms: i64) -> Result<pb::SyncEntry, StoreError> {
-        let (_, channel_type, id) = chan_decode(&self.channel_key).ok_or_else(malformed_key)?;
-        let id = strip_cmd_suffix(std::str::from_utf8(id).map_err(|_| malformed_key())?).to_owned();
-        let conversation = Some(self.row.to_proto(pb::ChannelRef { id, r#type: channel_type.into() }));
-        Ok(pb::SyncEntry { conversation, last_seq, last_ms, after_seq: self.after_seq, recent: None })
-    }
-}
 
 #[derive(Debug, Default)]
 struct CandidatePage {
@@ -100,12 +72,19 @@ pub fn sync_conversations(
         let page = query.find_candidates(Selection::Changed)?;
         return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
     }
+    if request.since_ms > 0 {
+        let page = query.find_candidates(Selection::Changed)?;
+        let mut changed = query.read_channels(&page.candidates)?;
+        changed.sort_by_key(|(entry, _)| Reverse(entry.last_ms));
+        let fits_page = request.after.is_none() && page.next.is_none() && len_u32(changed.len()) <= request.page_size;
+        return query.build_reply(changed, fits_page, page.next);
+    }
     if request.after.is_none() {
         let page = query.find_candidates(Selection::Changed)?;
         if page.next.is_none() && page.conversation_count <= request.page_size {
             let mut changed = query.read_channels(&page.candidates)?;
             // If the reply gets too large, the newest conversations have their messages.
-            changed.sort_by_key(|(_, channel_row)| Reverse(channel_row.last_time_ms));
+            changed.sort_by_key(|(entry, _)| Reverse(entry.last_ms));
             return query.build_reply(changed, true, None);
         }
         if page.next.is_none() && !query.is_any_selected(&page.candidates)? {
@@ -194,27 +173,41 @@ impl<'a> SyncQuery<'a> {
         id: &str,
         mut row: ConversationRow,
     ) -> Result<(), Refusal> {
-        let visible_id = user_facing_id(&self.request.uid, id, ChannelType(channel_type));
+        let kind = ChannelType(channel_type);
+        let visible_id = user_facing_id(&self.request.uid, id, kind);
+        let since_ms = self.request.since_ms;
+        let mut is_outdated = since_ms > 0 && row.updated_at_ms >= since_ms;
         let command_channel_id;
         let (channel_id, after_seq) = match self.request.kinds() {
-            Kinds::Commands if row.has_commands() => {
+            Kinds::Commands if row.has_commands() && row.command_seq < u32::MAX => {
                 command_channel_id = [id, CMD_SUFFIX].concat();
                 (command_channel_id.as_str(), Some(row.command_seq))
             }
             Kinds::Chat if row.is_chat() && visible_id != SYSTEM_UID => {
-                row.deleted_seq = row.deleted_seq.max(self.last_erased_seq(ChannelType(channel_type), id)?);
-                let lower_bound = self.filter.lower_bound(visible_id, ChannelType(channel_type), row.read_seq);
+                row.deleted_seq = row.deleted_seq.max(self.last_erased_seq(kind, id)?);
+                let lower_bound = self.filter.lower_bound(visible_id, kind, row.read_position());
                 (id, lower_bound.map(|seq| seq.max(row.deleted_seq)))
+            }
+            Kinds::Chat if self.request.include_removed && kind != ChannelType::TEMP => {
+                is_outdated |= self.filter.is_known(visible_id, kind);
+                // A denied member still gets live messages, each of which brings the chat back on a device.
+                if !(row.membership == Membership::Denied || row.membership == Membership::Left && is_outdated) {
+                    return Ok(());
+                }
+                (id, self.filter.lower_bound(visible_id, kind, 0).and(Some(u32::MAX)))
             }
             _ => return Ok(()),
         };
         page.conversation_count += 1;
-        let threshold_seq = if selection == Selection::Changed { after_seq } else { Some(row.deleted_seq) };
-        let Some(threshold_seq) = threshold_seq else { return Ok(()) };
+        let threshold_seq = match (selection, after_seq) {
+            (Selection::Changed, None) => return Ok(()),
+            (Selection::Changed, Some(after_seq)) if !is_outdated => after_seq,
+            _ => row.deleted_seq,
+        };
         let channel_key = chan(keys::bucket(channel_id), channel_type, channel_id.as_bytes());
-        let cached_seq = self.last_seq_cache.and_then(|cache| cache.get(self.db, &channel_key));
-        if cached_seq.is_none_or(|last_seq| last_seq > threshold_seq) {
-            page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
+        let is_unchanged = |cache: &LastSeqCache| cache.is_unchanged(self.db, &channel_key, threshold_seq, since_ms);
+        if is_outdated || !self.last_seq_cache.is_some_and(is_unchanged) {
+            page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq, is_outdated });
         }
         Ok(())
     }
@@ -232,10 +225,13 @@ impl<'a> SyncQuery<'a> {
     }
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
-    fn read_channels<'c>(&self, candidates: &'c [Candidate]) -> Result<Vec<(&'c Candidate, ChannelRow)>, Refusal> {
+    fn read_channels(&self, candidates: &[Candidate]) -> Result<Vec<(pb::SyncEntry, MessageLog<'a>)>, Refusal> {
         let keys: Vec<&[u8]> = candidates.iter().map(|candidate| &candidate.channel_key[..]).collect();
-        let rows = candidates.iter().zip(read_channel_rows(self.db, self.last_seq_cache, &keys)?);
-        Ok(rows.filter(|(candidate, row)| has_messages_after(row, candidate.threshold_seq)).collect())
+        let mut selected = Vec::with_capacity(candidates.len());
+        for (candidate, (log, activity)) in candidates.iter().zip(read_logs(self.db, self.last_seq_cache, &keys)?) {
+            selected.extend(candidate.to_entry(self.request, activity)?.map(|entry| (entry, log)));
+        }
+        Ok(selected)
     }
 
     /// Reads channels only until one belongs to the selection.
@@ -250,22 +246,24 @@ impl<'a> SyncQuery<'a> {
 
     fn build_reply(
         &self,
-        selected: Vec<(&Candidate, ChannelRow)>,
+        selected: Vec<(pb::SyncEntry, MessageLog<'_>)>,
         mut with_messages: bool,
         next: Option<pb::ChannelRef>,
     ) -> Result<pb::ConversationSyncReply, Refusal> {
         let mut entries = Vec::with_capacity(selected.len());
-        let mut head_query = pb::HeadQuery { uid: self.request.uid.clone(), ..pb::HeadQuery::default() };
+        let mut head_query = pb::HeadQuery {
+            uid: self.request.uid.clone(),
+            red_dot_only: self.request.red_dot_only,
+            ..pb::HeadQuery::default()
+        };
         let (mut bytes, mut message_count) = (0, 0);
-        for (candidate, channel_row) in selected {
-            let Candidate { ref channel_key, row, threshold_seq, .. } = *candidate;
-            let mut entry = candidate.to_entry(seq_u32(channel_row.last_seq), channel_row.last_time_ms)?;
-            if with_messages {
-                let (bucket, ..) = chan_decode(channel_key).ok_or_else(malformed_key)?;
-                (head_query.after_seq, head_query.count_after_seq) =
-                    (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
+        for (mut entry, log) in selected {
+            if let Some(row) = entry.conversation.as_ref().filter(|_| with_messages && entry.last_seq > 0) {
+                head_query.after_seq = entry.after_seq();
+                head_query.count_after_seq = Some(row.read.max(row.deleted));
+                head_query.marked_seq = row.marked;
                 let newest =
-                    recent_for_channel(self.db, &head_query, Some((bucket, channel_row)), self.request.message_limit)?;
+                    recent_for_channel(self.db, &head_query, Some((log.bucket, log.row)), self.request.message_limit)?;
                 message_count += newest.count;
                 if message_count > self.rows_max {
                     return Err(Refusal::too_large("too many messages"));
@@ -280,26 +278,25 @@ impl<'a> SyncQuery<'a> {
     }
 }
 
-/// Reads the rows of channels, and caches their last sequences. A channel without messages gets an empty row.
-fn read_channel_rows(db: &DataDb, cache: Option<&LastSeqCache>, keys: &[&[u8]]) -> Result<Vec<ChannelRow>, Refusal> {
-    let mut channel_rows = Vec::with_capacity(keys.len());
+/// Reads the rows of channels, and caches their activity. A channel without messages gets an empty row.
+fn read_logs<'a>(
+    db: &'a DataDb,
+    cache: Option<&LastSeqCache>,
+    keys: &[&[u8]],
+) -> Result<Vec<(MessageLog<'a>, ChannelActivity)>, Refusal> {
+    let mut logs = Vec::with_capacity(keys.len());
     for keys in keys.chunks(READ_BATCH_ROWS) {
         let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();
         for ((key, version), value) in keys.iter().zip(versions).zip(db.multi_get(Cf::Chan, keys)?) {
-            let channel_row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
-            cache.iter().for_each(|cache| cache.put(key, version, seq_u32(channel_row.last_seq)));
-            channel_rows.push(channel_row);
+            let (bucket, ..) = chan_decode(key).ok_or_else(malformed_key)?;
+            let row = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
+            let log = MessageLog { db, bucket, row };
+            let activity = ChannelActivity::read(&log)?;
+            cache.iter().for_each(|cache| cache.put(key, version, activity));
+            logs.push((log, activity));
         }
     }
-    Ok(channel_rows)
-}
-
-fn has_messages_after(row: &ChannelRow, seq: u32) -> bool {
-    row.last_seq > u64::from(seq) && row.last_seq >= row.first_seq
-}
-
-fn malformed_key() -> StoreError {
-    StoreError::Malformed { what: "channel key" }
+    Ok(logs)
 }
 
 fn system_row(db: &DataDb, id: &str, subkey: u32) -> Result<Option<bytes::Bytes>, Refusal> {

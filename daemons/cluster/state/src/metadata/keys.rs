@@ -15,14 +15,16 @@ use crate::messages::read::channel_type;
 /// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
 pub(super) const TABLE_COUNTS: u8 = 0x30;
 /// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
-/// tables are 0x11..=0x14, and 0x27 for plugin bindings.
+/// tables are 0x11..=0x14, 0x27 for plugin bindings, and 0x28 for open streams.
 const LIST_TABLE_BASE: u8 = 0x10;
 /// Conversations of a user. Key: uid, channel type, channel id.
-const TABLE_CONVERSATIONS: u8 = 0x20;
+pub(super) const TABLE_CONVERSATIONS: u8 = 0x20;
 /// Pending conversation changes of a channel. Key: type, id, log index.
 const TABLE_PENDING_UPDATES: u8 = 0x23;
 /// Unacknowledged syncs of offline commands of a user. Key: uid.
 const TABLE_COMMAND_SYNCS: u8 = 0x24;
+/// Recent changes of a channel's members. Key: type, id, sum of both last sequence numbers, log index.
+pub(super) const TABLE_MEMBER_CHANGES: u8 = 0x31;
 
 /// Bucket of a routing id.
 pub fn bucket(routing_id: &str) -> Bucket {
@@ -179,11 +181,16 @@ pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
 /// # Errors
 /// The channel is invalid.
 pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
+    channel_key(TABLE_PENDING_UPDATES, channel, &[index])
+}
+
+/// Key that consists of a base channel and numbers.
+pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) -> Result<Vec<u8>, Refusal> {
     let id = strip_cmd_suffix(&channel.id);
     let mut primary_key = vec![channel_type(channel)?];
     put_id(&mut primary_key, id)?;
-    primary_key.extend_from_slice(&index.to_be_bytes());
-    Ok(meta(bucket(id), TABLE_PENDING_UPDATES, &primary_key))
+    primary_key.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
+    Ok(meta(bucket(id), table, &primary_key))
 }
 
 fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {

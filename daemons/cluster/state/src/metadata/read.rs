@@ -9,6 +9,7 @@ use wk_types::channel::strip_cmd_suffix;
 use super::command_syncs::UnackedCommandSyncs;
 use super::conversation::ConversationRow;
 use super::keys::{self, ListKeys};
+use super::member_changes;
 use super::rows::{MemberRow, decode_pending_updates};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
@@ -50,6 +51,9 @@ pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanRe
         outcome.is_ok()
     })?;
     outcome?;
+    if let Some(message) = request.changes_after.as_ref().filter(|_| !reply.more) {
+        reply.changes = member_changes::read_after(db, message)?;
+    }
     Ok(reply)
 }
 

@@ -145,7 +145,12 @@ fn load_members(
         Recipients::Fixed(uids) => uids,
         Recipients::Members(implicit_members) => {
             let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel.clone()) };
-            let mut request = pb::ScanRequest { list: Some(list), after: String::new(), limit: ROWS_PER_READ_MAX };
+            let mut request = pb::ScanRequest {
+                list: Some(list),
+                after: String::new(),
+                limit: ROWS_PER_READ_MAX,
+                changes_after: None,
+            };
             loop {
                 let mut page = scan_members(db, &request)?;
                 add_members_with_chat(db, channel, &page.members, &mut members)?;

@@ -14,7 +14,7 @@ use super::conversation::{self, ConversationRow};
 use super::keys::{self, ListKeys};
 use super::overlay::Overlay;
 use super::rows::{MemberRow, append_pending_update};
-use super::{dead_letters, spool, stream_events};
+use super::{dead_letters, member_changes, spool, stream_events};
 use crate::apply_metrics::ApplyMetrics;
 use crate::error::Refusal;
 use crate::group::GroupPlacement;
@@ -153,6 +153,15 @@ impl MetadataStateMachine {
             }
             Change::AckCommandSync(ack) => self.ack_offline_commands(&ack, now_ms)?,
             Change::ExpireChannel(expire) => self.expire_members(expire, index)?,
+            Change::RecordMemberChange(change) => {
+                self.overlay.put(member_changes::key(&change, index)?, &member_changes::encode(&change, now_ms));
+            }
+            Change::ExpireRow(pb::ExpireRow { key, expected_value }) => {
+                if expected_value.is_none() || self.overlay.get(&self.db, &key)?.as_deref() == expected_value.as_deref()
+                {
+                    self.overlay.delete(key);
+                }
+            }
             Change::RemoveEvents(stream_ref) => {
                 self.overlay.delete_prefix(&self.db, stream_events::StreamKeys::new(Some(&stream_ref))?.prefix())?
             }
@@ -184,7 +193,7 @@ impl MetadataStateMachine {
     fn change_conversation(&mut self, change: &pb::ConversationChange, now_ms: i64) -> Result<(), ApplyError> {
         let key = keys::conversation(&change.uid, change.channel.as_ref().unwrap_or(&pb::ChannelRef::default()))?;
         let old = self.overlay.get(&self.db, &key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
-        match conversation::apply_change(old, change, now_ms) {
+        match conversation::apply_change(old.clone(), change, now_ms) {
             new if new == old => {}
             Some(row) => self.overlay.put(key, &row.encode()),
             None => self.overlay.delete(key),
@@ -238,7 +247,7 @@ impl MetadataStateMachine {
         Ok((key, unacked))
     }
 
-    /// Moves the user's positions to those in the acknowledged sync. Channels that the user has left are skipped.
+    /// Moves the user's positions to those in the acknowledged sync. Missing conversations are skipped.
     fn ack_offline_commands(&mut self, ack: &pb::AckCommandSync, now_ms: i64) -> Result<(), ApplyError> {
         let (key, mut unacked) = self.load_command_syncs(&ack.uid)?;
         let before = unacked.clone();

@@ -64,7 +64,8 @@ fn list_member_uids(log: &MessageLog<'_>, channel: &pb::ChannelRef, count_max: u
     let base = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(base) });
     let limit = len_u32(count_max.clamp(1, TRIED_SENDERS_MAX));
-    let members = scan_members(log.db, &pb::ScanRequest { list, after: String::new(), limit })?.members;
+    let members =
+        scan_members(log.db, &pb::ScanRequest { list, after: String::new(), limit, changes_after: None })?.members;
     Ok(members.into_iter().map(|member| member.uid).collect())
 }
 

@@ -18,6 +18,13 @@ impl State {
         let key = (change.uid.clone(), ref_key(change.channel.clone()));
         let existing = self.conversations.get(&key);
         match mode {
+            pb::MergeMode::Leave if change.membership() == pb::Membership::Left => {
+                if let Some(row) = self.conversations.get_mut(&key).filter(|row| row.membership != change.membership) {
+                    row.set_membership(pb::Membership::Left);
+                    row.set_kinds(pb::Kinds::Commands);
+                    row.skipped_commands.push(pb::SeqRange { first: change.commands() + 1, last: u32::MAX });
+                }
+            }
             pb::MergeMode::Leave => drop(self.conversations.remove(&key)),
             pb::MergeMode::IfPresent if existing.is_none() => {}
             pb::MergeMode::IfMissing if existing.is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
@@ -29,6 +36,10 @@ impl State {
                 let row = self.conversations.entry(key).or_insert(new_row);
                 let had_commands = row.kinds & pb::Kinds::Commands as i32 != 0;
                 row.kinds |= change.kinds;
+                if change.membership() != pb::Membership::Unspecified {
+                    row.membership = change.membership;
+                    row.skipped_commands.iter_mut().for_each(|range| range.last = range.last.min(change.commands()));
+                }
                 row.read = row.read.max(change.read());
                 let is_joining = matches!(mode, pb::MergeMode::Join | pb::MergeMode::Enter);
                 row.deleted = if is_joining { 0 } else { row.deleted.max(change.deleted()) };
@@ -57,6 +68,7 @@ impl State {
             let key = (ack.uid.clone(), (kind, strip_cmd_suffix(&id).to_owned()));
             if let Some(row) = self.conversations.get_mut(&key) {
                 row.commands = row.commands.max(position.seq);
+                row.skipped_commands.retain(|range| range.last >= row.commands);
             }
         }
     }
@@ -130,12 +142,14 @@ impl State {
             ..pb::HeadQuery::default()
         });
         let recent = after_seq.map(|after_seq| self.logs.recent(key, head, after_seq, request.message_limit));
-        (head.last > row.deleted).then_some(pb::SyncEntry {
+        let (last_seq, last_ms) = self.logs.newest_remaining(key)?;
+        (last_seq > row.deleted).then_some(pb::SyncEntry {
             conversation: Some(row),
-            last_seq: head.last,
-            last_ms: head.last_ms,
+            last_seq,
+            last_ms,
             after_seq,
             recent,
+            has_new_state: false,
         })
     }
 }

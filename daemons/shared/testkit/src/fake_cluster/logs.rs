@@ -186,6 +186,12 @@ impl Logs {
         done(version + 1)
     }
 
+    /// Sequence and time of the newest message that was not deleted.
+    pub(super) fn newest_remaining(&self, channel: &SortKey) -> Option<(u32, i64)> {
+        let remaining = (1..).zip(self.messages(channel)).filter(|(_, message)| !message.is_deleted);
+        remaining.last().map(|(seq, message)| (seq, message.time_ms))
+    }
+
     pub(super) fn head(&self, query: &pb::HeadQuery) -> pb::Head {
         let Some(log) = self.channels.get(&ref_key(query.channel.clone())) else { return pb::Head::default() };
         let with_seqs = || (1_u32..).zip(log);
@@ -199,7 +205,7 @@ impl Logs {
             last_ms: log.last().map_or(0, |message| message.time_ms),
             last_sent_seq,
             missing_count: to_u32(with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count()),
-            newest_start_seq: 0,
+            ..pb::Head::default()
         }
     }
 

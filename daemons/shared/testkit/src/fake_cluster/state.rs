@@ -70,7 +70,7 @@ impl State {
             Op::Scan(request) => {
                 let uids = self.list(request.list).into_iter().flatten().filter(|uid| **uid > request.after);
                 let members = uids.map(|uid| pb::Member { uid: uid.clone(), ..pb::Member::default() }).collect();
-                ReplyResult::Scan(pb::ScanReply { members, more: false })
+                ReplyResult::Scan(pb::ScanReply { members, more: false, changes: Vec::new() })
             }
             Op::Conversations(request) => ReplyResult::Conversations(self.list_conversations(request)),
             Op::ConversationSync(request) => ReplyResult::ConversationSync(self.sync_conversations(&request)),

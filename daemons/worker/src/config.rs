@@ -6,6 +6,7 @@ use wk_token::UserTokenKeys;
 
 use crate::channel;
 use crate::channel::hooks::BeforeSendConfig;
+use crate::conversations::rules::ConversationMode;
 use crate::limits::HOOK_GRACE_MS;
 use crate::push::retry::RetryPolicy;
 use crate::user::login;
@@ -26,7 +27,7 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
     let runtime = &config.channel_runtime;
     channel::handler::Rules {
         person_allowlist_disabled: config.whitelist_off_of_person,
-        conversations_enabled: config.conversation.on,
+        conversation_mode: conversation_mode(config),
         before_send: before_send_hook(&config.hooks.before_send),
         datasource_enabled: !config.datasource.pull.is_empty(),
         plugins_required: !config.plugin.required.is_empty(),
@@ -37,6 +38,14 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
         channels_max: config.cached_channels_max(),
         batch_messages_max: usize::try_from(runtime.batch_messages).unwrap_or(usize::MAX),
         batch_bytes_max: usize::try_from(runtime.batch_bytes.0).unwrap_or(usize::MAX),
+    }
+}
+
+pub fn conversation_mode(config: &Config) -> ConversationMode {
+    match (config.conversation.on, config.conversation.exact) {
+        (false, _) => ConversationMode::Off,
+        (true, false) => ConversationMode::Compatible,
+        (true, true) => ConversationMode::Exact,
     }
 }
 

@@ -1,9 +1,9 @@
 //! Creates and removes conversations (the entries in a user's list of chats). The owner of a channel does this after
 //! changes of member lists, and with the first message.
 //!
-//! [`rules`] decides which conversations change. [`pending_updates`] applies changes of lists one after the other, each
-//! with the conversations that follow from it. [`rebuild`] creates those that are missing in data of older versions.
-//! [`cluster`] has the reads and writes that they share.
+//! [`list_change`] and [`rules`] decide which conversations change. [`pending_updates`] applies changes of lists one
+//! after the other, each with the conversations that follow from it. [`rebuild`] creates and repairs those of older
+//! versions. [`cluster`] has the reads and writes that they share.
 //!
 //! Invariants
 //! - A change of a list is stored in one batch with a record of the conversation changes that follow from it. These
@@ -14,6 +14,7 @@
 //! Deliberately absent: conversations that users change themselves, by reading or deleting. The api writes these.
 
 pub mod cluster;
+pub mod list_change;
 pub mod pending_updates;
 pub mod rebuild;
 pub mod rules;

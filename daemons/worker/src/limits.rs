@@ -41,6 +41,7 @@ pub const REBUILD_START_DELAY: Duration = Duration::from_secs(2);
 pub const REBUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Channels in one request of the search for missing conversations.
 pub const REBUILD_PAGE_CHANNELS: u32 = 1000;
+const _: () = assert!(4 * REBUILD_PAGE_CHANNELS as usize <= LOOKUP_QUERIES_MAX, "a personal chat needs four queries");
 /// Minimum time per conversation that the search creates. This limits the search to 5,000 conversations a second.
 pub const REBUILD_TIME_PER_ROW: Duration = Duration::from_micros(200);
 /// Maximum time that an api call waits until every channel worker is notified that rules of a user have changed.
@@ -127,6 +128,9 @@ pub const RECEIVERS_PER_DELIVER: usize = 1000;
 pub const RECEIVER_TAG_UIDS_MAX: ScaledLimit = ScaledLimit::new(4_000_000);
 /// Bytes of uids in one response about tags.
 pub const TAGS_RESPONSE_BYTES_MAX: usize = 2 << 20;
+/// Maximum length of a list that one change clears together with its conversations. The api removes the users of longer
+/// lists by name.
+pub const CLEARED_MEMBERS_MAX: u32 = 4_000;
 /// Members read with one scan of a list.
 pub const SCAN_PAGE_MEMBERS: u32 = 10_000;
 /// Receivers of one channel's messages that push workers have not settled. Above it, further messages of this channel
@@ -187,12 +191,12 @@ pub const STREAM_COMPLETIONS_IN_FLIGHT: usize = 32;
 
 /// Message ids remembered per connection, to drop repeated deliveries.
 pub const RECENT_IDS_MAX: usize = 32;
-/// Commands remembered per connection, to match RECVACKs with them.
-pub const SENT_COMMANDS_MAX: usize = 32;
+/// Unconfirmed commands remembered per connection, to match RECVACKs with them. The next sync repeats older ones.
+pub const SENT_COMMANDS_MAX: usize = 1_024;
 /// Time for which confirmations of commands are batched before they are written. Unit: ms.
 pub const COMMAND_ACK_BATCH_MS: u64 = 1_000;
-/// Maximum number of confirmed positions in a batch, one for each user and command channel. Above it, a confirmation is
-/// not recorded, and the user gets the command again.
+/// Maximum number of ranges of confirmed commands in a batch, usually one for each user and command channel. Above it,
+/// a confirmation is not recorded, and the user gets the command again.
 pub const COMMAND_ACKS_MAX: usize = 65_536;
 /// After encoding this many bytes of RECVs, the push pool yields, so that other tasks such as health checks can run.
 /// Unit: bytes.

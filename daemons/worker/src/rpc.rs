@@ -28,7 +28,11 @@ pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType
         | Change::ClearPendingUpdates(_)
         | Change::RecordCommandSync(_)
         | Change::AckCommandSync(_) => return None,
-        Change::Events(_) | Change::RemoveEvents(_) | Change::ExpireChannel(_) => return None,
+        Change::Events(_)
+        | Change::RemoveEvents(_)
+        | Change::ExpireChannel(_)
+        | Change::RecordMemberChange(_)
+        | Change::ExpireRow(_) => return None,
         Change::Spool(_) | Change::Unspool(_) | Change::DeadLetter(_) | Change::RemoveDeadLetter(_) => return None,
     };
     let channel = list.channel.as_ref()?;

@@ -270,7 +270,7 @@ impl WorkerContext {
             self.cluster.clone(),
             self.table.clone(),
             change_tracker,
-            self.config.conversation.on,
+            crate::config::conversation_mode(&self.config),
             self.bug,
         );
         self.spawn_until_stop(pending_updates.clone().run());
@@ -384,8 +384,7 @@ impl WorkerContext {
         };
         let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let pending_updates = self.start_pending_updates(instance, change_tracker);
-        let rebuild =
-            RebuildJob::new(pending_updates.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
+        let rebuild = RebuildJob::new(pending_updates.clone(), self.config.whitelist_off_of_person);
         self.spawn_until_stop(rebuild.clone().run(table));
         let admin = ChannelAdminService { inbox: Arc::clone(&inbox), pending_updates, rebuild };
         if let Some(context) = &self.process_context {

@@ -14,7 +14,7 @@ use super::activation::Activation;
 use super::executor::Control;
 use super::stream::completion::{self, CompletedMessage, StreamEnd};
 use super::stream::store::{self, StoredStream};
-use crate::conversations::cluster::read_members;
+use crate::conversations::cluster::{MemberHistory, read_member_history, read_members};
 use crate::fault::InjectedBug;
 use crate::inbox::Inbox;
 use crate::limits::{APPEND_TIMEOUT, CONVERSATIONS_TIMEOUT};
@@ -24,8 +24,8 @@ use crate::limits::{APPEND_TIMEOUT, CONVERSATIONS_TIMEOUT};
 pub enum Call {
     /// Id of a lookup, and its queries.
     Lookup(usize, Vec<pb::Query>),
-    /// Index and epoch of a channel, and the key of its member list.
-    LoadMembers(usize, u32, pb::ListKey),
+    /// Index and epoch of a channel, the key of its member list, and its oldest undelivered message.
+    LoadMembers(usize, u32, pb::ListKey, Option<pb::Position>),
     /// Read of the list of system accounts.
     LoadSystemUids,
     /// Id of an append request, its number of channels, and their batches.
@@ -50,7 +50,7 @@ pub enum Reply {
     /// Id and responses; `None`: the whole lookup failed.
     Lookup(usize, Option<Vec<pb::QueryResult>>),
     /// Index and epoch of a channel, and its members; `None`: they cannot be read.
-    Members(usize, u32, Option<Vec<String>>),
+    Members(usize, u32, Option<MemberHistory>),
     /// System accounts; `None`: they cannot be read.
     SystemUids(Option<Vec<String>>),
     /// Id of the request, and the reply or an error.
@@ -94,8 +94,9 @@ impl ClusterCaller {
                     responses.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok(),
                 )
             }),
-            Call::LoadMembers(channel_index, epoch, list) => Box::pin(async move {
-                Reply::Members(channel_index, epoch, members_or_retry(read_members(&cluster, list).await))
+            Call::LoadMembers(channel_index, epoch, list, changes_after) => Box::pin(async move {
+                let history = read_member_history(&cluster, list, changes_after).await;
+                Reply::Members(channel_index, epoch, members_or_retry(history))
             }),
             Call::LoadSystemUids => Box::pin(async move {
                 let channel = pb::ChannelRef { id: String::new(), r#type: 0 };
@@ -192,9 +193,9 @@ fn is_permanent_error(err: &CallError) -> bool {
 
 /// Members of a channel; `None` if they cannot be read now. If the cluster refuses the channel id as invalid, the
 /// channel has no members.
-fn members_or_retry(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
+fn members_or_retry(members: Result<MemberHistory, CallError>) -> Option<MemberHistory> {
     match members {
-        Err(err) if is_permanent_error(&err) => Some(Vec::new()),
+        Err(err) if is_permanent_error(&err) => Some(MemberHistory::default()),
         members => members.inspect_err(|err| tracing::debug!(%err, "members cannot be read")).ok(),
     }
 }
@@ -215,7 +216,7 @@ mod tests {
     fn only_transient_member_errors_are_retried() {
         let refused = |code| CallError::from(pb::Error { code: i32::from(code), ..pb::Error::default() });
         // The backend may send to `____cmd`, a command channel without a base channel.
-        assert_eq!(members_or_retry(Err(refused(Code::Rejected))), Some(Vec::new()));
+        assert_eq!(members_or_retry(Err(refused(Code::Rejected))), Some(MemberHistory::default()));
         assert_eq!(members_or_retry(Err(refused(Code::NotReady))), None);
         assert_eq!(members_or_retry(Err(CallError::NotSent)), None);
     }

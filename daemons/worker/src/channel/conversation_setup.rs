@@ -24,7 +24,7 @@ use super::handler::{ChannelWorker, Output};
 use super::permissions::{Kind, QueryContext};
 use super::state::Channel;
 use crate::conversations::cluster::seq_to_u32;
-use crate::conversations::rules;
+use crate::conversations::rules::{self, ConversationMode};
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
 use crate::types::Now;
 
@@ -49,6 +49,8 @@ pub struct PendingConversations {
     pending_queries: usize,
     /// Users without the conversation.
     missing_uids: Vec<Box<str>>,
+    /// Only friends get this personal chat, and neither user is known to have it. An entry in an allow list creates it.
+    lacks_friendship: bool,
     /// Stored messages whose distribution waits for the conversations, as indexes in `Distribution::in_flight`.
     waiting_messages: Vec<usize>,
     /// Sequence before the first of these messages.
@@ -114,7 +116,7 @@ impl ConversationState {
 impl ChannelWorker {
     /// Sets whether messages create conversations. The configuration and the cluster must both allow it.
     pub fn set_creates_conversations(&mut self, enabled: bool) {
-        self.creates_conversations = enabled && self.rules.conversations_enabled;
+        self.creates_conversations = enabled && self.rules.conversation_mode != ConversationMode::Off;
     }
 
     /// Queries the conversations of a channel that has a message to store, once for each version of its users' rows.
@@ -122,8 +124,9 @@ impl ChannelWorker {
         let Some(channel) = self.channels.get_mut(index) else { return };
         // Until the system accounts are loaded, anybody may be one. An extra conversation is better than a hidden chat.
         let is_system_account = |uid: &str| self.system_uids.as_ref().is_none_or(|uids| uids.contains(uid));
-        let skips_allowlist =
-            self.rules.person_allowlist_disabled || rules::has_system_account(&channel.key.id, is_system_account);
+        let skips_allowlist = self.rules.person_allowlist_disabled
+            || self.rules.conversation_mode == ConversationMode::Exact
+            || rules::has_system_account(&channel.key.id, is_system_account);
         // The sum also changes when a user becomes a system account.
         let row_version_sum = user_ids(&channel.key)
             .fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(self.row_versions.get(uid)));
@@ -132,7 +135,7 @@ impl ChannelWorker {
             ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
             ConversationState::Ready(_) | ConversationState::Unknown => {}
         }
-        let uids = rules::participants(channel.key.kind, &channel.key.id, skips_allowlist);
+        let uids = rules::participants(channel.key.kind, &channel.key.id, self.rules.conversation_mode);
         if uids.is_empty() {
             channel.conversation_state = ConversationState::Ready(row_version_sum);
             return;
@@ -148,6 +151,7 @@ impl ChannelWorker {
         channel.conversation_state = ConversationState::Pending(Box::new(PendingConversations {
             row_version_sum,
             pending_queries: uids.len(),
+            lacks_friendship: !skips_allowlist && channel.key.kind == ChannelType::PERSON && !channel.key.is_cmd(),
             ..PendingConversations::default()
         }));
     }
@@ -239,9 +243,15 @@ pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<
     let required_kinds = i32::from(rules::kinds_for_channel(&channel.key.id));
     let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
-    if response.is_some_and(|response| {
-        response.conversation.as_ref().is_none_or(|existing| existing.kinds & required_kinds == 0)
-    }) {
-        pending.missing_uids.push(uid.into());
+    let is_enough =
+        |row: &pb::Conversation| row.kinds & required_kinds != 0 || row.membership() == pb::Membership::Denied;
+    match response {
+        // COMPAT: up to 0.5, an entry in an allow list created the chat for only one of the two users.
+        Some(response) if response.conversation.as_ref().is_some_and(is_enough) => pending.lacks_friendship = false,
+        Some(_) => pending.missing_uids.push(uid.into()),
+        None => {}
+    }
+    if pending.pending_queries == 0 && pending.lacks_friendship {
+        pending.missing_uids.clear();
     }
 }

@@ -21,8 +21,9 @@ use wk_types::{Bucket, ChannelType, ConnId, Daemon, Pool, ProcessAddr, Reason};
 use super::cursor_schedule::CursorSchedule;
 use super::handler::{ChannelWorker, Counts, Output, Sizes};
 use super::receiver_tag::{PushOwners, ReceiverTag};
-use super::state::{Channel, DeferredAck, IncomingMessage, MemberDelta, OutgoingMessage, ReceiverTagState};
+use super::state::{Channel, DeferredAck, IncomingMessage, OutgoingMessage, ReceiverTagState};
 use super::stream::completion::is_streaming_message;
+use crate::conversations::cluster::MemberHistory;
 use crate::fault::InjectedBug;
 use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, RECEIVERS_PER_DELIVER, UNDISTRIBUTED_BYTES_MAX};
 use crate::moves::is_planned_move;
@@ -250,13 +251,13 @@ impl ChannelWorker {
     }
 
     /// Handles the members of a channel; `None`: they could not be read, and the next tick tries again.
-    pub fn on_members_loaded(&mut self, channel_index: usize, epoch: u32, members: Option<Vec<String>>, now: Now) {
+    pub fn on_members_loaded(&mut self, channel_index: usize, epoch: u32, history: Option<MemberHistory>, now: Now) {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
         if !matches!(channel.receiver_tag, ReceiverTagState::Loading(load_epoch) if load_epoch == epoch) {
             // The receivers were dropped meanwhile. The channel reads them again when it needs them.
             return;
         }
-        let Some(members) = members else {
+        let Some(MemberHistory { members, changes }) = history else {
             self.member_retries.push(channel_index);
             return;
         };
@@ -271,6 +272,7 @@ impl ChannelWorker {
         }
         self.counts.tags_built += 1;
         channel.set_receiver_tag(Arc::new(tag), now);
+        channel.rewind_members(&changes);
         self.channels.mark_dirty(channel_index);
     }
 
@@ -468,18 +470,18 @@ fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &ReceiverTag, output: &mut
     }
 }
 
-/// Current receivers of a channel, if they are known.
+/// Members of a channel at its next message, if they are known.
 fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<ReceiverTag>> {
-    let ReceiverTagState::Ready(tag) = &mut channel.receiver_tag else { return None };
-    if tag.owners_version != owners.version {
-        return None;
+    let mut tag = match &channel.receiver_tag {
+        ReceiverTagState::Ready(tag) if tag.owners_version == owners.version => Arc::clone(tag),
+        _ => return None,
+    };
+    if let Some(delta) = channel.take_due_member_updates() {
+        let updated = tag.with_delta(&delta, owners);
+        tag = Arc::new(if channel.key.kind == ChannelType::DATA { updated.with_all_workers(owners) } else { updated });
+        channel.receiver_tag = ReceiverTagState::Ready(Arc::clone(&tag));
     }
-    if !channel.member_delta.is_empty() {
-        let updated = tag.with_delta(&channel.member_delta, owners);
-        *tag = Arc::new(if channel.key.kind == ChannelType::DATA { updated.with_all_workers(owners) } else { updated });
-        channel.member_delta = MemberDelta::default();
-    }
-    Some(Arc::clone(tag))
+    Some(tag)
 }
 
 /// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they
@@ -513,14 +515,16 @@ fn next_receivers(
             Some(tag)
         }
         Recipients::Members(_) => {
-            (channel.receiver_tag, channel.member_delta) =
-                (ReceiverTagState::Loading(channel.permissions.epoch), MemberDelta::default());
+            channel.receiver_tag = ReceiverTagState::Loading(channel.permissions.epoch);
+            channel.member_updates.clear();
             let channel_ref = pb::ChannelRef {
                 id: strip_cmd_suffix(&channel.key.id).to_owned(),
                 r#type: u32::from(channel.key.kind.0),
             };
+            let log = Some(pb::ChannelRef { id: channel.key.id.to_string(), r#type: channel_ref.r#type });
+            let changes_after = channel.next_stored_seq().map(|seq| pb::Position { channel: log, seq });
             let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref) };
-            output.load_members(channel_index, channel.permissions.epoch, list);
+            output.load_members(channel_index, channel.permissions.epoch, list, changes_after);
             None
         }
     }

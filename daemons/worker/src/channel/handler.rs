@@ -25,6 +25,7 @@ use super::permissions::QueryContext;
 use super::refusals::RecentRefusals;
 use super::registry::ChannelRegistry;
 use super::state::{DecidedMessage, IncomingMessage, OutgoingMessage};
+use crate::conversations::rules::ConversationMode;
 use crate::fault::InjectedBug;
 use crate::lookups::{DedupState, Lookups};
 use crate::row_versions::RowVersions;
@@ -68,7 +69,13 @@ pub trait Output {
     /// Sends queries to the cluster in one request. The responses come back with the id `request_id`.
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
     /// Reads all members of a list. The reply carries the same `channel_index` and `epoch`.
-    fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey);
+    fn load_members(
+        &mut self,
+        channel_index: usize,
+        epoch: u32,
+        list: pb::ListKey,
+        changes_after: Option<pb::Position>,
+    );
     /// Creates conversations for first messages. The result comes back with the id `request_id`.
     fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>);
     /// Sends one append request. The reply comes back with the id `request_id`.
@@ -85,8 +92,7 @@ pub trait Output {
 pub struct Rules {
     /// Allow lists of users are not checked.
     pub person_allowlist_disabled: bool,
-    /// The first message of a channel creates conversations for its users.
-    pub conversations_enabled: bool,
+    pub conversation_mode: ConversationMode,
     /// Hook that is asked before a message is sent.
     pub before_send: Option<BeforeSendConfig>,
     /// The backend provides rows of channels.
@@ -113,7 +119,7 @@ impl Default for Rules {
     fn default() -> Self {
         Self {
             person_allowlist_disabled: true,
-            conversations_enabled: true,
+            conversation_mode: ConversationMode::Compatible,
             before_send: None,
             datasource_enabled: false,
             plugins_required: false,

@@ -164,8 +164,14 @@ impl Output for Links {
         self.calls.push(Call::Lookup(request_id, queries));
     }
 
-    fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey) {
-        self.calls.push(Call::LoadMembers(channel_index, epoch, list));
+    fn load_members(
+        &mut self,
+        channel_index: usize,
+        epoch: u32,
+        list: pb::ListKey,
+        changes_after: Option<pb::Position>,
+    ) {
+        self.calls.push(Call::LoadMembers(channel_index, epoch, list, changes_after));
     }
 
     fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>) {

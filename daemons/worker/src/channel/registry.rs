@@ -128,7 +128,7 @@ impl ChannelRegistry {
             .channels
             .iter()
             .map(|(_, channel)| {
-                channel.member_delta.len()
+                channel.member_updates.len()
                     + if let ReceiverTagState::Ready(tag) = &channel.receiver_tag { tag.uid_count } else { 0 }
             })
             .sum();

@@ -207,6 +207,15 @@ pub struct DeferredAck {
 /// Last change of membership of each user: true if the user joined, false if the user left.
 pub type MemberDelta = HashMap<Box<str>, bool>;
 
+/// A user who has joined or left.
+#[derive(Debug, Clone)]
+pub struct MemberUpdate {
+    /// The update applies to the messages after this sequence.
+    pub after_seq: u32,
+    pub uid: Box<str>,
+    pub is_member: bool,
+}
+
 /// Receivers of a channel.
 #[derive(Debug, Default)]
 pub enum ReceiverTagState {
@@ -285,9 +294,9 @@ pub struct Channel {
     /// State of the rows that the backend provides.
     pub datasource_state: DatasourceState,
     pub receiver_tag: ReceiverTagState,
-    /// Changes of members since `receiver_tag` was built, or since the members are being read. The next message applies
-    /// them to the tag. So a change is cheap, however large the channel is.
-    pub member_delta: MemberDelta,
+    /// Changes of members that `receiver_tag` lacks, sorted by position. The first message after a change applies it
+    /// to the tag. So a change is cheap, however large the channel and its backlog are.
+    pub member_updates: VecDeque<MemberUpdate>,
     /// Last use of `receiver_tag`. Unit: monotonic ms.
     pub tag_used_ms: u64,
     /// Time when `receiver_tag` was built. Unit: monotonic ms.
@@ -327,7 +336,7 @@ impl Channel {
             conversation_state: ConversationState::Unknown,
             datasource_state: DatasourceState::Unknown,
             receiver_tag: ReceiverTagState::Unknown,
-            member_delta: MemberDelta::default(),
+            member_updates: VecDeque::new(),
             tag_used_ms: now_ms,
             tag_built_ms: now_ms,
             tag_uses: 0,
@@ -365,7 +374,7 @@ impl Channel {
     /// Drops the receivers. The next message reads the members again.
     pub fn invalidate_receivers(&mut self) {
         self.receiver_tag = ReceiverTagState::Unknown;
-        self.member_delta = MemberDelta::default();
+        self.member_updates = VecDeque::new();
     }
 
     /// Number of messages that are not yet distributed or answered.

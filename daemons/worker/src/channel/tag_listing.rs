@@ -39,10 +39,11 @@ fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<
     let ReceiverTagState::Ready(tag) = &channel.receiver_tag else { return None };
     // Include pending changes of members, so that the list has the users that a message would reach now. Their push
     // workers are not shown.
-    let tag = if channel.member_delta.is_empty() {
+    let tag = if channel.member_updates.is_empty() {
         Arc::clone(tag)
     } else {
-        Arc::new(tag.with_delta(&channel.member_delta, &PushOwners::default()))
+        let delta = channel.member_updates.iter().map(|update| (update.uid.clone(), update.is_member)).collect();
+        Arc::new(tag.with_delta(&delta, &PushOwners::default()))
     };
     *total_bytes += tag.parts.iter().map(|part| part.bytes.len()).sum::<usize>();
     let parts = if *total_bytes > TAGS_RESPONSE_BYTES_MAX { &[] } else { &*tag.parts };

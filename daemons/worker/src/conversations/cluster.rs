@@ -1,5 +1,7 @@
 //! Reads members and sequences from the cluster, and writes conversations.
 
+use std::collections::BTreeSet;
+
 use tokio::time::Instant;
 use tonic::Status;
 use wk_proto::cluster::v1 as pb;
@@ -8,47 +10,91 @@ use wk_rpc::CallError;
 use wk_rpc::status::code_from_status;
 use wk_types::channel::CMD_SUFFIX;
 
+use super::list_change::{ListChange, Listing, Transitions};
 use crate::changes::propose_with_retry;
 use crate::cluster_client::ClusterClient;
-use crate::limits::{LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX};
+use crate::limits::{CLEARED_MEMBERS_MAX, LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX, SCAN_PAGE_MEMBERS};
+
+/// The present members of a channel, and the changes that led to them since a message was stored.
+#[derive(Debug, Default, PartialEq)]
+pub struct MemberHistory {
+    pub members: Vec<String>,
+    pub changes: Vec<pb::MemberChange>,
+}
 
 /// Reads all members of a list.
 pub async fn read_members(cluster: &impl ClusterClient, list: pb::ListKey) -> Result<Vec<String>, CallError> {
+    Ok(read_member_history(cluster, list, None).await?.members)
+}
+
+pub async fn read_member_history(
+    cluster: &impl ClusterClient,
+    list: pb::ListKey,
+    changes_after: Option<pb::Position>,
+) -> Result<MemberHistory, CallError> {
+    let first_page =
+        pb::ScanRequest { list: Some(list), after: String::new(), limit: SCAN_PAGE_MEMBERS, changes_after };
     let mut members = Vec::new();
     loop {
         let after = members.last().cloned().unwrap_or_default();
-        let page = cluster
-            .scan(pb::ScanRequest { list: Some(list.clone()), after, limit: crate::limits::SCAN_PAGE_MEMBERS })
-            .await?;
+        let page = cluster.scan(pb::ScanRequest { after, ..first_page.clone() }).await?;
         let is_empty = page.members.is_empty();
         members.extend(page.members.into_iter().map(|member| member.uid));
         if !page.more || is_empty {
-            return Ok(members);
+            return Ok(MemberHistory { members, changes: page.changes });
         }
     }
 }
 
-/// Reads for each user whether they are on the member list of the channel.
-pub async fn are_members(
+/// Reads what a change will do. Call it under the lock of the bucket. Also returns whether the result has all users of
+/// the cleared lists.
+pub async fn read_transitions<'a>(
     cluster: &impl ClusterClient,
-    channel: Option<&pb::ChannelRef>,
+    change: &ListChange<'a>,
+) -> Result<(Transitions<'a>, bool), CallError> {
+    let mut uids: BTreeSet<String> = change.named_uids().cloned().collect();
+    let mut is_complete = true;
+    for list in [pb::List::Subscribers, pb::List::Deny] {
+        if !change.clears(list) {
+            continue;
+        }
+        let list = Some(pb::ListKey { list: list.into(), channel: Some(change.channel.clone()) });
+        let page = cluster.scan(pb::ScanRequest { list, limit: CLEARED_MEMBERS_MAX, ..Default::default() }).await?;
+        if page.more {
+            // UNTIL 0.7: an api of 0.5 clears a long list, and adds its users again in later requests.
+            is_complete = false;
+        } else {
+            uids.extend(page.members.into_iter().map(|member| member.uid));
+        }
+    }
+    let uids = Vec::from_iter(uids);
+    let listings = read_listings(cluster, change.channel, &uids).await?;
+    let last_seqs = read_last_seqs(cluster, std::slice::from_ref(change.channel)).await?.pop().unwrap_or_default();
+    Ok((change.apply(uids.into_iter().zip(listings), last_seqs), is_complete))
+}
+
+async fn read_listings(
+    cluster: &impl ClusterClient,
+    channel: &pb::ChannelRef,
     uids: &[String],
-) -> Result<Vec<bool>, CallError> {
-    let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel.cloned() });
-    let query = |uid: &String| pb::Query {
-        kind: Some(pb::query::Kind::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })),
+) -> Result<Vec<Listing>, CallError> {
+    let queries = |uid: &String| {
+        [pb::List::Subscribers, pb::List::Deny].map(|list| {
+            let list = Some(pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
+            pb::Query { kind: Some(pb::query::Kind::Contains(pb::MemberKey { list, member: uid.clone() })) }
+        })
     };
-    let mut is_member = Vec::with_capacity(uids.len());
-    for chunk in uids.chunks(LOOKUP_QUERIES_MAX) {
-        for response in cluster.lookup(chunk.iter().map(query).collect()).await? {
+    let mut is_listed = Vec::with_capacity(2 * uids.len());
+    for chunk in uids.chunks(LOOKUP_QUERIES_MAX / 2) {
+        for response in cluster.lookup(chunk.iter().flat_map(queries).collect()).await? {
             match response.error {
                 // The change of the list reports an invalid uid.
-                Some(error) if error.code().is_retryable() || error.code() == Code::Damaged => return Err(error.into()),
-                _ => is_member.push(response.number > 0),
+                Some(error) if !matches!(error.code(), Code::Rejected | Code::TooLarge) => return Err(error.into()),
+                _ => is_listed.push(response.number > 0),
             }
         }
     }
-    Ok(is_member)
+    Ok(is_listed.chunks_exact(2).map(|pair| Listing { is_member: pair[0], is_denied: pair[1] }).collect())
 }
 
 /// Reads the last sequences of channels and of their command channels.

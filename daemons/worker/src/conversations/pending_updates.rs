@@ -15,11 +15,12 @@ use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
 use wk_rpc::{ClusterDataClient, NodeTableWatch};
 use wk_types::channel::strip_cmd_suffix;
-use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_MESSAGE_CHANGES};
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 use wk_types::{Bucket, ChannelType, Daemon, InstanceName, Pool};
 
-use super::cluster::{apply_changes, are_members, read_last_seqs};
-use super::rules;
+use super::cluster::{apply_changes, read_transitions};
+use super::list_change::ListChange;
+use super::rules::{self, ConversationMode};
 use crate::changes::members::MemberChange;
 use crate::changes::tracker::{ChangeGuard, ChangeTracker};
 use crate::changes::{RETRY_DELAY, propose_with_retry, routing_id, to_status};
@@ -44,8 +45,7 @@ struct Shared<C> {
     cluster: C,
     table: NodeTableWatch,
     change_tracker: ChangeTracker,
-    /// Value of `conversation.on`.
-    enabled: bool,
+    mode: ConversationMode,
     bug: Option<InjectedBug>,
     /// Lock of each bucket. It is held while lists of the bucket change, until the pending updates are written.
     bucket_locks: Vec<tokio::sync::Mutex<()>>,
@@ -74,13 +74,13 @@ impl<C> Drop for WakeOnDrop<'_, C> {
 }
 
 impl<C: ClusterClient> PendingUpdates<C> {
-    /// Creates the tracker of `instance`. `enabled`: changes of lists also change conversations.
+    /// Creates the tracker of `instance`.
     pub fn new(
         instance: InstanceName,
         cluster: C,
         table: NodeTableWatch,
         change_tracker: ChangeTracker,
-        enabled: bool,
+        mode: ConversationMode,
         bug: Option<InjectedBug>,
     ) -> Self {
         let bucket_locks = Bucket::all().map(|_| tokio::sync::Mutex::default()).collect();
@@ -89,7 +89,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
             cluster,
             table,
             change_tracker,
-            enabled,
+            mode,
             bug,
             bucket_locks,
             pending_buckets: Mutex::default(),
@@ -101,6 +101,10 @@ impl<C: ClusterClient> PendingUpdates<C> {
         &self.0.cluster
     }
 
+    pub(super) fn mode(&self) -> ConversationMode {
+        self.0.mode
+    }
+
     /// Buckets that this worker owns.
     pub(super) fn owned_buckets(&self) -> BTreeSet<u16> {
         let (table, instance) = (self.0.table.get(), self.0.instance);
@@ -110,29 +114,24 @@ impl<C: ClusterClient> PendingUpdates<C> {
             .collect()
     }
 
-    /// True when changes of lists also change conversations: the configuration and the cluster allow it.
+    /// The feature level of the cluster, which is known once there is a stream to it.
     ///
     /// # Errors
     /// The cluster cannot be reached by `deadline`.
-    pub(super) async fn is_enabled(&self, deadline: Instant) -> Result<bool, Status> {
-        if !self.0.enabled {
-            return Ok(false);
-        }
-        // The feature level of the cluster is known once there is a stream to it.
+    pub(super) async fn feature_level(&self, deadline: Instant) -> Result<u32, Status> {
         timeout_at(deadline, self.0.cluster.ready()).await.map_err(|_| timeout_error())?;
-        Ok(self.0.cluster.feature_level() >= LEVEL_CONVERSATIONS)
+        Ok(self.0.cluster.feature_level())
     }
 
     /// Stores changes of one routing id, and the conversations that follow from them. The callback `on_applied` is
     /// called as soon as rows may have changed. For changes of members, these calls have the same order as the changes.
-    /// The argument is false after a failure: then it is unknown what was applied, so cached rows must be dropped.
     ///
     /// # Errors
     /// The changes are refused, or not done in time. Pending updates are written later.
     pub async fn apply_list_change<F>(
         &self,
         mut commands: Vec<pb::Command>,
-        on_applied: impl FnOnce(bool) -> F,
+        on_applied: impl FnOnce(MemberChange) -> F,
     ) -> Result<u64, Status>
     where
         F: Future<Output = Result<(), Status>>,
@@ -140,32 +139,42 @@ impl<C: ClusterClient> PendingUpdates<C> {
         let (shared, deadline) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
         let bucket = Bucket::for_key(strip_cmd_suffix(routing_id(&commands)?));
         let guard = shared.change_tracker.begin(&shared.table, shared.instance, bucket)?;
-        let mut updates = rules::pending_updates(&commands);
-        if updates.is_empty() || !self.is_enabled(deadline).await? {
-            let _lock = match MemberChange::from_commands(&commands) {
-                MemberChange::Unchanged => None,
-                _ => Some(timeout_at(deadline, self.lock(bucket)).await.map_err(|_| timeout_error())?),
-            };
+        let list_change = ListChange::from_commands(&commands);
+        let friends: Vec<_> = commands.iter().filter_map(rules::friends_update).collect();
+        if list_change.is_none() && friends.is_empty() {
             let result = propose_with_retry(&shared.cluster, commands, deadline).await;
-            on_applied(result.is_ok()).await?;
+            on_applied(MemberChange::Unchanged).await?;
             return result;
         }
+        let level = self.feature_level(deadline).await?;
         let _lock = self.lock_and_flush(guard, bucket, deadline).await?;
-        self.fill_last_seqs(&mut updates).await?;
-        if shared.cluster.feature_level() >= LEVEL_MESSAGE_CHANGES {
-            updates = self.adapt_for_read_receipts(updates).await?;
+        let (updates, member_change) = match list_change {
+            Some(list_change) => self.plan(&list_change, level).await?,
+            None if shared.mode == ConversationMode::Off || level < LEVEL_CONVERSATIONS => Default::default(),
+            None => (friends, MemberChange::Unchanged),
+        };
+        // The cluster may have expired the earlier members. Clearing our updates would also clear their removal.
+        if updates.iter().any(enters_temp_channel) {
+            self.flush_stored(&[bucket.index()], deadline).await?;
         }
+        let routing_id = routing_id(&commands)?.to_owned();
+        let to_command = |change| pb::Command { routing_id: routing_id.clone(), change: Some(change) };
         if shared.bug != Some(InjectedBug::NoPendingUpdate) {
-            let to_command = |update: &pb::AddPendingUpdate| pb::Command {
-                routing_id: channel_id(update).to_owned(),
-                change: Some(Change::AddPendingUpdate(update.clone())),
-            };
-            commands.extend(updates.iter().map(to_command));
+            commands.extend(updates.iter().cloned().map(Change::AddPendingUpdate).map(to_command));
+        }
+        // Only messages from before the change need its position.
+        if let MemberChange::Known(change) = &member_change
+            && level >= LEVEL_CHAT_STATE
+            && (change.last_seq, change.last_command_seq) != (0, 0)
+        {
+            commands.push(to_command(Change::RecordMemberChange(change.clone())));
         }
         shared.pending_buckets.lock().insert(bucket.index());
         let _wake_on_drop = WakeOnDrop(shared, bucket);
         let result = propose_with_retry(&shared.cluster, commands, deadline).await;
-        on_applied(result.is_ok()).await?;
+        // After a failure, it is unknown what was applied.
+        let is_known = result.is_ok() || member_change == MemberChange::Unchanged;
+        on_applied(if is_known { member_change } else { MemberChange::Unknown }).await?;
         let raft_index = result?;
         self.write_updates(&updates, raft_index, deadline).await?;
         shared.pending_buckets.lock().remove(&bucket.index());
@@ -181,7 +190,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
     ) -> Result<BucketGuard<'_>, Status> {
         let lock = timeout_at(deadline, self.lock(bucket)).await.map_err(|_| timeout_error())?;
         let has_pending = self.0.pending_buckets.lock().contains(&bucket.index());
-        if has_pending {
+        if has_pending && self.0.cluster.feature_level() >= LEVEL_CONVERSATIONS {
             self.flush_stored(&[bucket.index()], deadline).await?;
             self.0.pending_buckets.lock().remove(&bucket.index());
         }
@@ -202,34 +211,20 @@ impl<C: ClusterClient> PendingUpdates<C> {
         }
     }
 
-    /// Fills in the last sequences of the channels.
-    async fn fill_last_seqs(&self, updates: &mut [pb::AddPendingUpdate]) -> Result<(), Status> {
-        for update in updates {
-            let Some(channel) =
-                update.channel.as_ref().filter(|channel| rules::channel_type(channel) != ChannelType::PERSON)
-            else {
-                continue;
-            };
-            let seqs =
-                read_last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
-            (update.last_seq, update.last_command_seq) = seqs.first().copied().unwrap_or_default();
-        }
-        Ok(())
-    }
-
-    /// Applies [`rules::adapt_for_read_receipts`]. Call it before the lists change.
-    async fn adapt_for_read_receipts(
+    /// Finds the effects of a change on conversations and receivers, before the lists change.
+    async fn plan(
         &self,
-        updates: Vec<pb::AddPendingUpdate>,
-    ) -> Result<Vec<pb::AddPendingUpdate>, Status> {
-        let mut converted = Vec::with_capacity(updates.len());
-        for update in updates {
-            let added = if update.merge_mode() == pb::MergeMode::Join { &update.uids[..] } else { &[] };
-            let is_member =
-                are_members(&self.0.cluster, update.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
-            converted.extend(rules::adapt_for_read_receipts(update, &is_member));
-        }
-        Ok(converted)
+        change: &ListChange<'_>,
+        level: u32,
+    ) -> Result<(Vec<pb::AddPendingUpdate>, MemberChange), Status> {
+        let (transitions, is_complete) =
+            read_transitions(&self.0.cluster, change).await.map_err(|err| to_status(&err))?;
+        let member_change = match transitions.member_change() {
+            _ if !is_complete => MemberChange::Unknown,
+            Some(change) => MemberChange::Known(change),
+            None => MemberChange::Unchanged,
+        };
+        Ok((transitions.pending_updates(self.0.mode, level), member_change))
     }
 
     /// Writes the conversation changes that were stored as pending under one index, then removes the records of them.
@@ -321,10 +316,10 @@ impl<C: ClusterClient> PendingUpdates<C> {
     async fn flush_pending(&self) -> bool {
         let (shared, deadline) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
         let pending_buckets: Vec<u16> = shared.pending_buckets.lock().iter().copied().collect();
-        if !shared.enabled || pending_buckets.is_empty() {
+        if pending_buckets.is_empty() {
             return false;
         }
-        if !self.is_enabled(deadline).await.unwrap_or(false) {
+        if !self.feature_level(deadline).await.is_ok_and(|level| level >= LEVEL_CONVERSATIONS) {
             return true;
         }
         // Skip a bucket that is about to move, because its next owner writes the pending updates. Skip a bucket with a
@@ -350,6 +345,11 @@ impl<C: ClusterClient> PendingUpdates<C> {
         }
         !pending_buckets.is_empty()
     }
+}
+
+fn enters_temp_channel(update: &pb::AddPendingUpdate) -> bool {
+    update.merge_mode() == pb::MergeMode::Enter
+        && update.channel.as_ref().is_some_and(|channel| rules::channel_type(channel) == ChannelType::TEMP)
 }
 
 fn channel_of(record: &pb::PendingUpdate) -> Option<&pb::ChannelRef> {

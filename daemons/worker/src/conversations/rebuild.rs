@@ -1,8 +1,10 @@
 //! Creates missing conversations: for data of older versions, after a time with `conversation.on` false, and on
-//! request.
+//! request. It also repairs the conversations of members that older versions have stored, and records their membership.
 //!
 //! The job goes through the channels of its buckets and marks each finished bucket. So it continues after a crash, and
-//! runs only once. Existing conversations stay as they are. New ones have everything marked as read.
+//! runs only once. Existing conversations keep their positions. New ones have everything marked as read.
+
+mod expected;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,18 +16,19 @@ use tonic::Status;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Kind;
-use wk_proto::cluster::v1::{Code, Kinds, List, MergeMode};
+use wk_proto::cluster::v1::{Code, Kinds, List, Membership};
 use wk_proto::worker::v1::RebuildConversationsReply as Progress;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
 use wk_rpc::{ClusterDataClient, NodeTableWatch};
-use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID, person_peer};
-use wk_types::features::LEVEL_CONVERSATIONS;
+use wk_types::channel::SYSTEM_UID;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 use wk_types::{Bucket, ChannelType};
 
+use self::expected::{ExpectedConversation, Pass};
 use super::cluster::{apply_changes, read_last_seqs, read_members};
 use super::pending_updates::PendingUpdates;
-use super::rules;
+use super::rules::{self, ConversationMode};
 use crate::changes::{propose_with_retry, to_status};
 use crate::cluster_client::ClusterClient;
 use crate::limits::{
@@ -34,6 +37,10 @@ use crate::limits::{
 
 /// Id of the rows that mark finished buckets.
 const MARKER_ROW_ID: &str = "conversations";
+/// Value of a marker if the conversations of members were repaired. Up to 0.5, markers had the value 1.
+const MARKER_REPAIRED: u8 = 2;
+/// Value of a marker if the memberships were also recorded, which needs feature level 10.
+const MARKER_RECORDED: u8 = 3;
 /// Number of buckets that are marked with one request.
 const MARKER_BATCH_SIZE: usize = 128;
 /// Shortest sleep. Shorter pauses are added up until they reach it.
@@ -43,8 +50,6 @@ const SLEEP_MIN: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct RebuildJob<C = ClusterDataClient> {
     pending_updates: PendingUpdates<C>,
-    /// Value of `conversation.on`.
-    enabled: bool,
     /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person
     /// channels.
     person_allowlist_disabled: bool,
@@ -57,7 +62,6 @@ impl<C> Clone for RebuildJob<C> {
         let (progress, wake) = (Arc::clone(&self.progress), Arc::clone(&self.wake));
         Self {
             pending_updates: self.pending_updates.clone(),
-            enabled: self.enabled,
             person_allowlist_disabled: self.person_allowlist_disabled,
             progress,
             wake,
@@ -67,8 +71,8 @@ impl<C> Clone for RebuildJob<C> {
 
 impl<C: ClusterClient> RebuildJob<C> {
     /// Creates the job for the buckets of `pending_updates`.
-    pub fn new(pending_updates: PendingUpdates<C>, enabled: bool, person_allowlist_disabled: bool) -> Self {
-        Self { pending_updates, enabled, person_allowlist_disabled, progress: Arc::default(), wake: Arc::default() }
+    pub fn new(pending_updates: PendingUpdates<C>, person_allowlist_disabled: bool) -> Self {
+        Self { pending_updates, person_allowlist_disabled, progress: Arc::default(), wake: Arc::default() }
     }
 
     #[must_use]
@@ -82,17 +86,17 @@ impl<C: ClusterClient> RebuildJob<C> {
     /// Conversations are switched off or not possible yet, or the cluster does not store the request in time.
     pub async fn start(&self) -> Result<Progress, Status> {
         let deadline = Instant::now() + CONTROL_DEADLINE;
-        if !self.enabled {
+        if self.pending_updates.mode() == ConversationMode::Off {
             return Err(with_code(Code::Rejected, "conversation.on is false: no conversations are made"));
         }
-        if !self.pending_updates.is_enabled(deadline).await? {
+        if self.pending_updates.feature_level(deadline).await? < LEVEL_CONVERSATIONS {
             return Err(with_code(
                 Code::NotReady,
                 "conversations are made some minutes after the upgrade from a version without them",
             ));
         }
         let owned = self.pending_updates.owned_buckets();
-        self.set_markers(&owned.iter().copied().collect::<Vec<_>>(), false).await?;
+        self.set_markers(&owned.iter().copied().collect::<Vec<_>>(), None).await?;
         self.progress.lock().buckets_left = saturating_u32(owned.len());
         self.wake.notify_one();
         Ok(self.progress())
@@ -100,18 +104,30 @@ impl<C: ClusterClient> RebuildJob<C> {
 
     /// Runs until it is dropped.
     pub async fn run(self, mut table: NodeTableWatch) {
-        let mut finished = BTreeSet::new();
+        let mut finished = None;
         sleep(REBUILD_START_DELAY).await;
         loop {
             let owned = self.pending_updates.owned_buckets();
-            let should_retry = if owned == finished { false } else { self.rebuild_all(&owned).await.is_none() };
-            finished = if should_retry { BTreeSet::new() } else { owned };
+            let marker = self.target_marker();
+            let target = (owned, marker);
+            if finished.as_ref() != Some(&target) {
+                finished = self.rebuild_all(&target.0).await.map(|()| target);
+            }
             // Cancel safe: these futures only wake the loop, and the next round reads the current state.
             tokio::select! {
                 _ = table.changed() => {}
-                () = self.wake.notified() => finished.clear(),
-                () = sleep(REBUILD_RETRY_DELAY), if should_retry => {}
+                () = self.wake.notified() => finished = None,
+                () = sleep(REBUILD_RETRY_DELAY), if finished.is_none() || marker < MARKER_RECORDED => {}
             }
+        }
+    }
+
+    /// Marker of a bucket that is finished at the present feature level.
+    fn target_marker(&self) -> u8 {
+        if self.pending_updates.cluster().feature_level() < LEVEL_CHAT_STATE {
+            MARKER_REPAIRED
+        } else {
+            MARKER_RECORDED
         }
     }
 
@@ -130,38 +146,50 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
         let marker_query = |bucket: &u16| pb::Query { kind: Some(Kind::Row(marker_key(*bucket))) };
         let markers = cluster.lookup(owned.iter().map(marker_query).collect()).await.map_err(|err| to_status(&err))?;
-        let (marked, remaining): (Vec<_>, Vec<_>) =
-            owned.iter().copied().zip(markers).partition(|(_, response)| response.value.is_some());
-        if !self.enabled {
-            // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
-            let marked: Vec<u16> = marked.into_iter().map(|(bucket, _)| bucket).collect();
-            return self.set_markers(&marked, false).await;
+        if let Some(error) = markers.iter().find_map(|response| response.error.clone()) {
+            return Err(to_status(&error.into()));
         }
+        let markers = owned.iter().copied().zip(markers);
+        if self.pending_updates.mode() == ConversationMode::Off {
+            // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
+            let marked: Vec<u16> = markers.filter_map(|(bucket, response)| response.value.map(|_| bucket)).collect();
+            return self.set_markers(&marked, None).await;
+        }
+        let marker = self.target_marker();
+        let needed_pass = |(bucket, response): (u16, pb::QueryResult)| match response.value {
+            None => Some((bucket, Pass::Create)),
+            Some(stored) => (stored.first() < Some(&marker)).then_some((bucket, Pass::Repair)),
+        };
+        let remaining: Vec<_> = markers.filter_map(needed_pass).collect();
         self.progress.lock().buckets_left = saturating_u32(remaining.len());
         let (mut finished, mut pending_sleep) = (Vec::new(), Duration::ZERO);
-        for (bucket, _) in &remaining {
-            self.rebuild_bucket(*bucket, &mut pending_sleep).await?;
+        for (bucket, pass) in &remaining {
+            self.rebuild_bucket(*bucket, *pass, &mut pending_sleep).await?;
             finished.push(*bucket);
             if finished.len() == MARKER_BATCH_SIZE {
-                self.set_markers(&std::mem::take(&mut finished), true).await?;
+                self.set_markers(&std::mem::take(&mut finished), Some(marker)).await?;
             }
         }
-        self.set_markers(&finished, true).await?;
+        self.set_markers(&finished, Some(marker)).await?;
         let progress = self.progress();
         if progress.rows > 0 {
-            tracing::info!(channels = progress.channels, rows = progress.rows, "missing conversations were created");
+            tracing::info!(
+                channels = progress.channels,
+                rows = progress.rows,
+                "conversations were created or repaired"
+            );
         }
         Ok(())
     }
 
     /// Marks buckets as finished, or removes the marks.
-    async fn set_markers(&self, buckets: &[u16], is_finished: bool) -> Result<(), Status> {
+    async fn set_markers(&self, buckets: &[u16], marker: Option<u8>) -> Result<(), Status> {
         if buckets.is_empty() {
             return Ok(());
         }
-        let change = |bucket: &u16| match is_finished {
-            true => Change::Put(pb::PutRow { key: Some(marker_key(*bucket)), value: vec![1] }),
-            false => Change::Delete(marker_key(*bucket)),
+        let change = |bucket: &u16| match marker {
+            Some(marker) => Change::Put(pb::PutRow { key: Some(marker_key(*bucket)), value: vec![marker] }),
+            None => Change::Delete(marker_key(*bucket)),
         };
         let commands = buckets
             .iter()
@@ -170,11 +198,11 @@ impl<C: ClusterClient> RebuildJob<C> {
             .await?;
         let mut progress = self.progress.lock();
         progress.buckets_left =
-            progress.buckets_left.saturating_sub(if is_finished { saturating_u32(buckets.len()) } else { 0 });
+            progress.buckets_left.saturating_sub(if marker.is_some() { saturating_u32(buckets.len()) } else { 0 });
         Ok(())
     }
 
-    async fn rebuild_bucket(&self, bucket: u16, pending_sleep: &mut Duration) -> Result<(), Status> {
+    async fn rebuild_bucket(&self, bucket: u16, pass: Pass, pending_sleep: &mut Duration) -> Result<(), Status> {
         let mut after = Vec::new();
         loop {
             let request = pb::ChannelsRequest {
@@ -189,14 +217,14 @@ impl<C: ClusterClient> RebuildJob<C> {
             let start = Instant::now();
             self.throttle(
                 person_channels.len(),
-                self.rebuild_person_channels(&person_channels).await?,
+                self.rebuild_person_channels(&person_channels, pass).await?,
                 start,
                 pending_sleep,
             )
             .await;
             for channel in &others {
                 let start = Instant::now();
-                self.throttle(1, self.rebuild_channel(bucket, channel).await?, start, pending_sleep).await;
+                self.throttle(1, self.rebuild_channel(bucket, channel, pass).await?, start, pending_sleep).await;
             }
             if page.next.is_empty() {
                 return Ok(());
@@ -221,44 +249,42 @@ impl<C: ClusterClient> RebuildJob<C> {
 
     /// Creates missing conversations of person channels. No change of lists removes these, so no lock is needed.
     /// Returns the number of conversations.
-    async fn rebuild_person_channels(&self, channels: &[pb::ChannelRef]) -> Result<u32, Status> {
-        if channels.is_empty() {
+    async fn rebuild_person_channels(&self, channels: &[pb::ChannelRef], pass: Pass) -> Result<u32, Status> {
+        if channels.is_empty() || pass == Pass::Repair && self.person_allowlist_disabled {
             return Ok(0);
         }
-        let seqs = read_last_seqs(self.pending_updates.cluster(), channels).await.map_err(|err| to_status(&err))?;
+        let cluster = self.pending_updates.cluster();
+        let mode = self.pending_updates.mode();
+        let seqs = read_last_seqs(cluster, channels).await.map_err(|err| to_status(&err))?;
         let mut expected: Vec<ExpectedConversation<'_>> = channels
             .iter()
             .zip(seqs)
-            .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs))
+            .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs, mode))
             .collect();
         if !self.person_allowlist_disabled {
             let list = pb::ListKey { list: List::SystemUids.into(), channel: Some(pb::ChannelRef::default()) };
-            let system_uids: BTreeSet<String> = read_members(self.pending_updates.cluster(), list)
-                .await
-                .map_err(|err| to_status(&err))?
-                .into_iter()
-                .collect();
-            let result = self
-                .pending_updates
-                .cluster()
-                .lookup(expected.iter().map(ExpectedConversation::allowlist_query).collect())
-                .await;
-            let mut responses = result.map_err(|err| to_status(&err))?.into_iter();
+            let system_uids = BTreeSet::from_iter(read_members(cluster, list).await.map_err(|err| to_status(&err))?);
+            let queries = expected.iter().flat_map(ExpectedConversation::allowlist_queries).collect();
+            let responses = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
+            let mut are_friends = responses.chunks(2).map(|pair| pair.iter().any(|response| response.number > 0));
             expected.retain_mut(|expected| {
-                if responses.next().is_none_or(|response| response.number == 0)
-                    && !rules::has_system_account(&expected.channel.id, |uid| system_uids.contains(uid))
-                {
+                let has_chat = mode == ConversationMode::Exact
+                    || rules::has_system_account(&expected.channel.id, |uid| system_uids.contains(uid));
+                if are_friends.next() == Some(true) {
+                    return true;
+                }
+                if !has_chat {
                     expected.kinds = if expected.kinds == Kinds::Chat { Kinds::Unspecified } else { Kinds::Commands };
                 }
-                expected.kinds != Kinds::Unspecified
+                pass == Pass::Create && expected.kinds != Kinds::Unspecified
             });
         }
-        self.create_missing(&expected).await
+        self.write_differences(&expected, pass).await
     }
 
-    /// Creates missing conversations of one channel. It holds the lock on the bucket, so that no list changes
+    /// Creates or repairs the conversations of one channel. It holds the lock on the bucket, so that no list changes
     /// meanwhile. Returns the number of conversations.
-    async fn rebuild_channel(&self, bucket: u16, channel: &pb::ChannelRef) -> Result<u32, Status> {
+    async fn rebuild_channel(&self, bucket: u16, channel: &pb::ChannelRef, pass: Pass) -> Result<u32, Status> {
         let cluster = self.pending_updates.cluster();
         let _guard = self
             .pending_updates
@@ -266,7 +292,10 @@ impl<C: ClusterClient> RebuildJob<C> {
             .await?;
         let seqs = read_last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
         let seqs = seqs.first().copied().unwrap_or_default();
-        let mut expected = ExpectedConversation::for_participants(channel, seqs);
+        let mut expected = match pass {
+            Pass::Create => ExpectedConversation::for_participants(channel, seqs, self.pending_updates.mode()),
+            Pass::Repair => Vec::new(),
+        };
         let kinds = rules::kinds_for_members(rules::channel_type(channel));
         if kinds != Kinds::Unspecified {
             let read_list =
@@ -274,94 +303,34 @@ impl<C: ClusterClient> RebuildJob<C> {
             let denied: BTreeSet<String> =
                 read_list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
             let members = read_list(List::Subscribers).await.map_err(|err| to_status(&err))?;
-            expected.retain(|participant| !members.contains(&participant.uid));
-            let members = members.into_iter().filter(|uid| uid != SYSTEM_UID && !denied.contains(uid));
-            expected.extend(members.map(|uid| ExpectedConversation { uid, channel, kinds, last_seqs: seqs }));
+            expected.retain(|participant| !members.contains(&participant.uid) && !denied.contains(&participant.uid));
+            expected.extend(members.into_iter().filter(|uid| uid != SYSTEM_UID).map(|uid| {
+                let membership = if denied.contains(&uid) { Membership::Denied } else { Membership::Member };
+                ExpectedConversation { uid, channel, kinds, membership, last_seqs: seqs }
+            }));
         }
-        self.create_missing(&expected).await
+        self.write_differences(&expected, pass).await
     }
 
-    async fn create_missing(&self, expected: &[ExpectedConversation<'_>]) -> Result<u32, Status> {
+    async fn write_differences(&self, expected: &[ExpectedConversation<'_>], pass: Pass) -> Result<u32, Status> {
         let cluster = self.pending_updates.cluster();
-        let mut created = 0;
+        let mut written = 0;
         for chunk in expected.chunks(PROPOSE_COMMANDS_MAX) {
-            let responses = cluster
-                .lookup(chunk.iter().map(ExpectedConversation::query).collect())
-                .await
-                .map_err(|err| to_status(&err))?;
-            let missing =
-                chunk.iter().zip(responses).filter(|(expected, response)| is_missing(response, expected.kinds));
-            let changes: Vec<pb::Command> = missing.map(|(expected, _)| expected.to_command()).collect();
-            created += saturating_u32(changes.len());
-            apply_changes(cluster, &changes, Instant::now() + CONTROL_DEADLINE).await?;
-        }
-        Ok(created)
-    }
-}
-
-/// Conversation that should exist.
-struct ExpectedConversation<'a> {
-    uid: String,
-    channel: &'a pb::ChannelRef,
-    kinds: Kinds,
-    /// Last sequences of the channel and of its command channel.
-    last_seqs: (u32, u32),
-}
-
-impl<'a> ExpectedConversation<'a> {
-    /// Conversations of the users whose uids are part of the channel id. The chat and the command channel count only if
-    /// they have messages.
-    fn for_participants(channel: &'a pb::ChannelRef, last_seqs: (u32, u32)) -> Vec<Self> {
-        let command_channel_id = format!("{}{CMD_SUFFIX}", channel.id);
-        let mut expected: Vec<Self> = Vec::new();
-        for (id, _) in [(&channel.id, last_seqs.0), (&command_channel_id, last_seqs.1)]
-            .into_iter()
-            .filter(|(_, last_seq)| *last_seq > 0)
-        {
-            for uid in rules::participants(rules::channel_type(channel), id, true) {
-                match expected.iter_mut().find(|other| other.uid == uid) {
-                    Some(other) => other.kinds = Kinds::Both,
-                    None => expected.push(Self {
-                        uid: uid.to_owned(),
-                        channel,
-                        kinds: rules::kinds_for_channel(id),
-                        last_seqs,
-                    }),
+            let queries = chunk.iter().map(ExpectedConversation::query).collect();
+            let responses = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
+            let mut changes = Vec::new();
+            for (expected, response) in chunk.iter().zip(responses) {
+                match response.error {
+                    Some(error) if error.code().is_retryable() => return Err(to_status(&error.into())),
+                    Some(_) => {}
+                    None => changes.extend(expected.to_command(response.conversation, pass, cluster.feature_level())),
                 }
             }
+            written += saturating_u32(changes.len());
+            apply_changes(cluster, &changes, Instant::now() + CONTROL_DEADLINE).await?;
         }
-        expected
+        Ok(written)
     }
-
-    /// Query whether the user is on the allow list of the other user in the chat.
-    fn allowlist_query(&self) -> pb::Query {
-        let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
-        let list =
-            pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
-        pb::Query { kind: Some(Kind::Contains(pb::MemberKey { list: Some(list), member: self.uid.clone() })) }
-    }
-
-    fn query(&self) -> pb::Query {
-        pb::Query {
-            kind: Some(Kind::Conversation(pb::ConversationKey {
-                uid: self.uid.clone(),
-                channel: Some(self.channel.clone()),
-            })),
-        }
-    }
-
-    fn to_command(&self) -> pb::Command {
-        let (read, commands) = (Some(self.last_seqs.0), Some(self.last_seqs.1));
-        let positions = pb::ConversationChange { read, commands, ..pb::ConversationChange::default() };
-        rules::conversation_command(&self.uid, self.channel.clone(), self.kinds, MergeMode::IfMissing, positions)
-    }
-}
-
-/// True when the user lacks a conversation of these kinds.
-fn is_missing(response: &pb::QueryResult, kinds: Kinds) -> bool {
-    let expected_kinds = i32::from(kinds);
-    response.error.is_none()
-        && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected_kinds != expected_kinds)
 }
 
 fn marker_key(bucket: u16) -> pb::RowKey {

@@ -166,7 +166,7 @@ impl ClusterClient for FakeCluster {
         let key = (key.list, key.channel.expect("a channel").id);
         let member = |uid: &String| pb::Member { uid: uid.clone(), ..pb::Member::default() };
         let members = |state: &mut ClusterState| state.lists.get(&key).into_iter().flatten().map(member).collect();
-        Ok(pb::ScanReply { members: self.call(members).await?, more: false })
+        Ok(pb::ScanReply { members: self.call(members).await?, more: false, changes: Vec::new() })
     }
 
     async fn pending_updates(&self, buckets: Vec<u32>) -> Result<pb::PendingUpdatesReply, CallError> {
@@ -254,8 +254,14 @@ impl ChannelOwner {
         table: &NodeTableWatch,
         bug: Option<InjectedBug>,
     ) -> (PendingUpdates<FakeCluster>, JoinSet<()>) {
-        let updates =
-            PendingUpdates::new(INSTANCE, cluster.clone(), table.clone(), ChangeTracker::default(), true, bug);
+        let updates = PendingUpdates::new(
+            INSTANCE,
+            cluster.clone(),
+            table.clone(),
+            ChangeTracker::default(),
+            super::rules::ConversationMode::Compatible,
+            bug,
+        );
         let mut tasks = JoinSet::new();
         tasks.spawn(updates.clone().run());
         (updates, tasks)
@@ -467,7 +473,7 @@ fn rebuild_creates_missing_conversations_once() {
         }
         let owner = ChannelOwner::new(cluster.clone(), table.clone(), None);
         let updates = owner.process.lock().0.clone();
-        let rebuild = RebuildJob::new(updates, true, true);
+        let rebuild = RebuildJob::new(updates, true);
         let job = tokio::spawn(rebuild.clone().run(table));
         assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 3);
         let rows: Vec<_> = cluster
@@ -503,9 +509,9 @@ fn rebuild_respects_person_allowlists() {
             state.lists.insert((List::Allow.into(), "u1".into()), BTreeSet::from(["u2".to_owned()]));
         }
         let owner = ChannelOwner::new(cluster.clone(), table.clone(), None);
-        let rebuild = RebuildJob::new(owner.process.lock().0.clone(), true, false);
+        let rebuild = RebuildJob::new(owner.process.lock().0.clone(), false);
         let job = tokio::spawn(rebuild.clone().run(table));
-        assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 3);
+        assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 4);
         let rows: Vec<_> = cluster
             .0
             .lock()
@@ -514,7 +520,7 @@ fn rebuild_respects_person_allowlists() {
             .into_iter()
             .map(|((uid, id), row)| format!("{uid} {id} {row:?}"))
             .collect();
-        assert_eq!(rows, ["u1 u3@u1 (2, 5, 2)", "u2 u2@u1 (1, 5, 0)", "u3 u3@u1 (2, 5, 2)"]);
+        assert_eq!(rows, ["u1 u2@u1 (1, 5, 0)", "u1 u3@u1 (2, 5, 2)", "u2 u2@u1 (1, 5, 0)", "u3 u3@u1 (2, 5, 2)"]);
         job.abort();
     });
 }

@@ -1,8 +1,8 @@
-//! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the
-//! user's cursor in the command channel (`docs/reference/semantics.md` §9).
+//! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation covers only
+//! its own command, because older ones may still wait (`docs/reference/semantics.md` §9).
 //!
-//! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and
-//! written once for each user and channel. If a crash loses them, the user gets these commands again, with the same
+//! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched, and
+//! consecutive ones are written as one range. If a crash loses them, the user gets these commands again, with the same
 //! ids.
 
 use std::collections::VecDeque;
@@ -12,7 +12,7 @@ use hashbrown::HashMap;
 use wk_link::item::Deliver;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Kinds, MergeMode};
-use wk_types::channel::strip_cmd_suffix;
+use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 use wk_types::{ChannelKey, MessageId};
 use wk_wire::Flags;
 
@@ -30,9 +30,11 @@ pub struct CommandMessage {
 }
 
 impl CommandMessage {
-    /// Command in a Deliver; `None` if the message is no command, or is not stored.
+    /// Command in a Deliver; `None` if the message is not stored in a command log.
     pub fn from_deliver(deliver: &Deliver<'_>) -> Option<Self> {
-        let is_command = deliver.message_seq > 0 && Flags::from_byte(deliver.message.flags).sync_once();
+        let is_command = deliver.message_seq > 0
+            && Flags::from_byte(deliver.message.flags).sync_once()
+            && deliver.channel_id.ends_with(CMD_SUFFIX);
         is_command.then(|| Self {
             channel: Arc::new(ChannelKey::new(deliver.channel_id, deliver.channel_type)),
             seq: seq_to_u32(deliver.message_seq),
@@ -68,42 +70,83 @@ impl SentCommands {
     }
 }
 
-/// User and channel.
-type CursorKey = (Arc<str>, Arc<ChannelKey>);
+/// Consecutive commands of one channel that a user has confirmed.
+#[derive(Debug, Clone)]
+pub struct AckedRange {
+    pub uid: Arc<str>,
+    pub channel: Arc<ChannelKey>,
+    pub seqs: pb::SeqRange,
+}
 
-/// Cursors to write to the cluster.
-pub type CursorUpdates = Vec<(CursorKey, u32)>;
+impl AckedRange {
+    /// Command that records the confirmation. It needs feature level 10.
+    pub fn to_command(&self) -> pb::Command {
+        let change = pb::ConversationChange { acked_commands: Some(self.seqs), ..Default::default() };
+        rules::conversation_command(&self.uid, self.base_channel(), Kinds::Unspecified, MergeMode::AckCommands, change)
+    }
 
-/// Confirmed cursors that are not written yet.
+    pub fn conversation_query(&self) -> pb::Query {
+        let key = pb::ConversationKey { uid: self.uid.to_string(), channel: Some(self.base_channel()) };
+        pb::Query { kind: Some(pb::query::Kind::Conversation(key)) }
+    }
+
+    /// COMPAT: below feature level 10, a conversation has only a position. It moves if no older command waits.
+    pub fn to_position_command(&self, stored: &pb::Conversation) -> Option<pb::Command> {
+        let change = pb::ConversationChange { commands: Some(self.seqs.last), ..Default::default() };
+        (self.seqs.first <= stored.commands.saturating_add(1)).then(|| {
+            rules::conversation_command(
+                &self.uid,
+                self.base_channel(),
+                Kinds::Unspecified,
+                MergeMode::IfPresent,
+                change,
+            )
+        })
+    }
+
+    fn base_channel(&self) -> pb::ChannelRef {
+        pb::ChannelRef { id: strip_cmd_suffix(&self.channel.id).to_owned(), r#type: self.channel.kind.0.into() }
+    }
+}
+
+/// Confirmations that are not written yet.
 #[derive(Debug, Default)]
 pub struct CommandAcks {
-    cursors: HashMap<CursorKey, u32>,
+    ranges: Vec<AckedRange>,
+    /// Index of the newest range of each user and channel.
+    newest: HashMap<(Arc<str>, Arc<ChannelKey>), usize>,
     /// Time of the next write; 0: not set yet. Unit: monotonic ms.
     due_ms: u64,
 }
 
 impl CommandAcks {
-    /// Records a command that a user has confirmed. Above [`COMMAND_ACKS_MAX`] it is not recorded, and the user gets
-    /// the command again.
+    /// Records a command that a user has confirmed.
     pub fn add(&mut self, uid: &Arc<str>, command: CommandMessage) {
-        self.advance((Arc::clone(uid), command.channel), command.seq);
+        let seqs = pb::SeqRange { first: command.seq, last: command.seq };
+        self.insert(AckedRange { uid: Arc::clone(uid), channel: command.channel, seqs });
     }
 
-    fn advance(&mut self, key: CursorKey, seq: u32) {
-        if self.cursors.len() < COMMAND_ACKS_MAX || self.cursors.contains_key(&key) {
-            let cursor = self.cursors.entry(key).or_default();
-            *cursor = (*cursor).max(seq);
+    /// Above [`COMMAND_ACKS_MAX`] the range is not recorded, and the user gets its commands again.
+    fn insert(&mut self, range: AckedRange) {
+        let key = (Arc::clone(&range.uid), Arc::clone(&range.channel));
+        let newest = self.newest.get(&key).and_then(|index| self.ranges.get_mut(*index));
+        let is_continued = |seqs: pb::SeqRange| (seqs.first..=seqs.last.saturating_add(1)).contains(&range.seqs.first);
+        if let Some(newest) = newest.filter(|newest| is_continued(newest.seqs)) {
+            newest.seqs.last = newest.seqs.last.max(range.seqs.last);
+        } else if self.ranges.len() < COMMAND_ACKS_MAX {
+            self.newest.insert(key, self.ranges.len());
+            self.ranges.push(range);
         }
     }
 
-    /// Queues cursors again that could not be written.
-    pub fn requeue(&mut self, updates: CursorUpdates) {
-        updates.into_iter().for_each(|(key, seq)| self.advance(key, seq));
+    /// Queues ranges again that could not be written.
+    pub fn requeue(&mut self, ranges: Vec<AckedRange>) {
+        ranges.into_iter().for_each(|range| self.insert(range));
     }
 
-    /// Takes the cursors to write, once the batching time is over.
-    pub fn take_due(&mut self, now_ms: u64) -> Option<CursorUpdates> {
-        if self.cursors.is_empty() {
+    /// Takes the ranges to write, once the batching time is over.
+    pub fn take_due(&mut self, now_ms: u64) -> Option<Vec<AckedRange>> {
+        if self.ranges.is_empty() {
             return None;
         }
         if self.due_ms == 0 {
@@ -112,25 +155,13 @@ impl CommandAcks {
         (now_ms >= self.due_ms).then(|| self.take())
     }
 
-    /// Takes all cursors.
-    pub fn take(&mut self) -> CursorUpdates {
-        self.due_ms = 0;
-        self.cursors.drain().collect()
+    /// Takes all ranges. Those of one user and channel are ascending, and do not touch.
+    pub fn take(&mut self) -> Vec<AckedRange> {
+        let mut unordered = std::mem::take(self).ranges;
+        unordered.sort_unstable_by_key(|range| range.seqs.first);
+        self.requeue(unordered);
+        std::mem::take(self).ranges
     }
-}
-
-/// Command that moves the cursor in a conversation. A user who has left the channel does not get the conversation
-/// back.
-pub fn to_cluster_command(((uid, channel_key), seq): &(CursorKey, u32)) -> pb::Command {
-    let channel =
-        pb::ChannelRef { id: strip_cmd_suffix(&channel_key.id).to_owned(), r#type: u32::from(channel_key.kind.0) };
-    let change = match rules::kinds_for_channel(&channel_key.id) {
-        Kinds::Commands => pb::ConversationChange { commands: Some(*seq), ..pb::ConversationChange::default() },
-        // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to this
-        // command.
-        _ => pb::ConversationChange { read: Some(*seq), ..pb::ConversationChange::default() },
-    };
-    rules::conversation_command(uid, channel, Kinds::Unspecified, MergeMode::IfPresent, change)
 }
 
 #[cfg(test)]
@@ -150,7 +181,7 @@ mod tests {
     fn recent_commands_can_be_confirmed_once() {
         let mut sent = SentCommands::default();
         assert!(sent.confirm((1, 1)).is_none());
-        for id in 1..=40 {
+        for id in 1..=MessageId::try_from(SENT_COMMANDS_MAX).unwrap() + 8 {
             sent.push(&command(id, "g____cmd"));
         }
         assert!(sent.confirm((8, 8)).is_none(), "forgotten after {SENT_COMMANDS_MAX} others");
@@ -159,31 +190,27 @@ mod tests {
     }
 
     #[test]
-    fn cursors_are_batched_and_written_once() {
-        let (mut acks, uid) = (CommandAcks::default(), Arc::from("u1"));
+    fn consecutive_confirmations_are_written_as_one_range() {
+        let mut acks = CommandAcks::default();
+        let uid = Arc::from("u1");
+        let seqs = |ranges: &[AckedRange]| -> Vec<_> {
+            ranges.iter().map(|range| range.seqs.first..=range.seqs.last).collect()
+        };
         assert!(acks.take_due(5).is_none());
-        for id in [7, 9, 8] {
+        for id in [7, 9, 3, 8] {
             acks.add(&uid, command(id, "g____cmd"));
         }
-        acks.add(&uid, command(3, "g"));
-        assert!(acks.take_due(1_000).is_none() && acks.take_due(1_000 + COMMAND_ACK_BATCH_MS - 1).is_none());
-        let mut due = acks.take_due(1_000 + COMMAND_ACK_BATCH_MS).expect("a second has passed");
-        due.sort_unstable();
-        let row = |command: pb::Command| match command.change {
-            Some(pb::command::Change::Conversation(c)) => {
-                (c.merge_mode(), c.channel.expect("a channel").id, c.read, c.commands)
-            }
-            other => unreachable!("{other:?}"),
-        };
-        let rows: Vec<_> = due.iter().map(to_cluster_command).map(row).collect();
-        assert_eq!(
-            rows,
-            [(MergeMode::IfPresent, "g".into(), Some(3), None), (MergeMode::IfPresent, "g".into(), None, Some(9))]
-        );
-        // The write failed, and a newer position was confirmed meanwhile.
-        acks.add(&uid, command(11, "g____cmd"));
+        assert!(acks.take_due(1_000).is_none());
+        assert!(acks.take_due(1_000 + COMMAND_ACK_BATCH_MS - 1).is_none());
+        let due = acks.take_due(1_000 + COMMAND_ACK_BATCH_MS).expect("a second has passed");
+        assert_eq!(seqs(&due), [3..=3, 7..=9]);
+        let stored = pb::Conversation { commands: 2, ..Default::default() };
+        assert!(due[0].to_position_command(&stored).is_some());
+        assert!(due[1].to_position_command(&stored).is_none(), "older commands wait");
+        // The write failed, and a newer command was confirmed meanwhile.
+        acks.add(&uid, command(10, "g____cmd"));
         acks.requeue(due);
-        assert_eq!(acks.take().into_iter().map(|(_, seq)| seq).max(), Some(11));
+        assert_eq!(seqs(&acks.take()), [3..=3, 7..=10]);
         assert!(acks.take_due(u64::MAX).is_none());
     }
 }

@@ -10,10 +10,10 @@ use wk_link::Delivery;
 use wk_link::sender::PoisonedItem;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{ClusterDataClient, InstanceRow, Table};
-use wk_types::features::LEVEL_CONVERSATIONS;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 use wk_types::{Bucket, Daemon, InstanceName};
 
-use super::command_acks::{self, CursorUpdates};
+use super::command_acks::AckedRange;
 use super::counters::update_metrics;
 use super::handler::PushWorker;
 use super::output::Links;
@@ -55,7 +55,7 @@ pub struct PushPool {
 #[derive(Debug)]
 pub enum Reply {
     /// Cursors in command channels that could not be written.
-    FailedCursorUpdates(CursorUpdates),
+    FailedAcks(Vec<AckedRange>),
     /// State of the messages that are due for a resend. `None`: the call has failed.
     CurrentMessages(Option<Vec<pb::CurrentMessage>>),
 }
@@ -115,7 +115,7 @@ impl PoolHandler for PushPool {
 
     fn on_reply(&mut self, reply: Reply, now: Now) {
         match reply {
-            Reply::FailedCursorUpdates(failed) => self.worker.command_acks.requeue(failed),
+            Reply::FailedAcks(failed) => self.worker.command_acks.requeue(failed),
             Reply::CurrentMessages(current) => self.worker.resend(current.as_deref(), now, &mut self.links),
         }
     }
@@ -141,7 +141,7 @@ impl PoolHandler for PushPool {
     fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {
         self.worker.process_queue(now, &mut self.links);
         if let Some(updates) = self.worker.command_acks.take_due(now.mono_ms) {
-            calls.push(Box::pin(write_cursors(self.cluster.clone(), updates).map(Reply::FailedCursorUpdates)));
+            calls.push(Box::pin(write_acks(self.cluster.clone(), updates).map(Reply::FailedAcks)));
         }
         if let Some(message_refs) = self.worker.resends_to_check() {
             let cluster = self.cluster.clone();
@@ -190,7 +190,7 @@ impl PoolHandler for PushPool {
                 sleep(TICK_INTERVAL).await;
             }
         }
-        let failed = write_cursors(self.cluster.clone(), self.worker.command_acks.take()).await;
+        let failed = write_acks(self.cluster.clone(), self.worker.command_acks.take()).await;
         if !failed.is_empty() {
             tracing::warn!(
                 positions = failed.len(),
@@ -200,15 +200,29 @@ impl PoolHandler for PushPool {
     }
 }
 
-/// Returns the updates that could not be written.
-async fn write_cursors(cluster: ClusterDataClient, updates: CursorUpdates) -> CursorUpdates {
+/// Returns the ranges that could not be written.
+async fn write_acks(cluster: ClusterDataClient, ranges: Vec<AckedRange>) -> Vec<AckedRange> {
     let mut failed = Vec::new();
-    // A cluster that does not support conversations yet cannot store cursors.
-    for chunk in updates.chunks(PROPOSE_COMMANDS_MAX).filter(|_| cluster.feature_level() >= LEVEL_CONVERSATIONS) {
-        if let Err(err) = cluster.propose(chunk.iter().map(command_acks::to_cluster_command).collect()).await {
+    // A cluster that does not support conversations yet cannot store confirmations.
+    for chunk in ranges.chunks(PROPOSE_COMMANDS_MAX).filter(|_| cluster.feature_level() >= LEVEL_CONVERSATIONS) {
+        if let Err(err) = write_ack_batch(&cluster, chunk).await {
             tracing::debug!(%err, "confirmations of commands are not saved yet");
             failed.extend_from_slice(chunk);
         }
     }
     failed
+}
+
+async fn write_ack_batch(cluster: &ClusterDataClient, ranges: &[AckedRange]) -> Result<(), wk_rpc::CallError> {
+    let commands: Vec<_> = if cluster.feature_level() >= LEVEL_CHAT_STATE {
+        ranges.iter().map(AckedRange::to_command).collect()
+    } else {
+        let stored = cluster.lookup(ranges.iter().map(AckedRange::conversation_query).collect()).await?;
+        ranges
+            .iter()
+            .zip(stored)
+            .filter_map(|(range, stored)| range.to_position_command(&stored.conversation?))
+            .collect()
+    };
+    if commands.is_empty() { Ok(()) } else { cluster.propose(commands).await.map(drop) }
 }

@@ -41,11 +41,8 @@ impl ChannelAdmin for ChannelAdminService {
             .collect();
         channels.sort_unstable();
         channels.dedup();
-        let member_change = MemberChange::from_commands(&commands);
-        let invalidate = |applied: bool| {
+        let invalidate = |member_change| {
             let (reply_tx, reply_rx) = oneshot::channel();
-            let member_change =
-                if applied || member_change == MemberChange::Unchanged { member_change } else { MemberChange::Unknown };
             self.inbox.push(Event::Control(Control::Invalidate(channels, member_change, reply_tx)));
             async { reply_rx.await.map_err(|_| stopping_error()) }
         };

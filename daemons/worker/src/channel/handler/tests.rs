@@ -12,6 +12,7 @@ use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
 use super::*;
 use crate::changes::members::MemberChange;
 use crate::channel::cursor_schedule::CursorScope;
+use crate::conversations::cluster::MemberHistory;
 use crate::types::PeerId;
 
 mod append;
@@ -51,7 +52,7 @@ struct FakeOutput {
     /// Id and receivers.
     events: Vec<(String, Vec<String>)>,
     lookups: Vec<(usize, Vec<pb::Query>)>,
-    member_loads: Vec<(usize, u32, pb::ListKey)>,
+    member_loads: Vec<(usize, u32, pb::ListKey, Option<pb::Position>)>,
     conversations: Vec<(usize, Vec<pb::Command>)>,
     appends: Vec<(usize, u32, Bytes)>,
     activated: Vec<u16>,
@@ -128,8 +129,14 @@ impl Output for FakeOutput {
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {
         self.lookups.push((request_id, queries));
     }
-    fn load_members(&mut self, channel_index: usize, epoch: u32, list: pb::ListKey) {
-        self.member_loads.push((channel_index, epoch, list));
+    fn load_members(
+        &mut self,
+        channel_index: usize,
+        epoch: u32,
+        list: pb::ListKey,
+        changes_after: Option<pb::Position>,
+    ) {
+        self.member_loads.push((channel_index, epoch, list, changes_after));
     }
     fn create_conversations(&mut self, request_id: usize, commands: Vec<pb::Command>) {
         self.conversations.push((request_id, commands));
@@ -355,12 +362,17 @@ impl Fixture {
     }
 
     fn respond_members(&mut self) -> &mut Self {
-        for (channel_index, epoch, list) in std::mem::take(&mut self.out.member_loads) {
+        for (channel_index, epoch, list, _) in std::mem::take(&mut self.out.member_loads) {
             let prefix = format!("member {} ", list.channel.expect("a channel").id);
             let mut members: Vec<String> =
                 self.cluster.rows.iter().filter_map(|row| row.strip_prefix(&prefix)).map(str::to_owned).collect();
             members.sort_unstable();
-            self.worker.on_members_loaded(channel_index, epoch, Some(members), self.now);
+            self.worker.on_members_loaded(
+                channel_index,
+                epoch,
+                Some(MemberHistory { members, changes: Vec::new() }),
+                self.now,
+            );
         }
         self.flush()
     }

@@ -435,12 +435,10 @@ fn only_master_devices_confirm_commands() {
         let master = conn(0, 1);
         let slave = conn(0, 2);
         let mut push = worker_with_master((master, "u1"), (slave, "u2"), &mut out);
-        for (id, flags) in [(first, command), (3, 0)] {
-            push.on_item(
-                channel_worker(),
-                item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])),
-                &mut out,
-            );
+        for (id, flags, channel_id) in [(first, command, "g1____cmd"), (3, 0, "g1"), (4, command, "g1")] {
+            let body = message(id, flags, ConnId::NONE, &["u1", "u2"]);
+            let deliver = wk_link::item::Deliver { channel_id, ..wk_link::item::Body::decode(&body).unwrap() };
+            push.on_item(channel_worker(), item(Kind::Deliver, 1, Encoder::default().encode(&deliver)), &mut out);
         }
         push.process_queue(at(0), &mut out);
         // A negative number stands for a RECVACK of the slave.
@@ -449,13 +447,14 @@ fn only_master_devices_confirm_commands() {
         push.command_acks
             .take()
             .into_iter()
-            .map(|((uid, channel), seq)| format!("{uid} {} {seq}", channel.id))
+            .map(|acked| format!("{} {} {}", acked.uid, acked.channel.id, acked.seqs.last))
             .collect::<Vec<_>>()
     };
-    assert_eq!(confirmed_by(first), ["u1 g1 9"]);
+    assert_eq!(confirmed_by(first), ["u1 g1____cmd 9"]);
     // A browser repeats the id rounded.
-    assert_eq!(confirmed_by(rounded), ["u1 g1 9"]);
+    assert_eq!(confirmed_by(rounded), ["u1 g1____cmd 9"]);
     assert!(confirmed_by(-first).is_empty() && confirmed_by(3).is_empty());
+    assert!(confirmed_by(4).is_empty(), "receiving a command in the chat itself is not reading");
 }
 
 #[test]

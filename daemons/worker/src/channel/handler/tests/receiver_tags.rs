@@ -8,6 +8,32 @@ use wk_proto::worker::v1::{Tag, TagsRequest};
 use super::*;
 use crate::channel::state::ReceiverTagState;
 
+fn change_after(seq: u32, joined: &[&str], left: &[&str]) -> pb::MemberChange {
+    let [joined, left] = [joined, left].map(|uids| uids.iter().map(|uid| (*uid).to_owned()).collect());
+    pb::MemberChange { channel: None, last_seq: seq, last_command_seq: seq, joined, left }
+}
+
+#[test]
+fn backlog_goes_to_the_members_at_the_time_of_each_message() {
+    let mut fixture = Fixture::new(Rules::default());
+    for id in 1..=4 {
+        fixture.send(id, "g1", GROUP, "api").flush().respond_lookups().respond_appends();
+    }
+    let (index, epoch, _, oldest) = fixture.out.member_loads.remove(0);
+    assert_eq!(oldest.map(|message| message.seq), Some(1));
+    // The read includes two changes. The worker is also told of the second, and of a third.
+    let changes = vec![change_after(1, &[], &["ben"]), change_after(2, &["ben", "eve"], &[])];
+    for change in [changes[1].clone(), change_after(3, &[], &["ann"])] {
+        fixture.worker.invalidate("g1", GROUP, &MemberChange::Known(change));
+    }
+    let members = ["ann", "ben", "eve"].map(String::from).into();
+    fixture.worker.on_members_loaded(index, epoch, Some(MemberHistory { members, changes }), fixture.now);
+    fixture.flush();
+    fixture.out.delivers.iter_mut().for_each(|deliver| deliver.2.sort_unstable());
+    let receivers: Vec<_> = fixture.out.delivers.iter().map(|deliver| deliver.2.join(" ")).collect();
+    assert_eq!(receivers, ["ann ben", "ann", "ann ben eve", "ben eve"]);
+}
+
 #[test]
 fn cached_tag_is_listed_until_invalidated() {
     let mut fixture = Fixture::new(Rules::default());
@@ -34,8 +60,8 @@ fn member_changes_update_tag_without_reload() {
         fixture.send(1, channel, GROUP, "api").run_until_idle();
     }
     for (id, change, expected) in [
-        (2, MemberChange::Joined(to_strings(&["u2", "u3"])), ["u1", "u2", "u3"].as_slice()),
-        (3, MemberChange::Left(to_strings(&["u1", "u9"])), &["u2", "u3"]),
+        (2, MemberChange::Known(change_after(1, &["u2", "u3"], &[])), ["u1", "u2", "u3"].as_slice()),
+        (3, MemberChange::Known(change_after(1, &[], &["u1", "u9"])), &["u2", "u3"]),
         (4, MemberChange::Unchanged, &["u2", "u3"]),
     ] {
         fixture.worker.invalidate("g1", GROUP, &change);
@@ -51,8 +77,8 @@ fn member_changes_update_tag_without_reload() {
     fixture.worker.invalidate("g1", GROUP, &MemberChange::Unknown);
     fixture.send(5, "g1", GROUP, "api").flush().respond_lookups().respond_appends();
     fixture.out.delivers.clear();
-    fixture.worker.invalidate("g1", GROUP, &MemberChange::Left(to_strings(&["u2"])));
-    fixture.worker.invalidate("g1", GROUP, &MemberChange::Joined(to_strings(&["u3"])));
+    fixture.worker.invalidate("g1", GROUP, &MemberChange::Known(change_after(1, &[], &["u2"])));
+    fixture.worker.invalidate("g1", GROUP, &MemberChange::Known(change_after(1, &["u3"], &[])));
     fixture.flush();
     assert_eq!(fixture.out.member_loads.len(), 1, "they are read once");
     fixture.respond_members().flush();
@@ -79,7 +105,11 @@ fn many_member_changes_rebuild_tag_once() {
     };
     let before = tag(&fixture);
     for chunk in members[1..].chunks(100) {
-        fixture.worker.invalidate("g1", GROUP, &MemberChange::Left(chunk.to_vec()));
+        fixture.worker.invalidate(
+            "g1",
+            GROUP,
+            &MemberChange::Known(pb::MemberChange { left: chunk.to_vec(), ..Default::default() }),
+        );
         fixture.flush();
         assert!(Arc::ptr_eq(&before, &tag(&fixture)), "nothing is done about it yet");
     }

@@ -79,7 +79,7 @@ pub async fn authenticate_user(
     check_ban(uid, &ban_row)
 }
 
-/// Checks a user in whose name a backend or a plugin asks. It is [`authenticate_user`] without the token.
+/// Checks a user in whose name a backend asks. It is [`authenticate_user`] without the token.
 ///
 /// # Errors
 /// [`ErrorCode::Banned`] or [`ErrorCode::Unavailable`].
@@ -158,7 +158,7 @@ pub async fn retain_readable(
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
         .into_iter();
-    conversations.retain(|_| may_read.next() == Some(true));
+    conversations.retain(|conversation| may_read.next() == Some(true) || conversation.removed.is_some());
     Ok(conversations)
 }
 

@@ -202,7 +202,7 @@ pub async fn create(node: &dyn Node, request: ChannelCreate) -> Result<Status, A
     };
     let mut commands = vec![target.put_command(&flags.to_row(old.as_ref()))];
     if request.reset == 1 && !target.is_person() {
-        commands.extend(target.prepare_member_reset(node, &members, FAILED).await?);
+        commands.extend(target.prepare_reset(node, pb::List::Subscribers, &members, FAILED).await?);
     }
     target.change_members(node, commands, pb::List::Subscribers, true, &members).await.map_err(to_api_error)?;
     Ok(Status::OK)
@@ -268,7 +268,7 @@ pub async fn add_subscribers(node: &dyn Node, request: SubscriberAdd) -> Result<
         commands.push(target.put_command(&flags.to_row(None)));
     }
     if request.reset == 1 {
-        commands.extend(target.prepare_member_reset(node, &members, "添加频道失败！").await?);
+        commands.extend(target.prepare_reset(node, pb::List::Subscribers, &members, "添加频道失败！").await?);
     }
     let result = target.change_members(node, commands, pb::List::Subscribers, true, &members).await;
     result.map_err(|err| internal_error("添加频道失败！", &err))?;
@@ -293,11 +293,7 @@ pub async fn clear_subscribers(node: &dyn Node, request: ClearListRequest) -> Re
     if request.channel_type == ChannelType::PERSON.0 {
         return Err(ApiError::bad_request("个人频道不支持此操作！"));
     }
-    const FAILED: &str = "移除所有订阅者失败！";
-    let target = ChannelTarget::new(&request.channel_id, request.channel_type)?;
-    let commands = target.prepare_member_reset(node, &[], FAILED).await?;
-    target.submit(node, commands).await.map_err(|err| internal_error(FAILED, &err))?;
-    Ok(Status::OK)
+    clear_list(node, &request, pb::List::Subscribers, "移除所有订阅者失败！").await
 }
 
 /// `POST /channel/blacklist_remove_all`.
@@ -329,8 +325,7 @@ async fn clear_list(
     error_text: &'static str,
 ) -> Result<Status, ApiError> {
     let target = ChannelTarget::new(&request.channel_id, request.channel_type)?;
-    target.submit(node, vec![target.clear_command(list)]).await.map_err(|err| internal_error(error_text, &err))?;
-    Ok(Status::OK)
+    write_list(node, target, list, ListOp::Set, Vec::new(), error_text).await
 }
 
 /// Kind of change to a deny or allow list.
@@ -398,7 +393,8 @@ async fn write_list(
     uids: Vec<String>,
     set_error_text: &'static str,
 ) -> Result<Status, ApiError> {
-    let commands = if op == ListOp::Set { vec![target.clear_command(list)] } else { Vec::new() };
+    let commands =
+        if op == ListOp::Set { target.prepare_reset(node, list, &uids, set_error_text).await? } else { Vec::new() };
     let error_text = if op == ListOp::Set { set_error_text } else { GENERIC_FAILURE };
     let result = target.change_members(node, commands, list, op != ListOp::Remove, &uids).await;
     result.map_err(|err| internal_error(error_text, &err))?;
@@ -425,9 +421,10 @@ pub async fn put_temp_members(node: &dyn Node, request: TemporaryMembers) -> Res
 /// Sets the members of a temporary channel (type 8). Such a channel delivers a command to a list of users.
 pub async fn set_temp_members(node: &dyn Node, channel_id: &str, members: &[String]) -> Result<(), ApiError> {
     let target = ChannelTarget::new(channel_id, ChannelType::TEMP.0)?;
-    let commands = vec![target.clear_command(pb::List::Subscribers)];
+    const FAILED: &str = "请求设置临时频道的订阅者失败！";
+    let commands = target.prepare_reset(node, pb::List::Subscribers, members, FAILED).await?;
     let result = target.change_members(node, commands, pb::List::Subscribers, true, members).await;
-    result.map_err(|err| internal_error("请求设置临时频道的订阅者失败！", &err))
+    result.map_err(|err| internal_error(FAILED, &err))
 }
 
 /// `GET /channel/whitelist`: all rows in key order. COMPAT: without an id the list is empty.

@@ -54,6 +54,8 @@ pub struct Config {
     /// `conversation.userMaxCount`: maximum number of conversations that a user sees. The ones with the newest messages
     /// are shown.
     pub conversations_max: usize,
+    /// `conversation.exact`.
+    pub exact_conversations: bool,
     /// `disableCMDMessageSync`: users get no offline commands.
     pub offline_commands_disabled: bool,
     /// `alerts`: receivers of alerts for operators.
@@ -176,6 +178,7 @@ impl Config {
             datasource_pulls: config.datasource.pull.clone(),
             before_send: wk_config::BeforeSend { secret: Vec::new(), ..config.hooks.before_send.clone() },
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
+            exact_conversations: config.conversation.exact,
             offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
             node: NodeId(config.cluster.node_id.id),

@@ -1,23 +1,24 @@
 //! Conversations of a user: the list, unread messages, and changes by the user (`docs/reference/http.md` §8).
 //!
-//! Only positions are stored. Unread messages are counted for each request. Positions only grow, and the larger one
-//! wins. Changes are therefore idempotent and may arrive in any order, so they go to the cluster directly.
+//! Only positions are stored. Unread messages are counted for each request.
 
+mod membership;
 mod permits;
+mod positions;
 pub mod readers;
+mod selection;
 mod sync;
 mod unread;
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::command::Change;
 use wk_rpc::CallError;
 use wk_types::channel::person_channel_id;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
 use crate::channel_log::ChannelView;
-use crate::dto::{ClearUnread, DeleteConversation, InternalChannel, SetUnread, Status};
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, GENERIC_FAILURE, internal_error};
+use crate::dto::InternalChannel;
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::infra::thread_pool::move_to_pool;
@@ -28,9 +29,10 @@ use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_chann
 use crate::node::{Node, NodeError};
 
 pub use permits::ReadPermits;
+pub use positions::{clear_unread, delete, delete_for_user, set_unread, set_unread_for_user};
 pub use readers::{count_readers, list_readers};
-pub use sync::{sync, sync_channels, sync_for_user, sync_messages};
-use unread::{ReadPosition, read_seq_for_unread};
+pub use sync::{sync, sync_channels, sync_messages};
+use unread::ReadPosition;
 
 const CHANNEL_EMPTY: &str = "channel_id or channel_type cannot be empty";
 const UID_EMPTY: &str = "uid cannot be empty";
@@ -46,12 +48,12 @@ pub struct ConversationEntry {
 
 impl ConversationEntry {
     pub fn position(&self) -> ReadPosition {
-        ReadPosition { read_seq: self.row.read, deleted_seq: self.row.deleted }
+        ReadPosition::from(&self.row)
     }
 
-    /// Time of the newest message, or of the conversation if there is no message. Unit: ms since 1970.
+    /// Time of the newest remaining message, or of the conversation in an unused channel. Unit: ms since 1970.
     fn time_ms(&self) -> i64 {
-        if self.head.last == 0 { self.row.updated_at_ms } else { self.head.last_ms }
+        if self.head.last == 0 { self.row.updated_at_ms } else { self.head.remaining_ms.unwrap_or(self.head.last_ms) }
     }
 }
 
@@ -110,6 +112,7 @@ impl<'a> ConversationPager<'a> {
         let mut newest = Vec::new();
         while let Some(mut rows) = self.next_page().await? {
             rows.retain(|(_, row)| is_chat(row));
+            membership::retain_entitled(self.node, self.uid, pb::Kinds::Chat, &mut rows, |(_, row)| Some(row)).await?;
             newest.extend(load_entries(self.node, self.uid, rows).await?);
             if !self.has_more || newest.len() / 2 > count {
                 newest.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
@@ -120,8 +123,8 @@ impl<'a> ConversationPager<'a> {
     }
 }
 
-/// Sends a sync request to the cluster daemon, and advances it to the next batch. Returns the entries of the reply;
-/// more follow while `request.after` is set.
+/// Sends a sync request to the cluster daemon, and advances it to the next batch. Returns the entries that the user
+/// may see. More follow while `request.after` is set.
 pub(crate) async fn next_sync_batch(
     node: &dyn Node,
     request: &mut pb::ConversationSyncRequest,
@@ -133,11 +136,15 @@ pub(crate) async fn next_sync_batch(
     let reply_bytes = |reply: &pb::ConversationSyncReply| {
         reply.entries.iter().filter_map(|entry| entry.recent.as_ref()).map(|recent| recent.records.len()).sum()
     };
-    let reply = memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await?;
+    let mut reply = memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await?;
     if reply.entries.len() > INLINE_CONVERSATIONS_MAX {
         move_to_pool().await;
     }
     request.after = reply.next;
+    membership::retain_entitled(node, &request.uid, request.kinds(), &mut reply.entries, |entry| {
+        entry.conversation.as_ref()
+    })
+    .await?;
     Ok(reply.entries)
 }
 
@@ -161,8 +168,7 @@ async fn load_entries(
     uid: &str,
     rows: Vec<(ChannelKey, pb::Conversation)>,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
-    let floor = |(_, row): &(ChannelKey, pb::Conversation)| row.read.max(row.deleted);
-    let heads = read_recent_messages(node, &rows, |row| head_query(uid, &row.0, floor(row)), 0).await?;
+    let heads = read_recent_messages(node, &rows, |(channel, row)| unread_query(node, uid, channel, row), 0).await?;
     let to_entry = |((channel, row), recent): (_, pb::RecentMessages)| ConversationEntry {
         channel,
         row,
@@ -177,6 +183,16 @@ pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadQuery 
         uid: uid.to_owned(),
         after_seq: floor,
         ..pb::HeadQuery::default()
+    }
+}
+
+/// Query for the head from which [`ReadPosition::unread_count`] counts.
+fn unread_query(node: &dyn Node, uid: &str, channel: &ChannelKey, row: &pb::Conversation) -> pb::HeadQuery {
+    pb::HeadQuery {
+        count_after_seq: Some(row.read.max(row.deleted)),
+        marked_seq: row.marked,
+        red_dot_only: node.has_exact_conversations(),
+        ..head_query(uid, channel, 0)
     }
 }
 
@@ -289,145 +305,8 @@ pub(crate) async fn newest_views(
     Ok((rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect(), has_more))
 }
 
-/// `POST /conversations/clearUnread`: marks all messages as read.
-pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Status, ApiError> {
-    check_uid(&request.uid, UID_EMPTY)?;
-    let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    advance_read_seq(node, &request.uid, &channel, 0, None, pb::MergeMode::Change).await.map(|_| Status::OK)
-}
-
-/// `POST /conversations/setUnread`: sets the number of unread messages, or the newest sequence that the user has seen.
-/// COMPAT: the number can only be lowered.
-pub async fn set_unread(node: &dyn Node, request: SetUnread) -> Result<Status, ApiError> {
-    check_uid(&request.uid, "UID cannot be empty")?;
-    let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    advance_read_seq(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::MergeMode::Change)
-        .await
-        .map(|_| Status::OK)
-}
-
-/// `POST /conversations/delete`: hides the conversation until there is a newer message.
-pub async fn delete(node: &dyn Node, request: DeleteConversation) -> Result<Status, ApiError> {
-    check_uid(&request.uid, "Uid cannot be empty")?;
-    let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    delete_for_user(node, &request.uid, &channel).await
-}
-
-/// Like [`delete`], for a channel that the user may read.
-pub async fn delete_for_user(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Result<Status, ApiError> {
-    let last_seq =
-        read_head_and_row(node, uid, channel, 0).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?.0.last;
-    let deletion = pb::ConversationChange {
-        deleted: Some(last_seq),
-        merge_mode: user_change_mode(channel).into(),
-        ..pb::ConversationChange::default()
-    };
-    if last_seq > 0 {
-        propose_change(node, uid, channel, deletion).await?;
-    }
-    Ok(Status::OK)
-}
-
-/// Like [`set_unread`], for a channel that the user may read. `seen_seq` has the meaning of `read_to_msg_seq`. Returns
-/// the number of unread messages if the read position has moved.
-pub async fn mark_read_for_user(
-    node: &dyn Node,
-    uid: &str,
-    ChannelView { channel, deleted_seq }: &ChannelView,
-    unread: i64,
-    seen_seq: Option<u32>,
-) -> Result<Option<u32>, ApiError> {
-    let Some(read_seq) = advance_read_seq(node, uid, channel, unread, seen_seq, user_change_mode(channel)).await?
-    else {
-        return Ok(None);
-    };
-    let query = pb::Query { kind: Some(pb::query::Kind::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
-    let head = lookup_all(node, vec![query])
-        .await
-        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
-        .pop()
-        .and_then(|response| response.head);
-    Ok(Some(ReadPosition { read_seq, deleted_seq: *deleted_seq }.unread_count(&head.unwrap_or_default())))
-}
-
-/// Whether a change by the user may create the conversation. In a personal chat it may, because the conversation may
-/// not be stored yet. In other channels, users get the conversation when they become members. In these channels a
-/// change must not create it, because the user may be leaving the channel at this moment.
-fn user_change_mode(channel: &ChannelKey) -> pb::MergeMode {
-    if channel.kind == ChannelType::PERSON { pb::MergeMode::Change } else { pb::MergeMode::IfPresent }
-}
-
 fn check_uid(uid: &str, error_text: &'static str) -> Result<(), ApiError> {
     if uid.is_empty() { Err(ApiError::bad_request(error_text)) } else { Ok(()) }
-}
-
-/// Moves the read position forward to `seen_seq`, or so that `unread` messages stay unread. Returns the new position if
-/// it has moved.
-async fn advance_read_seq(
-    node: &dyn Node,
-    uid: &str,
-    channel: &ChannelKey,
-    unread: i64,
-    seen_seq: Option<u32>,
-    merge_mode: pb::MergeMode,
-) -> Result<Option<u32>, ApiError> {
-    let unread_count = u32::try_from(unread.max(0)).unwrap_or(u32::MAX);
-    let (head, row) = read_head_and_row(node, uid, channel, unread_count)
-        .await
-        .map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
-    let read_seq = seen_seq.map_or_else(|| read_seq_for_unread(&head, unread), |seen_seq| seen_seq.min(head.last));
-    // If there is no conversation, `IfPresent` changes nothing.
-    let old_read_seq = row.as_ref().map_or(0, |row| row.read);
-    let has_moved = row.map_or(read_seq > 0 && merge_mode != pb::MergeMode::IfPresent, |row| {
-        read_seq > row.read.min(row.seen.unwrap_or(row.read))
-    });
-    if has_moved {
-        propose_change(
-            node,
-            uid,
-            channel,
-            pb::ConversationChange {
-                read: Some(read_seq),
-                merge_mode: merge_mode.into(),
-                ..pb::ConversationChange::default()
-            },
-        )
-        .await?;
-    }
-    Ok(has_moved.then_some(read_seq.max(old_read_seq)))
-}
-
-/// Reads the head of a channel and the user's conversation. The head also has the first sequence of the last
-/// `newest_count` messages. A command log appears empty: commands cannot be marked as read or deleted here.
-async fn read_head_and_row(
-    node: &dyn Node,
-    uid: &str,
-    channel: &ChannelKey,
-    newest_count: u32,
-) -> Result<(pb::Head, Option<pb::Conversation>), NodeError> {
-    if channel.is_cmd() {
-        return Ok((pb::Head::default(), None));
-    }
-    let head = pb::HeadQuery { newest_count, ..head_query("", channel, 0) };
-    let queries = vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }, conversation_query(uid, channel)];
-    let mut responses = lookup_all(node, queries).await?.into_iter();
-    let head = responses.next().and_then(|response| response.head).unwrap_or_default();
-    Ok((head, responses.next().and_then(|response| response.conversation)))
-}
-
-async fn propose_change(
-    node: &dyn Node,
-    uid: &str,
-    channel: &ChannelKey,
-    change: pb::ConversationChange,
-) -> Result<(), ApiError> {
-    // A user on the deny list still has the conversation for commands. This change must not enable it for ordinary
-    // messages again.
-    let kinds =
-        if change.merge_mode() == pb::MergeMode::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
-    let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(channel_ref(channel)), kinds, ..change };
-    let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };
-    node.propose(vec![command]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))
 }
 
 #[cfg(test)]

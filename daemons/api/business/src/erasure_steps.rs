@@ -390,7 +390,7 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
                 pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
             };
             services.node.propose(rows.iter().map(|(channel, _)| leave(channel)).collect()).await?;
-            deleted += rows.len() as u64;
+            deleted += rows.iter().filter(|(_, row)| row.membership() != pb::Membership::Left).count() as u64;
         }
     }
 }

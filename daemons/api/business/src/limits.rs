@@ -257,3 +257,6 @@ const _: () = assert!(
     ONLINE_UIDS_MAX * (wk_types::limits::ID_BYTES_MAX + 32) * 4 < wk_rpc::limits::MESSAGE_BYTES_MAX,
     "four connections of each user fit one answer"
 );
+/// An incremental sync also returns the changes of this time before its `version`. It covers the difference between the
+/// clocks of the nodes, and the time between the timestamp of a change and its commit.
+pub const SYNC_CLOCK_TOLERANCE: Duration = Duration::from_secs(5);

@@ -121,6 +121,10 @@ pub trait Node: Send + Sync + 'static {
     fn feature_level(&self) -> u32 {
         LEVEL_RETENTION
     }
+    /// Value of `conversation.exact`.
+    fn has_exact_conversations(&self) -> bool {
+        false
+    }
     /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was
     /// ever restored.
     fn content_epoch(&self) -> u64 {
@@ -177,6 +181,8 @@ pub trait Node: Send + Sync + 'static {
 pub struct LiveNode {
     /// Client of the cluster daemon.
     pub cluster_client: ClusterDataClient,
+    /// Value of `conversation.exact`.
+    pub exact_conversations: bool,
     /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
@@ -253,6 +259,10 @@ impl Node for LiveNode {
 
     fn feature_level(&self) -> u32 {
         self.cluster_client.feature_level()
+    }
+
+    fn has_exact_conversations(&self) -> bool {
+        self.exact_conversations
     }
 
     fn content_epoch(&self) -> u64 {

@@ -1,8 +1,9 @@
 //! Offline commands: command messages that are kept until their user fetches them (`docs/reference/semantics.md` §9).
 //!
 //! There is no queue. The waiting commands are those above the user's position in the command logs of the user's
-//! channels. Each response is stored as a *sync record*. An acknowledgement moves the user's positions to those of one
-//! record, so only commands that a device has received are acknowledged.
+//! channels, apart from those that the conversation skips. Each response is stored as a *sync record*. An
+//! acknowledgement moves the user's positions to those of one record, so only commands that a device has received are
+//! acknowledged.
 
 use futures_util::{StreamExt as _, stream};
 use wk_proto::cluster::v1 as pb;
@@ -11,7 +12,6 @@ use wk_types::ChannelKey;
 use wk_types::channel::CMD_SUFFIX;
 use wk_types::limits::ID_BYTES_MAX;
 
-use crate::access::{is_receiver_of, to_unavailable};
 use crate::conversations::{ReadPermits, next_sync_batch, with_channel_key};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
@@ -28,43 +28,15 @@ const LIMIT_DEFAULT: u64 = 200;
 
 /// `POST /message/sync`: returns the oldest commands without an acknowledgement, channel by channel.
 pub async fn sync(node: &dyn Node, permits: &ReadPermits, request: CommandSync) -> Result<Vec<MessageResp>, ApiError> {
-    sync_inner(node, permits, request, false).await
-}
-
-/// Like [`sync`], for requests of users: returns only commands of channels from which the user still receives. A stored
-/// conversation alone does not prove that.
-pub async fn sync_for_user(
-    node: &dyn Node,
-    permits: &ReadPermits,
-    request: CommandSync,
-) -> Result<Vec<MessageResp>, ApiError> {
-    sync_inner(node, permits, request, true).await
-}
-
-async fn sync_inner(
-    node: &dyn Node,
-    permits: &ReadPermits,
-    request: CommandSync,
-    check_membership: bool,
-) -> Result<Vec<MessageResp>, ApiError> {
     if request.uid.trim().is_empty() {
         return Err(ApiError::bad_request("用户uid不能为空！"));
     }
     let Ok(limit) = u64::try_from(request.limit) else { return Err(ApiError::bad_request("limit不能为负数！")) };
     let limit = if limit == 0 { LIMIT_DEFAULT } else { limit.min(SYNC_LIMIT_MAX) };
     let _permit = permits.acquire(&request.uid).await;
-    let mut pending = pending_command_channels(node, &request.uid)
+    let pending = pending_command_channels(node, &request.uid)
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    if check_membership {
-        let channels: Vec<_> =
-            pending.iter().map(|(channel, _)| ChannelKey::new(channel.routing_id(), channel.kind)).collect();
-        let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false)
-            .await
-            .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
-            .into_iter();
-        pending.retain(|_| is_receiver.next() == Some(true));
-    }
     let (messages, positions) =
         read_commands(node, pending, limit).await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     if !positions.is_empty() {
@@ -101,15 +73,18 @@ async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), Nod
     node.propose(vec![pb::Command { routing_id: uid, change: Some(change) }]).await
 }
 
-/// Finds the command logs with messages above the user's position. Returns each log with this position.
-async fn pending_command_channels(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
+/// Finds the command logs with messages above the user's position. Returns each log with its conversation.
+async fn pending_command_channels(
+    node: &dyn Node,
+    uid: &str,
+) -> Result<Vec<(ChannelKey, pb::Conversation)>, NodeError> {
     let kinds = pb::Kinds::Commands.into();
     let mut query = pb::ConversationSyncRequest { uid: uid.to_owned(), kinds, ..Default::default() };
     let mut pending = Vec::new();
     loop {
         let entries = next_sync_batch(node, &mut query).await?;
         for (channel, row) in entries.into_iter().filter_map(|entry| with_channel_key(entry.conversation?)) {
-            pending.push((ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands));
+            pending.push((ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row));
         }
         if query.after.is_none() {
             return Ok(pending);
@@ -121,12 +96,12 @@ async fn pending_command_channels(node: &dyn Node, uid: &str) -> Result<Vec<(Cha
 /// each log.
 async fn read_commands(
     node: &dyn Node,
-    pending: Vec<(ChannelKey, u32)>,
+    pending: Vec<(ChannelKey, pb::Conversation)>,
     limit: u64,
 ) -> Result<(Vec<MessageResp>, Vec<pb::Position>), NodeError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let read = |(channel, acked_seq): (ChannelKey, u32)| async move {
-        let page = history::read_oldest(node, &channel, u64::from(acked_seq) + 1, limit).await;
+    let read = |(channel, row): (ChannelKey, pb::Conversation)| async move {
+        let page = read_waiting(node, &channel, &row, limit).await;
         page.map(|page| (channel, page))
     };
     let mut pages = stream::iter(pending).map(read).buffered(COMMAND_LOG_CONCURRENCY);
@@ -150,4 +125,31 @@ async fn read_commands(
         messages.extend(page);
     }
     Ok((messages, positions))
+}
+
+/// Reads the oldest commands of one log that wait for the user, at most `limit`.
+async fn read_waiting(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    row: &pb::Conversation,
+    limit: usize,
+) -> Result<Vec<MessageResp>, NodeError> {
+    let mut waiting: Vec<MessageResp> = Vec::new();
+    let mut after_seq = row.commands;
+    let mut skipped = row.skipped_commands.iter();
+    loop {
+        let mut page = history::read_oldest(node, channel, u64::from(after_seq) + 1, limit - waiting.len()).await?;
+        // A page that ends before the next skipped range has reached a limit, or the end of the log.
+        let reached =
+            skipped.next().filter(|range| page.last().is_some_and(|last| last.message_seq >= range.first.into()));
+        page.retain(|message| reached.is_none_or(|range| message.message_seq < range.first.into()));
+        waiting.extend(page);
+        let bytes: usize = waiting.iter().map(|message| message.payload.len()).sum();
+        match reached {
+            Some(range) if range.last < u32::MAX && bytes < memory_budget::response_bytes_max() => {
+                after_seq = range.last
+            }
+            _ => return Ok(waiting),
+        }
+    }
 }

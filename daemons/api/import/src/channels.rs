@@ -13,7 +13,8 @@ use super::progress::Category;
 use super::responses::{Channel, SourceChannel};
 use super::run::{ImportError, ImportRun, try_for_each};
 use super::source::ListPosition;
-use super::users::{conversation_command, put_command, to_internal_id};
+use super::target::conversation_command;
+use super::users::{put_command, to_internal_id};
 
 impl ImportRun {
     /// Imports all channels that have a row in the old server's channel table.

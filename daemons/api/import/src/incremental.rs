@@ -19,7 +19,8 @@ use super::progress::Category;
 use super::responses::{Channel, Device, ListPage, Message, SourceChannel, User};
 use super::run::{ImportError, ImportRun, try_for_each};
 use super::source::{ListPosition, SourceError};
-use super::users::{conversation_command, put_command, to_internal_id};
+use super::target::conversation_command;
+use super::users::{put_command, to_internal_id};
 use crate::limits::{IMPORT_SCAN_MESSAGES_MAX, IMPORT_SCAN_PAGE_SIZE};
 
 /// Overlap with the last run: clocks of the old cluster may differ, and a message is stored after it has received its

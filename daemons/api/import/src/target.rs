@@ -165,7 +165,8 @@ impl Target {
     pub(super) async fn read_members(&self, list: &pb::ListKey) -> Result<HashSet<String>, TargetError> {
         let (mut members, mut after) = (HashSet::new(), String::new());
         loop {
-            let request = pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS };
+            let request =
+                pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
             let page = self.with_retries(|| self.cluster.scan_list(request.clone())).await?;
             let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
             members.extend(page.members.into_iter().map(|member| member.uid));
@@ -184,6 +185,12 @@ impl Target {
         let routing_id =
             list.channel.as_ref().map_or_else(String::new, |channel| strip_cmd_suffix(&channel.id).to_owned());
         for chunk in members.chunks(MEMBERS_PER_CHANGE_MAX) {
+            // An import bypasses the owner of the channel, which may have recorded these users as members.
+            if !is_add && list.list() == pb::List::Subscribers {
+                let merge_mode = pb::MergeMode::Leave.into();
+                let leave = pb::ConversationChange { channel: list.channel.clone(), merge_mode, ..Default::default() };
+                self.write(&Vec::from_iter(chunk.iter().map(|uid| conversation_command(uid, leave.clone())))).await?;
+            }
             let change = pb::ListChange { list: Some(list.clone()), members: chunk.to_vec() };
             let change = if is_add { Change::Add(change) } else { Change::Remove(change) };
             self.write(&[pb::Command { routing_id: routing_id.clone(), change: Some(change) }]).await?;
@@ -332,4 +339,9 @@ pub(super) fn import_request_after(channel: &pb::ChannelRef, head: ChannelHead) 
         after_id: head.message_id,
         ..pb::ImportRequest::default()
     }
+}
+
+pub(super) fn conversation_command(uid: &str, change: pb::ConversationChange) -> pb::Command {
+    let change = pb::ConversationChange { uid: uid.to_owned(), ..change };
+    pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }

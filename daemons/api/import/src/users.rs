@@ -24,6 +24,7 @@ use super::progress::Category;
 use super::responses::{Conversation, Device, ListPage, Node, Plugin, PluginBinding, SyncedConversation, User};
 use super::run::{ImportError, ImportRun, try_for_each};
 use super::source::{ListPosition, SourceError};
+use super::target::conversation_command;
 use crate::limits::{IMPORT_PAGE_SIZE, IMPORT_RESPONSE_BYTES_MAX};
 
 const ID_TOO_LONG: &str = "ids that are longer than this server takes (512 bytes)";
@@ -397,11 +398,6 @@ fn empty_if_missing<T>(response: Result<Option<Vec<T>>, SourceError>) -> Result<
 
 pub(super) fn put_command(routing_id: &str, key: pb::RowKey, value: Vec<u8>) -> pb::Command {
     pb::Command { routing_id: routing_id.to_owned(), change: Some(Change::Put(pb::PutRow { key: Some(key), value })) }
-}
-
-pub(super) fn conversation_command(uid: &str, change: pb::ConversationChange) -> pb::Command {
-    let change = pb::ConversationChange { uid: uid.to_owned(), ..change };
-    pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
 /// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a

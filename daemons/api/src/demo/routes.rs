@@ -145,8 +145,14 @@ async fn read_up_to(
     RequestedChannel { channel_id, channel_type }: RequestedChannel,
     user: &DemoUser,
 ) -> HandlerResult {
-    let request =
-        SetUnread { uid, channel_id, channel_type, unread: 0, read_to_msg_seq: user.param("to").parse().ok() };
+    let request = SetUnread {
+        mark_unread: false,
+        uid,
+        channel_id,
+        channel_type,
+        unread: 0,
+        read_to_msg_seq: user.param("to").parse().ok(),
+    };
     Ok(json_response(StatusCode::OK, &conversations::set_unread(&*demo.api.node, request).await?))
 }
 

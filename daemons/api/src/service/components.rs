@@ -125,6 +125,7 @@ impl Components {
         let node: Arc<dyn Node> = Arc::new(LiveNode {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
+            exact_conversations: config.exact_conversations,
             owners,
             id_allocator,
             links,

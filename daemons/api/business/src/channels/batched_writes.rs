@@ -59,7 +59,12 @@ impl ChannelTarget<'_> {
         let mut has_other_members = false;
         let mut after = String::new();
         loop {
-            let request = pb::ScanRequest { list: Some(self.list_key(list)), after, limit: SCAN_PAGE_MEMBERS };
+            let request = pb::ScanRequest {
+                list: Some(self.list_key(list)),
+                after,
+                limit: SCAN_PAGE_MEMBERS,
+                changes_after: None,
+            };
             let page = node.scan_list(request).await?;
             let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
             for member in page.members {

@@ -1,4 +1,4 @@
-//! Reads whole lists of users, and removes all members of a channel.
+//! Reads whole lists of users, and empties them.
 
 use std::collections::HashSet;
 
@@ -11,28 +11,35 @@ use crate::limits::{MEMBERS_PER_CHANGE_MAX, SCAN_PAGE_MEMBERS};
 use crate::node::Node;
 
 impl ChannelTarget<'_> {
-    /// Returns the commands that empty the member list. The caller then adds `retained` again. All other members are
-    /// also removed by uid, so that the channel disappears from their conversations. If there are too many for one
-    /// change, this function removes them itself, and the returned command only clears the list.
-    pub(super) async fn prepare_member_reset(
+    /// Returns the commands that empty a list. The caller then adds `retained` again, in the same change. If the users
+    /// do not fit into one change, this function removes the others itself and returns no command, so that the retained
+    /// users are never missing from the list.
+    pub(super) async fn prepare_reset(
         self,
         node: &dyn Node,
+        list: pb::List,
         retained: &[String],
         error_text: &'static str,
     ) -> Result<Vec<pb::Command>, ApiError> {
-        let members = read_list(node, pb::List::Subscribers, self.id, self.kind.0, error_text).await?;
+        // No conversation depends on these lists.
+        if self.is_person() || list == pb::List::Allow {
+            return Ok(vec![self.clear_command(list)]);
+        }
+        let members = read_list(node, list, self.id, self.kind.0, error_text).await?;
         let retained: HashSet<&str> = retained.iter().map(String::as_str).collect();
         let to_remove: Vec<String> =
             members.into_iter().map(|member| member.uid).filter(|uid| !retained.contains(&**uid)).collect();
         let mut commands = Vec::new();
         if to_remove.len() + retained.len() > MEMBERS_PER_CHANGE_MAX {
-            let result = self.change_members(node, Vec::new(), pb::List::Subscribers, false, &to_remove).await;
-            result.map_err(|err| internal_error(error_text, &err))?;
-        } else if !to_remove.is_empty() {
-            let change = pb::ListChange { list: Some(self.list_key(pb::List::Subscribers)), members: to_remove };
+            let result = self.change_members(node, Vec::new(), list, false, &to_remove).await;
+            return result.map(|()| commands).map_err(|err| internal_error(error_text, &err));
+        }
+        // UNTIL 0.7: a worker of 0.5 changes only the conversations of users who are removed by name.
+        if !to_remove.is_empty() {
+            let change = pb::ListChange { list: Some(self.list_key(list)), members: to_remove };
             commands.push(self.command(Change::Remove(change)));
         }
-        commands.push(self.clear_command(pb::List::Subscribers));
+        commands.push(self.clear_command(list));
         Ok(commands)
     }
 }
@@ -52,7 +59,8 @@ pub async fn read_list(
     let mut members: Vec<pb::Member> = Vec::new();
     loop {
         let after = members.last().map_or_else(String::new, |member| member.uid.clone());
-        let request = pb::ScanRequest { list: Some(target.list_key(list)), after, limit: SCAN_PAGE_MEMBERS };
+        let request =
+            pb::ScanRequest { list: Some(target.list_key(list)), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
         let page = node.scan_list(request).await.map_err(|err| internal_error(error_text, &err))?;
         let more = page.more && !page.members.is_empty();
         members.extend(page.members);

@@ -8,7 +8,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::channel::{Recipients, recipients};
 use wk_types::{ChannelKey, ChannelType};
 
-use super::{ReadPosition, head_query, is_chat, read_recent_messages};
+use super::{ReadPosition, head_query, is_chat, read_recent_messages, unread_query};
 use crate::access::authorize_write;
 use crate::channel_log::resolve_channel_strict;
 use crate::dto::{CountReaders, MessageReadCount, Reader, ReaderCounts, ReaderPage};
@@ -156,7 +156,9 @@ async fn scan_members(
         Recipients::Members(embedded_uid) => embedded_uid,
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(channel)) };
-    let reply = node.scan_list(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit }).await?;
+    let reply = node
+        .scan_list(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit, changes_after: None })
+        .await?;
     let uids = reply.members.into_iter().map(|member| member.uid).collect();
     Ok((insert_embedded_uid(uids, embedded_uid.filter(|embedded_uid| *embedded_uid > after), reply.more), reply.more))
 }
@@ -188,15 +190,18 @@ async fn read_positions(
     let last_seq = responses.next().map_or(0, |response| u32::try_from(response.number).unwrap_or(u32::MAX));
     let rows: Vec<(String, Option<pb::Conversation>)> =
         uids.into_iter().zip(responses.map(|response| response.conversation.filter(is_chat))).collect();
-    let floor = |row: &Option<pb::Conversation>| row.as_ref().map_or(last_seq, |row| row.read.max(row.deleted));
-    let heads = read_recent_messages(node, &rows, |(uid, row)| head_query(uid, channel, floor(row)), 0).await?;
+    let to_query = |(uid, row): &(String, Option<pb::Conversation>)| match row {
+        Some(row) => unread_query(node, uid, channel, row),
+        None => head_query(uid, channel, last_seq),
+    };
+    let heads = read_recent_messages(node, &rows, to_query, 0).await?;
     let to_reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::RecentMessages)| {
         let head = recent.head.unwrap_or_default();
         Reader {
             online: online.as_ref().map(|online| online.contains(&uid).into()),
             read_to_msg_seq: row.as_ref().map(|row| read_receipt_seq(row, &head)),
             joined_after_msg_seq: row.as_ref().map(|row| row.joined).filter(|joined| *joined > 0),
-            unread: row.map(|row| ReadPosition { read_seq: row.read, deleted_seq: row.deleted }.unread_count(&head)),
+            unread: row.map(|row| ReadPosition::from(&row).unread_count(&head)),
             uid,
         }
     };

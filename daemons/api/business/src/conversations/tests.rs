@@ -5,7 +5,10 @@ use wk_testkit::model::{ConversationModel, ConversationView};
 
 use super::*;
 use crate::direct_node::fixtures::{TestNode, group, test_node};
-use crate::dto::{Blob, CommandSync, CommandSyncAck, Conversation, ConversationSync, SyncByChannelsRequest, decode};
+use crate::dto::{
+    Blob, ClearUnread, CommandSync, CommandSyncAck, Conversation, ConversationSync, DeleteConversation, SetUnread,
+    Status, SyncByChannelsRequest, decode,
+};
 use crate::limits::{SYNC_BYTES_MAX, SYNC_CHANNELS_MAX};
 use crate::offline_commands;
 
@@ -109,15 +112,22 @@ impl Harness {
                     read,
                     commands,
                     merge_mode,
+                    membership: pb::Membership::Member.into(),
                     ..Default::default()
                 };
                 self.cluster.change_conversation(uid, channel, change);
             }
             Step::Leave(user, channel) => {
+                let commands = Some(self.cluster.last_seq(&ConversationModel::command_channel(&channels[channel])));
                 self.cluster.change_conversation(
                     USERS[user],
                     &channels[channel],
-                    pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..Default::default() },
+                    pb::ConversationChange {
+                        merge_mode: pb::MergeMode::Leave.into(),
+                        membership: pb::Membership::Left.into(),
+                        commands,
+                        ..Default::default()
+                    },
                 );
                 self.model.leave(USERS[user], &channels[channel]);
             }
@@ -136,6 +146,7 @@ impl Harness {
                             channel_type,
                             unread: unread.into(),
                             read_to_msg_seq: None,
+                            mark_unread: false,
                         };
                         set_unread(&self.cluster, request).await
                     }
@@ -274,6 +285,7 @@ async fn sync_channels_returns_every_requested_channel() {
             read: Some(1),
             deleted: Some(2),
             merge_mode: pb::MergeMode::Change.into(),
+            membership: pb::Membership::Member.into(),
             ..Default::default()
         },
     );
@@ -312,7 +324,7 @@ async fn sync_channels_limits_the_channel_count() {
 }
 
 #[tokio::test]
-async fn delete_creates_no_conversation_for_non_member() {
+async fn delete_and_read_create_no_conversation_for_non_member() {
     let mut harness = Harness::new(0);
     harness.send("u2", &group("a"));
     let request = DeleteConversation { uid: "u1".into(), channel_id: "a".into(), channel_type: 2 };
@@ -320,7 +332,7 @@ async fn delete_creates_no_conversation_for_non_member() {
     assert_eq!(listed_channels(&harness, "u1").await, []);
     let request = ClearUnread { uid: "u1".into(), channel_id: "a".into(), channel_type: 2, message_seq: 0 };
     assert_eq!(clear_unread(&harness.cluster, request).await, Ok(Status::OK));
-    assert_eq!(listed_channels(&harness, "u1").await, [InternalChannel { channel_id: "a".into(), channel_type: 2 }]);
+    assert_eq!(listed_channels(&harness, "u1").await, []);
 }
 
 async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
@@ -331,6 +343,8 @@ async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
 async fn set_unread_by_seq_leaves_newer_messages_unread() {
     let (cluster, channel) = (test_node(0), group("a"));
     (0..3).for_each(|_| cluster.store_message(&channel, "u1"));
+    let target = crate::channels::ChannelTarget::new_unvalidated("a", 2);
+    target.change_members(&cluster, Vec::new(), pb::List::Subscribers, true, &["u2".into()]).await.unwrap();
     for (seen_seq, read) in
         [(Some(0), None), (Some(2), Some(2)), (Some(1), Some(2)), (Some(99), Some(3)), (None, Some(3))]
     {
@@ -340,6 +354,7 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
             channel_type: 2,
             unread: 0,
             read_to_msg_seq: seen_seq,
+            mark_unread: false,
         };
         assert_eq!(set_unread(&cluster, request).await, Ok(Status::OK));
         let row = lookup_all(&cluster, vec![conversation_query("u2", &channel)]).await.unwrap().remove(0).conversation;
@@ -351,9 +366,13 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
 async fn mark_read_returns_unread_count_only_if_position_moved() {
     let (cluster, person_channel) =
         (test_node(0), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
-    (0..5).for_each(|_| cluster.store_message(&person_channel, "ben"));
-    let view = ChannelView { channel: person_channel, deleted_seq: 2 };
-    let read = async |unread, seen_seq| mark_read_for_user(&cluster, "ann", &view, unread, seen_seq).await.unwrap();
+    (0..2).for_each(|_| cluster.store_message(&person_channel, "ben"));
+    delete_for_user(&cluster, "ann", &person_channel).await.unwrap();
+    (0..3).for_each(|_| cluster.store_message(&person_channel, "ben"));
+    let read = async |unread, read_to_msg_seq| {
+        let request = SetUnread { uid: "ann".into(), unread, read_to_msg_seq, ..SetUnread::default() };
+        set_unread_for_user(&cluster, &person_channel, &request).await.unwrap()
+    };
     assert_eq!([read(0, Some(1)).await, read(0, Some(1)).await], [Some(3), None], "what was deleted is not unread");
     assert_eq!([read(1, None).await, read(4, None).await, read(0, None).await], [Some(1), None, Some(0)]);
 }
@@ -364,8 +383,12 @@ async fn mark_read_returns_unread_count_only_if_position_moved() {
 async fn later_page_omits_command_only_conversations() {
     let harness = Harness::new(0);
     let change = |channel: &str, merge_mode: pb::MergeMode, kinds: pb::Kinds| {
-        let change =
-            pb::ConversationChange { merge_mode: merge_mode.into(), kinds: kinds.into(), ..Default::default() };
+        let change = pb::ConversationChange {
+            merge_mode: merge_mode.into(),
+            kinds: kinds.into(),
+            membership: pb::Membership::Member.into(),
+            ..Default::default()
+        };
         harness.cluster.change_conversation("u1", &group(channel), change);
     };
     for channel in ["a", "b"] {
@@ -388,6 +411,7 @@ async fn later_page_omits_command_only_conversations() {
 fn join_with_message(harness: &Harness, channel: &str, read: u32) {
     let change = pb::ConversationChange {
         merge_mode: pb::MergeMode::Join.into(),
+        membership: pb::Membership::Member.into(),
         kinds: pb::Kinds::Both.into(),
         read: Some(read),
         ..Default::default()
@@ -407,6 +431,7 @@ async fn newest_conversations_are_listed_beyond_the_limit() {
     for index in 0..CONVERSATIONS_MAX {
         let change = pb::ConversationChange {
             merge_mode: pb::MergeMode::Join.into(),
+            membership: pb::Membership::Member.into(),
             kinds: pb::Kinds::Both.into(),
             ..Default::default()
         };
@@ -432,7 +457,7 @@ async fn unread_filter_applies_before_paging() {
             only_unread,
             ..ConversationSync::default()
         };
-        channel_ids(sync_for_user(&harness.cluster, &harness.permits, 1000, request).await.unwrap()).concat()
+        channel_ids(sync(&harness.cluster, &harness.permits, 1000, request).await.unwrap()).concat()
     };
     // Two devices read their lists at the same time.
     assert_eq!(

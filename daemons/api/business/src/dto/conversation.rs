@@ -15,7 +15,8 @@ request! {
         /// If this equals `uid`, all messages have the `channel_id` of their conversation, including those that the
         /// user has received.
         login_uid: String,
-        /// Above 0: only conversations with messages that were not read.
+        /// Above 0: only conversations with messages that were not read. With `conversation.exact`, send the largest
+        /// `version` of earlier responses, to also get the conversations whose state has changed since.
         version: i64 as "int64",
         /// Last sequence that the client has of each channel: entries `channel:type:sequence`, separated by `|`.
         last_msg_seqs: String,
@@ -30,6 +31,9 @@ request! {
         page: i64,
         /// Conversations on a page, at most 500. 0 means 100.
         page_size: i64,
+        /// With `conversation.exact` and a `version`: also return conversations that were deleted or left, with
+        /// `removed`.
+        include_removed: bool,
     }
 }
 
@@ -135,10 +139,12 @@ request! {
         /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Number of messages that stay unread. It can only be lowered.
+        /// Number of messages that stay unread. Without `mark_unread`, it can only be lowered.
         unread: i64,
         /// Newest sequence that the user has seen. If it is set, `unread` is ignored, and newer messages stay unread.
         read_to_msg_seq: Option<u32>,
+        /// With `conversation.exact`: the number of unread messages may also rise. Read receipts stay.
+        mark_unread: bool,
     }
 }
 
@@ -186,7 +192,7 @@ request! {
 }
 
 /// One conversation of a user.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct Conversation {
     /// Channel; for type 1 the other user.
     pub channel_id: String,
@@ -204,10 +210,24 @@ pub struct Conversation {
     pub offset_msg_seq: i64,
     /// Newest sequence that counts as read.
     pub readed_to_msg_seq: u32,
-    /// Time of the newest message, or of the conversation if there is no message. Unit: ns since 1970.
+    /// Time of the newest message, or of the conversation if there is no message. In `/conversation/sync` with
+    /// `conversation.exact`: time of the sync. Unit: ns since 1970.
     pub version: i64,
     /// Newest messages, newest first.
     pub recents: Vec<MessageResp>,
+    /// Only with `include_removed`: the app should remove this conversation from its list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(inline, nullable = false)]
+    pub removed: Option<Removal>,
+}
+
+/// `deleted`: the user has deleted the conversation, or no message is left. `left`: the user was removed from the
+/// channel, or put on its deny list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Removal {
+    Deleted,
+    Left,
 }
 
 /// A channel by its internal id.

@@ -122,6 +122,19 @@ impl Decode for String {
     }
 }
 
+/// Also accepts 0 and 1, which the original's flags use.
+impl Decode for bool {
+    fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
+        match node {
+            Node::Null => {}
+            Node::Bool(value) => *self = value,
+            Node::Number(text) if matches!(&*text, "0" | "1") => *self = &*text == "1",
+            other => return Err(field_path.mismatch(&other, "bool")),
+        }
+        Ok(())
+    }
+}
+
 macro_rules! integers {
     ($($ty:ty => $go:literal;)*) => {$(
         impl Decode for $ty {

@@ -58,7 +58,12 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
     let (mut activity, mut after) = (Activity::new(), String::new());
     loop {
         let page = node
-            .scan_list(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE_SIZE })
+            .scan_list(pb::ScanRequest {
+                list: Some(open_streams_key()),
+                after,
+                limit: IDLE_STREAMS_PAGE_SIZE,
+                changes_after: None,
+            })
             .await?;
         let mut client_msg_nos: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
         let Some(last) = client_msg_nos.last().cloned() else { return Ok(activity) };

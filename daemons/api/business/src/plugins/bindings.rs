@@ -37,8 +37,12 @@ pub async fn update(node: &dyn Node, request: PluginBindingRequest) -> Result<St
 pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>, NodeError> {
     let (mut found, mut after) = (Vec::new(), Binding::member_prefix(uid));
     loop {
-        let request =
-            pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
+        let request = pb::ScanRequest {
+            list: Some(Binding::list_key()),
+            after: after.clone(),
+            limit: SCAN_PAGE_MEMBERS,
+            changes_after: None,
+        };
         let page = node.scan_list(request).await?;
         let bindings = page.members.iter().filter_map(|member| Binding::parse(&member.uid));
         let count_before = found.len();
@@ -54,8 +58,12 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
 pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<PluginBinding>, ApiError> {
     let (mut found, mut after) = (Vec::new(), if uid.is_empty() { String::new() } else { Binding::member_prefix(uid) });
     loop {
-        let request =
-            pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
+        let request = pb::ScanRequest {
+            list: Some(Binding::list_key()),
+            after: after.clone(),
+            limit: SCAN_PAGE_MEMBERS,
+            changes_after: None,
+        };
         let page = node.scan_list(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
         let Some(last) = page.members.last().map(|member| member.uid.clone()) else { break };
         let bindings = page.members.into_iter().filter_map(|member| Some((Binding::parse(&member.uid)?, member)));

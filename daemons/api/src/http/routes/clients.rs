@@ -22,8 +22,8 @@ use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
     Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
-    ListUpdatesRequest, MessageResp, MessageSearch, MessageSend, MessageSync, MessageUpdate, RequestedChannel,
-    SendHeader, SetUnread, Status,
+    ListUpdatesRequest, MessageResp, MessageSearch, MessageSend, MessageSync, MessageUpdate, SendHeader, SetUnread,
+    Status,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, ErrorCode};
@@ -213,8 +213,7 @@ pub(super) async fn sync_conversations(
         page_size: clamp_page_size(params.page_size),
         ..params
     };
-    let found =
-        conversations::sync_for_user(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
+    let found = conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
     if let Some(puller) = &api.member_puller {
         let channels: Vec<_> = found
             .iter()
@@ -295,7 +294,7 @@ pub(super) async fn clear_unread(
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let ClearUnread { channel_id, channel_type, .. } = parse_body(&body).await?;
-    read_up_to(&api, &uid, RequestedChannel { channel_id, channel_type }, 0, None).await
+    move_read_position(&api, SetUnread { uid, channel_id, channel_type, ..SetUnread::default() }).await
 }
 
 pub(super) async fn set_unread(
@@ -303,33 +302,22 @@ pub(super) async fn set_unread(
     Extension(AuthUser(uid)): Extension<AuthUser>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
-    let SetUnread { channel_id, channel_type, unread, read_to_msg_seq, .. } = parse_body(&body).await?;
-    read_up_to(&api, &uid, RequestedChannel { channel_id, channel_type }, unread, read_to_msg_seq).await
+    let params: SetUnread = parse_body(&body).await?;
+    move_read_position(&api, SetUnread { uid, ..params }).await
 }
 
 /// Moves the read position, and notifies all devices of the user.
-async fn read_up_to(
-    api: &Api,
-    uid: &str,
-    channel: RequestedChannel,
-    unread: i64,
-    read_seq: Option<u32>,
-) -> HandlerResult {
-    let view = authorize_channel_read(api, uid, &channel.channel_id, channel.channel_type).await?;
-    if let Some(unread) = conversations::mark_read_for_user(&*api.node, uid, &view, unread, read_seq).await? {
-        notify_devices(api, uid, &channel, unread).await;
+async fn move_read_position(api: &Api, request: SetUnread) -> HandlerResult {
+    let view = authorize_channel_read(api, &request.uid, &request.channel_id, request.channel_type).await?;
+    if let Some(unread) = conversations::set_unread_for_user(&*api.node, &view.channel, &request).await? {
+        notify_devices(api, &request, unread).await;
     }
     ok(&Status::OK)
 }
 
 /// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads
 /// its conversations when it reconnects.
-async fn notify_devices(
-    api: &Api,
-    uid: &str,
-    RequestedChannel { channel_id, channel_type }: &RequestedChannel,
-    unread: u32,
-) {
+async fn notify_devices(api: &Api, SetUnread { uid, channel_id, channel_type, .. }: &SetUnread, unread: u32) {
     let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
     let command = serde_json::json!({ "type": COMMAND_PAYLOAD_TYPE, "cmd": "unreadClear", "param": param });
     let request = MessageSend {
@@ -400,7 +388,7 @@ pub(super) async fn sync_commands(
         return ok::<[MessageResp; 0]>(&[]);
     }
     let params: CommandSync = parse_body(&body).await?;
-    ok(&offline_commands::sync_for_user(
+    ok(&offline_commands::sync(
         &*api.node,
         &api.read_permits,
         CommandSync { uid, limit: clamp_page_size(params.limit), ..params },

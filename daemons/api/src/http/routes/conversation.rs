@@ -50,7 +50,7 @@ pub(super) async fn clear_unread(State(api): State<Api>, Utf8Body(body): Utf8Bod
     ok(&conversations::clear_unread(&*api.node, parse_body(&body).await?).await?)
 }
 
-/// Sets how many messages are unread; the number can only be lowered.
+/// Sets how many messages are unread. Without `mark_unread`, the number can only be lowered.
 #[utoipa::path(post, path = "/conversations/setUnread", tag = "conversation", request_body = SetUnread,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn set_unread(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {

@@ -193,9 +193,9 @@ impl Node for FakeNode {
         let member = |uid: &str| pb::Member { uid: uid.into(), created_at_ms: 0, updated_at_ms };
         // Two pages of one member each.
         Ok(if request.after.is_empty() {
-            pb::ScanReply { members: vec![member("u1")], more: true }
+            pb::ScanReply { members: vec![member("u1")], more: true, changes: Vec::new() }
         } else {
-            pb::ScanReply { members: vec![member("u2")], more: false }
+            pb::ScanReply { members: vec![member("u2")], more: false, changes: Vec::new() }
         })
     }
 

@@ -99,7 +99,7 @@ SCENARIOS: dict[str, list[Step]] = {
             {"body.0.last_msg_seq": 2, "body.0.recents.1.message_seq": 1, "body.1": None},
         ),
         act("clearUnread", "leaver_u", "leaver_g", 2),
-        expect(sync("leaver_u"), {"body.0.unread": 0, "body.0.readed_to_msg_seq": 2, "body.1": None}),
+        expect(sync("leaver_u"), {"status": 200, "body": []}),
         post("/channel/subscriber_add", {"channel_id": "leaver_g", "channel_type": 2, "subscribers": ["leaver_u"]}),
         message("leaver_g", 2, "welcome back", "leaver_v"),
         expect(sync("leaver_u", only_unread=1), {"body.0.unread": 1, "body.0.recents.0.message_seq": 3, "body.0.recents.1": None}),

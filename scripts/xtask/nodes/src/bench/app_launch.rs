@@ -26,6 +26,8 @@ const HISTORY_MESSAGES: usize = 15;
 const REQUESTS: u64 = 200;
 /// Groups whose history is read when an app is opened.
 const HISTORY_REQUESTS: f64 = 3.0;
+/// With `conversation.exact`, a sync repeats the changes of 5 s before its version. The caches round to seconds.
+const SYNC_OVERLAP: Duration = Duration::from_secs(6);
 /// Duration of the measurement of an idle server.
 const IDLE_TIME: Duration = Duration::from_secs(3);
 
@@ -147,11 +149,12 @@ impl BenchTarget {
             let messages = if group == 0 { HISTORY_MESSAGES } else { 1 };
             (0..messages).try_for_each(|_| self.http.post_with_retry("/message/send", &message))?;
         }
+        sleep(SYNC_OVERLAP);
         let mut requests = Requests::new();
         for size in GROUP_COUNTS {
             let uid = format!("reader{size}");
-            let last_seqs = self.last_msg_seqs(&uid, size)?;
-            let conversations = json!({"uid": uid, "version": 1, "last_msg_seqs": last_seqs, "msg_count": 15});
+            let (version, last_seqs) = self.sync_position(&uid, size)?;
+            let conversations = json!({"uid": uid, "version": version, "last_msg_seqs": last_seqs, "msg_count": 15});
             ensure!(self.http.post("/conversation/sync", &conversations)? == "[]", "{}: {uid} has news", self.name);
             requests.insert(format!("conversations_{size}"), ("/conversation/sync", conversations));
             requests.insert(format!("commands_{size}"), ("/message/sync", json!({"uid": uid, "limit": 100})));
@@ -164,8 +167,8 @@ impl BenchTarget {
         Ok(requests)
     }
 
-    /// Newest sequence of each conversation, as clients send it. Conversations appear a moment after their messages.
-    fn last_msg_seqs(&mut self, uid: &str, size: usize) -> anyhow::Result<String> {
+    /// Version and newest sequences, as clients send them. Conversations appear a moment after their messages.
+    fn sync_position(&mut self, uid: &str, size: usize) -> anyhow::Result<(i64, String)> {
         let start = Instant::now();
         loop {
             let response: Value =
@@ -175,7 +178,9 @@ impl BenchTarget {
                 Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
             };
             if conversations.len() == size {
-                return Ok(conversations.iter().filter_map(format_entry).collect::<Vec<_>>().join("|"));
+                let version = conversations.iter().filter_map(|conversation| conversation["version"].as_i64()).max();
+                let last_seqs = conversations.iter().filter_map(format_entry).collect::<Vec<_>>().join("|");
+                return Ok((version.context("conversations have a version")?, last_seqs));
             }
             ensure!(start.elapsed() < READY_TIMEOUT, "{}: {uid} has {} conversations", self.name, conversations.len());
         }

@@ -233,6 +233,7 @@ async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<R
         list: Some(list_key(request.name, request.list)),
         after: request.after.to_owned(),
         limit: PAGE_ROWS,
+        changes_after: None,
     };
     let reply = node.scan_list(scan).await?;
     let user = |member: pb::Member| Reader { uid: member.uid, ..Reader::default() };

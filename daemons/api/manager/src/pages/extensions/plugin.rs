@@ -166,8 +166,12 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 
 /// Finds the users of a plugin in one page of all bindings, which are sorted by user.
 async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> FetchResult<BoundUsers> {
-    let request =
-        cluster::ScanRequest { list: Some(Binding::list_key()), after: after.to_owned(), limit: SCAN_PAGE_MEMBERS };
+    let request = cluster::ScanRequest {
+        list: Some(Binding::list_key()),
+        after: after.to_owned(),
+        limit: SCAN_PAGE_MEMBERS,
+        changes_after: None,
+    };
     let scan = tokio::time::timeout(MANAGER_PAGE_DEADLINE, pages.node.scan_list(request));
     let page = scan.await.map_err(|_| "cluster".to_owned())?.map_err(|err| err.to_string())?;
     let mut bound = page

@@ -25,7 +25,11 @@ pub(super) fn fake_scan(
         created_at_ms: 1,
         updated_at_ms: i64::from(uid.starts_with("ab")),
     };
-    pb::ScanReply { members: remaining.iter().take(2).map(member).collect(), more: remaining.len() > 2 }
+    pb::ScanReply {
+        members: remaining.iter().take(2).map(member).collect(),
+        more: remaining.len() > 2,
+        changes: Vec::new(),
+    }
 }
 
 async fn call_with_token(router: &Router, method: Method, path: &str, body: &str) -> (u16, String) {

@@ -1,0 +1,87 @@
+//! Decides whether a user is *entitled* to a conversation (`docs/reference/semantics.md` §7.1).
+//!
+//! From feature level 10 on, the owner of a channel records the membership in the conversation, so no list is read. A
+//! row without a membership proves nothing: earlier releases have also created rows for users who are no members.
+
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::Membership;
+use wk_types::{ChannelKey, ChannelType};
+
+use crate::access::is_receiver_of;
+use crate::limits::QUERIES_PER_LOOKUP;
+use crate::node::queries::{channel_ref, lookup_all, to_channel_key};
+use crate::node::{Node, NodeError};
+
+/// Removes the items whose conversation has no membership, and is not justified by the lists of its channel.
+pub(super) async fn retain_entitled<T: Send>(
+    node: &dyn Node,
+    uid: &str,
+    kinds: pb::Kinds,
+    items: &mut Vec<T>,
+    row_of: fn(&T) -> Option<&pb::Conversation>,
+) -> Result<(), NodeError> {
+    let unchecked_channel = |item: &T| {
+        let row = row_of(item).filter(|row| row.membership() == Membership::Unspecified)?;
+        row.channel.as_ref().filter(|channel| channel.r#type != u32::from(ChannelType::PERSON.0)).map(to_channel_key)
+    };
+    let channels: Vec<ChannelKey> = items.iter().filter_map(unchecked_channel).collect();
+    if !channels.is_empty() {
+        let mut is_entitled = check_lists(node, uid, kinds, &channels).await?.into_iter();
+        items.retain(|item| unchecked_channel(item).is_none() || is_entitled.next() == Some(true));
+    }
+    Ok(())
+}
+
+/// Returns for each channel whether its lists entitle the user to its chat, or to its commands.
+pub(super) async fn check_lists(
+    node: &dyn Node,
+    uid: &str,
+    kinds: pb::Kinds,
+    channels: &[ChannelKey],
+) -> Result<Vec<bool>, NodeError> {
+    let is_chat = kinds == pb::Kinds::Chat;
+    let mut is_entitled = is_receiver_of(node, uid, channels, is_chat).await?;
+    let mut may_lack_members = Vec::new();
+    for (channel, is_entitled) in channels.iter().zip(&mut is_entitled).filter(|_| is_chat) {
+        *is_entitled |= matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT);
+        if !*is_entitled && channel.kind.has_optional_members() {
+            may_lack_members.push((channel, is_entitled));
+        }
+    }
+    for chunk in may_lack_members.chunks_mut(QUERIES_PER_LOOKUP / 2) {
+        let mut queries = Vec::new();
+        for (channel, _) in &*chunk {
+            let list = |list: pb::List| pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) };
+            let denied = pb::MemberKey { list: Some(list(pb::List::Deny)), member: uid.to_owned() };
+            let kinds = [pb::query::Kind::Count(list(pb::List::Subscribers)), pb::query::Kind::Contains(denied)];
+            queries.extend(kinds.map(|kind| pb::Query { kind: Some(kind) }));
+        }
+        let responses = lookup_all(node, queries).await?;
+        for ((_, is_entitled), pair) in chunk.iter_mut().zip(responses.chunks(2)) {
+            **is_entitled = pair.iter().all(|response| response.number == 0);
+        }
+    }
+    Ok(is_entitled)
+}
+
+/// Returns for each channel the last sequence that a sync may give to the user. `None`: all messages.
+pub(super) async fn last_visible_seqs(
+    node: &dyn Node,
+    uid: &str,
+    rows: &[(ChannelKey, Option<pb::Conversation>)],
+) -> Result<Vec<Option<u32>>, NodeError> {
+    // The membership says nothing about the sequences of a command log.
+    let membership = |(channel, row): &(ChannelKey, Option<pb::Conversation>)| {
+        row.as_ref().filter(|_| !channel.is_cmd()).map_or(Membership::Unspecified, pb::Conversation::membership)
+    };
+    let unchecked = rows.iter().filter(|row| membership(row) == Membership::Unspecified);
+    let channels: Vec<_> = unchecked.map(|(channel, _)| ChannelKey::new(channel.routing_id(), channel.kind)).collect();
+    let mut is_entitled = check_lists(node, uid, pb::Kinds::Chat, &channels).await?.into_iter();
+    let last_visible_seq = |entry| match membership(entry) {
+        Membership::Member => None,
+        Membership::Denied => Some(0),
+        Membership::Left => entry.1.as_ref().map(|row| row.left),
+        Membership::Unspecified => (is_entitled.next() != Some(true)).then_some(0),
+    };
+    Ok(rows.iter().map(last_visible_seq).collect())
+}

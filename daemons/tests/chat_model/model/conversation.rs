@@ -1,0 +1,59 @@
+//! Positions of one user in one chat.
+
+use super::{Log, Mode};
+use crate::steps::{Badge, ConversationChange};
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Conversation {
+    pub(super) read_seq: usize,
+    pub(super) deleted_seq: usize,
+    /// Newest own message since the chat was last marked as unread.
+    pub(super) written_seq: usize,
+    /// Newest message that others see as read.
+    pub(super) receipt_seq: usize,
+    pub(super) joined_seq: usize,
+}
+
+impl Conversation {
+    pub(super) fn unread(&self, log: &Log, mode: Mode) -> usize {
+        counted_seqs(log, mode, self.read_seq.max(self.deleted_seq).max(self.written_seq)).count()
+    }
+
+    pub(super) fn read_to(&mut self, seq: usize) {
+        self.read_seq = self.read_seq.max(seq);
+        self.receipt_seq = self.receipt_seq.max(seq);
+    }
+
+    pub(super) fn write(&mut self, seq: usize) {
+        self.written_seq = seq;
+        self.receipt_seq = seq;
+    }
+
+    pub(super) fn apply(&mut self, change: ConversationChange, log: &Log, mode: Mode) {
+        use ConversationChange::{ClearUnread, Delete, MarkUnread, ReadAllBut, SetUnread};
+        match (change, mode) {
+            (Delete, _) => self.deleted_seq = log.last_seq,
+            (ClearUnread | SetUnread(0) | MarkUnread(0), _) => self.read_to(log.last_seq),
+            (ReadAllBut(count), _) => self.read_to(log.last_seq.saturating_sub(count)),
+            // Deleted messages count here. A count above the number of messages leaves one.
+            (SetUnread(count) | MarkUnread(count), Mode::Default) => {
+                self.read_to(log.last_seq.checked_sub(count).unwrap_or(log.last_seq.saturating_sub(1)));
+            }
+            (SetUnread(count) | MarkUnread(count), Mode::Exact) => {
+                let seq = counted_seqs(log, mode, 0).nth(count - 1).map_or(log.cleared_seq, |seq| seq - 1);
+                if change == MarkUnread(count) && seq < self.read_seq.max(self.written_seq) {
+                    self.read_seq = seq;
+                    self.written_seq = 0;
+                } else {
+                    self.read_to(seq);
+                }
+            }
+        }
+    }
+}
+
+/// Sequences above `floor` that can count as unread, newest first.
+fn counted_seqs(log: &Log, mode: Mode, floor: usize) -> impl Iterator<Item = usize> {
+    let messages = log.messages.iter().rev().take_while(move |message| message.seq > floor);
+    messages.filter(move |message| mode == Mode::Default || message.badge == Badge::RedDot).map(|message| message.seq)
+}

@@ -1,0 +1,110 @@
+//! The nodes that all runs of a test share.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+use anyhow::ensure;
+use serde_json::Value;
+use tokio::sync::{RwLock, RwLockReadGuard};
+use wk_testkit::http::Api;
+use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
+use wk_testkit::reserved_port::ReservedPort;
+use wk_testkit::shards::wait_spread;
+
+use crate::model::Mode;
+
+const SHARD_COUNT: u64 = 4;
+/// The raft timeouts are so long that a busy machine does not lose its leader.
+const CONFIG: &str = "mode: test\ntokenAuthOn: true\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0'}\n\
+                      raft: {heartbeat: 500ms, electionMin: 2s, electionMax: 5s}\n";
+/// Words for failure, timeout and overload in responses with status 400.
+const TRANSIENT_ERRORS: [&str; 3] = ["失败", "超时", "繁忙"];
+
+pub(crate) struct Nodes {
+    pub(crate) mode: Mode,
+    endpoints: Vec<Endpoint>,
+    /// Steps share this lock, and a kill takes it alone. An interrupted request could take effect after later steps.
+    kill_lock: RwLock<()>,
+    kill_count: Cell<usize>,
+}
+
+pub(crate) struct Endpoint {
+    node: Node,
+    pub(crate) api: Api,
+    pub(crate) client_api_url: String,
+    pub(crate) tcp_addr: SocketAddr,
+}
+
+impl Nodes {
+    pub(crate) async fn start(count: usize, mode: Mode) -> anyhow::Result<Self> {
+        let ids: Vec<_> = (1001..).take(count).collect();
+        let key = if mode == Mode::Exact { "conversation: {exact: true}\n" } else { "" };
+        let token = if count > 1 { "  token: sixteen letters.\n" } else { "" };
+        let mut seed = String::new();
+        let mut endpoints = Vec::new();
+        for id in &ids {
+            let port = ReservedPort::new()?.leak();
+            let extra_yaml = format!(
+                "{CONFIG}{key}cluster:\n  nodeId: {id}\n  slotGroupCount: {SHARD_COUNT}\n  \
+                 addr: tcp://127.0.0.1:{port}\n{token}{seed}"
+            );
+            let node = Node::start(&NodeOptions { extra_yaml }).await?;
+            endpoints.push(Endpoint {
+                api: node.api().await?,
+                client_api_url: format!("http://{}", node.listener_addr("clients").await?),
+                tcp_addr: node.tcp_addr().await?,
+                node,
+            });
+            if seed.is_empty() {
+                seed = format!("  seed: {id}@127.0.0.1:{port}\n");
+            }
+        }
+        if count > 1 {
+            wait_spread(&endpoints[0].node, &ids, SHARD_COUNT).await?;
+        }
+        Ok(Self { mode, endpoints, kill_lock: RwLock::new(()), kill_count: Cell::new(0) })
+    }
+
+    /// Selects a node by any number.
+    pub(crate) fn endpoint(&self, number: usize) -> &Endpoint {
+        &self.endpoints[number % self.endpoints.len()]
+    }
+
+    pub(crate) fn kill_count(&self) -> usize {
+        self.kill_count.get()
+    }
+
+    pub(crate) async fn delay_kills(&self) -> RwLockReadGuard<'_, ()> {
+        self.kill_lock.read().await
+    }
+
+    /// Kills a daemon between the steps of all runs. Their deliveries and RECVACKs may still be in flight.
+    pub(crate) async fn kill(&self, number: usize, instance: &str) -> anyhow::Result<()> {
+        let _guard = self.kill_lock.write().await;
+        self.kill_count.set(self.kill_count() + 1);
+        let node = &self.endpoint(number).node;
+        node.kill_and_wait_ready(instance).await?;
+        for endpoint in &self.endpoints {
+            endpoint.node.wait_state("ready").await?;
+        }
+        // Resets the count of crashes, so that the next one restarts without backoff.
+        node.wkctl_ok(&["start"]).await.map(drop)
+    }
+
+    /// Sends a POST, or without a body a GET. Repeats it as a backend would; after an internal failure only if there
+    /// was a kill.
+    pub(crate) async fn request(&self, api: &Api, path: &str, body: Option<&Value>) -> anyhow::Result<(u16, Value)> {
+        let attempt = async || {
+            let (status, response) = match body {
+                Some(body) => api.post(path, body).await?,
+                None => api.get(path).await.and_then(|(status, text)| Ok((status, text.parse()?)))?,
+            };
+            let text = response["msg"].as_str().unwrap_or_default();
+            let is_transient = self.kill_count() > 0 && TRANSIENT_ERRORS.iter().any(|word| text.contains(word));
+            ensure!(!matches!(status, 502 | 503) && !is_transient, "{path} answered {status}: {response}");
+            Ok((status, response))
+        };
+        Poller::DEFAULT.retry(attempt).await
+    }
+}

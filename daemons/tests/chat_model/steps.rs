@@ -1,0 +1,190 @@
+//! Steps of a run. Every step is valid in every state, so any subset of a run is a run too.
+
+pub(crate) const USERS: [User; 4] = [User::Ann, User::Ben, User::Cat, User::Dan];
+pub(crate) const GROUPS: [Group; 2] = [Group::Team, Group::Club];
+pub(crate) const LEVELS: [Level; 2] = [Level::Master, Level::Slave];
+
+/// A step with its position among all steps of its seed.
+pub(crate) type NumberedStep = (usize, Step);
+
+#[derive(Debug, Clone)]
+pub(crate) enum Step {
+    Members(Group, MemberRoute, Vec<User>),
+    List(Target, List, ListRoute, Vec<User>),
+    Send(Side, Source, Badge),
+    /// The backend sends a command in the user's name.
+    Command(Side),
+    /// The user changes their conversation.
+    Conversation(Side, Port, ConversationChange),
+    /// The backend changes the message that has this many newer ones.
+    Message(Side, MessageChange, usize),
+    /// The device logs in, and syncs.
+    Connect(User, Level),
+    Disconnect(User, Level),
+    /// Incremental sync of a device.
+    Sync(User, Level, Port, Paging),
+    /// Reads a list without the state of a device.
+    Query(User, Filter, Port, Paging),
+    /// Fetches and acknowledges pages of commands.
+    FetchCommands {
+        user: User,
+        port: Port,
+        limit: usize,
+        pages: usize,
+    },
+    Erase(User),
+    Kill {
+        node: usize,
+        instance: &'static str,
+    },
+    /// Compares the lists of all users and the receipts of all chats.
+    CheckAll,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum User {
+    Ann,
+    Ben,
+    Cat,
+    Dan,
+    /// Takes no steps. It replaces the last user on an allow list who is erased.
+    System,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Group {
+    Team,
+    Club,
+}
+
+/// A channel as a request names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    Group(Group),
+    Person(User),
+}
+
+/// One user's side of a chat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Side(pub(crate) User, pub(crate) Target);
+
+/// Each user has one device of each level. The number is also its device flag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Level {
+    Slave = 0,
+    Master = 1,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MemberRoute {
+    Add,
+    AddWithReset,
+    Channel,
+    ChannelWithReset,
+    Remove,
+    RemoveAll,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum List {
+    Deny,
+    Allow,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ListRoute {
+    Add,
+    Set,
+    Remove,
+    RemoveAll,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Backend,
+    Device(Level),
+    /// A SEND with syncOnce, which is stored like any other message.
+    SyncOnce(Level),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Badge {
+    RedDot,
+    Silent,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    Backend,
+    Client,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConversationChange {
+    ClearUnread,
+    SetUnread(usize),
+    MarkUnread(usize),
+    /// `read_to_msg_seq`, this far below the last sequence.
+    ReadAllBut(usize),
+    Delete,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MessageChange {
+    Edit,
+    Delete,
+    /// Deletes the message and all older ones.
+    Clear,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Filter {
+    All,
+    OnlyUnread,
+    WithoutGroups,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Paging {
+    Whole,
+    Pages,
+}
+
+impl User {
+    /// The user's side of every possible chat.
+    pub(crate) fn sides(self) -> impl Iterator<Item = Side> {
+        Target::all().filter(move |target| *target != Target::Person(self)).map(move |target| Side(self, target))
+    }
+}
+
+impl Target {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        GROUPS.map(Self::Group).into_iter().chain(USERS.map(Self::Person))
+    }
+
+    pub(crate) fn channel_type(self) -> u8 {
+        match self {
+            Self::Person(_) => 1,
+            Self::Group(_) => 2,
+        }
+    }
+
+    pub(crate) fn is_group(self) -> bool {
+        matches!(self, Self::Group(_))
+    }
+}
+
+impl Side {
+    /// All sides of this chat. For a group, these include the users who are not members.
+    pub(crate) fn all_sides(self) -> Vec<Self> {
+        match self {
+            Self(user, Target::Person(peer)) => vec![self, Self(peer, Target::Person(user))],
+            Self(_, group) => USERS.map(|user| Self(user, group)).to_vec(),
+        }
+    }
+
+    /// Identifies the chat: it is the same for all sides.
+    pub(crate) fn chat(self) -> Self {
+        self.all_sides().into_iter().fold(self, Self::min)
+    }
+}

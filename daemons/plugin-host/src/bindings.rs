@@ -35,7 +35,12 @@ impl Bindings {
         let (mut by_user, mut after) = (PluginsByUser::new(), String::new());
         loop {
             let page = cluster
-                .scan_list(pb::ScanRequest { list: Some(Binding::list_key()), after, limit: BINDINGS_PAGE_SIZE })
+                .scan_list(pb::ScanRequest {
+                    list: Some(Binding::list_key()),
+                    after,
+                    limit: BINDINGS_PAGE_SIZE,
+                    changes_after: None,
+                })
                 .await?;
             after = page.members.last().map(|member| member.uid.clone()).unwrap_or_default();
             for binding in page.members.iter().filter_map(|member| Binding::parse(&member.uid)) {

@@ -10,6 +10,7 @@ mod assistant;
 mod backup;
 mod bad_input;
 mod chat;
+mod chat_list;
 mod client_api;
 mod cluster;
 mod conversation_members;

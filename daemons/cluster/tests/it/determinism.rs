@@ -10,9 +10,9 @@ use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::command::{
-    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, Import, RECOVERY_VERSION, RETENTION_VERSION,
-    RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit,
-    encode_import, encode_record_loss, encode_remove_channel, encode_trims,
+    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel,
+    TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
+    encode_record_loss, encode_remove_channel, encode_trims,
 };
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::metadata::MetadataStateMachine;
@@ -271,7 +271,7 @@ fn newer_command_version_stops_the_state_machine() {
     let folder = tempfile::tempdir().expect("a folder");
     let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
     let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
-    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[RECOVERY_VERSION + 1, 1]) };
+    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[CHAT_STATE_VERSION + 1, 1]) };
     assert!(channel_machine(db.clone()).apply(&context, vec![entry.clone()]).is_err());
     assert!(slot_state_machine(db).apply(&context, vec![entry]).is_err());
 }

@@ -21,6 +21,7 @@ use wk_rpc::{CallError, NodeTableWatch, Table};
 use wk_testkit::poll::Poller;
 use wk_types::{Bucket, Daemon, InstanceName, Pool};
 
+use super::list_change::Listing;
 use super::pending_updates::PendingUpdates;
 use super::rebuild::RebuildJob;
 use crate::changes::tracker::ChangeTracker;
@@ -221,16 +222,26 @@ impl Action {
         pb::Command { routing_id: group.to_owned(), change: Some(change) }
     }
 
-    /// Lowest and highest possible position of the user after this action. `last_seqs`: the group's last sequence
-    /// before and after.
-    fn expected_range(self, before: Option<(u64, u64)>, last_seqs: (u64, u64)) -> Option<(u64, u64)> {
+    /// Applies this action to `listing`, and returns the lowest and highest possible position of the user. `last_seqs`:
+    /// the group's last sequence before and after.
+    fn expected_range(
+        self,
+        listing: &mut Listing,
+        before: Option<(u64, u64)>,
+        last_seqs: (u64, u64),
+    ) -> Option<(u64, u64)> {
+        let (mut low, mut high) = before.unwrap_or_default();
         match self {
             Self::AddMember => {
-                before.map_or(Some(last_seqs), |old| Some((old.0.max(last_seqs.0), old.1.max(last_seqs.1))))
+                listing.is_member = true;
+                low = low.max(last_seqs.0);
+                high = high.max(last_seqs.1);
             }
-            Self::RemoveMember | Self::AddToDenylist => None,
-            Self::RemoveFromDenylist => before.or(Some((0, 0))),
+            Self::RemoveMember => listing.is_member = false,
+            Self::AddToDenylist => listing.is_denied = true,
+            Self::RemoveFromDenylist => listing.is_denied = false,
         }
+        (listing.is_member && !listing.is_denied).then_some((low, high))
     }
 }
 
@@ -362,13 +373,18 @@ async fn backend_with_retries(
     uid: String,
     actions: Vec<(usize, Action)>,
 ) -> Vec<(String, String, Option<(u64, u64)>)> {
+    let mut listings = [Listing::default(); GROUP_IDS.len()];
     let mut expected = [None; GROUP_IDS.len()];
     for (group, action) in actions {
         let before = last_seq(&owner.cluster, GROUP_IDS[group]);
         while !owner.attempt(action.command(&uid, GROUP_IDS[group])).await {
             sleep(Duration::from_millis(5)).await;
         }
-        expected[group] = action.expected_range(expected[group], (before, last_seq(&owner.cluster, GROUP_IDS[group])));
+        expected[group] = action.expected_range(
+            &mut listings[group],
+            expected[group],
+            (before, last_seq(&owner.cluster, GROUP_IDS[group])),
+        );
     }
     GROUP_IDS.iter().zip(expected).map(|(group, row)| (uid.clone(), (*group).to_owned(), row)).collect()
 }

@@ -1,0 +1,62 @@
+//! Tests a folder of 0.5.0 with the wrong conversations that this release could store.
+//!
+//! The group `team` has three messages and one command. Its members have read the first two messages. Then, before the
+//! third message and the command:
+//!
+//! | User | History |
+//! |---|---|
+//! | `reader` | removed, then `clearUnread` |
+//! | `banned` | denied, removed, taken off the deny list |
+//! | `cleared` | denied, then `blacklist_remove_all` |
+//! | `unmuted` | denied, then `blacklist_remove` |
+//! | `muted` | denied, then added again |
+//!
+//! `ben` and `cat` have put `ann` on their allow lists, and she has written to `ben`.
+
+use std::path::Path;
+
+use super::*;
+
+async fn assert_repaired(api: &Api) -> anyhow::Result<()> {
+    for uid in ["reader", "banned", "muted"] {
+        assert_eq!(chats(api, uid).await?, "", "{uid}");
+        assert_eq!(api.post_ok("/conversation/channels", &json!({"uid": uid})).await?, json!([]), "{uid}");
+        assert_eq!(commands(api, uid).await?.len(), usize::from(uid == "muted"), "{uid}");
+    }
+    assert_eq!(chats(api, "unmuted").await?, "team:1");
+    wait_chats(api, "cleared", "team:1").await?;
+    wait_chats(api, "ben", "ann:1").await
+}
+
+#[tokio::test]
+async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Result<()> {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
+    let extra_yaml = "mode: test\nwhitelistOffOfPerson: false\nconversation: {exact: true}\n\
+        cluster: {nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}";
+    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: extra_yaml.to_owned() }, &[]).await?;
+    let api = node.api().await?;
+    assert_repaired(&api).await?;
+    send(&api, "ann", ("cat", 1)).await?;
+    wait_chats(&api, "cat", "ann:1").await?;
+    post(&api, "/channel/subscriber_add", TEAM, json!({"subscribers": ["banned"]})).await?;
+    assert!(commands(&api, "banned").await?.is_empty(), "the command is from the absence");
+    post(&api, "/channel/subscriber_remove", TEAM, json!({"subscribers": ["banned"]})).await?;
+    let mark = json!({"uid": "ann", "channel_id": "team", "channel_type": 2, "unread": 2, "mark_unread": true});
+    let (status, response) = api.post("/conversations/setUnread", &mark).await?;
+    assert_eq!(status, 400);
+    assert!(response.to_string().contains("feature level 10"), "{response}");
+
+    node.stop().await?;
+    node.set_env("WK_FAULT_RAISE_AFTER_MS", "100");
+    node.restart().await?;
+    let api = node.api().await?;
+    // A denied member's chat is reported as removed once the sweep has recorded the membership.
+    let request = json!({"uid": "muted", "version": i64::MAX, "include_removed": true, "msg_count": 1});
+    let is_swept =
+        async || Ok((api.post_ok("/conversation/sync", &request).await?[0]["removed"] == "left").then_some(()));
+    wk_testkit::wait_until("the sweep", is_swept).await?;
+    assert_repaired(&api).await?;
+    api.post_ok("/conversations/setUnread", &mark).await?;
+    assert_eq!(chats(&api, "ann").await?, "cat:0 ben:0 team:2");
+    Ok(())
+}

@@ -118,7 +118,12 @@ pub(super) async fn select_page(
         && let Some(order) = permits.cached_order(&cache_key())
     {
         query.channels = order.get(range_for(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
-        return if query.channels.is_empty() { Ok(Vec::new()) } else { next_sync_batch(node, &mut query).await };
+        let entries = if query.channels.is_empty() { Vec::new() } else { next_sync_batch(node, &mut query).await? };
+        // A chat may have been read since the order was cached.
+        return match filter {
+            Filter::Unread => keep_most_needed(node, &query.uid, entries, filter, conversations_max).await,
+            _ => Ok(entries),
+        };
     }
     let mut entries = matching_entries(node, query, filter, conversations_max).await?;
     let range = range_for(entries.len());
@@ -153,7 +158,8 @@ async fn matching_entries(
     }
 }
 
-/// Reduces sorted entries to `count`, so that newer chats which are read displace no unread or removed one.
+/// Counts the unread messages, and applies [`Filter::Unread`]. Then reduces the sorted entries to `count`, so that
+/// newer chats which are read displace no unread or removed one.
 async fn keep_most_needed(
     node: &dyn Node,
     uid: &str,

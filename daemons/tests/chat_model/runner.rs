@@ -1,6 +1,6 @@
 //! Applies steps to the nodes and to the model. After a step, it compares a part of what the step affects.
 //!
-//! A read must be right at once. Only live messages and the effect of RECVACKs are waited for.
+//! A read must be right at once. Only live messages, the effect of RECVACKs and new personal chats are waited for.
 
 mod changes;
 mod commands;
@@ -8,7 +8,7 @@ mod connections;
 mod lists;
 mod receipts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -49,6 +49,8 @@ struct Runner<'a> {
     deliveries: BTreeMap<(User, usize), Delivery>,
     /// Ids of messages, by the number of their step.
     message_ids: BTreeMap<usize, i64>,
+    /// Personal chats that are known to exist, as owner and other user.
+    personal_chats: BTreeSet<(User, User)>,
     /// Time at which the newest message was acknowledged. Unit: ms since 1970.
     last_message_ms: i64,
     /// Number of kills that the model knows of, including those of other runs.
@@ -75,6 +77,7 @@ impl<'a> Runner<'a> {
             connections: BTreeMap::new(),
             deliveries: BTreeMap::new(),
             message_ids: BTreeMap::new(),
+            personal_chats: BTreeSet::new(),
             last_message_ms: 0,
             kill_count: nodes.kill_count(),
         };

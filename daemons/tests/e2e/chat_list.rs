@@ -4,11 +4,14 @@
 mod backlog;
 mod old_data;
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
 
 /// Id and type.
 type Channel<'a> = (&'a str, u8);
@@ -148,5 +151,37 @@ async fn syncs_of_named_channels_end_at_the_removal() -> anyhow::Result<()> {
     let request = json!({"uid": "ben", "channels": [{"channel_id": "team", "channel_type": 2}]});
     assert_eq!(seqs(&api.post_ok("/conversation/syncByChannels", &request).await?[0]["recents"]), [1]);
     assert_eq!(seqs(&api.post_ok("/conversation/syncMessages", &request).await?[0]["messages"]), [1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn tombstone_of_a_removed_member_expires() -> anyhow::Result<()> {
+    let options = NodeOptions { extra_yaml: "mode: test".to_owned() };
+    // 30 days last about 7 s.
+    let node = Node::start_with_env(&options, &[("WK_FAULT_RETENTION_HOUR_MS", "10")]).await?;
+    let api = node.api().await?;
+    // A sweep reads only some buckets, so the test needs users in many of them.
+    let uids: Vec<String> = (0..100).map(|number| format!("u{number}")).collect();
+    post(&api, "/channel", TEAM, json!({"subscribers": uids})).await?;
+    send_command(&api, TEAM).await?;
+    post(&api, "/channel/subscriber_remove", TEAM, json!({"subscribers": uids})).await?;
+    assert_eq!(commands(&api, "u0").await?, [1]);
+    let has_one_expired =
+        async || stream::iter(&uids).then(|uid| commands(&api, uid)).try_any(async |seqs| seqs.is_empty()).await;
+    Poller::new(Duration::from_secs(300)).every(Duration::from_secs(1)).until_true("an expiry", has_one_expired).await
+}
+
+#[tokio::test]
+async fn later_page_of_unread_chats_omits_one_that_was_answered() -> anyhow::Result<()> {
+    let (_node, api) = start("conversation: {exact: true}").await?;
+    for from in ["ann", "cat"] {
+        send(&api, from, ("ben", 1)).await?;
+    }
+    wait_chats(&api, "ben", "cat:1 ann:1").await?;
+    let page = |page: u8| sync(&api, json!({"uid": "ben", "only_unread": 1, "page": page, "page_size": 1}));
+    assert_eq!(page(1).await?, "cat:1");
+    assert_eq!(page(2).await?, "ann:1");
+    send(&api, "ben", ("ann", 1)).await?;
+    assert_eq!(page(2).await?, "");
     Ok(())
 }

@@ -88,7 +88,25 @@ impl Runner<'_> {
         self.message_ids.insert(self.number, message_id);
         self.model.store_message(side, self.number, badge);
         self.expect_deliveries(side, source, Delivery::Message);
+        if let Side(sender, Target::Person(receiver)) = side {
+            self.wait_for_personal_chat(sender, receiver).await?;
+            self.wait_for_personal_chat(receiver, sender).await?;
+        }
         Ok(())
+    }
+
+    /// A busy node answers the first message between two users before their conversations exist.
+    async fn wait_for_personal_chat(&mut self, owner: User, other: User) -> anyhow::Result<()> {
+        if !self.personal_chats.insert((owner, other)) {
+            return Ok(());
+        }
+        let id = wk_types::channel::person_channel_id(&self.names.uid(owner), &self.names.uid(other));
+        let request = json!({"uid": self.names.uid(owner)});
+        let exists = async || {
+            let channels = self.post(self.backend(), "/conversation/channels", &request).await?;
+            Ok(super::array(&channels)?.iter().any(|channel| channel["channel_id"] == id).then_some(()))
+        };
+        wk_testkit::wait_until("a new personal chat", exists).await
     }
 
     /// Returns the id of the message.
@@ -157,6 +175,7 @@ impl Runner<'_> {
 
     /// Erases the user. Then a new user with new devices takes the uid.
     pub(super) async fn erase(&mut self, user: User) -> anyhow::Result<()> {
+        self.personal_chats.clear();
         self.receive_on_all_devices().await?;
         self.connections.retain(|(owner, _), _| *owner != user);
         self.devices.retain(|(owner, _), _| *owner != user);

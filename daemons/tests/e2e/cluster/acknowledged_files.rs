@@ -50,7 +50,7 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
         Ok([&second, &third].iter().all(has_eve))
     })
     .await?;
-    ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("9 now, 8 before"));
+    ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("10 now, 8 before"));
 
     let receivers = || [&second, &third].into_iter().flat_map(|node| RECEIVERS.map(|daemon| (node, daemon)));
     for (node, daemon) in receivers() {

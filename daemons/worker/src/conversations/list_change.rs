@@ -172,7 +172,7 @@ fn merge_mode(before: Membership, after: Membership, is_added: bool, mode: Conve
     match (before, after) {
         (Member | Denied, Left) => Some(MergeMode::Leave),
         (Member, Denied) => Some(MergeMode::Suspend),
-        // Existing conversations can still be read, so only those two changes are made.
+        // With conversations off, existing ones can still be read. So removals and denials apply, but nothing else.
         _ if mode == ConversationMode::Off => None,
         (Left, Member | Denied) => Some(MergeMode::Enter),
         (Denied, Member) => Some(MergeMode::IfMissing),

@@ -157,6 +157,7 @@ fn check_channel_count(count: usize) -> Result<(), ApiError> {
 }
 
 /// `POST /conversation/syncByChannels`: returns one entry for each channel, also where the user has no conversation.
+/// It has only the messages that the user is entitled to.
 pub async fn sync_channels(
     node: &dyn Node,
     permits: &ReadPermits,

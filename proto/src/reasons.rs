@@ -36,8 +36,8 @@ macro_rules! codes {
 pub const CONNECT_FAILED: &str = "connect_failed";
 /// Code of [`damaged`].
 pub const DAMAGED: &str = "damaged";
-/// Code of [`disk_full`].
-pub const DISK_FULL: &str = "disk_full";
+/// Code of [`disk_full_until`].
+pub const DISK_FULL: &str = "disk_full_until";
 
 codes! {
     texts {
@@ -237,6 +237,10 @@ codes! {
         outage_moving(nodes) = "从节点 {nodes} 迁出的操作未能完成";
 
         // Disks, certificates and settings.
+        disk_full_until(folder, free_mb, reserve_mb, total_mb, resume_mb) =
+            "{folder} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，storage.diskReserve 保留 {reserve_mb} MB；\
+             剩余空间达到 {resume_mb} MB 前此处不会存储消息。请删除或移走文件，或扩大磁盘";
+        // COMPAT: stored events of 0.5 have this code.
         disk_full(folder, free_mb, reserve_mb, total_mb) =
             "{folder} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，\
              storage.diskReserve 保留 {reserve_mb} MB；空间足够前此处不会存储消息。请删除或移走文件，或扩大磁盘";
@@ -297,7 +301,8 @@ mod tests {
 
     #[test]
     fn constants_match_their_codes() {
-        let codes = [connect_failed("", ""), damaged("", ""), disk_full("", "", 0, 0, 0)].map(|reason| reason.code);
+        let codes =
+            [connect_failed("", ""), damaged("", ""), disk_full_until("", "", 0, 0, 0, 0)].map(|reason| reason.code);
         assert_eq!(codes, [CONNECT_FAILED, DAMAGED, DISK_FULL]);
     }
 }

@@ -145,12 +145,13 @@ impl Maintenance {
         is_full.then(|| {
             let text = disk_space.full_message(self.disk_reserve_bytes);
             let DiskSpace { folder, free_bytes, total_bytes, .. } = disk_space;
-            reasons::disk_full(
+            reasons::disk_full_until(
                 text,
                 folder.display(),
                 free_bytes >> 20,
                 self.disk_reserve_bytes >> 20,
                 total_bytes >> 20,
+                DiskSpace::resume_mb(self.disk_reserve_bytes),
             )
         })
     }

@@ -42,7 +42,12 @@ impl DiskSpace {
 
     /// True when less than `reserve_bytes` bytes are free. `was_full` is the previous result.
     pub fn is_full(&self, reserve_bytes: u64, was_full: bool) -> bool {
-        self.free_bytes < reserve_bytes.saturating_add(if was_full { reserve_bytes / HYSTERESIS_DIVISOR } else { 0 })
+        self.free_bytes < if was_full { resume_bytes(reserve_bytes) } else { reserve_bytes }
+    }
+
+    /// Free space from which a full disk accepts writes again, rounded up. Unit: MiB.
+    pub fn resume_mb(reserve_bytes: u64) -> u64 {
+        resume_bytes(reserve_bytes).div_ceil(1 << 20)
     }
 
     /// Returns a text for operators about a full disk: which disk, how full, and what to do.
@@ -55,11 +60,16 @@ impl DiskSpace {
         };
         format!(
             "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored \
-             here until there is room. Delete or move files, or enlarge the disk{small_disk_hint}",
+             here until {} MB are free. Delete or move files, or enlarge the disk{small_disk_hint}",
             mb(self.free_bytes),
-            mb(reserve_bytes)
+            mb(reserve_bytes),
+            Self::resume_mb(reserve_bytes)
         )
     }
+}
+
+fn resume_bytes(reserve_bytes: u64) -> u64 {
+    reserve_bytes.saturating_add(reserve_bytes / HYSTERESIS_DIVISOR)
 }
 
 #[cfg(test)]
@@ -82,6 +92,7 @@ mod tests {
             disk_space(899, 9000).is_full(reserve_bytes, true) && !disk_space(900, 9000).is_full(reserve_bytes, true)
         );
         let text = disk_space(799, 9000).full_message(reserve_bytes);
+        assert!(text.contains("until 900 MB are free"), "{text}");
         assert!(
             text.contains("disk of /srv/raft") && text.contains("799 MB free") && !text.contains("lower"),
             "{text}"

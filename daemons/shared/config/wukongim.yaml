@@ -191,7 +191,7 @@ retention:                        # how much of the messages is kept; not set, o
   #   2:
   #     maxCount: 1000
 channelRuntime:
-  cache: 100000                   # channels in memory; shrinks with less than 8GB of memory, unless it is set higher
+  cache: 100000                   # channels in memory; this default shrinks with less than 8GB of memory; other values do not
   idle: 10m
   batchMessages: 256
   batchBytes: 512KB
@@ -214,7 +214,7 @@ limits:
   bytesUnsettled: 256KB
   parseAheadBytes: 1MB
   outboundBytes: 8MB
-  outboundTotalBytes: 256MB       # shrinks with less than 8GB of memory, unless it is set higher
+  outboundTotalBytes: 256MB       # this default shrinks with less than 8GB of memory; other values do not
   shedLoad: true                  # an overloaded node refuses the messages that it cannot store in time, of the heaviest senders first
   connectionsPerAddress: 0        # 0: no limit
   messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed

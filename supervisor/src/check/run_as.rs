@@ -220,7 +220,8 @@ impl RunAs {
     /// at most that of the machine. Unit: bytes.
     pub(super) fn usable_memory(&self) -> Option<u64> {
         let Some(unit) = &self.unit else { return memory::usable_bytes() };
-        unit.value("MemoryMax").and_then(parse_size).into_iter().chain(memory::machine_bytes()).min()
+        let limits = ["MemoryMax", "MemoryHigh"].into_iter().filter_map(|key| unit.value(key).and_then(parse_size));
+        limits.chain(memory::machine_bytes()).min()
     }
 
     /// Controllers that the unit delegates. `None`: it delegates nothing.

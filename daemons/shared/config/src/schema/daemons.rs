@@ -90,6 +90,7 @@ section! {
         /// raft log.
         flush_every: Duration = secs(30), "flushEvery", secs(1)..=hours(1) => restart(CLUSTER);
         /// Messages are refused when less disk space than this is free for the data or the raft log. Reads continue.
+        /// Sign-outs, bans, tokens and read marks may use three quarters of it.
         disk_reserve: ByteSize = ByteSize::gib(1), "diskReserve", ByteSize::mib(1)..=ByteSize::gib(1024)
             => restart(CLUSTER);
         /// Interval at which all stored data are read in the background, to find damage. 0: never.
@@ -113,8 +114,8 @@ section! {
 section! {
     /// Channel workers.
     ChannelRuntime {
-        /// Number of channels that are kept in memory. It shrinks with less than 8GB of memory, unless it is set above
-        /// the default.
+        /// Number of channels that are kept in memory. The default shrinks with less than 8GB of memory; any other
+        /// value applies.
         cache: u32 = 100_000, "cache", 16..=100_000_000 => restart(CLUSTER | WORKERS);
         /// A channel that is unused for this time is removed from memory.
         idle: Duration = secs(600), "idle", secs(1)..=hours(24) => restart(CLUSTER | WORKERS);
@@ -220,8 +221,8 @@ section! {
         /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed.
         outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1)
             => restart(GATEWAY);
-        /// Maximum size of the waiting data of all connections of a gateway, at least `outboundBytes`. It shrinks with
-        /// less than 8GB of memory, unless it is set above the default.
+        /// Maximum size of the waiting data of all connections of a gateway, at least `outboundBytes`. The default
+        /// shrinks with less than 8GB of memory; any other value applies.
         outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64)
             => restart(GATEWAY);
         /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
@@ -418,13 +419,13 @@ section! {
 impl super::Config {
     /// Effective `channelRuntime.cache` for this process.
     pub fn cached_channels_max(&self) -> usize {
-        ScaledLimit::new(ChannelRuntime::default().cache as usize).cap(self.channel_runtime.cache as usize)
+        ScaledLimit::new(ChannelRuntime::default().cache as usize).or_configured(self.channel_runtime.cache as usize)
     }
 
     /// Effective `limits.outboundTotalBytes` for this process.
     pub fn outbound_total_bytes(&self) -> usize {
         let default_bytes = Limits::default().outbound_total_bytes.as_usize();
-        ScaledLimit::new(default_bytes).cap(self.limits.outbound_total_bytes.as_usize())
+        ScaledLimit::new(default_bytes).or_configured(self.limits.outbound_total_bytes.as_usize())
     }
 }
 

@@ -167,6 +167,12 @@ codes! {
             "runs on two machines: the one at {used} is used, and the one at {refused} is refused. Stop the one \
              that is the clone",
             "同时在两台机器上运行：正在使用 {used}，已拒绝 {refused}。请停止克隆的那一台";
+        foreign_cluster(addresses) =
+            "finds another cluster at {addresses}, whose clients get other messages. Keep one cluster: stop the nodes \
+             of the other, move their data folders away, and start them again. If both are wanted, correct \
+             cluster.initNodes and cluster.seed",
+            "在 {addresses} 发现了另一个集群，两边的客户端收到的消息不同。请只保留一个集群：停止另一个集群的节点，\
+             移走其数据目录后重新启动。如果两个集群都需要，请更正 cluster.initNodes 和 cluster.seed";
         process_crashing(name) = "{name} keeps crashing", "{name} 反复崩溃";
         process_failed(name) = "{name} does not run", "{name} 未运行";
         process_stuck(name) = "{name} does not end, and cannot be replaced", "{name} 无法结束，也无法替换";

@@ -8,6 +8,7 @@ mod admission;
 pub mod catch_up;
 mod client_admission;
 pub mod failover;
+pub(crate) mod foreign_peers;
 mod group_sampler;
 pub mod local_node;
 pub mod lock_expiry;

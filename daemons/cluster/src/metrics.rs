@@ -178,7 +178,7 @@ pub struct ClusterMetrics {
 }
 
 /// Kinds of problems with their labels. Damaged files have their own metric.
-const PROBLEM_KINDS: [(TroubleKind, &str); 8] = [
+const PROBLEM_KINDS: [(TroubleKind, &str); 9] = [
     (TroubleKind::Away, "away"),
     (TroubleKind::Lacks, "lacks"),
     (TroubleKind::CannotStore, "cannot_store"),
@@ -187,6 +187,7 @@ const PROBLEM_KINDS: [(TroubleKind, &str); 8] = [
     (TroubleKind::Waits, "waits"),
     (TroubleKind::Cut, "cut"),
     (TroubleKind::Slow, "slow"),
+    (TroubleKind::Split, "split"),
 ];
 
 impl ClusterMetrics {

@@ -26,7 +26,7 @@ use crate::health_report::report_loop;
 use crate::limits::DIVERGENCE_RESET_DELAY;
 use crate::metrics::Metrics;
 use crate::startup::engine::{Engine, OpenError, StartupStage, wait_for_removal};
-use crate::startup::restore::RestoreError;
+use crate::startup::restore::{RestoreError, split_guard};
 use crate::startup::{progress, rejoin};
 
 /// Environment variable in which the supervisor passes the path of the configuration file.
@@ -106,7 +106,7 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
     let repair = engine.wait_for_repair();
     // Cancel-safe: in all cases the process ends.
     tokio::select! {
-        result = Box::pin(serve(context, engine, &metrics, &wait_status)) => result,
+        result = Box::pin(serve(context, config, engine, &metrics, &wait_status)) => result,
         reason = diverged => Err(Failure::new(Exit::Temporary, reason)),
         permitted = repair => permitted.or_exit(Exit::Failed).and(Err(Failure::new(
             Exit::Temporary,
@@ -136,6 +136,7 @@ async fn discard_diverged_replicas(groups: Groups) -> String {
 /// Serves the other daemons until this one has drained.
 async fn serve(
     context: &Context,
+    config: &Config,
     engine: Arc<Engine>,
     metrics: &Metrics,
     wait_status: &progress::WaitStatus,
@@ -188,6 +189,9 @@ async fn serve(
             None => Ok(()),
         }
     };
+    if !shutdown.is_cancelled() {
+        split_guard::mark_served(&config.folder).or_exit(Exit::Failed)?;
+    }
     context.set_ready();
     let write_refusal_rx = engine.dispatcher().appender.write_gate().subscribe();
     context.tasks().spawn(report_loop(

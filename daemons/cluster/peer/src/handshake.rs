@@ -107,6 +107,14 @@ pub struct HelloPair {
     pub peer_hello: pb::Hello,
 }
 
+/// Response to the proof of the dialling side.
+struct Verdict {
+    /// Empty: the connection is accepted.
+    refusal: String,
+    /// The other side has proved the token.
+    is_authentic: bool,
+}
+
 impl Handshake<'_> {
     fn hello_with_nonce(&self) -> Result<pb::Hello, HandshakeError> {
         let mut random = vec![0; 32];
@@ -157,15 +165,32 @@ impl Handshake<'_> {
         socket: &mut S,
         hello_pair: HelloPair,
     ) -> Result<pb::Hello, HandshakeError> {
-        let HelloPair { ours, theirs, peer_hello } = hello_pair;
-        send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [&ours, &theirs])).await?;
-        let (verdict, _): (pb::HandshakeResult, _) = receive(socket).await?;
-        let is_authentic = self.verify(ACCEPTOR_LABEL, [&ours, &theirs], &verdict.proof.unwrap_or_default()).is_some();
-        match verdict.refusal {
-            refusal if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
-            _ if is_authentic => Ok(peer_hello),
-            _ => Err(HandshakeError::TokenMismatch),
+        match self.request_verdict(socket, &hello_pair).await? {
+            Verdict { refusal, .. } if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
+            Verdict { is_authentic: true, .. } => Ok(hello_pair.peer_hello),
+            Verdict { .. } => Err(HandshakeError::TokenMismatch),
         }
+    }
+
+    /// Like [`Handshake::exchange_proofs`], but also succeeds if the other side proves the token and refuses this node.
+    pub(crate) async fn identify<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: &mut S,
+        hello_pair: HelloPair,
+    ) -> Result<pb::Hello, HandshakeError> {
+        let verdict = self.request_verdict(socket, &hello_pair).await?;
+        verdict.is_authentic.then_some(hello_pair.peer_hello).ok_or(HandshakeError::TokenMismatch)
+    }
+
+    async fn request_verdict<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: &mut S,
+        HelloPair { ours, theirs, .. }: &HelloPair,
+    ) -> Result<Verdict, HandshakeError> {
+        send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [ours, theirs])).await?;
+        let (result, _): (pb::HandshakeResult, _) = receive(socket).await?;
+        let is_authentic = self.verify(ACCEPTOR_LABEL, [ours, theirs], &result.proof.unwrap_or_default()).is_some();
+        Ok(Verdict { refusal: result.refusal, is_authentic })
     }
 
     /// Handshake of the side that was dialled. Returns the id and the description of the other side after it has proved

@@ -40,6 +40,7 @@ pub use backup::BackupConn;
 pub use config::PeerConfig;
 pub use identity::{DataLock, Identity, IdentityError};
 pub use links::forwarding::{ForwardHandler, PeerCalls};
+pub use links::probe::PeerCluster;
 pub use links::tunnel::RemoteProcessId;
 pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;

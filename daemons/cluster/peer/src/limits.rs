@@ -23,6 +23,12 @@ pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub const JOIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which the replicas and voters of all groups are compared with the members of the cluster.
 pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a running node asks the configured nodes for their cluster.
+pub const CLUSTER_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// A node of another cluster is reported until it has been silent for this time.
+pub const FOREIGN_PEER_TTL: Duration = Duration::from_secs(20);
+/// Time for which a restored node retries configured nodes that do not answer. It then serves without their answer.
+pub const RESTORE_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Snapshots of groups that a node sends in parallel.
 pub const SNAPSHOT_CONCURRENCY: usize = 2;
 /// Rate limit of all snapshots that a node sends, so that they leave network and disk bandwidth for messages. Unit:

@@ -3,7 +3,8 @@
 //! - [`dialer`] and [`client`]: outgoing connections; [`acceptor`] and [`server`]: incoming ones;
 //! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`]: connections to
 //!   processes on other nodes;
-//! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id.
+//! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id;
+//! - [`probe`]: the cluster to which a configured node belongs.
 
 mod acceptor;
 mod address_book;
@@ -11,6 +12,7 @@ mod client;
 mod dialer;
 mod duplicate_node;
 pub(crate) mod forwarding;
+pub(crate) mod probe;
 mod server;
 mod snapshot;
 pub mod tunnel;
@@ -501,6 +503,21 @@ impl SharedLinkState {
         Handshake { hello, token: &settings.token, channel_binding }
     }
 
+    /// Encrypts an outgoing connection, unless `cluster.insecure` is set.
+    async fn begin_handshake(
+        &self,
+        mut socket: TcpStream,
+        purpose: Purpose,
+    ) -> Result<(Box<dyn PeerStream>, Handshake<'_>), HandshakeError> {
+        set_socket_timeouts(&socket, purpose)?;
+        handshake::exchange_preamble(&mut socket, true, self.settings.insecure).await?;
+        let (conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &self.tls {
+            Some(tls) => tls.connect(socket).await?,
+            None => (Box::new(socket), ChannelBinding::default()),
+        };
+        Ok((conn, self.new_handshake(purpose, channel_binding)))
+    }
+
     /// Opens a connection. If `target` is set, only that node may answer.
     async fn connect(
         &self,
@@ -533,15 +550,9 @@ impl SharedLinkState {
     ) -> Result<(Box<dyn PeerStream>, pb::Hello), HandshakeError> {
         let (started, mut round_trip) = (std::time::Instant::now(), Duration::ZERO);
         let opening = async {
-            let mut socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
+            let socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
             round_trip = started.elapsed();
-            set_socket_timeouts(&socket, purpose)?;
-            handshake::exchange_preamble(&mut socket, true, self.settings.insecure).await?;
-            let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &self.tls {
-                Some(tls) => tls.connect(socket).await?,
-                None => (Box::new(socket), ChannelBinding::default()),
-            };
-            let mut handshake = self.new_handshake(purpose, channel_binding);
+            let (mut conn, mut handshake) = self.begin_handshake(socket, purpose).await?;
             process.clone_into(&mut handshake.hello.target);
             let hellos = handshake.exchange_hellos(&mut conn).await?;
             let actual = hellos.peer_hello.node;

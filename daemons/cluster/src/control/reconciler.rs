@@ -23,6 +23,7 @@ use wk_types::{NodeId, features};
 
 use super::actions;
 use super::admission::Admission;
+use super::foreign_peers::{self, ForeignPeers};
 use super::group_sampler::GroupSampler;
 use super::local_node::LocalNode;
 use super::repair_permission::RepairPermissions;
@@ -34,6 +35,7 @@ struct Inner {
     links: PeerLinks,
     peer_config: PeerConfig,
     admission: Admission,
+    foreign_peers: Mutex<ForeignPeers>,
     repair_permissions: RepairPermissions,
     /// Nodes to which the network was too slow, with the time of the report and their `session_losses` at that time.
     slow_links: Mutex<HashMap<NodeId, (Instant, u32)>>,
@@ -82,6 +84,7 @@ impl Reconciler {
             links,
             peer_config,
             admission: Admission::default(),
+            foreign_peers: Mutex::default(),
             repair_permissions: RepairPermissions::default(),
             slow_links: Mutex::default(),
             first_seen: Mutex::default(),
@@ -227,6 +230,16 @@ impl Reconciler {
         is_new
     }
 
+    /// Looks for configured nodes that belong to another cluster. Never returns.
+    pub(crate) async fn watch_foreign_peers(self) {
+        foreign_peers::watch(self.links(), &self.inner.peer_config, &self.inner.foreign_peers).await;
+    }
+
+    /// Configured addresses at which another cluster answers.
+    pub(crate) fn foreign_peers(&self) -> Vec<String> {
+        self.inner.foreign_peers.lock().addresses()
+    }
+
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
         let (mut members_rx, mut reported) =
@@ -369,7 +382,8 @@ impl PeerHandler for RequestHandler {
             slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
         let emptied = inner.admission.emptied_members(&members, &inner.links);
         let (clients, zone) = (inner.peer_config.client_addrs().tcp, Some(inner.peer_config.zone.clone()));
-        pb::State { clients, slow, emptied, zone, ..inner.local.local_state() }
+        let foreign_peers = inner.foreign_peers.lock().addresses();
+        pb::State { clients, slow, emptied, zone, foreign_peers, ..inner.local.local_state() }
     }
 }
 

@@ -7,6 +7,7 @@ use wk_cluster_control::{Health, Outage};
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, OutageCause, ShardOutage, TroubleKind};
 use wk_proto::{Reason, reasons};
+use wk_types::NodeId;
 use wk_types::features::LEVEL_RECOVERY;
 
 fn is_reachable(node: &NodeState) -> bool {
@@ -69,6 +70,20 @@ pub(super) fn node_problems(
     problems
 }
 
+/// Combines the addresses at which each node finds another cluster into one problem, that of the first such node.
+pub(super) fn split_problem(reports: &BTreeMap<NodeId, Vec<String>>) -> Option<NodeProblem> {
+    let (node, _) = reports.iter().find(|(_, addresses)| !addresses.is_empty())?;
+    let addresses: BTreeSet<&str> = reports.values().flatten().map(String::as_str).collect();
+    let reason = reasons::foreign_cluster(Vec::from_iter(addresses).join(", "));
+    Some(NodeProblem {
+        node: node.0.into(),
+        kind: TroubleKind::Split.into(),
+        reason: reason.to_field(),
+        text: reason.text,
+        process: String::new(),
+    })
+}
+
 fn cannot_store_reason(node: &NodeState) -> Reason {
     Reason::or_text(node.reasons.as_ref().and_then(|coded| coded.cannot_store.as_ref()), &node.cannot_store)
 }
@@ -79,7 +94,7 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     if reply.removed || reply.nodes.len() < 2 {
         return reply;
     }
-    reply.problems.sort_by_key(|problem| problem.kind);
+    reply.problems.sort_by_key(|problem| (problem.kind() != TroubleKind::Split, problem.kind));
     reply.outages = group_outages(&reply, health);
     // A new replica does not know its voters yet.
     let node_voters = voter_sets.first().filter(|voters| !voters.is_empty()).unwrap_or(&reply.voters);

@@ -67,6 +67,7 @@ impl NodesService {
     ) -> Self {
         let reconciler = links.map(|links| Reconciler::new(local.clone(), links, peer_config.clone()));
         if let Some(reconciler) = reconciler.clone() {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(reconciler.clone().watch_foreign_peers()));
             tasks.spawn(reconciler.run(stop.clone()));
         }
         let remote_table = watch::channel(reconciler.is_none().then(ClusterTable::default)).0;

@@ -3,7 +3,7 @@
 //! `wkctl restore` leaves a marker file next to the database. While the marker exists, each start first creates a new
 //! identity, removes all other nodes from the database, and begins raft logs that continue where the database ends.
 //! Each step can be repeated, and the marker is removed last, so a start may be killed at any time. If the old node
-//! comes back, it does not belong to the new cluster.
+//! comes back, it does not belong to the new cluster; see `split_guard`.
 //!
 //! The start also copies the channel groups of other nodes' databases into the main one, and lets message ids begin
 //! above all that the backup knows. A journal reader or event queue that was less than a minute behind at the time of
@@ -11,6 +11,7 @@
 //! journal after their cursors, but only to create conversations that may be missing.
 
 mod parts;
+pub(crate) mod split_guard;
 
 use std::fs;
 use std::io;
@@ -122,6 +123,7 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     raft_db.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
     recovery::raise_ceiling(&raft_db, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
     drop(raft_db);
+    split_guard::mark_unserved(&config.folder)?;
     file::remove(&marker_path).map_err(io_error("remove", &marker_path))?;
     let owner_file = config.raft_folder.join(RAFT_LOG_OWNER_FILE);
     file::remove(&owner_file).map_err(io_error("remove", &owner_file))?;

@@ -20,6 +20,7 @@ use super::context::PageContext;
 use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
 use crate::problems::backup::describe_last_backup;
+use crate::problems::key::ProblemKey;
 use crate::problems::node_problems;
 use nodes::NodeRow;
 use replication::{Health, RaftLog, RaftLogKind, Replication};
@@ -183,7 +184,9 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
     let joining: Vec<String> =
         nodes.nodes.iter().filter(|node| !node.has_all_replicas).map(|node| node.id.to_string()).collect();
     let (title, lead) = match (replication.health, problem) {
-        (_, Some(problem)) if !nodes.outages.is_empty() => return (problem.title, problem.text, "bad"),
+        (_, Some(problem)) if !nodes.outages.is_empty() || problem.key == ProblemKey::ClusterSplit => {
+            return (problem.title, problem.text, "bad");
+        }
         (Health::Leaderless, _) => (
             t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
             t.cluster_leaderless_lead().into(),

@@ -17,6 +17,7 @@ pub enum ProblemKey {
     NodeSlow,
     NoQuorum,
     ShardsStopped,
+    ClusterSplit,
     Hook,
     Datasource,
     Disk,
@@ -41,6 +42,7 @@ impl ProblemKey {
             "majority" => Self::NoQuorum,
             "slow" => Self::NodeSlow,
             "shards" => Self::ShardsStopped,
+            "split" => Self::ClusterSplit,
             "hook" => Self::Hook,
             "datasource" => Self::Datasource,
             "disk" => Self::Disk,
@@ -64,6 +66,7 @@ impl ProblemKey {
             self,
             Self::Backup
                 | Self::ShardsStopped
+                | Self::ClusterSplit
                 | Self::TokenAuthDisabled
                 | Self::Hook
                 | Self::Datasource
@@ -88,6 +91,7 @@ impl fmt::Display for ProblemKey {
             Self::NoQuorum => "majority",
             Self::NodeSlow => "slow",
             Self::ShardsStopped => "shards",
+            Self::ClusterSplit => "split",
             Self::Hook => "hook",
             Self::Datasource => "datasource",
             Self::Disk => "disk",
@@ -109,7 +113,7 @@ mod tests {
     #[test]
     fn released_keys_round_trip() {
         let keys = "process api@0,webhook crm,dead letters crm,plugin wk.filter,node,copy,clients,waits,majority,hook,\
-                    datasource,disk,backup,supervisor,configuration,settings,news,logins,slow,shards";
+                    datasource,disk,backup,supervisor,configuration,settings,news,logins,slow,shards,split";
         for text in keys.split(',') {
             assert_eq!(ProblemKey::parse(text).unwrap().to_string(), text);
         }

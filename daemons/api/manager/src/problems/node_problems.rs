@@ -18,6 +18,8 @@ texts! {
     node_partitioned(node) = "Node {node} cannot reach all other nodes", "节点 {node} 无法与所有其他节点通信";
     node_blocked(node) = "Node {node} is blocked", "节点 {node} 的工作受阻";
     node_slow(node) = "Node {node} is slow", "节点 {node} 过慢";
+    split_title = "The nodes belong to different clusters", "节点分属不同的集群";
+    split_text(node, details) = "Node {node} {details}.", "节点 {node} {details}。";
     some_shards_stopped = "Messaging continues only in the shards that work.", "仅正常的分片可以收发消息。";
     nothing_is_stored = "Messages cannot be stored", "目前无法存储任何数据";
     storage_stopped(cause) = "Messages cannot be stored: {cause}.", "目前无法存储任何数据：{cause}。";
@@ -98,6 +100,7 @@ fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> No
         TroubleKind::Damaged => (ProblemKey::LostEntries, t.node_damaged(node), details),
         TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
         TroubleKind::Slow => (ProblemKey::NodeSlow, t.node_slow(node), details),
+        TroubleKind::Split => (ProblemKey::ClusterSplit, t.split_title().into(), t.split_text(node, details)),
         TroubleKind::Process => {
             let (key, title) = (ProblemKey::Process(report.process.clone()), t.node_problem(node, details));
             return NodeProblem {

@@ -1,9 +1,10 @@
 //! Collects the status of the cluster: its nodes, their problems, and the shards that are stopped.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::cluster::members::{Member, Members};
 use wk_proto::Reason;
 use wk_proto::cluster::v1 as pb;
@@ -69,7 +70,7 @@ impl NodesService {
             nodes,
             voters: voter_ids.into_iter().collect(),
             removed: members.is_removed(local_id),
-            problems: problems.concat(),
+            problems: self.split_problem(peers).into_iter().chain(problems.concat()).collect(),
             shards: shard_count,
             distributed: members.shard_map().is_some(),
             replication_factor: members.replication().map_or(0, |replication| replication.copies.into()),
@@ -83,6 +84,15 @@ impl NodesService {
     /// Why this node cannot store, or recently could not.
     pub(crate) fn storage_outage(&self) -> Option<Reason> {
         self.local.write_gate.outage_reason()
+    }
+
+    fn split_problem(&self, peers: &HashMap<NodeId, PeerStatus>) -> Option<pb::NodeProblem> {
+        let reachable = peers.iter().filter(|(_, peer)| peer.silence.is_some_and(|time| time <= UNREACHABLE_AFTER));
+        let mut reports: BTreeMap<NodeId, Vec<String>> =
+            reachable.filter_map(|(id, peer)| Some((*id, peer.last_state.as_ref()?.foreign_peers.clone()))).collect();
+        // A node that is alone has no list of members.
+        reports.insert(self.local.node, self.reconciler.as_ref()?.foreign_peers());
+        health::split_problem(&reports)
     }
 
     fn describe_member(&self, input: &StatusInput, member: &Member) -> (pb::NodeState, Vec<pb::NodeProblem>) {

@@ -16,6 +16,7 @@ use super::{OpenError, StartupStage};
 use crate::config::Config;
 use crate::control::reconciler;
 use crate::integrity::DamageRecord;
+use crate::startup::restore::split_guard::{self, Origin};
 use crate::startup::{empty_folder, repair, restore};
 
 /// Id of a node until the cluster has assigned one.
@@ -42,8 +43,13 @@ pub(super) async fn open_storage_and_links(
         }
     };
     links.set_cluster_id(&identity.cluster_id);
-    if members.voters().iter().all(|voter| *voter == config.node) && !identity.joined {
-        check_seed_clusters(config, &links, &identity.cluster_id).await?;
+    let serves_alone = members.voters().iter().all(|voter| *voter == config.node) && !identity.joined;
+    match Origin::read(&config.folder)? {
+        Origin::RestoredUnserved => {
+            split_guard::wait_for_peers(&links, &config.peers, |reason| on_stage(StartupStage::Waiting(reason))).await;
+        }
+        Origin::Regular if serves_alone => check_seed_clusters(config, &links, &identity.cluster_id).await?,
+        Origin::Regular | Origin::RestoredServed => {}
     }
     if has_peers {
         storage.damage.set_repair_blocker(String::new());

@@ -34,6 +34,12 @@ use target_paths::TargetPaths;
 
 /// Maximum number of damaged files to list.
 const DAMAGE_LISTED_MAX: usize = 20;
+/// Printed for a node of a cluster (`docs/operate/backup.md` §2).
+const CLUSTER_STEPS: &str = "\
+these data begin a new cluster, so put them on this node only:
+  1. stop all other nodes, and move their data folders away, also storage.raftDir if it is set
+  2. start this node, and then the others: they join it, and copy the data
+  3. check that `wkctl nodes` lists all of them";
 
 /// Whether restored data wait for their first start. That start takes longer the more data there is.
 pub fn awaits_first_start(data_dir: &Path) -> bool {
@@ -339,6 +345,9 @@ fn print_result(
             "\nthe node only starts with these security settings of the backup, so set them first: {}",
             missing.join(", ")
         );
+    }
+    if paths.is_multi_node {
+        text += &format!("\n{CLUSTER_STEPS}");
     }
     text += &format!("\nstart the node: {}", paths.start_command(settings_file.as_deref()));
     let extra_paths: Vec<PathBuf> = settings_file.into_iter().chain(renamed_paths).collect();

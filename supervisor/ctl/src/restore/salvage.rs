@@ -153,6 +153,7 @@ fn render(report: &SalvageReport, old: &TargetPaths, new: &Path, output: OutputF
         lines
             .push("where rows are lost, older ones may be back: repeat recent bans, deletions and erasures".to_owned());
     }
+    lines.extend(old.is_multi_node.then(|| super::CLUSTER_STEPS.to_owned()));
     lines.push("to use it, keep the old data under another name, and start the node:".to_owned());
     let rename = |path: &Path| -> PathBuf { unused_path(&path.with_extension("damaged")) };
     for folder in std::iter::once(&old.data).chain(&old.raft) {

@@ -47,6 +47,8 @@ pub(super) struct TargetPaths {
     pub(super) security_settings: Vec<String>,
     /// `cluster.slotGroupCount`.
     pub(super) shard_count: u64,
+    /// Whether the configuration names other nodes, or lets them join.
+    pub(super) is_multi_node: bool,
 }
 
 impl TargetPaths {
@@ -111,6 +113,7 @@ impl TargetPaths {
             has_no_config: false,
             security_settings: config.security_settings(),
             shard_count: config.cluster.slot_group_count.into(),
+            is_multi_node: config.cluster.is_multi_node(),
         }
     }
 

@@ -26,6 +26,7 @@ mod ports;
 mod report;
 mod resource_limits;
 mod run_as;
+mod secret_files;
 mod stop_timeout;
 
 use deadlines::check_stop_deadlines;
@@ -51,6 +52,7 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
     });
     findings.extend(config_source.file.iter().filter_map(|file| check_config_readable(&run_as, file)));
     if let Some(config) = loaded.as_ref().map(|(config, _)| config) {
+        findings.extend(secret_files::check(config, &run_as));
         findings.push(check_graph(config));
         findings.extend(config.spec.daemons.keys().map(|d| check_binary(&run_as, *d, &config.program_path(*d))));
         findings.extend(check_folders(config, &run_as));

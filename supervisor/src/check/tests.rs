@@ -129,6 +129,30 @@ fn fault_73_warns_if_stop_may_exceed_unit_timeout() {
     );
 }
 
+#[test]
+fn secret_file_must_be_readable_by_the_user_of_the_unit() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let root = dir.path().display();
+    let file = dir.path().join("wukongim.yaml");
+    let listeners = "addr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}\n";
+    fs::write(&file, format!("rootDir: {root}/data\n{listeners}supervisor: {{runtimeDir: {root}/run}}\n")).unwrap();
+    let secret = dir.path().join("token");
+    fs::write(&secret, "5f0e9d1c77a24b38").unwrap();
+    let unit = format!(
+        "[Service]\nUser=nobody\nEnvironment=WK_MANAGERTOKEN_FILE={root}/token\n\
+         ExecStart={root}/wksupervisor run --config {root}/wukongim.yaml\n"
+    );
+    fs::write(dir.path().join(SUPERVISOR_UNIT), unit).unwrap();
+    let config_source = ConfigSource { file: Some(file), ..ConfigSource::default() };
+    let check_with_mode = |mode| {
+        fs::set_permissions(&secret, fs::Permissions::from_mode(mode)).unwrap();
+        run(&config_source, &Env::default(), &[dir.path()]).0
+    };
+    assert_eq!(expect_finding(&check_with_mode(0o640), "secret", "token cannot be read by nobody").level, Level::Error);
+    assert!(check_with_mode(0o644).iter().all(|finding| finding.subject != "secret"));
+}
+
 /// The check does not create missing folders, and uses the settings of the unit, not those of the caller.
 #[test]
 fn installed_config_is_checked_with_unit_settings() {

@@ -61,6 +61,8 @@ pub struct Config {
     pub stable_after: Duration,
     /// Test switch: delay of each synced write of the log.
     pub write_delay: Option<crate::fault::WriteDelay>,
+    /// Test switch: requests that fail.
+    pub request_fault: Option<crate::fault::RequestFault>,
 }
 
 /// Settings of the scrub in the background.
@@ -118,6 +120,7 @@ impl Config {
             feature_raise_delay: FEATURE_RAISE_DELAY,
             stable_after: wk_node::planner::STABLE_AFTER,
             write_delay: None,
+            request_fault: crate::fault::RequestFault::from_env(file.mode, &wk_config::Env::from_process()),
         }
     }
 

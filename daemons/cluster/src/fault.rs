@@ -1,12 +1,16 @@
-//! Test switches for whole nodes: a slow disk, and shorter waits. They work only if the mode in the configuration is
-//! `test`.
+//! Test switches for whole nodes: a slow disk, failing requests, and shorter waits. They work only if the mode in the
+//! configuration is `test`.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use wk_cluster_state::error::Refusal;
 use wk_config::{Env, Mode};
+use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::reply::Result as ReplyResult;
+use wk_proto::cluster::v1::request::Op;
 use wk_store::{FaultInjector, IoPoint, NoFaults};
 
 /// Environment variable: delay of each synced write of the log, or the absolute path of a file that has it.
@@ -19,6 +23,8 @@ pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
 pub const RETENTION_MIN_AGE_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 /// Environment variable: replaces the time for which a node must be fit before it gets shards. Unit: ms.
 pub const STABLE_AFTER_ENV: &str = "WK_FAULT_STABLE_AFTER_MS";
+/// Environment variable: path of the file of a [`RequestFault`].
+pub const REQUESTS_ENV: &str = "WK_FAULT_REQUESTS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
@@ -28,6 +34,30 @@ pub enum WriteDelay {
     Fixed(Duration),
     /// The file has the delay, so a test can change it while the node runs. Without the file there is none.
     File(PathBuf),
+}
+
+/// File with the kinds of requests that fail as if their data were damaged, such as `Lookup Scan`. A test can change it
+/// while the node runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestFault(PathBuf);
+
+impl RequestFault {
+    /// `None` outside of mode `test`.
+    pub fn from_env(mode: Mode, env: &Env) -> Option<Self> {
+        env.get(REQUESTS_ENV).filter(|_| mode == Mode::Test).map(|path| Self(path.into()))
+    }
+
+    /// Outcome of a request that fails. `None`: it is carried out.
+    pub fn outcome(&self, op: &Op) -> Option<Result<ReplyResult, Refusal>> {
+        let kinds = std::fs::read_to_string(&self.0).ok()?;
+        let text = format!("{op:?}");
+        kinds.split_whitespace().find(|kind| text.split('(').next() == Some(kind))?;
+        let error = pb::Error { code: pb::Code::Damaged.into(), detail: REQUESTS_ENV.into(), retry_after_ms: 0 };
+        let Op::Lookup(request) = op else { return Some(Err(error.into())) };
+        // A real lookup also succeeds as a whole, with an error in each result.
+        let result = pb::QueryResult { error: Some(error), ..pb::QueryResult::default() };
+        Some(Ok(ReplyResult::Lookup(pb::LookupReply { results: vec![result; request.queries.len()] })))
+    }
 }
 
 impl WriteDelay {
@@ -79,6 +109,7 @@ mod tests {
         assert_eq!(WriteDelay::from_env(Mode::Test, &env), Some(WriteDelay::Fixed(Duration::from_millis(500))));
         assert_eq!(WriteDelay::from_env(Mode::Release, &env), None);
         assert_eq!(WriteDelay::from_env(Mode::Test, &Env::from_pairs::<&str, &str>([])), None);
+        assert_eq!(RequestFault::from_env(Mode::Release, &Env::from_pairs([(REQUESTS_ENV, "/file")])), None);
         let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
         assert_eq!(
             (

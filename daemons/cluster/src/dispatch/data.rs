@@ -24,6 +24,7 @@ use wk_types::Bucket;
 use wk_types::features::LEVEL_RETENTION;
 
 use super::{TextSearchPool, reads};
+use crate::fault::RequestFault;
 use crate::groups::Shards;
 use crate::groups::append::Appender;
 use crate::groups::ids::IdService;
@@ -61,6 +62,7 @@ pub struct Dispatcher {
     pub barrier: Option<Arc<Barrier>>,
     pub forwarder: Forwarder,
     pub damage: Arc<DamageRecord>,
+    pub request_fault: Option<RequestFault>,
     pub metrics: Metrics,
 }
 
@@ -81,6 +83,10 @@ impl Dispatcher {
             return None;
         };
         self.metrics.count_request(&op);
+        if let Some(outcome) = self.request_fault.as_ref().and_then(|fault| fault.outcome(&op)) {
+            responder.finish(outcome);
+            return None;
+        }
         let (op, responder) = self.refuse_outdated(op, responder)?;
         match self.barrier_if_needed() {
             Some(barrier) => self.route(barrier, op, responder, is_backlogged),

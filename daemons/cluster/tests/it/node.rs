@@ -45,6 +45,7 @@ pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
         feature_raise_delay: Duration::ZERO,
         stable_after: Duration::from_secs(3_600),
         write_delay: None,
+        request_fault: None,
     }
 }
 

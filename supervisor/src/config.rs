@@ -158,7 +158,7 @@ pub enum LoadError {
 }
 
 /// Variables that every daemon inherits; all others are cleared.
-const INHERITED_ENV_VARS: [&str; 19] = [
+const INHERITED_ENV_VARS: [&str; 20] = [
     "PATH",
     "HOME",
     "LANG",
@@ -178,6 +178,7 @@ const INHERITED_ENV_VARS: [&str; 19] = [
     "WK_FAULT_RAISE_AFTER_MS",
     "WK_FAULT_RETENTION_HOUR_MS",
     "WK_FAULT_STABLE_AFTER_MS",
+    "WK_FAULT_LOG_BUFFER_BYTES",
     "WK_FAULT_REEXEC",
 ];
 

@@ -158,7 +158,7 @@ pub enum LoadError {
 }
 
 /// Variables that every daemon inherits; all others are cleared.
-const INHERITED_ENV_VARS: [&str; 20] = [
+const INHERITED_ENV_VARS: [&str; 21] = [
     "PATH",
     "HOME",
     "LANG",
@@ -180,6 +180,7 @@ const INHERITED_ENV_VARS: [&str; 20] = [
     "WK_FAULT_STABLE_AFTER_MS",
     "WK_FAULT_LOG_BUFFER_BYTES",
     "WK_FAULT_REEXEC",
+    "WK_FAULT_REQUESTS",
 ];
 
 /// Folder of the plugin socket, if it is configured with a folder.

@@ -32,6 +32,8 @@ use crate::metrics::Metrics;
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the next attempt to raise the features.
 const RAISE_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Account writes leave 1/4 of the disk reserve, for flushes and for deletions.
+const UNTOUCHED_RESERVE_DIVISOR: u64 = 4;
 
 /// Work that is done once a second.
 #[derive(Debug)]
@@ -99,7 +101,9 @@ impl Maintenance {
 
     /// Decides whether writes are accepted.
     fn update_write_gate(&self, sync_times: &mut SyncTimes) {
-        let (refusal, outage) = match self.check_disk_space() {
+        let disk_space = self.read_fullest_disk();
+        self.update_account_gate(disk_space.as_ref());
+        let (refusal, outage) = match disk_space.and_then(|disk_space| self.check_disk_space(disk_space)) {
             Some(reason) => Some((Refusal::disk_full(reason.to_string()), (reason, Duration::ZERO))),
             None => self
                 .check_write_stall()
@@ -125,11 +129,33 @@ impl Maintenance {
         }
     }
 
-    fn check_disk_space(&self) -> Option<Reason> {
+    /// Decides whether account writes are accepted while the disk is too full for other writes.
+    fn update_account_gate(&self, disk_space: Option<&DiskSpace>) {
+        let was_used_up = self.write_gate.is_reserve_used_up();
+        let untouched_bytes = self.disk_reserve_bytes / UNTOUCHED_RESERVE_DIVISOR;
+        let full_disk = disk_space.filter(|disk_space| disk_space.is_full(untouched_bytes, was_used_up));
+        match (was_used_up, full_disk) {
+            (false, Some(_)) => tracing::error!(
+                needed_mb = DiskSpace::resume_mb(untouched_bytes),
+                "the disk is too full even for sign-outs, bans, tokens and read marks"
+            ),
+            (true, None) => tracing::info!("sign-outs, bans, tokens and read marks are accepted again"),
+            _ => {}
+        }
+        self.write_gate.set_account_refusal(match full_disk {
+            Some(disk_space) => Some(Refusal::disk_full(disk_space.full_message(self.disk_reserve_bytes))),
+            None => self.check_write_stall().map(|reason| Refusal::overloaded(reason.to_string())),
+        });
+    }
+
+    fn read_fullest_disk(&self) -> Option<DiskSpace> {
         let read_disk = |folder: &PathBuf| {
             DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
         };
-        let disk_space = self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)?;
+        self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)
+    }
+
+    fn check_disk_space(&self, disk_space: DiskSpace) -> Option<Reason> {
         set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
         let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.write_gate.is_disk_low());
         if self.write_gate.set_disk_low(is_low) {

@@ -10,6 +10,7 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::metadata::command::{
     SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
+    is_account_write,
 };
 use wk_cluster_state::metadata::read::unacked_command_syncs;
 use wk_proto::cluster::v1 as pb;
@@ -59,9 +60,13 @@ impl Dispatcher {
         if self.is_noop_ack(&request) {
             return responder.respond(ReplyResult::Propose(pb::ProposeReply::default()));
         }
-        let writable = match self.appender.write_gate().check() {
+        let write_gate = self.appender.write_gate();
+        let writable = match write_gate.check() {
             Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(frees_disk_space) => {
                 Ok(())
+            }
+            Err(refusal) if refusal.code == pb::Code::DiskFull && is_account_write(&request) => {
+                write_gate.check_account_write()
             }
             checked => checked,
         };
@@ -102,7 +107,9 @@ impl Dispatcher {
         else {
             return false;
         };
-        unacked_command_syncs(self.shards.db(), &ack.uid).is_ok_and(|unacked| unacked.is_noop_ack(ack.seq))
+        // Without space, the sync was not recorded. Then the caller must learn that its commands will come again.
+        !self.appender.write_gate().is_reserve_used_up()
+            && unacked_command_syncs(self.shards.db(), &ack.uid).is_ok_and(|unacked| unacked.is_noop_ack(ack.seq))
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.

@@ -17,6 +17,7 @@ use wk_proto::cluster::v1::Code;
 #[derive(Debug)]
 pub struct WriteGate {
     refusal: watch::Sender<Option<Refusal>>,
+    account_refusal: Mutex<Option<Refusal>>,
     disk_low: AtomicBool,
     log_slow: AtomicBool,
     sync_ms: AtomicU64,
@@ -53,6 +54,7 @@ impl Default for WriteGate {
     fn default() -> Self {
         Self {
             refusal: watch::channel(None).0,
+            account_refusal: Mutex::default(),
             disk_low: AtomicBool::new(false),
             log_slow: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
@@ -84,6 +86,23 @@ impl WriteGate {
     /// Whether writes are refused because a disk is full.
     pub fn is_disk_full(&self) -> bool {
         self.refusal.borrow().as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull)
+    }
+
+    /// Checks whether a write is accepted that may use a part of the disk reserve.
+    ///
+    /// # Errors
+    /// The current refusal of such writes.
+    pub fn check_account_write(&self) -> Result<(), Refusal> {
+        self.account_refusal.lock().clone().map_or(Ok(()), Err)
+    }
+
+    pub fn set_account_refusal(&self, refusal: Option<Refusal>) {
+        *self.account_refusal.lock() = refusal;
+    }
+
+    /// Whether even account writes are refused because a disk is full.
+    pub fn is_reserve_used_up(&self) -> bool {
+        self.account_refusal.lock().as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull)
     }
 
     /// Whether a disk is nearly full: less than twice the reserve is free.

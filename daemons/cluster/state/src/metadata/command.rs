@@ -7,7 +7,7 @@ use wk_link::codec::{Reader, put_text};
 use wk_proto::cluster::v1 as pb;
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_INITIAL, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 use wk_types::limits::STREAM_KEYS_MAX;
-use wk_types::{Bucket, ChannelType};
+use wk_types::{Bucket, ChannelType, DeviceFlag};
 
 use super::{dead_letters, expiry, keys, member_changes, spool, stream_events};
 use crate::error::Refusal;
@@ -207,6 +207,31 @@ pub fn frees_disk_space(command: &pb::Command) -> bool {
             matches!(dead_letter.content, Some(pb::dead_letter::Content::Skipped(_)))
         }
         _ => false,
+    }
+}
+
+/// Whether a request is an *account write*: a token, a sign-out, a ban, a mute or a read mark. These may use a part of
+/// the disk reserve. Batches, as of an import, do not count.
+pub fn is_account_write(request: &pb::ProposeRequest) -> bool {
+    // A sign-out of all devices has the most commands.
+    request.commands.len() <= DeviceFlag::STANDARD.len() && request.commands.iter().all(changes_account)
+}
+
+fn changes_account(command: &pb::Command) -> bool {
+    use pb::command::Change;
+    match &command.change {
+        Some(Change::Put(pb::PutRow { key: Some(key), value })) => match key.table() {
+            pb::Table::User | pb::Table::Device => true,
+            pb::Table::ChannelInfo => {
+                key.sub == u32::from(ChannelType::PERSON.0)
+                    || pb::ChannelInfoRow::decode(value.as_slice()).is_ok_and(|row| row.ban)
+            }
+            _ => false,
+        },
+        Some(Change::Conversation(change)) => {
+            matches!(change.merge_mode(), pb::MergeMode::Change | pb::MergeMode::IfPresent | pb::MergeMode::MarkUnread)
+        }
+        change => matches!(change, Some(Change::RecordCommandSync(_) | Change::AckCommandSync(_))),
     }
 }
 

@@ -75,8 +75,11 @@ fn local_index(host: &Host) -> String {
 }
 
 async fn read(host: &Host, row: Row) -> Result<Option<String>, CallError> {
-    let value = host.cluster().lookup(vec![row.to_query()]).await?.pop().and_then(|answer| answer.value);
-    Ok(value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    let response = host.cluster().lookup(vec![row.to_query()]).await?.pop().unwrap_or_default();
+    if let Some(error) = response.error {
+        return Err(error.into());
+    }
+    Ok(response.value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 async fn set_owner(host: &Host, owner: &str) -> Result<(), CallError> {

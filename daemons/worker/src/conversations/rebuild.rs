@@ -266,6 +266,7 @@ impl<C: ClusterClient> RebuildJob<C> {
             let system_uids = BTreeSet::from_iter(read_members(cluster, list).await.map_err(|err| to_status(&err))?);
             let queries = expected.iter().flat_map(ExpectedConversation::allowlist_queries).collect();
             let responses = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
+            check_responses(&responses)?;
             let mut are_friends = responses.chunks(2).map(|pair| pair.iter().any(|response| response.number > 0));
             expected.retain_mut(|expected| {
                 let has_chat = mode == ConversationMode::Exact
@@ -318,12 +319,11 @@ impl<C: ClusterClient> RebuildJob<C> {
         for chunk in expected.chunks(PROPOSE_COMMANDS_MAX) {
             let queries = chunk.iter().map(ExpectedConversation::query).collect();
             let responses = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
+            check_responses(&responses)?;
             let mut changes = Vec::new();
             for (expected, response) in chunk.iter().zip(responses) {
-                match response.error {
-                    Some(error) if error.code().is_retryable() => return Err(to_status(&error.into())),
-                    Some(_) => {}
-                    None => changes.extend(expected.to_command(response.conversation, pass, cluster.feature_level())),
+                if response.error.is_none() {
+                    changes.extend(expected.to_command(response.conversation, pass, cluster.feature_level()));
                 }
             }
             written += saturating_u32(changes.len());
@@ -331,6 +331,13 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
         Ok(written)
     }
+}
+
+/// Fails if a row could not be read. A query with an invalid id is no failure, because no retry would help.
+fn check_responses(responses: &[pb::QueryResult]) -> Result<(), Status> {
+    let mut errors = responses.iter().filter_map(|response| response.error.clone());
+    let failure = errors.find(|error| !matches!(error.code(), Code::Rejected | Code::TooLarge));
+    failure.map_or(Ok(()), |error| Err(to_status(&error.into())))
 }
 
 fn marker_key(bucket: u16) -> pb::RowKey {

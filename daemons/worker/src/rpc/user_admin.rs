@@ -53,6 +53,19 @@ pub struct UserAdminService {
     pub backend_signs_tokens: bool,
 }
 
+/// Kicks the devices of a sign-out when it is dropped: also if storing has failed, or the caller has stopped waiting.
+struct KickOnDrop<'a> {
+    inbox: &'a Inbox<Control>,
+    uid: &'a str,
+    flags: &'a [DeviceFlag],
+}
+
+impl Drop for KickOnDrop<'_> {
+    fn drop(&mut self) {
+        self.inbox.push(Event::Control(Control::Kick(self.uid.to_owned(), self.flags.to_vec(), kick::ON_DEVICE_QUIT)));
+    }
+}
+
 impl UserAdminService {
     /// Drops cached rows of a uid. Returns when the pool has done so.
     async fn invalidate_cache(&self, uid: &str, flags: Vec<DeviceFlag>) -> Result<(), Status> {
@@ -149,6 +162,7 @@ impl UserAdmin for UserAdminService {
             Ok(value) => vec![parse_device_flag(value)?],
             Err(_) => DeviceFlag::STANDARD.to_vec(),
         };
+        let _kick = KickOnDrop { inbox: &self.inbox, uid: &req.uid, flags: &flags };
         let (_, _, devices) = self.read_rows(&req.uid, &flags).await?;
         let now_ms = self.cluster.clock().now_ms();
         let row = pb::DeviceRow {
@@ -167,7 +181,6 @@ impl UserAdmin for UserAdminService {
             self.invalidate_cache(&req.uid, flags.clone()).await?;
             result?;
         }
-        self.inbox.push(Event::Control(Control::Kick(req.uid, flags, kick::ON_DEVICE_QUIT)));
         Ok(Response::new(QuitReply {}))
     }
 

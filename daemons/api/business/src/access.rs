@@ -232,7 +232,7 @@ pub async fn send_reason(
 }
 
 /// Returns the reason code for a user with a token: it depends on the user's mute, and the channel's flags and lists.
-async fn permission_reason(
+pub(crate) async fn permission_reason(
     node: &dyn Node,
     uid: &str,
     channel: &ChannelKey,

@@ -20,8 +20,9 @@ use crate::dto::{
     Allowlist, AllowlistEntry, ChannelCreate, ChannelDelete, ChannelInfo, ClearListRequest, Denylist, Status,
     SubscriberAdd, SubscriberRemove, TemporaryMembers,
 };
-use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, account_write_error, internal_error};
 use crate::infra::text::{fnv1a64, rfc3339};
+use crate::node::queries::lookup_all;
 use crate::node::{Node, NodeError};
 
 pub use members::read_list;
@@ -109,15 +110,20 @@ impl<'a> ChannelTarget<'a> {
     /// Reads the stored row, if there is one. Expired bans and mutes are removed from the result.
     pub async fn read_info(self, node: &dyn Node) -> Result<Option<pb::ChannelInfoRow>, NodeError> {
         let query = pb::Query { kind: Some(pb::query::Kind::Row(self.row_key())) };
-        let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
-        if let Some(error) = response.error {
-            return Err(wk_rpc::CallError::from(error).into());
+        let Some(value) = lookup_all(node, vec![query]).await?.pop().and_then(|response| response.value) else {
+            return Ok(None);
+        };
+        let row = pb::ChannelInfoRow::decode(&*value).ok_or_report_row("channel row", self.id);
+        Ok(Some(row.ok_or(NodeError::MalformedRow)?.without_expired(unix_ms())))
+    }
+
+    /// Like [`Self::read_info`], before the whole row is replaced. A malformed row counts as absent, so that the write
+    /// repairs it.
+    pub async fn read_info_to_replace(self, node: &dyn Node) -> Result<Option<pb::ChannelInfoRow>, NodeError> {
+        match self.read_info(node).await {
+            Err(NodeError::MalformedRow) => Ok(None),
+            result => result,
         }
-        // A row that does not decode is treated as absent: the next write replaces it.
-        Ok(response
-            .value
-            .and_then(|bytes| pb::ChannelInfoRow::decode(&*bytes).ok_or_report_row("channel row", self.id))
-            .map(|row| row.without_expired(unix_ms())))
     }
 }
 
@@ -192,7 +198,7 @@ pub async fn create(node: &dyn Node, request: ChannelCreate) -> Result<Status, A
     let members = normalize_uids(request.subscribers);
     const FAILED: &str = "创建或更新频道失败";
     let to_api_error = |err: NodeError| internal_error(FAILED, &err);
-    let old = target.read_info(node).await.map_err(to_api_error)?;
+    let old = target.read_info_to_replace(node).await.map_err(to_api_error)?;
     let flags = ChannelFlags {
         large: request.large,
         ban: request.ban,
@@ -213,9 +219,11 @@ pub async fn put_info(node: &dyn Node, request: ChannelInfo) -> Result<Status, A
     if request.channel_id.is_empty() {
         return Ok(Status::OK);
     }
-    let to_api_error = |err: NodeError| internal_error("添加或更新频道信息失败！", &err);
+    let is_account_write = request.channel_type == ChannelType::PERSON.0 || request.ban == 1;
+    let convert = if is_account_write { account_write_error } else { internal_error };
+    let to_api_error = |err: NodeError| convert("添加或更新频道信息失败！", &err);
     let target = ChannelTarget::new(&request.channel_id, request.channel_type)?;
-    let old = target.read_info(node).await.map_err(to_api_error)?;
+    let old = target.read_info_to_replace(node).await.map_err(to_api_error)?;
     let flags = ChannelFlags {
         large: request.large,
         ban: request.ban,

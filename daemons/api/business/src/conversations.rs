@@ -24,6 +24,7 @@ use crate::infra::memory_budget;
 use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
     CONVERSATIONS_MAX, CONVERSATIONS_PAGE_SIZE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX, QUERIES_PER_LOOKUP,
+    UNCUT_RECENTS_BYTES_MAX,
 };
 use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
@@ -116,6 +117,9 @@ impl<'a> ConversationPager<'a> {
             newest.extend(load_entries(self.node, self.uid, rows).await?);
             if !self.has_more || newest.len() / 2 > count {
                 newest.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
+                if newest.len() > count {
+                    memory_budget::mark_truncated();
+                }
                 newest.truncate(count);
             }
         }
@@ -216,6 +220,8 @@ async fn read_remaining_messages<T: Sync>(
     limit: u32,
 ) -> Result<Vec<pb::RecentMessages>, NodeError> {
     let mut bytes = records_bytes(&found);
+    // Number of channels that were read with the full limit.
+    let mut full_count = found.len();
     while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
         let read = || {
             node.recent_messages(
@@ -227,10 +233,26 @@ async fn read_remaining_messages<T: Sync>(
         if page.is_empty() {
             return Err(CallError::Mismatch.into());
         }
+        if next_message_limit(limit, bytes) == limit {
+            full_count += page.len();
+        }
         bytes = bytes.saturating_add(records_bytes(&page));
         found.extend(page);
     }
+    for (index, (channel, recent)) in channels.iter().zip(&found).enumerate() {
+        let is_at_size_limit = index >= full_count || recent.records.len() > UNCUT_RECENTS_BYTES_MAX;
+        if is_at_size_limit && recent.count < limit.min(seq_count(&to_head_query(channel), recent)) {
+            memory_budget::mark_truncated();
+        }
+    }
     Ok(found)
+}
+
+/// Number of sequences that a query covers, including those of deleted messages.
+fn seq_count(query: &pb::HeadQuery, recent: &pb::RecentMessages) -> u32 {
+    let head = recent.head.unwrap_or_default();
+    let last_seq = head.last.min(query.up_to_seq.unwrap_or(u32::MAX));
+    last_seq.saturating_sub(query.after_seq.max(head.first.saturating_sub(1)))
 }
 
 fn records_bytes(page: &[pb::RecentMessages]) -> usize {

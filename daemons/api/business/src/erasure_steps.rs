@@ -75,7 +75,7 @@ pub(crate) async fn disconnect(services: Services<'_>, uid: &str) -> Result<bool
 async fn ban_during_erasure(node: &dyn Node, uid: &str) -> Result<(), NodeError> {
     let _guard = lock_row(uid).await;
     let (user, now_ms) = (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), unix_ms());
-    let info = user.read_info(node).await?.unwrap_or_default();
+    let info = user.read_info_to_replace(node).await?.unwrap_or_default();
     let Some(ban) = erasure_ban(&info, now_ms) else { return Ok(()) };
     user.submit(
         node,
@@ -339,7 +339,7 @@ async fn erase_user_rows(
     commands.extend(
         devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))),
     );
-    let info = without_erasure_ban(user.read_info(services.node).await?.unwrap_or_default(), unix_ms());
+    let info = without_erasure_ban(user.read_info_to_replace(services.node).await?.unwrap_or_default(), unix_ms());
     let is_restricted = info.ban || info.send_ban;
     if is_restricted {
         // Reset all other settings.

@@ -162,7 +162,7 @@ impl Erasures {
         requested_by: &str,
     ) -> Result<ErasureReport, ApiError> {
         self.start(node, uid, requested_by).await?;
-        Ok(self.wait_for_report(uid, RESPONSE_TIMEOUT).await)
+        self.wait_for_report(uid, RESPONSE_TIMEOUT).await
     }
 
     /// Starts the erasure, unless the uid is invalid or the system account.
@@ -191,11 +191,17 @@ impl Erasures {
 
     /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an
     /// erasure they are zero.
-    pub async fn wait_for_report(&self, uid: &str, timeout: Duration) -> ErasureReport {
+    pub async fn wait_for_report(&self, uid: &str, timeout: Duration) -> Result<ErasureReport, ApiError> {
+        // Checked before the read, because an erasure may begin at any time.
+        let path = self.path(uid);
+        let is_absent = matches!(spawn_blocking(move || path.try_exists()).await, Ok(Ok(false)));
         let Some(record) = self.wait_until_done(uid, timeout).await else {
-            return ErasureReport { status: 200, uid: uid.to_owned(), ..ErasureReport::default() };
+            let empty = ErasureReport { status: 200, uid: uid.to_owned(), ..ErasureReport::default() };
+            return is_absent.then_some(empty).ok_or(ApiError::bad_request(
+                "读取清除记录失败！ The record of this erasure cannot be read: see the log of the api",
+            ));
         };
-        ErasureReport {
+        Ok(ErasureReport {
             status: 200,
             done: record.done_ms != 0,
             asked: record.requested_ms / 1000,
@@ -210,7 +216,7 @@ impl Erasures {
             barred: record.is_restricted,
             last_backup: record.backup_ms / 1000,
             uid: record.uid,
-        }
+        })
     }
 
     /// Returns the record of a user when the erasure ends, or after `timeout`.

@@ -4,7 +4,7 @@ mod hint;
 
 use std::borrow::Cow;
 
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use wk_proto::cluster::v1::Code;
@@ -19,6 +19,12 @@ use crate::node::NodeError;
 #[derive(Debug, Clone, Copy)]
 pub struct RequestExecuted;
 
+/// Marks the 503 of [`ApiError::NotStored`]. Unlike other requests with this status, it may have had an effect.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteAttempted;
+
+/// Header of a response that a limit of the server has cut.
+const TRUNCATED: HeaderName = HeaderName::from_static("x-wk-truncated");
 const FORBIDDEN: &str = "没有权限";
 
 /// Reason why a request was not carried out, for the caller.
@@ -39,6 +45,9 @@ pub enum ApiError {
     /// 503 with `Retry-After`: the node does not accept clients yet, is stopping, or is at a limit.
     #[error("{0}")]
     Unavailable(&'static str),
+    /// 503 with `Retry-After`: storing a sign-out, a ban, a token or a read mark has failed.
+    #[error("{0}")]
+    NotStored(&'static str),
     /// 500: the request needs data of a damaged file.
     #[error("{DATA_DAMAGED}")]
     Damaged,
@@ -155,6 +164,14 @@ pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
     }
 }
 
+/// Like [`internal_error`], for writes that may use a part of the disk reserve. When that is used up, they get 503.
+pub fn account_write_error(text: &'static str, err: &NodeError) -> ApiError {
+    match internal_error(text, err) {
+        ApiError::Refused(_) if err.code() == Some(Code::DiskFull) => ApiError::NotStored(DISK_FULL),
+        other => other,
+    }
+}
+
 impl From<DecodeError> for ApiError {
     /// Uses the text of the decoder.
     fn from(err: DecodeError) -> Self {
@@ -189,7 +206,8 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
     match serde_json::to_vec(body) {
         Ok(bytes) => {
             let content_type = HeaderValue::from_static("application/json; charset=utf-8");
-            (status, [(header::CONTENT_TYPE, content_type)], memory_budget::into_body(bytes)).into_response()
+            let truncated = (status.is_success() && memory_budget::is_truncated()).then_some([(TRUNCATED, "1")]);
+            (status, [(header::CONTENT_TYPE, content_type)], truncated, memory_budget::into_body(bytes)).into_response()
         }
         Err(err) => {
             tracing::error!(%err, "response could not be encoded");
@@ -200,13 +218,16 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        let is_write_attempted = matches!(self, Self::NotStored(_));
         let (mut code, mut retry_after) = (None, RETRY_AFTER_S);
         let (status, body_status, text): (_, u16, Cow<'static, str>) = match self {
             Self::Refused(text) => (StatusCode::BAD_REQUEST, 400, text),
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),
             Self::ForbiddenBecause(text) => (StatusCode::BAD_REQUEST, 403, text.into()),
             Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, 413, Cow::Borrowed("request body is too large")),
-            Self::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text)),
+            Self::Unavailable(text) | Self::NotStored(text) => {
+                (StatusCode::SERVICE_UNAVAILABLE, 503, Cow::Borrowed(text))
+            }
             Self::Damaged => (StatusCode::INTERNAL_SERVER_ERROR, 500, Cow::Borrowed(DATA_DAMAGED)),
             Self::OutcomeUnknown(text) => (StatusCode::BAD_GATEWAY, 502, Cow::Borrowed(text)),
             Self::Coded(error_code, text) => {
@@ -223,6 +244,9 @@ impl IntoResponse for ApiError {
         let mut response = json_response(status, &Problem { code, ..Problem::new(&text, body_status) });
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(retry_after));
+        }
+        if is_write_attempted {
+            response.extensions_mut().insert(WriteAttempted);
         }
         response
     }

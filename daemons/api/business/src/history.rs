@@ -335,6 +335,9 @@ async fn read_range(
         }
         is_truncated = rest.limit > 0 && bytes >= memory_budget::response_bytes_max();
     }
+    if is_truncated {
+        memory_budget::mark_truncated();
+    }
     if range.from_newest {
         pages.reverse();
     }

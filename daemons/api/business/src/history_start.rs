@@ -45,15 +45,15 @@ fn row_query(key: pb::RowKey) -> pb::Query {
     pb::Query { kind: Some(pb::query::Kind::Row(key)) }
 }
 
-fn stored_seq(response: pb::QueryResult) -> u32 {
-    let seq = |value: Vec<u8>| decode_seq(&value).ok_or_report(Damaged::Row, "start of a history");
-    response.value.and_then(seq).unwrap_or(0)
+fn stored_seq(response: pb::QueryResult) -> Result<u32, NodeError> {
+    let Some(value) = response.value else { return Ok(0) };
+    decode_seq(&value).ok_or_report(Damaged::Row, "start of a history").ok_or(NodeError::MalformedRow)
 }
 
 /// Last sequence that belongs to an erased user with the same uid; 0: none.
 pub(crate) async fn hidden_seq(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Result<u32, NodeError> {
     let Some(key) = start_row_key(uid, channel) else { return Ok(0) };
-    Ok(lookup_all(node, vec![row_query(key)]).await?.pop().map_or(0, stored_seq))
+    lookup_all(node, vec![row_query(key)]).await?.pop().map_or(Ok(0), stored_seq)
 }
 
 /// Like [`hidden_seq`], for several channels. The results are in the order of `channels`.
@@ -74,7 +74,7 @@ pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, channels: &[&Channel
         let found = lookup_all(node, chunk.iter().map(|(_, key)| row_query(key.clone())).collect()).await?;
         for ((index, _), response) in chunk.iter().zip(found) {
             if let Some(seq) = seqs.get_mut(*index) {
-                *seq = stored_seq(response);
+                *seq = stored_seq(response)?;
             }
         }
     }

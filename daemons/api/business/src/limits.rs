@@ -112,7 +112,14 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 pub const READ_PAGE_MESSAGES: u32 = 500;
 /// Maximum size of the messages in one response. When it is reached, a page of `/channel/messagesync` ends and sets
 /// `more`, further conversations get one message each, and further commands wait for the next request. Unit: bytes.
-pub const SYNC_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20).at_least(16 << 20);
+pub const SYNC_BYTES_MAX: usize = 64 << 20;
+/// Replaces [`SYNC_BYTES_MAX`] on a node with less than [`FULL_SYNC_NODE_BYTES_MIN`]. Unit: bytes.
+pub const SMALL_NODE_SYNC_BYTES_MAX: usize = 16 << 20;
+/// Least memory of a node that has room to build a response of [`SYNC_BYTES_MAX`]. Unit: bytes.
+pub const FULL_SYNC_NODE_BYTES_MIN: u64 = 768 << 20;
+/// The cluster daemon ends the newest messages of one channel before they exceed 6 MiB. Up to this size, another
+/// message would have fitted. Unit: bytes.
+pub const UNCUT_RECENTS_BYTES_MAX: usize = (6 << 20) - 2 * wk_types::limits::PAYLOAD_BYTES_MAX;
 /// Memory budget for all responses that are being built or sent. When it is used up, only one response at a time
 /// continues, and the others wait. Unit: KiB.
 pub const RESPONSE_BUDGET_KIB: ScaledLimit = ScaledLimit::new(256 << 10);

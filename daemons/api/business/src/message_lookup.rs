@@ -10,7 +10,7 @@ use crate::dto::{FindMessage, FindMessages, MessageResp, SyncedMessages};
 use crate::error::{ApiError, internal_error};
 use crate::history_start;
 use crate::infra::memory_budget;
-use crate::limits::{FIND_MESSAGES_MAX, SYNC_BYTES_MAX};
+use crate::limits::FIND_MESSAGES_MAX;
 use crate::message_ids::{resolve_fallback_ids, resolve_ids};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
@@ -41,7 +41,8 @@ pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMe
     if keys.len() > FIND_MESSAGES_MAX {
         return Err(ApiError::Refused(format!("at most {FIND_MESSAGES_MAX} messages at a time").into()));
     }
-    let mut messages = find(node, &channel, &keys).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let (mut messages, mut is_truncated) =
+        find(node, &channel, &keys).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let found_ids: HashSet<i64> = messages.iter().map(|message| message.message_id).collect();
     let missing = requested.into_iter().filter(|requested| !found_ids.contains(&requested.literal));
     let fallback_ids = resolve_fallback_ids(node, &channel, missing, READ_FAILED).await?;
@@ -50,14 +51,17 @@ pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMe
             LookupKey::Id(id) => LookupKey::Id(fallback_ids.get(&id).copied().unwrap_or(id)),
             other => other,
         });
-        messages =
+        (messages, is_truncated) =
             find(node, &channel, &keys.collect::<Vec<_>>()).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     }
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, &channel)
         .await
         .map_err(|err| internal_error(READ_FAILED, &err))?;
     messages.retain(|message| message.message_seq > u64::from(hidden_seq));
-    Ok(SyncedMessages { messages, ..SyncedMessages::default() })
+    if is_truncated {
+        memory_budget::mark_truncated();
+    }
+    Ok(SyncedMessages { messages, more: is_truncated.into(), ..SyncedMessages::default() })
 }
 
 /// `POST /message`: finds a message by id or by `client_msg_no`. If both are given, both must match.
@@ -80,13 +84,14 @@ pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<Me
         Some(id) => LookupKey::Id(*id),
     };
     let is_id = matches!(key, LookupKey::Id(_));
-    let mut found = find(node, &channel, &[key]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let (mut found, _) = find(node, &channel, &[key]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     if found.is_empty()
         && is_id
         && let Some(id) =
             resolve_fallback_ids(node, &channel, std::iter::once(requested), READ_FAILED).await?.into_values().next()
     {
-        found = find(node, &channel, &[LookupKey::Id(id)]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+        (found, _) =
+            find(node, &channel, &[LookupKey::Id(id)]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     }
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, &channel)
         .await
@@ -114,7 +119,7 @@ pub async fn find_by_client_msg_no(
     }
     let keys = [LookupKey::ClientMsgNo(client_msg_no.to_owned())];
     let found = find(node, &ChannelKey::new(channel_id, kind), &keys).await;
-    Ok(found.map_err(|err| internal_error(READ_FAILED, &err))?.pop())
+    Ok(found.map_err(|err| internal_error(READ_FAILED, &err))?.0.pop())
 }
 
 fn find_request(channel: &ChannelKey, keys: &[LookupKey]) -> pb::FindRequest {
@@ -130,12 +135,16 @@ fn find_request(channel: &ChannelKey, keys: &[LookupKey]) -> pb::FindRequest {
 }
 
 /// Finds messages, in the order of `keys`. `keys` must have the sequences first, then the ids, then the
-/// `client_msg_no`s. Reading stops once the response has [`SYNC_BYTES_MAX`].
-async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Result<Vec<MessageResp>, NodeError> {
+/// `client_msg_no`s. Also returns whether keys were left out at [`memory_budget::response_bytes_max`].
+async fn find(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    keys: &[LookupKey],
+) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let mut rest = keys;
     let mut found = Vec::new();
     let mut bytes = 0;
-    while !rest.is_empty() && bytes < SYNC_BYTES_MAX.get() {
+    while !rest.is_empty() && bytes < memory_budget::response_bytes_max() {
         let reply = memory_budget::read(
             || node.find_messages(find_request(channel, rest)),
             |reply: &pb::FindReply| reply.records.len(),
@@ -146,5 +155,5 @@ async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Resu
         let processed = usize::try_from(reply.done).unwrap_or(usize::MAX).clamp(1, rest.len());
         rest = rest.get(processed..).unwrap_or_default();
     }
-    Ok(found)
+    Ok((found, !rest.is_empty()))
 }

@@ -61,6 +61,9 @@ pub enum NodeError {
     /// No message id was available in time.
     #[error("no message id")]
     NoMessageId,
+    /// A stored row cannot be decoded.
+    #[error("a stored row is malformed")]
+    MalformedRow,
     /// The cluster daemon does not know this request yet, because an upgrade is in progress.
     #[error("the cluster daemon is older than this process")]
     ClusterOutdated,
@@ -73,6 +76,7 @@ impl NodeError {
             Self::Cluster(err) => Some(err.code()),
             Self::Owner(err) => err.code(),
             Self::DiskFull => Some(cluster::Code::DiskFull),
+            Self::MalformedRow => Some(cluster::Code::Damaged),
             _ => None,
         }
     }

@@ -14,7 +14,7 @@ use wk_types::limits::ID_BYTES_MAX;
 
 use crate::conversations::{ReadPermits, next_sync_batch, with_channel_key};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
-use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, account_write_error, internal_error};
 use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::history;
 use crate::infra::memory_budget;
@@ -65,7 +65,7 @@ pub async fn acknowledge(node: &dyn Node, request: CommandSyncAck) -> Result<Sta
     }
     let seq = u32::try_from(request.last_message_seq).unwrap_or(u32::MAX);
     let ack = Change::AckCommandSync(pb::AckCommandSync { uid: request.uid.clone(), seq });
-    propose(node, request.uid, ack).await.map_err(|err| internal_error("消息同步回执失败！", &err))?;
+    propose(node, request.uid, ack).await.map_err(|err| account_write_error("消息同步回执失败！", &err))?;
     Ok(Status::OK)
 }
 
@@ -104,6 +104,7 @@ async fn read_commands(
         let page = read_waiting(node, &channel, &row, limit).await;
         page.map(|page| (channel, page))
     };
+    let mut unread_logs = pending.len();
     let mut pages = stream::iter(pending).map(read).buffered(COMMAND_LOG_CONCURRENCY);
     let mut messages = Vec::new();
     let mut positions = Vec::new();
@@ -114,6 +115,7 @@ async fn read_commands(
     {
         let Some(page) = pages.next().await else { break };
         let (channel, mut page) = page?;
+        unread_logs -= 1;
         page.truncate(limit - messages.len());
         let Some(last) = page.last() else { continue };
         positions.push(pb::Position {
@@ -123,6 +125,9 @@ async fn read_commands(
         fill_stream_state(node, select_stream_messages(&channel, &mut page).collect(), "").await?;
         bytes += page.iter().map(|message| message.payload.len()).sum::<usize>();
         messages.extend(page);
+    }
+    if unread_logs > 0 && messages.len() < limit {
+        memory_budget::mark_truncated();
     }
     Ok((messages, positions))
 }
@@ -145,11 +150,11 @@ async fn read_waiting(
         page.retain(|message| reached.is_none_or(|range| message.message_seq < range.first.into()));
         waiting.extend(page);
         let bytes: usize = waiting.iter().map(|message| message.payload.len()).sum();
-        match reached {
-            Some(range) if range.last < u32::MAX && bytes < memory_budget::response_bytes_max() => {
-                after_seq = range.last
-            }
-            _ => return Ok(waiting),
+        let Some(range) = reached.filter(|range| range.last < u32::MAX) else { return Ok(waiting) };
+        if bytes >= memory_budget::response_bytes_max() {
+            memory_budget::mark_truncated();
+            return Ok(waiting);
         }
+        after_seq = range.last;
     }
 }

@@ -13,7 +13,7 @@ use wk_types::limits::ID_BYTES_MAX;
 
 use crate::channels::ChannelTarget;
 use crate::dto::{RestrictUserRequest, Status, UserRestriction, UserRestrictionPage};
-use crate::error::{ApiError, internal_error};
+use crate::error::{ApiError, account_write_error, internal_error};
 use crate::infra::row_locks::lock_row;
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
@@ -60,7 +60,7 @@ pub async fn impose(
         .map_err(|reason| ApiError::Refused(reason.into()))?;
     set(node, monitor, kind, &request.uid, Some(restriction))
         .await
-        .map_err(|err| internal_error("封禁或禁言失败！", &err))?;
+        .map_err(|err| account_write_error("封禁或禁言失败！", &err))?;
     Ok(Status::OK)
 }
 
@@ -70,7 +70,7 @@ pub async fn impose(
 /// Same as [`impose`].
 pub async fn lift(node: &dyn Node, kind: RestrictionKind, uid: &str) -> Result<Status, ApiError> {
     check_uid(uid)?;
-    store(node, kind, user_target(uid), None).await.map_err(|err| internal_error("解除封禁或禁言失败！", &err))?;
+    store(node, kind, user_target(uid), None).await.map_err(|err| account_write_error("解除封禁或禁言失败！", &err))?;
     Ok(Status::OK)
 }
 

@@ -16,7 +16,7 @@ use crate::error::{ApiError, internal_error};
 use crate::limits::{CLOCK_SKEW_MAX, FIND_MESSAGES_MAX};
 use crate::message_ids::resolve_ids;
 use crate::node::monitor::Monitor;
-use crate::node::queries::channel_ref;
+use crate::node::queries::{channel_ref, lookup_all};
 use crate::node::{Node, NodeError};
 
 const DELETE_FAILED: &str = "删除消息失败！";
@@ -153,14 +153,10 @@ pub async fn get_limits(
     let channel = resolve_channel(node, ids, channel_type)?;
     let query = pb::Query { kind: Some(pb::query::Kind::Row(row_key(&channel))) };
     let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
-    let response = node.lookup(vec![query]).await.map_err(to_api_error)?.pop().unwrap_or_default();
-    if let Some(error) = response.error {
-        return Err(to_api_error(wk_rpc::CallError::from(error).into()));
-    }
-    let overrides = response
-        .value
-        .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &channel.id))
-        .unwrap_or_default();
+    let row = lookup_all(node, vec![query]).await.map_err(to_api_error)?.pop().and_then(|response| response.value);
+    let overrides = pb::RetentionRow::decode(&*row.unwrap_or_default())
+        .ok_or_report_row("retention row", &channel.id)
+        .ok_or_else(|| to_api_error(NodeError::MalformedRow))?;
     let effective =
         monitor.channel_disk_usage(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
     let to_dto = |row: pb::RetentionRow| RetentionLimits {

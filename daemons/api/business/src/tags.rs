@@ -12,6 +12,7 @@ use crate::channels::read_list;
 use crate::config::Config;
 use crate::dto::{Status, TagInfo, TagListEntry, TagNode, TagRemove};
 use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
+use crate::infra::memory_budget;
 use crate::infra::text::{format_minute, hex, rfc3339};
 use crate::limits::TAGS_MAX;
 use crate::node::Node;
@@ -73,6 +74,9 @@ pub async fn list(
 ) -> Result<Vec<TagListEntry>, ApiError> {
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
     let mut tags = monitor.tags(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+    if tags.len() >= TAGS_MAX as usize {
+        memory_budget::mark_truncated();
+    }
     tags.sort_by_key(|tag| Reverse(tag.created_at_ms));
     let expire_ms = millis_i64(config.monitoring.tag_expire);
     let to_entry = |tag: pb::Tag| {
@@ -93,6 +97,10 @@ pub async fn list(
 }
 
 fn to_tag_node(node: NodeId, tag: pb::Tag) -> TagNode {
+    // A worker leaves out the uids that do not fit into its reply.
+    if tag.uids.is_empty() && tag.count > 0 {
+        memory_budget::mark_truncated();
+    }
     let mut slot_ids: Vec<u16> = tag.uids.iter().map(|uid| Bucket::for_key(uid).index()).collect();
     slot_ids.sort_unstable();
     slot_ids.dedup();

@@ -6,11 +6,14 @@ use tokio::time::sleep;
 use wk_proto::worker::v1 as pb;
 use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
+use wk_types::limits::ID_BYTES_MAX;
 
 use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
-use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, account_write_error, internal_error};
 use crate::node::Node;
 use crate::restrictions::check_uid;
+
+const SIGN_OUT_FAILED: &str = "the sign-out may not be stored, so tokens may still be valid: send it again";
 
 /// `POST /user/token`: the worker that owns the uid stores the token and kicks older devices.
 ///
@@ -24,7 +27,7 @@ pub async fn set_token(node: &dyn Node, request: UpdateToken) -> Result<Status, 
         device_flag: request.device_flag.into(),
         device_level: request.device_level.into(),
     };
-    let status = node.set_token(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+    let status = node.set_token(request).await.map_err(|err| account_write_error(GENERIC_FAILURE, &err))?;
     Ok(Status { status })
 }
 
@@ -48,24 +51,23 @@ fn validate_token_request(request: &UpdateToken) -> Result<(), ApiError> {
 /// `POST /user/device_quit`. `signs_tokens`: backends sign tokens, which only this request can revoke.
 ///
 /// # Errors
-/// With `signs_tokens`, [`ApiError::Unavailable`] if the sign-out may not be stored. COMPAT: otherwise failures are
-/// only logged, as in the original.
+/// [`ApiError::NotStored`] if the sign-out may not be stored. The worker kicks the devices even then.
 pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> Result<Status, ApiError> {
+    // COMPAT: nobody can log in with such a uid, so there is nothing to do.
+    if !(1..=ID_BYTES_MAX).contains(&request.uid.len()) {
+        return Ok(Status::OK);
+    }
     // COMPAT: the original truncates the flag to a byte.
     let device_flag = if request.device_flag == -1 { -1 } else { i32::from(request.device_flag.to_le_bytes()[0]) };
     let revokes = signs_tokens && check_uid(&request.uid).is_ok();
-    match node
-        .sign_out(pb::QuitRequest { uid: request.uid, device_flag })
-        .await
-        .map_err(|err| internal_error(GENERIC_FAILURE, &err))
-    {
-        Ok(()) if revokes => sleep_to_next_second(node).await,
-        Err(_) if revokes => {
-            return Err(ApiError::Unavailable(
-                "the sign-out may not be stored, so signed tokens may still be valid: send it again",
-            ));
-        }
-        _ => {}
+    if let Err(err) = node.sign_out(pb::QuitRequest { uid: request.uid, device_flag }).await {
+        return Err(match account_write_error(GENERIC_FAILURE, &err) {
+            disk_full @ ApiError::NotStored(_) => disk_full,
+            _ => ApiError::NotStored(SIGN_OUT_FAILED),
+        });
+    }
+    if revokes {
+        sleep_to_next_second(node).await;
     }
     Ok(Status::OK)
 }

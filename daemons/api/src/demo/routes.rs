@@ -83,7 +83,8 @@ pub(super) async fn create_session(State(demo): State<Demo>, request: Request) -
         let (sessions, id) = (demo.sessions.clone(), session.clone());
         let expired = tokio::task::spawn_blocking(move || sessions.expire(&id)).await;
         tracing::debug!(?expired, "the incomplete session will be removed with the expired ones");
-        return if err == ApiError::bad_request(DISK_FULL) { Ok(disk_full()) } else { Err(err) };
+        let is_disk_full = err == ApiError::bad_request(DISK_FULL) || err == ApiError::NotStored(DISK_FULL);
+        return if is_disk_full { Ok(disk_full()) } else { Err(err) };
     }
     Ok(json_response(StatusCode::OK, &NewSession { session, key }))
 }

@@ -93,6 +93,7 @@ async fn cors_headers_are_allowed_and_idle_timeout_applies() -> anyhow::Result<(
     timeout(Duration::from_secs(9), send_raw_request(&fixture, head, "").await?.read_to_string(&mut response))
         .await??;
     ensure!(response.contains("access-control-allow-headers: authorization,traceparent\r\n"), "{response}");
-    ensure!(response.contains("access-control-expose-headers: X-WK-Content-Epoch, Retry-After\r\n"), "{response}");
+    let exposed = "access-control-expose-headers: X-WK-Content-Epoch, X-WK-Truncated, Retry-After\r\n";
+    ensure!(response.contains(exposed), "{response}");
     Ok(())
 }

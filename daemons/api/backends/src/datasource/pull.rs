@@ -166,7 +166,7 @@ impl ChannelPuller {
         let respond = |requester, pull_outcome| {
             responder.hook_responder.send_datasource_response(&responder.links, requester, pull_outcome)
         };
-        let pull_outcome = match target.read_info(&*self.node).await {
+        let pull_outcome = match target.read_info_to_replace(&*self.node).await {
             Ok(Some(_)) => {
                 respond(requester, DatasourceOutcome::Stored);
                 return drop(
@@ -207,7 +207,7 @@ impl ChannelPuller {
     async fn sync_channel(&self, target: ChannelTarget<'_>) -> Result<DatasourceOutcome, DatasourceError> {
         let node = &*self.node;
         let params = || json!({"channel_id": target.id(), "channel_type": target.kind()});
-        let old_row = target.read_info(node).await?;
+        let old_row = target.read_info_to_replace(node).await?;
         let mut flags = ChannelFlags::default();
         if self.pull_kinds.contains(&PullKind::ChannelInfo) {
             let response = self.client.call("getChannelInfo", params()).await?;

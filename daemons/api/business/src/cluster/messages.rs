@@ -14,6 +14,7 @@ use wk_types::channel::strip_cmd_suffix;
 use super::{Services, paging};
 use crate::dto::{CountedList, MessageListEntry, RequestedId};
 use crate::error::{ApiError, internal_error};
+use crate::infra::memory_budget;
 use crate::infra::text::format_minute;
 use crate::limits::SEARCH_TIME_LIMIT;
 use crate::node::NodeError;
@@ -152,7 +153,11 @@ async fn find(
         } else {
             data.extend(found);
         }
-        if reply.next.is_none() || filter.limit == 0 || Instant::now() >= deadline {
+        if reply.next.is_none() || filter.limit == 0 {
+            return Ok(data);
+        }
+        if Instant::now() >= deadline {
+            memory_budget::mark_truncated();
             return Ok(data);
         }
         filter.cursor = reply.next;

@@ -8,6 +8,7 @@ use super::{RaftGroups, Services};
 use crate::config::Config;
 use crate::dto::NodeListEntry;
 use crate::error::{ApiError, internal_error};
+use crate::infra::memory_budget;
 use crate::varz::{START_TIME_METRIC, uptime};
 
 /// `GET /cluster/nodes`. This node is first.
@@ -32,7 +33,10 @@ pub async fn list(services: Services<'_>) -> Result<Vec<NodeListEntry>, ApiError
 
 /// `GET /cluster/simpleNodes`. It never fails: without the cluster daemon, it lists only this node.
 pub async fn simple_list(services: Services<'_>) -> Vec<NodeListEntry> {
-    let entries = list(services).await.unwrap_or_else(|_| vec![describe_single_node(services.config)]);
+    let entries = list(services).await.unwrap_or_else(|_| {
+        memory_budget::mark_truncated();
+        vec![describe_single_node(services.config)]
+    });
     entries.into_iter().map(|entry| NodeListEntry { term: None, uptime: None, config_version: None, ..entry }).collect()
 }
 

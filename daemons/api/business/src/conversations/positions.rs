@@ -12,7 +12,7 @@ use wk_types::{ChannelKey, ChannelType};
 use super::unread::{ReadPosition, read_seq_for_unread};
 use super::{UID_EMPTY, check_uid, head_query, is_chat, load_entries, membership, resolve_channel};
 use crate::dto::{ClearUnread, DeleteConversation, SetUnread, Status};
-use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
+use crate::error::{ApiError, GENERIC_FAILURE, account_write_error};
 use crate::node::queries::{channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
 
@@ -167,5 +167,5 @@ async fn propose(
 }
 
 fn to_api_error(err: NodeError) -> ApiError {
-    internal_error(GENERIC_FAILURE, &err)
+    account_write_error(GENERIC_FAILURE, &err)
 }

@@ -9,7 +9,7 @@ use wk_types::channel::{Recipients, recipients};
 use wk_types::{ChannelKey, ChannelType};
 
 use super::{ReadPosition, head_query, is_chat, read_recent_messages, unread_query};
-use crate::access::authorize_write;
+use crate::access::permission_reason;
 use crate::channel_log::resolve_channel_strict;
 use crate::dto::{CountReaders, MessageReadCount, Reader, ReaderCounts, ReaderPage};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, ErrorCode, internal_error};
@@ -134,7 +134,7 @@ pub async fn read_page_for_user(
             .map_err(to_api_error)?;
     hide_erased_history(&mut page, hidden_seq);
     if matches!(recipients(channel.kind, &channel.id), Recipients::Fixed(_)) {
-        let may_write = authorize_write(node, uid, channel, person_allowlist_enabled).await.is_ok();
+        let may_write = permission_reason(node, uid, channel, person_allowlist_enabled).await?.is_success();
         for partner in page.members.iter_mut().filter(|member| member.uid != uid) {
             let has_participated = partner.read_to_msg_seq.is_some_and(|seq| seq > 0);
             partner.online = partner.online.filter(|_| may_write && has_participated);

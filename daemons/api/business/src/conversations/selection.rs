@@ -10,6 +10,7 @@ use wk_proto::cluster::v1 as pb;
 
 use super::{ReadPermits, ReadPosition, next_sync_batch, read_recent_messages, unread_query};
 use crate::dto::ConversationSync;
+use crate::infra::memory_budget;
 use crate::limits::{ORDER_CACHE_TTL, SYNC_CLOCK_TOLERANCE};
 use crate::node::queries::{channel_ref, to_channel_key};
 use crate::node::{Node, NodeError};
@@ -151,6 +152,9 @@ async fn matching_entries(
         if filter == Filter::Unread || filter != Filter::All && entries.len() > count {
             entries = keep_most_needed(node, &query.uid, entries, filter, count).await?;
         }
+        if entries.len() > count {
+            memory_budget::mark_truncated();
+        }
         entries.truncate(count);
         if query.after.is_none() {
             return Ok(entries);
@@ -183,6 +187,9 @@ async fn keep_most_needed(
         }
     }
     ranked.sort_by_key(|(rank, _)| Reverse(*rank));
+    if ranked.len() > count {
+        memory_budget::mark_truncated();
+    }
     ranked.truncate(count);
     ranked.sort_by_key(|(_, entry)| Reverse(entry.last_ms));
     Ok(ranked.into_iter().map(|(_, entry)| entry).collect())

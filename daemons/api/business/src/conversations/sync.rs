@@ -9,7 +9,8 @@ use super::membership::last_visible_seqs;
 use super::selection::{Filter, is_returned, response_version, select_page};
 use super::{
     CHANNEL_EMPTY, ConversationEntry, ReadPermits, UID_EMPTY, check_uid, head_query, is_chat, next_message_limit,
-    read_recent_messages, read_remaining_messages, read_rows, resolve_channel, unread_query, with_channel_key,
+    read_recent_messages, read_remaining_messages, read_rows, resolve_channel, seq_count, unread_query,
+    with_channel_key,
 };
 use crate::channel_log::{decode_messages, set_channel_id};
 use crate::dto::{
@@ -18,6 +19,7 @@ use crate::dto::{
 };
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
 use crate::events::stream_state::{fill_stream_state, select_stream_messages};
+use crate::infra::memory_budget;
 use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
 use crate::{history, history_start};
@@ -236,7 +238,11 @@ pub async fn sync_messages(
             messages.reverse();
             messages
         } else {
-            let limit = next_message_limit(limit, bytes).try_into().unwrap_or(usize::MAX);
+            let allowed = next_message_limit(limit, bytes);
+            if allowed < limit.min(seq_count(query, &recent)) {
+                memory_budget::mark_truncated();
+            }
+            let limit = allowed.try_into().unwrap_or(usize::MAX);
             history::read_oldest(node, channel, u64::from(query.after_seq) + 1, limit).await.map_err(to_api_error)?
         };
         messages.retain(|message| query.up_to_seq.is_none_or(|last_seq| message.message_seq <= last_seq.into()));

@@ -314,11 +314,7 @@ async fn sync_channels_limits_the_channel_count() {
     );
     // Once the response is full, each further channel has one message, if any are wanted.
     assert_eq!(
-        (
-            next_message_limit(9, 0),
-            next_message_limit(9, SYNC_BYTES_MAX.get()),
-            next_message_limit(0, SYNC_BYTES_MAX.get())
-        ),
+        (next_message_limit(9, 0), next_message_limit(9, SYNC_BYTES_MAX), next_message_limit(0, SYNC_BYTES_MAX)),
         (9, 1, 0)
     );
 }

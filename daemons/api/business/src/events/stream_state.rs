@@ -64,6 +64,9 @@ pub(crate) async fn fill_stream_state_with(
                 continue;
             }
             budget.apply_limits(&mut events);
+            if events.omitted {
+                memory_budget::mark_truncated();
+            }
             if budget.public {
                 hide_private(&mut events);
             }

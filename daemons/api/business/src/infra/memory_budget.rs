@@ -17,8 +17,9 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
-    CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX, INLINE_READ_BYTES_MAX,
-    RESPONSE_BUDGET_KIB, RESPONSE_MEMORY_FACTOR, SYNC_BYTES_MAX, UNBUDGETED_RESPONSE_KIB, USER_LARGE_RESPONSES_MAX,
+    CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX,
+    FULL_SYNC_NODE_BYTES_MIN, INLINE_READ_BYTES_MAX, RESPONSE_BUDGET_KIB, RESPONSE_MEMORY_FACTOR,
+    SMALL_NODE_SYNC_BYTES_MAX, SYNC_BYTES_MAX, UNBUDGETED_RESPONSE_KIB, USER_LARGE_RESPONSES_MAX,
 };
 
 struct Budget {
@@ -57,6 +58,8 @@ struct Reservation {
     yieldable_permit: Weak<YieldablePermit>,
     /// See [`response_bytes_max`].
     response_bytes_max: usize,
+    /// See [`mark_truncated`].
+    is_truncated: bool,
     /// User on the port for clients. The response needs one of this user's permits before it takes from the budget.
     user: Option<Box<str>>,
     user_permit: Option<OwnedSemaphorePermit>,
@@ -104,7 +107,8 @@ impl Budget {
             overdraft: None,
             wait_lock: None,
             yieldable_permit: Weak::new(),
-            response_bytes_max: SYNC_BYTES_MAX.get(),
+            response_bytes_max: backend_bytes_max(),
+            is_truncated: false,
             user: None,
             user_permit: None,
         };
@@ -182,7 +186,23 @@ pub async fn scope<F: Future>(work: F) -> F::Output {
 /// Maximum size of the messages in the response that this task builds: [`SYNC_BYTES_MAX`], or less [for a
 /// client](use_client_budget).
 pub fn response_bytes_max() -> usize {
-    RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or(SYNC_BYTES_MAX.get())
+    RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or_else(|_| backend_bytes_max())
+}
+
+fn backend_bytes_max() -> usize {
+    let is_small_node = wk_base::memory::node_bytes().is_some_and(|bytes| bytes < FULL_SYNC_NODE_BYTES_MIN);
+    if is_small_node { SMALL_NODE_SYNC_BYTES_MAX } else { SYNC_BYTES_MAX }
+}
+
+/// Records that a limit of the server has cut the response that this task builds. A header tells the caller, because
+/// many bodies are arrays, which have no place for a flag.
+pub fn mark_truncated() {
+    // Outside of a request there is no response.
+    RESERVATION.try_with(|reservation| reservation.borrow_mut().is_truncated = true).ok();
+}
+
+pub(crate) fn is_truncated() -> bool {
+    RESERVATION.try_with(|reservation| reservation.borrow().is_truncated).unwrap_or(false)
 }
 
 /// Marks this task's request as one of `uid` on the port for clients. Call it before the first read. The response then

@@ -112,6 +112,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
             hits.extend(substring_hits.users.into_iter().map(|uid| user_hit(t, uid)));
             hits.extend(substring_hits.channels.into_iter().map(|channel| channel_hit(t, channel)));
             (is_substring, has_more) = (true, substring_hits.is_partial);
+            is_incomplete = has_more && hits.is_empty();
         }
         dedup_by_href(&mut hits);
         has_more |= more_channels || hits.len() > HITS_MAX;
@@ -124,9 +125,9 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     }
     let heading = match (search.as_str(), hits.is_empty()) {
         ("", _) => t.find_prompt().to_owned(),
-        (_, true) => t.find_no_hits(names::inline_name(&search)),
-        (_, false) if is_substring => t.find_substring_heading(names::inline_name(&search)),
-        (_, false) => t.find_prefix_heading(names::inline_name(&search)),
+        (_, true) if !is_incomplete => t.find_no_hits(names::inline_name(&search)),
+        _ if is_substring => t.find_substring_heading(names::inline_name(&search)),
+        _ => t.find_prefix_heading(names::inline_name(&search)),
     };
     let message_href = if search.is_empty() { String::new() } else { path(&["messages", &search]) };
     ctx.render(&SearchPage { ctx: &ctx, t, heading, search: &search, message_href, hits, has_more, is_incomplete }, &[])

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use wk_business::audit_actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
 use wk_business::audit_log::{AuditLog, BACKEND_AUTHOR};
-use wk_business::error::ApiError;
+use wk_business::error::{ApiError, WriteAttempted};
 use wk_business::infra::text::redact_url;
 use wk_proto::{Reason, reasons};
 
@@ -85,7 +85,7 @@ pub(super) async fn record_change<F: Future<Output = Response>>(
     let mut response = next(request).await;
     entry.action = response.extensions_mut().remove();
     entry.result = match response.status() {
-        StatusCode::SERVICE_UNAVAILABLE => String::new(),
+        StatusCode::SERVICE_UNAVAILABLE if response.extensions().get::<WriteAttempted>().is_none() => String::new(),
         status => status.as_str().to_owned(),
     }
     .into();

@@ -131,7 +131,10 @@ pub(super) async fn add_client_headers(request: Request, next: Next) -> Response
     let headers = response.headers_mut();
     // Tracing libraries add headers of their own. Allowing them is safe, because the port uses no cookies.
     headers.extend(requested_headers.map(|names| (header::ACCESS_CONTROL_ALLOW_HEADERS, names)));
-    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch, Retry-After"));
+    headers.insert(
+        header::ACCESS_CONTROL_EXPOSE_HEADERS,
+        HeaderValue::from_static("X-WK-Content-Epoch, X-WK-Truncated, Retry-After"),
+    );
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
@@ -199,6 +202,13 @@ fn clamp_page_size(requested: i64) -> i64 {
     if requested == 0 { CLIENT_PAGE_SIZE_MAX.into() } else { requested.min(CLIENT_PAGE_SIZE_MAX.into()) }
 }
 
+/// Marks the response if a list has reached `max`, and the client has asked for more.
+fn mark_if_clamped(requested: i64, max: i64, count: usize) {
+    if requested > max && i64::try_from(count) == Ok(max) {
+        memory_budget::mark_truncated();
+    }
+}
+
 pub(super) async fn sync_conversations(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
@@ -214,6 +224,12 @@ pub(super) async fn sync_conversations(
         ..params
     };
     let found = conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
+    // Page 0 asks for all conversations.
+    let requested_count = if params.page > 0 { params.page_size } else { i64::MAX };
+    mark_if_clamped(requested_count, clamp_page_size(params.page_size), found.len());
+    for conversation in &found {
+        mark_if_clamped(params.msg_count, CLIENT_RECENT_MESSAGES_MAX, conversation.recents.len());
+    }
     if let Some(puller) = &api.member_puller {
         let channels: Vec<_> = found
             .iter()
@@ -388,12 +404,10 @@ pub(super) async fn sync_commands(
         return ok::<[MessageResp; 0]>(&[]);
     }
     let params: CommandSync = parse_body(&body).await?;
-    ok(&offline_commands::sync(
-        &*api.node,
-        &api.read_permits,
-        CommandSync { uid, limit: clamp_page_size(params.limit), ..params },
-    )
-    .await?)
+    let request = CommandSync { uid, limit: clamp_page_size(params.limit), ..params };
+    let commands = offline_commands::sync(&*api.node, &api.read_permits, request).await?;
+    mark_if_clamped(params.limit, CLIENT_PAGE_SIZE_MAX.into(), commands.len());
+    ok(&commands)
 }
 
 pub(super) async fn acknowledge_commands(

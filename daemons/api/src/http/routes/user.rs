@@ -25,7 +25,7 @@ pub(super) async fn token(State(api): State<Api>, Utf8Body(body): Utf8Body) -> H
     ok(&users::set_token(&*api.node, parse_body(&body).await?).await?)
 }
 
-/// Clears tokens and disconnects the devices.
+/// Clears tokens and disconnects the devices. After a 503 the tokens may still be valid: repeat the request.
 #[utoipa::path(post, path = "/user/device_quit", tag = "user", request_body = DeviceQuit,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn device_quit(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
@@ -163,7 +163,7 @@ pub(super) async fn erasure_report(State(api): State<Api>, query: Query) -> Hand
     query.check_names(&["uid"])?;
     let uid = query.first("uid");
     restrictions::check_uid(uid)?;
-    ok(&api.erasures.wait_for_report(uid, Duration::ZERO).await)
+    ok(&api.erasures.wait_for_report(uid, Duration::ZERO).await?)
 }
 
 /// Returns the name of the operator whose session was in a request. Empty: a backend.

@@ -12,6 +12,7 @@ use wk_business::dto::Reader;
 use wk_business::events::stream_state::{fill_stream_state, select_stream_messages};
 use wk_business::history;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
+use wk_business::node::queries::lookup_all;
 use wk_business::node::{Node, NodeError};
 use wk_business::restrictions::RestrictionKind;
 use wk_proto::cluster::v1 as pb;
@@ -195,7 +196,7 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
     let users = read_users(node, request);
     let storage_info = async { Ok(pages.monitor.channel_disk_usage(name.to_ref()).await.ok()) };
     let (responses, (users, more_users), storage_info, messages) =
-        tokio::try_join!(node.lookup(lookup_queries(name)), users, storage_info, read_messages(pages, request))?;
+        tokio::try_join!(lookup_all(node, lookup_queries(name)), users, storage_info, read_messages(pages, request))?;
     let mut responses = responses.into_iter();
     let head = responses.next().unwrap_or_default().head.unwrap_or_default();
     let info_row = responses.next().unwrap_or_default().value;
@@ -260,10 +261,7 @@ async fn read_messages(
 ) -> Result<Vec<wk_business::dto::MessageResp>, NodeError> {
     let (node, channel) = (&*pages.node, request.name.key());
     let mut messages = history::read_newest(node, &channel, request.before_seq, PAGE_ROWS.into()).await?;
-    if let Err(err) = fill_stream_state(node, select_stream_messages(&channel, &mut messages).collect(), "basic").await
-    {
-        tracing::debug!(%err, "streams of a channel");
-    }
+    fill_stream_state(node, select_stream_messages(&channel, &mut messages).collect(), "basic").await?;
     Ok(messages)
 }
 

@@ -75,9 +75,11 @@ pub(super) async fn create(State(pages): State<Pages>, ChannelForm { form, name,
         return form.redirect_back(t.invalid_id());
     }
     let node = &*pages.node;
-    let existing = ChannelTarget::new_unvalidated(&name.id, name.kind.0).read_info(node).await;
-    if matches!(existing, Ok(Some(_))) {
-        return form.audit_and_redirect_to(&name.href(), &action, &t.already_exists(name.title(t)));
+    match ChannelTarget::new_unvalidated(&name.id, name.kind.0).read_info(node).await {
+        Ok(None) => {}
+        Ok(Some(_)) => return form.audit_and_redirect_to(&name.href(), &action, &t.already_exists(name.title(t))),
+        // Creating a channel that exists would reset its flags.
+        Err(err) => return audit_outcome(&form, &action, Err(internal_error("查询频道失败！", &err))),
     }
     let request = ChannelCreate {
         channel_id: name.id.clone(),

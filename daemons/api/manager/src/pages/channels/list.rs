@@ -10,6 +10,7 @@ use wk_base::clock::unix_ms;
 use wk_business::infra::text::hex;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::NodeError;
+use wk_business::node::queries::lookup_all;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
 use wk_types::BUCKETS;
@@ -177,7 +178,7 @@ async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<Channel
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let responses = pages.node.lookup(names.iter().flat_map(queries_for).collect()).await?;
+    let responses = lookup_all(&*pages.node, names.iter().flat_map(queries_for).collect()).await?;
     let row = |(name, responses): (ChannelName, &[pb::QueryResult])| {
         let [head, members, row] = responses else { return None };
         let channel_head = head.head.unwrap_or_default();

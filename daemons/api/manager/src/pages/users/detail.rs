@@ -354,7 +354,8 @@ pub(super) async fn show(
     let (t, now_ms) = (ctx.t, unix_ms());
     let (data, erasure) = join!(
         load_user(&pages, &uid, !ctx.is_part_requested("all")),
-        pages.erasures.wait_for_report(&uid, Duration::ZERO)
+        // The page of the erasure shows the error.
+        async { pages.erasures.wait_for_report(&uid, Duration::ZERO).await.unwrap_or_default() }
     );
     let is_erasing = erasure.asked > 0 && !erasure.done;
     let status = if is_erasing { UserStatus::Erasing } else { data.status(now_ms) };

@@ -116,8 +116,11 @@ pub(super) async fn show(
     ctx: PageContext,
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
-    let (t, report) =
-        (ctx.t, Some(pages.erasures.wait_for_report(&uid, Duration::ZERO).await).filter(|report| report.asked > 0));
+    let t = ctx.t;
+    let report = match pages.erasures.wait_for_report(&uid, Duration::ZERO).await {
+        Ok(report) => Some(report).filter(|report| report.asked > 0),
+        Err(err) => return ctx.redirect_with_flash(&user_url(&uid), &err.to_string()),
+    };
     let heading = match &report {
         None => t.erasure_not_requested(inline_name(&uid)),
         Some(report) if report.done => t.erasure_done(inline_name(&uid)),
@@ -133,10 +136,11 @@ pub(super) async fn download_report(
     ctx: PageContext,
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
-    let report = pages.erasures.wait_for_report(&uid, Duration::ZERO).await;
-    if !report.done {
-        return not_found(ctx).await;
-    }
+    let report = match pages.erasures.wait_for_report(&uid, Duration::ZERO).await {
+        Ok(report) if report.done => report,
+        Ok(_) => return not_found(ctx).await,
+        Err(err) => return ctx.redirect_with_flash(&user_url(&uid), &err.to_string()),
+    };
     let disposition = format!("attachment; filename=\"wukongim-{}-erased.txt\"", ctx.serving_node);
     let headers =
         [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)];

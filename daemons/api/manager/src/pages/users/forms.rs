@@ -12,6 +12,7 @@ use wk_business::node::NodeError;
 use wk_business::operators::rights::RESOURCE_USERS;
 use wk_business::restrictions::{self, RestrictionKind, kick_all};
 use wk_business::sending;
+use wk_proto::cluster::v1::Code;
 use wk_proto::gateway::v1::Connection;
 use wk_proto::worker::v1::{OnlineConn, QuitRequest};
 use wk_types::{ChannelType, SYSTEM_UID};
@@ -75,6 +76,9 @@ texts! {
     send_done(name) = "The message to {name} was sent.", "已向 {name} 发送消息。";
     send_empty = "Nothing was sent: the text was empty.", "未发送：文本为空。";
     send_failed(reason) = "The message was not sent: {reason}.", "消息未发送：{reason}。";
+    action_disk_full = "The action failed: the disk is full. Free some space, then try again.",
+        "未完成：磁盘已满。请释放空间后重试。";
+    action_damaged = "The action failed: stored data are damaged. Check Overview.", "未完成：存储的数据已损坏。请查看“总览”。";
     action_failed = "The action failed or is incomplete: a process is not responding. Check Processes, then try again.",
         "未完成或仅部分完成：有进程没有响应。请查看“进程”后重试。";
 }
@@ -165,7 +169,12 @@ impl Dialog {
 fn audit_outcome(form: &PostedForm, action: &Action, result: Result<String, NodeError>) -> Response {
     let failed = |err: NodeError| {
         tracing::warn!(%err, ?action, "an order of an operator failed");
-        form.ctx.t.action_failed().to_owned()
+        match err.code() {
+            Some(Code::DiskFull) => form.ctx.t.action_disk_full(),
+            Some(Code::Damaged) => form.ctx.t.action_damaged(),
+            _ => form.ctx.t.action_failed(),
+        }
+        .to_owned()
     };
     form.audit_and_redirect(action, &result.unwrap_or_else(failed))
 }

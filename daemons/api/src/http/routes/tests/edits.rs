@@ -194,7 +194,7 @@ async fn message_responses_carry_content_epoch() {
     for path in ["/conversation/sync", "/channel/messagesync", "/message/update", "/channel/messageupdates"] {
         assert_eq!(
             epoch_headers(path).await,
-            (Some("1789300800001".to_owned()), Some("X-WK-Content-Epoch".to_owned())),
+            (Some("1789300800001".to_owned()), Some("X-WK-Content-Epoch, X-WK-Truncated".to_owned())),
             "{path}"
         );
     }

@@ -13,7 +13,7 @@ use wk_testkit::node::{Node, NodeOptions};
 
 /// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node
 /// does not have.
-fn expected_status(method: &str, path: &str) -> u16 {
+pub(crate) fn expected_status(method: &str, path: &str) -> u16 {
     let needs_other_node =
         ["/migrate", "/election", "/start", "/stop", "/nodes/remove"].iter().any(|suffix| path.ends_with(suffix));
     if path == "/message/update" {
@@ -26,14 +26,15 @@ fn expected_status(method: &str, path: &str) -> u16 {
 }
 
 /// A request with the examples of the document.
-struct ExampleRequest {
+#[derive(Clone)]
+pub(crate) struct ExampleRequest {
     is_post: bool,
     path: String,
-    body: Value,
+    pub(crate) body: Value,
 }
 
 impl ExampleRequest {
-    fn new(document: &Value, method: &str, path: &str, operation: &Value) -> anyhow::Result<Self> {
+    pub(crate) fn new(document: &Value, method: &str, path: &str, operation: &Value) -> anyhow::Result<Self> {
         let (mut filled_path, mut query) = (path.to_owned(), Vec::new());
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().context("a parameter has a name")?;
@@ -54,7 +55,7 @@ impl ExampleRequest {
         Ok(Self { is_post: method == "post", path, body: example.cloned().unwrap_or_default() })
     }
 
-    async fn send(&self, api: &Api) -> anyhow::Result<(u16, String)> {
+    pub(crate) async fn send(&self, api: &Api) -> anyhow::Result<(u16, String)> {
         if self.is_post {
             api.post(&self.path, &self.body).await.map(|(status, response)| (status, response.to_string()))
         } else {

@@ -124,6 +124,16 @@ impl Api {
         Ok((status, serde_json::from_str(&read_body(response).await?).unwrap_or(Value::Null)))
     }
 
+    /// Like [`Api::post_ok`]. Also returns whether the answer has the header `X-WK-Truncated`.
+    ///
+    /// # Errors
+    /// No answer, or one that is no success.
+    pub async fn post_and_check_truncation(&self, path: &str, body: &Value) -> anyhow::Result<(Value, bool)> {
+        let response = self.send(path, |url| self.http.post(url).json(body)).await?.error_for_status()?;
+        let is_truncated = response.headers().contains_key("x-wk-truncated");
+        Ok((serde_json::from_str(&read_body(response).await?)?, is_truncated))
+    }
+
     /// Sends a GET. Returns the status and the text.
     ///
     /// # Errors

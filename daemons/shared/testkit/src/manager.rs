@@ -61,8 +61,16 @@ impl ManagerSession {
     /// # Errors
     /// No answer, or one that is no redirect.
     pub async fn submit(&self, path: &str, fields: &str) -> anyhow::Result<()> {
+        self.submit_for_notice(path, fields).await.map(drop)
+    }
+
+    /// Like [`Self::submit`]. Returns the cookie with the notice for the next page, encoded as in a URL.
+    ///
+    /// # Errors
+    /// No answer, or one that is no redirect.
+    pub async fn submit_for_notice(&self, path: &str, fields: &str) -> anyhow::Result<String> {
         let response = self.post(path, format!("form={}&{fields}", self.get("/web/session").await?)).await?;
         ensure!(response.status().is_redirection(), "POST {path} is answered with {}", response.status());
-        Ok(())
+        Ok(response.headers().get(SET_COOKIE).map_or(Ok(""), |cookie| cookie.to_str())?.to_owned())
     }
 }

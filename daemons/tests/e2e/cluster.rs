@@ -19,6 +19,7 @@ mod auto_ids;
 mod last_backup;
 mod problems;
 mod repair;
+mod restore;
 mod rolling;
 mod search_index;
 mod single_node;

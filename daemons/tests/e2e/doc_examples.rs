@@ -195,8 +195,8 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
 #[tokio::test]
 async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
-    let node = Node::start(&NodeOptions::default()).await?;
+    let [full, increment] = [1, 2].map(|day| dir.path().join(format!("wukongim-2026-01-0{day}T000000.000Z.tar")));
+    let node = Node::start(&NodeOptions { extra_yaml: "cluster:\n  slotGroupCount: 4\n".into() }).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann"]).await?;
     create_backup(&node, &full, &[]).await?;
@@ -218,12 +218,15 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
         refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"),
         "{refused:?}"
     );
-    let output = try_backup(node.listener_addr("api").await?).await?;
-    ensure!(
-        output.status.success()
-            && String::from_utf8_lossy(&output.stdout).contains("1 in the backup, 1 in the node that runs"),
-        "{output:?}"
-    );
+    let address = node.listener_addr("api").await?;
+    let named = try_backup(address.clone()).await?;
+    // The script finds the increment and its full backup by itself.
+    let found = Command::new(&script).arg(dir.path()).env("PATH", &path).env("API", address).output().await?;
+    for output in [named, found] {
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "{output:?}");
+        ensure!(text.contains("1 in the backup, 1 in the node that runs"), "{output:?}");
+    }
     Ok(())
 }
 

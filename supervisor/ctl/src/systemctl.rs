@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
+use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use crate::failure::Failure;
 
 /// Exit status of systemctl for a missing permission. Source: systemctl(1).
 const EXIT_NOT_PERMITTED: i32 = 4;
+/// Time after which a silent start prints a hint.
+const SLOW_START_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs a program in its own process group, so that only `wkctl` receives Ctrl-C.
 pub(crate) fn capture_output(program: &str, args: &[&str]) -> Result<String, Failure> {
@@ -41,7 +44,20 @@ pub(crate) async fn run(args: &[&str], op_options: &OpOptions, logs_command: &st
     }
     let mut command = tokio::process::Command::new("systemctl");
     // The job of systemd continues when systemctl is killed.
-    let status = command.args(args).stdin(Stdio::null()).kill_on_drop(true).status();
+    let mut running = pin!(command.args(args).stdin(Stdio::null()).kill_on_drop(true).status());
+    let status = async {
+        if let Ok(status) = tokio::time::timeout(SLOW_START_AFTER, &mut running).await {
+            return status;
+        }
+        if args.first() == Some(&"start") {
+            // The error is ignored: the start does not depend on the hint.
+            drop(writeln!(
+                io::stderr(),
+                "the start continues, also after Ctrl-C; `wkctl status` says what it waits for"
+            ));
+        }
+        running.await
+    };
     let timeout = op_options.timeout.unwrap_or(Duration::MAX);
     let timeout_failure = |_| {
         Failure::new(

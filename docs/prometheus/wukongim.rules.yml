@@ -60,10 +60,19 @@ groups:
           summary: "Stopped shards in the cluster of {{ $labels.instance }}: {{ $value }}"
           description: "Their users and channels store no messages. `wkctl nodes` names them, and says why."
 
+      # Reported by the serving node of each of the clusters.
+      - alert: WuKongIMClusterSplit
+        expr: wk_cluster_troubles{job="wukongim", kind="split"} > 0 and on (job, instance) (wk_cluster_group_leaders{kind="node"} > 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Configured nodes of {{ $labels.instance }} belong to another cluster"
+          description: "Their clients get other messages. `wkctl nodes` names them, and says what to do."
+
       # Reported by the serving node. A node that does not answer Prometheus either is reported by WuKongIMNodeDown.
       - alert: WuKongIMNodeInTrouble
         expr: |
-          (wk_cluster_troubles{job="wukongim", kind!="away"} > 0 or (wk_cluster_troubles{job="wukongim", kind="away"} > 0 unless on (job, namespace, service) up{job="wukongim"} == 0))
+          (wk_cluster_troubles{job="wukongim", kind!~"away|split"} > 0 or (wk_cluster_troubles{job="wukongim", kind="away"} > 0 unless on (job, namespace, service) up{job="wukongim"} == 0))
             and on (job, instance) (wk_cluster_group_leaders{kind="node"} > 0)
         for: 1m
         labels: {severity: warning}

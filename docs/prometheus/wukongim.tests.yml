@@ -336,6 +336,24 @@ tests:
       - {eval_time: 6m, alertname: WuKongIMNodeInTrouble}
       - {eval_time: 6m, alertname: WuKongIMNothingStored}
 
+  - name: an old machine returns after a restore, and is emptied
+    interval: 1m
+    input_series:
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="a:5300", kind="node"}', values: "1x9"}
+      - {series: 'wk_cluster_group_leaders{job="wukongim", instance="b:5300", kind="node"}', values: "0x9"}
+      - {series: 'wk_cluster_troubles{job="wukongim", instance="a:5300", kind="split"}', values: "0 1 1 1 0"}
+      - {series: 'wk_cluster_troubles{job="wukongim", instance="b:5300", kind="split"}', values: "0 1 1 1 0"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: WuKongIMClusterSplit
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "a:5300", kind: split}
+            exp_annotations:
+              summary: Configured nodes of a:5300 belong to another cluster
+              description: "Their clients get other messages. `wkctl nodes` names them, and says what to do."
+      - {eval_time: 3m, alertname: WuKongIMNodeInTrouble}
+      - {eval_time: 4m, alertname: WuKongIMClusterSplit}
+
   - name: some shards stop, and then all
     interval: 1m
     input_series:

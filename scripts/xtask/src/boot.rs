@@ -1,7 +1,7 @@
 //! Boots Debian with systemd as PID 1 in a container (systemd-nspawn) or a virtual machine. There `boot.sh` installs
 //! the package, runs the node under a supervisor and as separate units, kills, stops and removes it. Then
-//! `boot/reboots.sh` enables each set of units and reboots. Only the cached file tree and the kernel remain on this
-//! machine.
+//! `boot/reboots.sh` enables each set of units and reboots. Last, `boot/manual.py` follows the manual on three such
+//! containers. Only the cached file tree and the kernel remain on this machine.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, anyhow, bail};
 
 use crate::build::{Profile, target_dir};
-use crate::steps::{print_status, run_quiet, spinner};
+use crate::steps::{print_status, run_quiet, run_verbose, spinner};
 use crate::workspace::root;
 use crate::{deb, rootfs};
 
@@ -29,7 +29,7 @@ const PACKAGE_FILE: &str = "wukongim.deb";
 /// Maximum number of boots that the script may ask for.
 const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
-const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2";
+const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2,curl,openssl";
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.
 const TEST_UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\n\
 ExecStart=/bin/bash /wk/in/boot.sh\n\
@@ -53,6 +53,17 @@ pub struct Options {
     /// Pack the programs that are already in the target folder
     #[arg(long)]
     no_build: bool,
+    /// Run only this test
+    #[arg(long, conflicts_with = "vm")]
+    only: Option<Test>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Test {
+    /// Both sets of units, on one host
+    Units,
+    /// Installation, backup and restore with the commands of the manual, on three hosts
+    Manual,
 }
 
 /// Builds the package, boots, and shows the output of the script.
@@ -61,8 +72,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         bail!("the boot test cannot run on this machine: {reason}");
     }
     let work_dir = tempfile::tempdir()?;
-    let (input, output) = (work_dir.path().join("in"), work_dir.path().join("out"));
-    fs::create_dir_all(&output)?;
+    let input = work_dir.path().join("in");
     fs::create_dir_all(&input)?;
     let (profile, package) = (Profile::from_release_flag(options.release), input.join(PACKAGE_FILE));
     if options.no_build {
@@ -73,24 +83,39 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let rootfs = rootfs::ensure_rootfs(rootfs::RootfsSpec {
         folder: "debian12",
         packages: EXTRA_PACKAGES,
-        marker_file: "bin/ip",
+        marker_file: "usr/bin/curl",
     })?;
+    if options.only != Some(Test::Manual) {
+        test_units(options, &rootfs, work_dir.path())?;
+    }
+    if options.only != Some(Test::Units) && !options.vm {
+        let script = root().join("scripts/xtask/src/boot/manual.py");
+        run_verbose(Command::new("python3").arg("-B").args([script, rootfs, package]))?;
+    }
+    Ok(())
+}
+
+/// Boots one host until `boot.sh` has passed or failed.
+fn test_units(options: &Options, rootfs: &Path, work_dir: &Path) -> anyhow::Result<()> {
+    let input = work_dir.join("in");
+    let output = work_dir.join("out");
+    fs::create_dir_all(&output)?;
     SCRIPTS.iter().try_for_each(|(name, text)| fs::write(input.join(name), text))?;
     fs::write(
         input.join("wk-boot.service"),
         TEST_UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }),
     )?;
     // The disk is a copy of the file tree, so that it keeps its changes from one boot to the next.
-    let disk = work_dir.path().join("disk");
+    let disk = work_dir.join("disk");
     if options.vm {
-        vm::create_disk(&rootfs, &disk, &input)
+        vm::create_disk(rootfs, &disk, &input)
     } else {
-        run_quiet(Command::new("cp").arg("-a").arg(&rootfs).arg(&disk))
+        run_quiet(Command::new("cp").arg("-a").arg(rootfs).arg(&disk))
     }?;
     for _ in 0..BOOTS_MAX {
         fs::write(output.join("log"), "")?;
         let start = Instant::now();
-        let booted = if options.vm { vm::boot(&disk, work_dir.path()) } else { boot_container(&disk, work_dir.path()) };
+        let booted = if options.vm { vm::boot(&disk, work_dir) } else { boot_container(&disk, work_dir) };
         // A serial console ends lines with CR and LF.
         let log = String::from_utf8_lossy(&fs::read(output.join("log"))?).replace('\r', "");
         print_status(log.trim_end());

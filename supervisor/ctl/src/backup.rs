@@ -1,40 +1,44 @@
-//! `wkctl backup`: writes a backup of the whole node to one file. The cluster daemon sends the data. The command only
-//! reports success if the file is complete.
+//! `wkctl backup`: writes a backup of the whole node to one file, or stores it with restic. The cluster daemon sends
+//! the data. The command only reports success if the backup is complete.
 
 mod audit;
+mod base;
+mod download;
 pub(crate) mod folder;
 pub(crate) mod partial_file;
 pub(crate) mod progress;
+mod restic;
+mod schedule;
 pub(crate) mod shutdown_signals;
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt};
 use serde_json::json;
-use tokio::time::timeout;
-use tonic::{Code, Status};
-use wk_backup::{Manifest, Reader};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use wk_backup::Manifest;
 use wk_base::clock::unix_ms_u64;
+use wk_base::file::sync_folder;
 use wk_config::{DiskSpace, Env};
 use wk_proto::cluster::v1::admin_client::AdminClient;
-use wk_proto::cluster::v1::{BackupPart, BackupRequest, BackupStoredRequest};
+use wk_proto::cluster::v1::{BackupRequest, BackupStoredRequest, StatusReply, StatusRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{BackupArgs, OutputFormat};
 use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_duration, format_utc};
-use crate::restore::{check_increment_base, ensure_file_intact, unconfirmed_note};
+use crate::restore::unconfirmed_note;
 use crate::{daemon_client, json, nodes};
+use download::{Download, status_failure, truncated_failure};
 use folder::BackupFile;
 use partial_file::PartialFile;
-use progress::ProgressPrinter;
+use progress::{ProgressPrinter, warn};
 use shutdown_signals::ShutdownSignals;
 
 /// If a backup has not begun after this time, the command says what it waits for.
@@ -44,6 +48,10 @@ const STALE_AFTER_MS: u64 = 2 * 86_400_000;
 
 /// A new full backup is only recommended if the incremental one is larger than this.
 const LARGE_INCREMENT_BYTES: u64 = 64 << 20;
+/// Interval at which `--daily` reads the clock.
+const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Repositories of restic begin with one of these and a colon.
+const RESTIC_SCHEMES: [&str; 8] = ["s3", "sftp", "rest", "b2", "gs", "azure", "swift", "rclone"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BackupTarget {
@@ -71,8 +79,13 @@ impl BackupTarget {
                 false => Ok(Self::Stdout),
             };
         }
+        if is_url(&arg.to_string_lossy()) {
+            let text = "the target is a URL, and no file or folder. `wkctl backup --restic` sends backups to S3 or to \
+                another machine: see docs/operate/restic.md. For a local path with this name, begin it with ./";
+            return Err(Failure::new(Exit::Usage, text));
+        }
         if arg.as_os_str().as_encoded_bytes().ends_with(b"/") || arg.is_dir() {
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(arg);
+            let created = folder::create(arg, sync_folder);
             return created.map(|()| Self::Folder(arg.to_owned())).map_err(|err| partial_file::io_failure(arg, &err));
         }
         // Resolve a symbolic link instead of replacing it, so that it points to the new backup.
@@ -86,14 +99,35 @@ impl BackupTarget {
     }
 }
 
+/// Recognises `scheme://host`, `host:/folder`, and the repositories of restic. Other names may have a colon.
+fn is_url(target: &str) -> bool {
+    target.split_once(':').is_some_and(|(scheme, rest)| {
+        !scheme.contains('/') && (rest.starts_with('/') || RESTIC_SCHEMES.contains(&scheme))
+    })
+}
+
+/// Place of a stored backup.
+#[derive(Debug)]
+enum Location {
+    Stdout,
+    File(PathBuf),
+    Snapshot(String),
+}
+
 #[derive(Debug)]
 struct CompletedBackup {
-    path: Option<PathBuf>,
+    location: Location,
     bytes: u64,
     manifest: Manifest,
 }
 
-/// Makes a backup.
+impl CompletedBackup {
+    fn new(location: Location, download: Download) -> Self {
+        Self { location, bytes: download.total_bytes, manifest: download.manifest }
+    }
+}
+
+/// Makes a backup, or one each day.
 pub(crate) async fn run(
     args: &BackupArgs,
     runtime_dir: Option<&Path>,
@@ -101,63 +135,151 @@ pub(crate) async fn run(
     output: OutputFormat,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let target = BackupTarget::from_arg(&args.to)?;
-    let target_folder = match &target {
-        BackupTarget::Folder(folder) => Some(folder),
-        _ if args.keep.is_some() => {
+    let command = BackupCommand { args, runtime_dir, node, output, env };
+    if let Some(to) = &args.to {
+        return command.write_to(&BackupTarget::from_arg(to)?).await;
+    }
+    let mut signals = ShutdownSignals::new()?;
+    let work = Box::pin(async {
+        match args.daily {
+            Some(time_of_day_ms) => command.upload_daily(time_of_day_ms).await,
+            None => command.upload(&mut None).await,
+        }
+    });
+    // Cancelling the work stops restic.
+    tokio::select! {
+        result = work => result.map(|()| Exit::Success),
+        () = signals.recv() => match args.daily {
+            Some(_) => Ok(Exit::Success),
+            None => Err(Failure::new(Exit::Cancelled, "interrupted: no incomplete snapshot is left")),
+        },
+    }
+}
+
+struct BackupCommand<'a> {
+    args: &'a BackupArgs,
+    runtime_dir: Option<&'a Path>,
+    node: Option<u16>,
+    output: OutputFormat,
+    env: &'a Env,
+}
+
+impl BackupCommand<'_> {
+    async fn write_to(&self, target: &BackupTarget) -> Result<Exit, Failure> {
+        if self.args.keep.is_some() && !matches!(target, BackupTarget::Folder(_)) {
             return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N"));
         }
-        _ => None,
-    };
-    let base = args.since.as_deref().map(folder::find_full_backup).transpose()?;
-    // The increment can only be restored if the table files of its base are intact.
-    if let Some(base) = base.as_ref().filter(|base| !base.manifest.verified) {
-        ensure_file_intact(&base.path).map_err(|failure| {
-            let reason = failure.message.lines().take(2).collect::<Vec<_>>().concat();
-            Failure { message: format!("{reason}. Make a new full backup"), ..failure }
-        })?;
+        let base = match &self.args.since {
+            Some(path) => Some(base::find_intact(path, self.node_status().await?.node_id)?),
+            None => None,
+        };
+        let mut cluster = self.dial().await?;
+        let download = self.start(&mut cluster, target.describe(), base.as_ref()).await?;
+        let completed = receive(download, target, self.output).await?;
+        if completed.manifest.is_rescue() {
+            print_result(&completed, &[], self.output)?;
+            return Ok(Exit::Incomplete);
+        }
+        record_as_last(&mut cluster, &completed).await;
+        if base.is_some_and(|base| completed.bytes > base.bytes / 2 && completed.bytes > LARGE_INCREMENT_BYTES) {
+            warn("this increment is more than half the size of the full backup: make a new full backup");
+        }
+        let deleted = match (target, &completed.location) {
+            (BackupTarget::Folder(folder), Location::File(path)) => folder::prune(folder, path, self.args.keep),
+            _ => Ok(Vec::new()),
+        };
+        let names: Vec<String> = deleted.iter().flatten().map(|path| path.display().to_string()).collect();
+        print_result(&completed, &names, self.output)?;
+        deleted.map(|_| Exit::Success)
     }
-    let mut cluster = AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    // Recorded first, because an interrupted backup has exported data too.
-    let audit_result = audit::record(&mut cluster, target.describe(), (runtime_dir, node), env).await;
-    let parts = {
-        let mut call = pin!(cluster.backup(build_request(args, base.as_ref())));
-        match timeout(WAIT_WARNING_DELAY, call.as_mut()).await {
-            Ok(parts) => parts,
+
+    /// Stores a backup with restic, sets `last_ms` to its time, and then deletes older ones.
+    async fn upload(&self, last_ms: &mut Option<u64>) -> Result<(), Failure> {
+        // The list comes first, so that the node exports nothing if the password is wrong or the repository is locked.
+        let earlier = restic::list_snapshots().await?;
+        let mut cluster = self.dial().await?;
+        // The address of the repository may contain a password, so the audit log does not get it.
+        let mut download = self.start(&mut cluster, "restic".to_owned(), None).await?;
+        let id = restic::upload(&mut download, self.output).await?;
+        let completed = CompletedBackup::new(Location::Snapshot(id), download);
+        *last_ms = Some(completed.manifest.created_at_ms);
+        record_as_last(&mut cluster, &completed).await;
+        let expired = restic::select_expired(earlier, &completed.manifest, self.args.keep.unwrap_or(u32::MAX));
+        let result = restic::forget(&expired).await;
+        print_result(&completed, if result.is_ok() { &expired } else { &[] }, self.output)?;
+        result
+    }
+
+    /// Neither a restart nor a failed rotation causes another backup, because those would displace the earlier days.
+    async fn upload_daily(&self, time_of_day_ms: u64) -> ! {
+        let mut last_ms = None;
+        let mut pause = Duration::ZERO;
+        loop {
+            let result = match last_ms {
+                None => self.node_status().await.map(|status| last_ms = Some(status.backup_ms)),
+                Some(ms) if schedule::is_due(time_of_day_ms, ms, unix_ms_u64()) => self.upload(&mut last_ms).await,
+                Some(_) => {
+                    sleep(SCHEDULE_POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+            match result {
+                Ok(()) => pause = Duration::ZERO,
+                Err(failure) => {
+                    pause = schedule::retry_pause(pause);
+                    warn(&format!("{failure}; continuing in {}", humantime::format_duration(pause)));
+                    sleep(pause).await;
+                }
+            }
+        }
+    }
+
+    async fn dial(&self) -> Result<AdminClient<Channel>, Failure> {
+        let channel = daemon_client::dial(Daemon::Cluster, self.runtime_dir, self.node, self.env).await?;
+        Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    async fn node_status(&self) -> Result<StatusReply, Failure> {
+        let reply = self.dial().await?.status(StatusRequest {}).await;
+        Ok(reply.map_err(|status| status_failure(&status))?.into_inner())
+    }
+
+    /// Requests the backup. `target`: text for the audit log.
+    async fn start(
+        &self,
+        cluster: &mut AdminClient<Channel>,
+        target: String,
+        base: Option<&BackupFile>,
+    ) -> Result<Download, Failure> {
+        let Self { args, runtime_dir, node, env, .. } = *self;
+        // Recorded first, because an interrupted backup has exported data too.
+        let audit_result = audit::record(cluster, target, (runtime_dir, node), env).await;
+        let mut call = pin!(cluster.backup(build_request(args, base)));
+        let response = match timeout(WAIT_WARNING_DELAY, call.as_mut()).await {
+            Ok(response) => response,
             Err(_) => {
                 nodes::missing_quorum_warning(runtime_dir, node, env).await.iter().for_each(|text| warn(text));
                 call.await
             }
+        };
+        let (headers, parts, _) = response.map_err(|status| status_failure(&status))?.into_parts();
+        if let Err(reason) = audit_result {
+            warn(&format!("this backup may be missing in the audit log: {reason}"));
         }
-    };
-    let (headers, parts, _) = parts.map_err(|status| status_failure(&status))?.into_parts();
-    let completed = receive(parts, &target, base.as_ref(), output).await?;
-    if let Err(reason) = audit_result {
-        warn(&format!("this backup may be missing in the audit log: {reason}"));
+        if let Some(path) = headers.get_bin(wk_backup::MISSING_CONFIG_HEADER).and_then(|path| path.to_bytes().ok()) {
+            let path = String::from_utf8_lossy(&path);
+            warn(&format!("the backup lacks the configuration file, because {path} is missing"));
+        }
+        Download::start(parts, base).await
     }
-    if let Some(path) = headers.get_bin(wk_backup::MISSING_CONFIG_HEADER).and_then(|path| path.to_bytes().ok()) {
-        let path = String::from_utf8_lossy(&path);
-        warn(&format!("the backup lacks the configuration file, because {path} is missing"));
-    }
-    if completed.manifest.is_rescue() {
-        print_result(&completed, base.is_none(), &[], output)?;
-        return Ok(Exit::Incomplete);
-    }
-    let record_request =
-        BackupStoredRequest { time_ms: completed.manifest.created_at_ms, bytes: completed.bytes, full: base.is_none() };
-    if let Err(status) = cluster.backup_kept(record_request).await {
+}
+
+async fn record_as_last(cluster: &mut AdminClient<Channel>, completed: &CompletedBackup) {
+    let CompletedBackup { manifest, bytes, .. } = completed;
+    let request = BackupStoredRequest { time_ms: manifest.created_at_ms, bytes: *bytes, full: manifest.base.is_none() };
+    if let Err(status) = cluster.backup_kept(request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
-    if base.as_ref().is_some_and(|base| completed.bytes > base.bytes / 2 && completed.bytes > LARGE_INCREMENT_BYTES) {
-        warn("this increment is more than half the size of the full backup: make a new full backup");
-    }
-    let deleted = match (target_folder, &completed.path) {
-        (Some(folder), Some(path)) => folder::prune(folder, path, args.keep),
-        _ => Ok(Vec::new()),
-    };
-    print_result(&completed, base.is_none(), deleted.as_deref().unwrap_or_default(), output)?;
-    deleted.map(|_| Exit::Success)
 }
 
 fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest {
@@ -218,78 +340,42 @@ impl Sink {
         }
     }
 
-    fn finish(self, manifest: Manifest, bytes: u64, base: Option<&BackupFile>) -> Result<CompletedBackup, Failure> {
+    fn finish(self) -> Result<Location, Failure> {
         match self {
             Self::Stdout(out) => match out.sync_all() {
                 // A pipe cannot be synced.
                 Err(err) if err.kind() != io::ErrorKind::InvalidInput => Err(stdout_failure(&err)),
-                _ => Ok(CompletedBackup { path: None, bytes, manifest }),
+                _ => Ok(Location::Stdout),
             },
             Self::File { partial_file, path, .. } => {
-                let verify = |file| {
-                    folder::read_backup_from(Ok(file), &path)
-                        .ok()
-                        .flatten()
-                        .ok_or_else(truncated_failure)
-                        .and_then(|backup| verify_against_base(backup, base))
-                };
+                let verify =
+                    |file| folder::read_backup_from(Ok(file), &path).ok().flatten().ok_or_else(truncated_failure);
                 partial_file.finish(verify)?;
-                Ok(CompletedBackup { path: Some(path), bytes, manifest })
+                Ok(Location::File(path))
             }
         }
     }
 }
 
-/// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for
-/// other contents.
-fn verify_against_base(backup: BackupFile, base: Option<&BackupFile>) -> Result<BackupFile, Failure> {
-    match base {
-        Some(base) if check_increment_base(&base.manifest, &backup.manifest).is_err() => {
-            let base = base.path.display();
-            let text = format!(
-                "the data of this node were set back after {base} was made, so it cannot be the base: make a full \
-                 backup"
-            );
-            Err(Failure::new(Exit::Usage, text))
-        }
-        _ => Ok(backup),
-    }
-}
-
-/// Writes the received data. Creates no file before the first piece has arrived. `base`: full backup to which an
-/// increment belongs.
+/// Writes the received data.
 async fn receive(
-    mut parts: impl Stream<Item = Result<BackupPart, Status>> + Unpin,
+    mut download: Download,
     target: &BackupTarget,
-    base: Option<&BackupFile>,
     output: OutputFormat,
 ) -> Result<CompletedBackup, Failure> {
-    let mut next = parts.try_next().await.map_err(|status| status_failure(&status))?;
-    let (total_bytes, now_ms) = (next.as_ref().map_or(0, |part| part.total), unix_ms_u64());
-    if total_bytes == 0 {
-        return Err(truncated_failure());
-    }
-    let mut sink = Sink::open(target, now_ms, total_bytes)?;
-    let (mut progress, mut received_bytes) =
-        (ProgressPrinter::new(output, *target == BackupTarget::Stdout, total_bytes), 0);
-    let (mut head, mut manifest) = (Vec::new(), None);
-    while let Some(part) = next {
-        if manifest.is_none() {
-            head.extend_from_slice(&part.data);
-            manifest = Reader::new(head.as_slice()).ok().map(|reader| reader.manifest().clone());
-            manifest.iter().try_for_each(|manifest| ensure_no_backup_is_replaced(manifest, target))?;
-        }
-        sink.write(&part.data)?;
-        received_bytes += u64::try_from(part.data.len()).unwrap_or(0);
-        progress.update(received_bytes);
+    ensure_no_backup_is_replaced(&download.manifest, target)?;
+    let mut sink = Sink::open(target, unix_ms_u64(), download.total_bytes)?;
+    let mut progress = ProgressPrinter::new(output, *target == BackupTarget::Stdout, download.total_bytes);
+    loop {
         // Both branches are cancel-safe: a stream and signals.
-        next = tokio::select! {
-            part = parts.try_next() => part.map_err(|status| status_failure(&status))?,
+        let data = tokio::select! {
+            data = download.next() => data?,
             () = sink.wait_for_signal() => return Err(shutdown_signals::interrupted_failure()),
         };
+        let Some(data) = data else { return Ok(CompletedBackup::new(sink.finish()?, download)) };
+        sink.write(&data)?;
+        progress.update(download.done_bytes);
     }
-    let manifest = manifest.filter(|_| received_bytes == total_bytes).ok_or_else(truncated_failure)?;
-    sink.finish(manifest, total_bytes, base)
 }
 
 /// Refuses to write a damaged or unconfirmed backup over a file, which may be the last good one.
@@ -301,10 +387,6 @@ fn ensure_no_backup_is_replaced(manifest: &Manifest, target: &BackupTarget) -> R
         }
         _ => Ok(()),
     }
-}
-
-fn truncated_failure() -> Failure {
-    Failure::new(Exit::Incomplete, "the node sent only a part of the backup: nothing of it is kept")
 }
 
 /// Checks that the whole backup fits on the disk while the file that it replaces still exists.
@@ -329,44 +411,17 @@ fn stdout_failure(err: &io::Error) -> Failure {
     Failure::new(Exit::Incomplete, format!("cannot write to standard output ({err}): the written backup is incomplete"))
 }
 
-fn status_failure(status: &Status) -> Failure {
-    let message = status.message();
-    match status.code() {
-        Code::ResourceExhausted => Failure::new(Exit::Temporary, message),
-        Code::FailedPrecondition | Code::InvalidArgument => Failure::new(Exit::Usage, message),
-        Code::PermissionDenied => Failure::new(Exit::Denied, message),
-        Code::Unimplemented => {
-            let text =
-                "the cluster daemon that runs is older than this wkctl and makes no backups: `wkctl roll cluster`";
-            Failure::new(Exit::Bug, text)
-        }
-        Code::Unavailable | Code::Cancelled | Code::Unknown => {
-            let text = format!(
-                "the cluster daemon does not answer ({message}), and nothing is kept: look at `wkctl why cluster`"
-            );
-            Failure::new(Exit::Unreachable, text)
-        }
-        _ => Failure::new(Exit::Incomplete, message),
-    }
-}
-
-/// Prints to standard error, so that programs that read the output are not disturbed.
-fn warn(text: &str) {
-    // The error is ignored: it means that standard error is closed.
-    writeln!(io::stderr(), "wkctl: {text}").ok();
-}
-
-fn print_result(
-    completed: &CompletedBackup,
-    is_full: bool,
-    deleted: &[PathBuf],
-    output: OutputFormat,
-) -> Result<(), Failure> {
-    let path = completed.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
+fn print_result(completed: &CompletedBackup, deleted: &[String], output: OutputFormat) -> Result<(), Failure> {
+    let (key, path) = match &completed.location {
+        Location::Stdout => ("file", "-".to_owned()),
+        Location::File(path) => ("file", path.display().to_string()),
+        Location::Snapshot(id) => ("snapshot", id.clone()),
+    };
+    let is_full = completed.manifest.base.is_none();
     let (manifest, size) = (&completed.manifest, format_bytes(completed.bytes));
     let time = format_utc(i64::try_from(manifest.created_at_ms).unwrap_or(i64::MAX));
     let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
-    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": manifest.created_at_ms, "full": is_full,
+    let value = json!({ key: path, "bytes": completed.bytes, "moment_ms": manifest.created_at_ms, "full": is_full,
         "deleted": deleted, "unconfirmed": manifest.unconfirmed, "damaged": manifest.damaged });
     let text = if manifest.is_rescue() {
         let damaged = (!manifest.damaged.is_empty()).then(|| {
@@ -382,7 +437,7 @@ fn print_result(
     };
     let text = json::render_line(output, &value, &text, &path);
     // With `-`, standard output contains the backup.
-    if completed.path.is_none() {
+    if matches!(completed.location, Location::Stdout) {
         // The error is ignored: it means that standard error is closed.
         writeln!(io::stderr(), "{text}").ok();
     } else {

@@ -34,7 +34,7 @@ pub use manifest::{
 pub use reader::{CheckResult, Damage, DamageKind, ReadError, Reader, check_table};
 pub use salvage::{DamagedChannel, LostFile, SalvageReport};
 pub use wk_sst::is_media_error;
-pub use writer::{Writer, total_size};
+pub use writer::{Writer, file_offsets, total_size};
 
 /// Header of the response that streams a backup. It is set if the node's configuration file is missing, and has its
 /// path.

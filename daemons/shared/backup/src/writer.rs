@@ -28,6 +28,22 @@ pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
     Ok(u64::try_from(framing_bytes).map_or(u64::MAX, |framing_bytes| framing_bytes + data_bytes))
 }
 
+/// Offsets in the backup at which the data of its files begin. Unit: bytes.
+///
+/// # Errors
+/// See [`total_size`].
+pub fn file_offsets(manifest: &Manifest) -> io::Result<Vec<u64>> {
+    let size = |bytes: &[u8]| u64::try_from(bytes.len()).unwrap_or(0);
+    let mut end = 0;
+    let mut append = |file: &FileEntry| -> io::Result<u64> {
+        let start = end + size(&framing::tar_header(file, manifest.created_at_ms)?);
+        end = start + file.bytes + size(padding(file.bytes));
+        Ok(start)
+    };
+    append(&FileEntry::new(MANIFEST_NAME, size(&to_json_with_checksum(manifest)?)))?;
+    manifest.files.iter().map(append).collect()
+}
+
 /// Writes a backup: first the manifest, then the files, then the checksums.
 #[derive(Debug)]
 pub struct Writer<W> {

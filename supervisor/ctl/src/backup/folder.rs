@@ -1,8 +1,9 @@
 //! Manages backups in a folder: names them, finds the newest full one, and deletes old ones. Other files are never
 //! touched.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -21,6 +22,14 @@ pub(crate) struct BackupFile {
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
     pub(crate) manifest: Manifest,
+}
+
+/// Creates a folder and its parents. Calls `sync` for each folder with a new entry, so that a power cut keeps it.
+pub(super) fn create(folder: &Path, sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    let folder = std::path::absolute(folder)?;
+    let missing_count = folder.ancestors().take_while(|path| !path.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+    folder.ancestors().skip(1).take(missing_count).try_for_each(sync)
 }
 
 /// Name for a backup of this time, in UTC.
@@ -65,22 +74,26 @@ fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
     Ok(found)
 }
 
-/// Finds the full backup for `--since`. If `path` is a folder, this is the newest one in it.
-pub(super) fn find_full_backup(path: &Path) -> Result<BackupFile, Failure> {
+/// Finds the full backup for `--since`. If `path` is a folder, this is the newest one of the node in it.
+pub(super) fn find_full_backup(path: &Path, node: u32) -> Result<BackupFile, Failure> {
+    let is_own = |backup: &BackupFile| u32::from(backup.manifest.node) == node;
     let usage_failure = |text: String| Failure::new(Exit::Usage, text);
     if path.is_dir() {
         let found = list_backups(path)
             .map_err(|err| io_failure(path, &err))?
             .into_iter()
-            .find(|backup| backup.manifest.base.is_none());
+            .find(|backup| is_own(backup) && backup.manifest.base.is_none());
         return found.ok_or_else(|| {
-            usage_failure(format!("{} has no full backup yet: make one without --since", path.display()))
+            usage_failure(format!("{} has no full backup of this node yet: make one without --since", path.display()))
         });
     }
     let display_path = path.display();
     match read_backup(path) {
         Ok(Some(backup)) if backup.manifest.is_rescue() => {
             Err(usage_failure(format!("{display_path} is marked as damaged or unconfirmed: make a new full backup")))
+        }
+        Ok(Some(backup)) if !is_own(&backup) => {
+            Err(usage_failure(format!("{display_path} is of another node: make a full backup of this node")))
         }
         Ok(Some(backup)) if backup.manifest.base.is_none() => Ok(backup),
         Ok(Some(_)) => Err(usage_failure(format!(
@@ -105,7 +118,7 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that
+/// Deletes incomplete files of killed runs. Then deletes old backups of the same node as `newest`, so that
 /// `keep_count` are left. Returns the deleted backups.
 pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
     let delete_failure = |path: &Path, err: &io::Error| {
@@ -119,13 +132,9 @@ pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Re
     remove_partial_files(folder).map_err(|err| delete_failure(folder, &err))?;
     let Some(keep_count) = keep_count else { return Ok(Vec::new()) };
     let found = list_backups(folder).map_err(|err| delete_failure(folder, &err))?;
-    let Some(cluster_id) =
-        found.iter().find(|backup| backup.path == newest).map(|backup| backup.manifest.cluster.clone())
-    else {
-        return Ok(Vec::new());
-    };
-    let mut backups: Vec<BackupFile> =
-        found.into_iter().filter(|backup| backup.manifest.cluster == cluster_id).collect();
+    let origin = |backup: &BackupFile| (backup.manifest.cluster.clone(), backup.manifest.node);
+    let Some(own) = found.iter().find(|backup| backup.path == newest).map(origin) else { return Ok(Vec::new()) };
+    let mut backups: Vec<BackupFile> = found.into_iter().filter(|backup| origin(backup) == own).collect();
     // Put the new backup first, so that it is kept. An earlier one may have a later time, if the clock was ahead.
     backups.sort_by_key(|backup| backup.path != newest);
     let expired = select_expired(&backups, usize::try_from(keep_count).unwrap_or(usize::MAX));
@@ -178,6 +187,18 @@ mod tests {
             fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn new_folders_are_synced_into_their_parents() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut synced = Vec::new();
+        let sync = |path: &Path| {
+            synced.push(path.to_owned());
+            Ok(())
+        };
+        create(&dir.path().join("a/b/"), sync).unwrap();
+        assert_eq!(synced, [dir.path().join("a"), dir.path().to_owned()]);
     }
 
     #[test]
@@ -236,8 +257,8 @@ mod tests {
         let [old, full, new, newer] = [(1, None), (2, None), (3, Some(2)), (4, Some(2))]
             .map(|(time_ms, since)| write_backup(folder, "c", time_ms, since));
         assert_eq!(prune(folder, &newer, Some(1)).unwrap(), [new, old]);
-        assert_eq!(super::find_full_backup(folder).unwrap().path, full);
-        assert!(super::find_full_backup(&newer).unwrap_err().message.contains("full backup"));
+        assert_eq!(super::find_full_backup(folder, 0).unwrap().path, full);
+        assert!(super::find_full_backup(&newer, 0).unwrap_err().message.contains("full backup"));
         fs::remove_file(&full).unwrap();
         let next = write_backup(folder, "c", 5, None);
         assert!(prune(folder, &next, Some(2)).unwrap().is_empty(), "one that cannot be restored does not count");
@@ -250,7 +271,7 @@ mod tests {
         let backups: Vec<PathBuf> = (1..4).map(|day| write_backup(dir.path(), "c", day, None)).collect();
         File::options().write(true).open(&backups[1]).unwrap().set_len(1_000).unwrap();
         assert!(prune(dir.path(), &backups[2], Some(2)).unwrap().is_empty());
-        assert_eq!(super::find_full_backup(&backups[1]).unwrap_err().code, Exit::Incomplete.code());
-        assert_eq!(super::find_full_backup(&dir.path().join("none")).unwrap_err().code, Exit::Usage.code());
+        assert_eq!(super::find_full_backup(&backups[1], 0).unwrap_err().code, Exit::Incomplete.code());
+        assert_eq!(super::find_full_backup(&dir.path().join("none"), 0).unwrap_err().code, Exit::Usage.code());
     }
 }

@@ -92,6 +92,12 @@ impl Drop for ProgressPrinter {
     }
 }
 
+/// Prints to standard error, so that programs that read the output are not disturbed.
+pub(super) fn warn(text: &str) {
+    // The error is ignored: it means that standard error is closed.
+    writeln!(io::stderr(), "wkctl: {text}").ok();
+}
+
 fn format_line(done_bytes: u64, total_bytes: u64, elapsed: Duration) -> String {
     let elapsed_ms = millis(elapsed).max(1);
     let rate = done_bytes.saturating_mul(1000) / elapsed_ms;

@@ -1,7 +1,9 @@
 //! Tests which file a backup writes, and that a failed one leaves nothing.
 
 use futures_util::stream::iter;
+use tonic::Status;
 use wk_backup::{BaseBackup, FORMAT_VERSION, Manifest, Writer};
+use wk_proto::cluster::v1::BackupPart;
 
 use super::*;
 
@@ -27,7 +29,8 @@ fn backup_parts_for(manifest: Manifest) -> Vec<Result<BackupPart, Status>> {
 }
 
 async fn receive_into(parts: Vec<Result<BackupPart, Status>>, target: &Path) -> Result<CompletedBackup, Failure> {
-    receive(iter(parts), &BackupTarget::from_arg(target).unwrap(), None, OutputFormat::Name).await
+    receive(Download::start(iter(parts), None).await?, &BackupTarget::from_arg(target).unwrap(), OutputFormat::Name)
+        .await
 }
 
 #[tokio::test]
@@ -72,10 +75,10 @@ async fn folder_target_gets_generated_file_name() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let new_folder = dir.path().join("new/");
-    let path = receive_into(backup_parts(), &new_folder).await.unwrap().path.unwrap();
+    let Location::File(path) = receive_into(backup_parts(), &new_folder).await.unwrap().location else { panic!() };
     assert_eq!(path.parent(), Some(new_folder.as_path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(folder::find_full_backup(&new_folder).unwrap().path, path);
+    assert_eq!(folder::find_full_backup(&new_folder, 0).unwrap().path, path);
 }
 
 #[tokio::test]
@@ -87,13 +90,10 @@ async fn rejects_increment_after_data_rollback() {
         bytes: 0,
         manifest: Manifest { files: sst_files(5), ..manifest() },
     };
-    let target = BackupTarget::from_arg(&dir.path().join("new.tar")).unwrap();
     for (bytes, code) in [(5, None), (6, Some(Exit::Usage.code()))] {
         let base = Some(BaseBackup { created_at_ms: BACKUP_TIME_MS, files: sst_files(bytes) });
-        let completed =
-            receive(iter(backup_parts_for(Manifest { base, ..manifest() })), &target, Some(&full), OutputFormat::Name)
-                .await;
-        assert_eq!(completed.err().map(|failure| failure.code), code);
+        let started = Download::start(iter(backup_parts_for(Manifest { base, ..manifest() })), Some(&full)).await;
+        assert_eq!(started.err().map(|failure| failure.code), code);
     }
 }
 
@@ -119,6 +119,16 @@ fn rejects_target_that_is_not_a_regular_file() {
         BackupTarget::File(fs::canonicalize(file).unwrap()),
         "the link stays"
     );
+}
+
+#[test]
+fn tells_urls_from_names_with_a_colon() {
+    for url in ["s3://bucket/chat/", "s3:host/bucket", "HTTPS://host/a.tar", "ann@host:/backups/"] {
+        assert!(is_url(url), "{url}");
+    }
+    for path in ["./s3://bucket/", "node-03:00.tar", "/mnt/c:/backups/", "s3"] {
+        assert!(!is_url(path), "{path}");
+    }
 }
 
 #[test]

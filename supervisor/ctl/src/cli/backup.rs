@@ -2,16 +2,18 @@
 
 use std::path::PathBuf;
 
+use chrono::{NaiveTime, Timelike};
 use wk_config::ByteSize;
 
 /// Exit codes of a backup.
 pub(super) const BACKUP_EXIT_CODES: &str = "Exit codes:
   0   the backup can be restored, and has everything that was acknowledged
   5   a file of the node is damaged, no quorum confirms its data, or the disk is
-      full. Nothing was written, except with --rescue
+      full. Nothing was written, except with --rescue. Also: restic has failed,
+      or older backups could not be deleted
   64  the request is not possible
   69  the node does not run
-  75  another backup is running
+  75  another backup is running, or the repository is locked
   77  not permitted: call it as root, or as the user of the node";
 
 /// Exit codes of a restore.
@@ -45,12 +47,18 @@ pub(super) const SALVAGE_EXIT_CODES: &str = "Exit codes:
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct BackupArgs {
     /// Target file, a folder in which a file with a timestamp is created, or `-` for standard output
-    #[arg(value_name = "FILE|FOLDER/|-")]
-    pub(crate) to: PathBuf,
+    #[arg(value_name = "FILE|FOLDER/|-", required_unless_present = "restic")]
+    pub(crate) to: Option<PathBuf>,
+    /// Store the backup with restic instead, in the repository that RESTIC_REPOSITORY names
+    #[arg(long, conflicts_with_all = ["to", "since", "rescue"])]
+    pub(crate) restic: bool,
+    /// With --restic: keep running, and make a backup each day at this time in UTC; for containers
+    #[arg(long, value_name = "HH:MM", conflicts_with = "to", value_parser = parse_time_of_day_ms)]
+    pub(crate) daily: Option<u64>,
     /// Make an incremental backup based on this full backup, or on the newest one in this folder; a restore needs both
     #[arg(long, value_name = "FULL")]
     pub(crate) since: Option<PathBuf>,
-    /// Afterwards, delete this node's older backups in the folder, so that N are left
+    /// Afterwards, delete this node's older backups in the folder or repository, so that N are left
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) keep: Option<u32>,
     /// Maximum read rate per second, to protect the latency of clients; default: 64MB
@@ -114,6 +122,11 @@ pub(crate) struct RestoreArgs {
 fn parse_rate(text: &str) -> Result<u64, String> {
     let size = ByteSize::parse(text.trim().trim_end_matches("/s")).filter(|size| size.0 > 0);
     size.map(|size| size.0).ok_or_else(|| "expected a size, such as 64MB".to_owned())
+}
+
+fn parse_time_of_day_ms(text: &str) -> Result<u64, String> {
+    let time = NaiveTime::parse_from_str(text, "%H:%M").map_err(|_| "expected a time, such as 03:00".to_owned())?;
+    Ok(u64::from(time.num_seconds_from_midnight()) * 1_000)
 }
 
 #[cfg(test)]

@@ -76,6 +76,13 @@ metrics:
   rules: ""                       # --set-file metrics.rules=docs/prometheus/wukongim.rules.yml
   labels: {}
 
+# Daily backups with restic, made by a second container of the first pod: docs/operate/restic.md.
+backup:
+  secretName: ""                  # Secret with RESTIC_REPOSITORY, RESTIC_PASSWORD and credentials; not set: no backups
+  time: "03:00"                   # in UTC
+  keep: 7                         # 0: delete none
+  resources: {}                   # not set: requests of 10m and 32Mi, limits of 1 CPU and 1Gi
+
 # true, only at an installation: starts no node, but a pod in which `wkctl restore` fills the volume of the first one.
 restore: false
 

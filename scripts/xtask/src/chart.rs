@@ -106,6 +106,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     });
     steps.run("tokens are required unless a value says otherwise", || values::tokens(&package));
     steps.run("hooks fit quotas and policies", || values::hooks(&package));
+    steps.run("only the first pod makes backups, and only if asked", || values::backup(&package));
     steps.run("a tag may be a number", || values::numeric_tag(&package));
     steps.run("ipv6 applies to all listeners", || values::ipv6(&package));
     steps.run("Prometheus tells webhooks and releases apart", || values::metrics(&package));

@@ -144,7 +144,11 @@ env:
   - name: {{ $name }}
     value: {{ include "wukongim.text" $value | quote }}
   {{- end }}
-{{- with .Values.envFrom }}
+{{- $envFrom := .Values.envFrom | default list }}
+{{- if and .Values.restore (.Values.backup).secretName }}
+{{- $envFrom = append $envFrom (dict "secretRef" (dict "name" .Values.backup.secretName)) }}
+{{- end }}
+{{- with $envFrom }}
 envFrom: {{- toYaml . | nindent 2 }}
 {{- end }}
 volumeMounts:
@@ -157,6 +161,34 @@ volumeMounts:
   {{- with .Values.extraVolumeMounts }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{/* Container that makes the backups. It finds the sockets of the node in /dev/shm, which a pod shares. The defaults
+repeat values.yaml, for `helm upgrade --reuse-values`. */}}
+{{- define "wukongim.backupContainer" -}}
+{{- $backup := .Values.backup -}}
+{{- $resources := dict "requests" (dict "cpu" "10m" "memory" "32Mi") "limits" (dict "cpu" 1 "memory" "1Gi") -}}
+- name: backup
+  {{- include "wukongim.containerFields" . | nindent 2 }}
+  resources: {{- $backup.resources | default $resources | toYaml | nindent 4 }}
+  command:
+    - bash
+    - -c
+    - |
+      if [[ $POD_NAME == *-0 ]]; then
+        exec wkctl backup --restic --daily {{ $backup.time | default "03:00" }}{{ with dig "keep" 7 $backup | int }} --keep {{ . }}{{ end }}
+      fi
+      trap 'exit 0' TERM
+      sleep infinity & wait
+  env:
+    - name: POD_NAME
+      valueFrom: {fieldRef: {fieldPath: metadata.name}}
+    - {name: XDG_CACHE_HOME, value: /tmp}
+  envFrom:
+    # A missing Secret must not keep the pod unready.
+    - secretRef: {name: {{ $backup.secretName | quote }}, optional: true}
+  volumeMounts:
+    - {name: backup-tmp, mountPath: /tmp}
 {{- end }}
 
 {{/* Volumes of a node, except its claim. */}}

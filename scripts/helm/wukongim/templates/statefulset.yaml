@@ -74,10 +74,16 @@ spec:
             # The Services must drop the pod before it disconnects its clients.
             preStop: {exec: {command: [sleep, "3"]}}
           terminationMessagePolicy: FallbackToLogsOnError
+        {{- if (.Values.backup).secretName }}
+        {{- include "wukongim.backupContainer" . | nindent 8 }}
+        {{- end }}
         {{- with .Values.extraContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       volumes: {{- include "wukongim.nodeVolumes" . | nindent 8 }}
+        {{- if (.Values.backup).secretName }}
+        - {name: backup-tmp, emptyDir: {}}
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

@@ -1,11 +1,13 @@
 //! Checks the effect of single values on the rendered objects.
 
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::Manifests;
+use crate::steps::stdout_of;
 
 /// Removes the defaults that `helm upgrade --reuse-values` lacks after an installation of 0.4.
 const VALUES_OF_0_4: &str = "hooks=null,ipv6=null,apiWithoutToken=null,config.customerService=null";
@@ -40,6 +42,28 @@ pub(super) fn hooks(package: &Path) -> anyhow::Result<()> {
         ensure!(metadata["labels"]["team"] == "chat", "a label is missing: {metadata}");
         ensure!(metadata["annotations"]["example.com/team"] == "chat", "an annotation is missing: {metadata}");
     }
+    Ok(())
+}
+
+pub(super) fn backup(package: &Path) -> anyhow::Result<()> {
+    let sidecar = |settings| -> anyhow::Result<Value> {
+        let manifests = Manifests::render(package, &["--set", settings])?;
+        Ok(manifests.object("StatefulSet")?["spec"]["template"]["spec"]["containers"][1].clone())
+    };
+    for settings in ["replicas=3", "backup=null"] {
+        ensure!(sidecar(settings)?.is_null(), "{settings} turns backups on");
+    }
+    // `helm upgrade --reuse-values` lacks the defaults.
+    let sidecar = sidecar("backup.secretName=restic,backup.time=null,backup.keep=null")?;
+    let script = sidecar["command"][2].as_str().context("there is no script")?;
+    let script = format!("exec() {{ echo \"$@\"; exit; }}; sleep() {{ :; }}; {script}");
+    for (pod, expected) in [("chat-0", "wkctl backup --restic --daily 03:00 --keep 7"), ("chat-10", "")] {
+        let output = stdout_of(Command::new("bash").args(["-c", &script]).env("POD_NAME", pod))?;
+        ensure!(output.trim() == expected, "{pod} runs {output}");
+    }
+    let manifests = Manifests::render(package, &["--set", "backup.secretName=restic,restore=true"])?;
+    let restore = &manifests.object("Pod")?["spec"]["containers"][0];
+    ensure!(restore["envFrom"][0]["secretRef"]["name"] == "restic", "a restore has no credentials: {restore}");
     Ok(())
 }
 

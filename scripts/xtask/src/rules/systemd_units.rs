@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use crate::steps::{print_status, run_quiet};
 
 /// Highest exposure of a unit, times ten (`systemd-analyze security`). Source: `docs/internals/systemd.md` §3.
-const EXPOSURE_MAX: [(&str, u32); 10] = [
+const EXPOSURE_MAX: [(&str, u32); 11] = [
     ("wukongim.service", 17),
     ("wk-cluster.service", 14),
     ("wk-gateway.service", 12),
@@ -21,6 +21,7 @@ const EXPOSURE_MAX: [(&str, u32); 10] = [
     ("wk-plugin-host.service", 14),
     ("wk-quiesce.service", 5),
     ("wukongim-backup.service", 5),
+    ("wukongim-restic.service", 14),
 ];
 
 /// Verifies all units and measures the exposure of the services. If `systemd-analyze` is missing, it reports that this

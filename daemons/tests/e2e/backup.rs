@@ -1,6 +1,8 @@
 //! `wkctl backup` and `wkctl restore`: the restored node gives the same answers. No user gets a message twice, or
 //! misses the next ones.
 
+mod restic;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -9,11 +11,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
+use wk_testkit::damage::FileFault;
 use wk_testkit::http::Api;
 use wk_testkit::load::Load;
 use wk_testkit::load::plan::{LoadPlan, pair_uids};
 use wk_testkit::load::records::SentMessage;
-use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -264,5 +267,68 @@ async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
     let history = node.api().await?.history("ann", "g", 2).await?;
     let payloads: Vec<Value> = history.iter().map(|message| message["payload"].clone()).collect();
     assert_eq!(payloads, [0, 1, 2, 3, 4].map(|day| json!(STANDARD.encode(format!("day {day}")))));
+    Ok(())
+}
+
+#[tokio::test]
+async fn url_as_target_is_refused() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut command = tokio::process::Command::new(bin_dir()?.join("wkctl"));
+    let output = command.args(["--runtime", ".", "backup", "s3://bucket/chat/"]).current_dir(&dir).output().await?;
+    assert!(!dir.path().join("s3:").exists());
+    assert_eq!(output.status.code(), Some(64));
+    assert!(String::from_utf8(output.stderr)?.contains("restic.md"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn base_serves_across_a_restart_until_it_is_damaged() -> anyhow::Result<()> {
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    let full = node.dir().join("full.tar");
+    let increment = ["backup", "-", "--since", full.to_str().context("a path")?];
+    create_backup(&node, &full, &[]).await?;
+    node.stop().await?;
+    node.restart().await?;
+    node.wkctl_ok(&increment).await?;
+    FileFault::FlipBit(full.metadata()?.len() / 2 * 8).apply(&full)?;
+    let output = node.wkctl(&increment).await?;
+    assert_eq!(output.status.code(), Some(5));
+    assert!(String::from_utf8(output.stderr)?.contains("Make a new full backup"));
+    Ok(())
+}
+
+/// After a repair, files of the new database may have the names and even the sizes of those in the base.
+#[tokio::test]
+async fn base_of_another_database_is_refused_for_standard_output() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    let full = node.dir().join("full.tar");
+    create_backup(&node, &full, &[]).await?;
+    let id = std::fs::read(node.dir().join("data/cluster/data/IDENTITY"))?;
+    let mut bytes = std::fs::read(&full)?;
+    // The id follows 10 bytes after the beginning of the RocksDB manifest.
+    let offset = (10..bytes.len()).step_by(512).rfind(|offset| bytes[*offset..].starts_with(&id));
+    // Adding the polynomial of CRC32C changes the id, and no checksum.
+    for (byte, mask) in bytes[offset.context("no id")?..].iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]) {
+        *byte ^= mask;
+    }
+    std::fs::write(&full, bytes)?;
+    let output = node.wkctl(&["backup", "-", "--since", full.to_str().context("a path")?]).await?;
+    assert_eq!(output.status.code(), Some(64));
+    assert!(String::from_utf8(output.stderr)?.contains("cannot be the base"));
+    Ok(())
+}
+
+/// Two nodes of a cluster write to one folder. Neither deletes the backup of the other, or takes it as its base.
+pub(crate) async fn check_shared_folder(first: &Node, second: &Node) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    for node in [first, second] {
+        create_backup(node, dir.path(), &["--keep", "1"]).await?;
+    }
+    ensure!(list_backups(dir.path())?.len() == 2, "--keep has deleted the backup of another node");
+    create_backup(first, dir.path(), &["--since", dir.path().to_str().context("a path")?]).await?;
+    let files = list_backups(dir.path())?;
+    let files: Vec<&str> = files.iter().filter_map(|file| file.to_str()).collect();
+    first.wkctl_ok(&["restore", "--check", files[0], files[2]]).await?;
+    ensure!(first.wkctl(&["backup", "-", "--since", files[1]]).await?.status.code() == Some(64));
     Ok(())
 }

@@ -3,7 +3,7 @@
 //!
 //! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions
 //! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), the
-//! module `prometheus`, and the modules `locks::contention` and `wrong_clock` (libfaketime).
+//! modules `prometheus` and `backup::restic`, and the modules `locks::contention` and `wrong_clock` (libfaketime).
 
 mod alerts;
 mod assistant;

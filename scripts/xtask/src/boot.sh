@@ -151,8 +151,9 @@ restores() {
   mv $data $data.moved
   exits 75 "\`systemctl stop $1\`" wkctl restore $backup
   exits 75 "\`systemctl stop $1\`" wkctl restore $backup --data $data
-  [ ! -e $data ] || fail "the refused restore wrote $(find $data)"
-  mv $data.moved $data
+  # The api and the plugin host repair their missing files at any time, which creates the folder again.
+  ! ls -A $data 2>/dev/null | grep -vxE 'api|plugin-host' || fail "the refused restore wrote $(find $data)"
+  until_ok 20 sh -c "rm -rf $data; mv -T $data.moved $data"
   wkctl restore $backup --data /tmp/other || fail "a restore for another node is refused"
   systemctl stop wukongim wukongim.target wk-cluster || fail "stop"
   ! of_ours -a || fail "the stop did not wait for all daemons"

@@ -99,10 +99,7 @@ impl DamageMonitor {
 
     fn inspect(&self, db: &Db, error: &rocksdb::Error) -> Option<Damage> {
         let table = folder::table_named_in(error.as_ref(), &self.folder);
-        // The binding has no error numbers. This is how RocksDB describes a read that failed with EIO.
-        let is_bad_sector =
-            table.is_some() && error.as_ref().contains("pread") && error.as_ref().ends_with("Input/output error");
-        (error.kind() == ErrorKind::Corruption || is_bad_sector)
+        (error.kind() == ErrorKind::Corruption || (table.is_some() && folder::is_failed_read(error)))
             .then(|| self.record(db, table.as_deref().unwrap_or(&self.folder), error.to_string()))
     }
 

@@ -123,6 +123,7 @@ impl DataDb {
         let (db_options, families) = rocksdb_options::for_database(Database::State, options, path);
         let db = Db::open_cf_descriptors_read_only(&db_options, path, families, false);
         let db = db.map_err(|error| folder::diagnose(Database::State, path, error))?;
+        folder::check_table_sizes(Database::State, &db)?;
         let this = Self::new(db, IndexGc::default(), options, Access::ReadOnly);
         this.check_format().map(|_| this)
     }
@@ -308,8 +309,40 @@ impl DataDb {
         let _guard = self.inner.install_lock.write();
         // RocksDB would flush as well, but then the counters would not be updated.
         self.flush()?;
-        let created = Checkpoint::new(&self.inner.db).and_then(|checkpoint| checkpoint.create_checkpoint(path));
+        let create = || Checkpoint::new(&self.inner.db).and_then(|checkpoint| checkpoint.create_checkpoint(path));
+        let created = create().or_else(|error| {
+            if !error.as_ref().contains("/OPTIONS-") {
+                return Err(error);
+            }
+            // RocksDB copies its file of options, which nothing reads. Changing an option writes a new one. This one
+            // belongs to the default column family, which is empty.
+            for value in ["true", "false"] {
+                self.inner.db.set_options(&[("disable_auto_compactions", value)])?;
+            }
+            create()
+        });
         created.map_err(|error| StoreError::Flush(error.into()))
+    }
+
+    /// Replaces [`DataDb::checkpoint`] if a file is missing or unreadable. The copy has only the remaining table
+    /// files, so it needs a [`crate::salvage()`].
+    ///
+    /// # Errors
+    /// [`StoreError::Flush`].
+    pub fn link_tables(&self, path: &Path) -> Result<(), StoreError> {
+        let _guard = self.inner.install_lock.write();
+        let db = &self.inner.db;
+        let link_all = || -> Result<(), EngineError> {
+            std::fs::create_dir_all(path)?;
+            for table in db.live_files()? {
+                let [from, to] = [self.path(), path].map(|folder| folder::table_path(folder, &table));
+                wk_base::file::ignore_not_found(std::fs::hard_link(from, to))?;
+            }
+            Ok(())
+        };
+        db.disable_file_deletions().map_err(|error| StoreError::Flush(error.into()))?;
+        let linked = link_all();
+        db.enable_file_deletions().map_err(EngineError::from).and(linked).map_err(StoreError::Flush)
     }
 
     /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch

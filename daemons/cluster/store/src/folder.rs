@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rocksdb::{ErrorKind, LiveFile};
-use wk_base::file::sync_folder;
+use wk_base::file::{sync_folder, sync_parents};
 
 use crate::damage::{Damage, Database};
 use crate::error::OpenError;
@@ -65,6 +65,16 @@ pub fn remove_database(folder: &Path) -> io::Result<()> {
     database_files(folder)?.iter().try_for_each(fs::remove_file)
 }
 
+/// Removes RocksDB's file `IDENTITY` if the disk cannot read it. RocksDB would refuse the database, although it writes
+/// a missing one again from the manifest.
+///
+/// # Errors
+/// The file cannot be removed.
+pub fn remove_unreadable_identity(folder: &Path) -> io::Result<()> {
+    let file = folder.join("IDENTITY");
+    if fs::read(&file).is_err_and(|error| wk_sst::is_media_error(&error)) { fs::remove_file(file) } else { Ok(()) }
+}
+
 /// Moves the files of a database into another folder on the same disk. Repeat it after a crash.
 ///
 /// # Errors
@@ -89,12 +99,12 @@ pub(crate) fn database_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 /// Prepares the folder of a database that may have to be created. Returns whether it may: RocksDB would delete all
 /// table files that a new database finds.
 pub(crate) fn prepare(folder: &Path) -> Result<bool, OpenError> {
-    if !folder.is_dir() {
-        let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let created = fs::create_dir_all(folder).and_then(|()| sync_folder(parent));
-        created.map_err(|source| OpenError::CreateFolder { path: folder.into(), source })?;
+    if holds_data(folder) {
+        return Ok(false);
     }
-    Ok(!holds_data(folder))
+    // The supervisor or a restore may have created the folders without a sync.
+    let created = fs::create_dir_all(folder).and_then(|()| sync_parents(folder));
+    created.map(|()| true).map_err(|source| OpenError::CreateFolder { path: folder.into(), source })
 }
 
 /// The manifest that `CURRENT` names. `None`: that file is damaged.
@@ -117,8 +127,34 @@ pub(crate) fn unlisted_tables(db: &Db) -> Vec<PathBuf> {
     tables
 }
 
-/// Finds the file because of which RocksDB refuses a database. Missing permissions and the like are no damage.
+/// Checks that all table files exist and have their sizes. With few descriptors, RocksDB opens them only for a read.
+pub(crate) fn check_table_sizes(database: Database, db: &Db) -> Result<(), OpenError> {
+    for table in db.live_files().unwrap_or_default() {
+        let file = table_path(db.path(), &table);
+        let cause = match file.metadata().map(|metadata| metadata.len()) {
+            Ok(bytes) if bytes != table.size as u64 => format!("it has {bytes} of its {} bytes", table.size),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => "it is missing".to_owned(),
+            _ => continue,
+        };
+        return Err(OpenError::Damaged(Damage { database, file, cause }));
+    }
+    Ok(())
+}
+
+/// Whether an error says that a file is missing, or that the disk cannot read it. The binding has no error numbers.
+pub(crate) fn is_failed_read(error: &rocksdb::Error) -> bool {
+    let text = error.as_ref();
+    let is_write = ["appending", "While fsync", "While fdatasync", "While sync"].iter().any(|step| text.contains(step));
+    let causes = ["No such file or directory", "Input/output error", "Bad message", "Structure needs cleaning"];
+    !is_write && causes.iter().any(|cause| text.contains(cause))
+}
+
+/// Finds the file because of which RocksDB refuses a database. A failed write, missing permissions and the
+/// like are no damage, although the error may name a file that is incomplete.
 pub(crate) fn diagnose(database: Database, folder: &Path, error: rocksdb::Error) -> OpenError {
+    if error.as_ref().contains("IO error") && !is_failed_read(&error) {
+        return OpenError::Engine { path: folder.into(), source: error.into() };
+    }
     let damage = |file: PathBuf, cause: String| OpenError::Damaged(Damage { database, file, cause });
     let check = |file: PathBuf| Some(damage(file.clone(), check_file(&file, &mut |_| Ok(())).ok()??));
     let manifest = manifest(folder);

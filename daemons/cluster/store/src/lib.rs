@@ -34,6 +34,7 @@ mod index_gc;
 pub mod keys;
 pub mod limits;
 mod log;
+mod manifest;
 mod memory_log;
 mod options;
 mod raftdb;
@@ -43,6 +44,7 @@ mod salvage;
 mod verify;
 mod wal;
 mod writer;
+mod zero_fill;
 
 pub use batch::Batch;
 pub use cf::Cf;
@@ -51,7 +53,7 @@ pub use damage::{Damage, DamageHandler, Database};
 pub use datadb::{DataDb, DataStats, Direction, GroupRows, ScanStep, StagedSnapshot, can_hard_link};
 pub use error::{EngineError, OpenError, StoreError};
 pub use fault::{FaultInjector, IoPoint, NoFaults};
-pub use folder::{holds_data, move_database, remove_database};
+pub use folder::{holds_data, move_database, remove_database, remove_unreadable_identity};
 pub use keys::{ChannelNumber, GroupId};
 pub use log::{Durability, LogBackend, LogBounds, LogCallback, LogItem, LogWrite, MetaTag};
 pub use memory_log::MemoryLog;
@@ -61,6 +63,7 @@ pub use recovery::ACCEPT_ALL_LOSS;
 pub use salvage::{LostFile, salvage};
 pub use verify::{DatabaseFiles, Throttle, check_file};
 pub use writer::{FatalHandler, LogWriter, SubmitError, WriterOptions, WriterStats, abort_process};
+pub use zero_fill::ZeroFillReader;
 
 // A shell that was prepared for tests must not build slow programs for a release or a benchmark.
 #[cfg(not(debug_assertions))]

@@ -46,6 +46,10 @@ pub const RAFT_CACHE_BYTES: ScaledLimit = ScaledLimit::new(32 << 20);
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// Number of table files for each thread that opens them at start.
 pub const FILES_PER_OPENING_THREAD: usize = 32;
+/// A database may use one in this many descriptors of the process. A backup opens a third database.
+pub const DESCRIPTOR_SHARES: u64 = 4;
+/// A database keeps all table files open only if its descriptors allow this many further files.
+pub const SPARE_DESCRIPTORS: usize = 1_000;
 /// Maximum number of threads that open table files. Source: default of RocksDB.
 pub const OPENING_THREADS_MAX: i32 = 16;
 /// Rate limit for flushes and compactions of `datadb`. When there is little work, RocksDB lowers the actual rate to as

@@ -6,7 +6,7 @@ use rocksdb::{Cache, WriteBufferManager};
 
 use crate::damage::{Damage, DamageHandler};
 use crate::fault::{FaultInjector, NoFaults};
-use crate::limits::{BACKGROUND_BYTES_PER_S, BACKGROUND_JOBS_RANGE, WRITE_BUFFERS_BYTES};
+use crate::limits::{BACKGROUND_BYTES_PER_S, BACKGROUND_JOBS_RANGE, RAFT_WRITE_BUFFER_BYTES, WRITE_BUFFERS_BYTES};
 
 /// Options of both databases of one node. Clones share the block cache and the budget of the write buffers.
 #[derive(Clone)]
@@ -17,6 +17,8 @@ pub struct Options {
     pub background_bytes_per_s: i64,
     /// Disk space that snapshots of groups leave free for `datadb`. Unit: bytes.
     pub disk_reserve_bytes: u64,
+    /// Size of a write buffer of `raftdb`. Each full one begins a new log file. Unit: bytes.
+    pub log_buffer_bytes: usize,
     /// Names the part of the raft log whose loss the operator accepts, with the `accept_token` of
     /// [`crate::OpenError::LogLoss`]. Empty: no loss is accepted.
     pub accepted_loss: String,
@@ -36,6 +38,7 @@ impl Options {
             background_jobs: background_jobs(std::thread::available_parallelism().map_or(1, usize::from)),
             background_bytes_per_s: BACKGROUND_BYTES_PER_S,
             disk_reserve_bytes: 0,
+            log_buffer_bytes: RAFT_WRITE_BUFFER_BYTES,
             accepted_loss: String::new(),
             known_damage: Vec::new(),
             on_damage: Arc::new(|_| {}),

@@ -3,7 +3,8 @@
 //!
 //! [`crate::wal`] checks the files. This module acts on the result, and lets RocksDB replay the rest in its strictest
 //! mode. RocksDB stores the size of each closed log file in its manifest, so it also refuses missing or shortened
-//! files. [`open_read_only`] comes to the same decisions without changing a file.
+//! files. [`crate::manifest`] finds a missing newest one. [`open_read_only`] comes to the same decisions without
+//! changing a file.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,15 +14,16 @@ use rocksdb::{DBRecoveryMode, ErrorKind};
 
 use crate::damage::{Damage, Database};
 use crate::error::OpenError;
-use crate::folder;
 use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
 use crate::wal::{self, CheckDepth, WalFault, WalPosition};
+use crate::{folder, manifest};
 
 /// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a position in the log.
 pub const ACCEPT_ALL_LOSS: &str = "everything";
 /// File name extension of log files that were set aside after an accepted loss. RocksDB ignores unknown names.
 const DISCARDED_EXTENSION: &str = "lost";
+const NEWEST_LOG_MISSING: &str = "its newest file (*.log) is missing, so it ends early";
 
 /// Whether the folder `path` has a log, even a damaged one. An open database always has a log file.
 fn has_log(path: &Path) -> bool {
@@ -60,6 +62,9 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
     };
     let files = wal::files(path).map_err(|error| io_error(path, error))?;
     let check = |depth| wal::check(&files, depth).map_err(|error| io_error(path, error));
+    if let Some(position) = find_lost_end(path).map_err(|error| io_error(path, error))? {
+        return Err(loss_error(path, &position, NEWEST_LOG_MISSING));
+    }
     let strict = check(CheckDepth::Framing)?.fault.is_none().then(|| open(DBRecoveryMode::AbsoluteConsistency));
     let opened = match strict {
         Some(Ok(db)) => Ok(db),
@@ -75,6 +80,7 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
         Ok((position, what)) => loss_error(path, &position, &what),
         Err(error) => error,
     })?;
+    folder::check_table_sizes(Database::Log, &db)?;
     match find_forgotten_table(&db, || Ok(check(CheckDepth::Checksums)?.first_sequence))? {
         None => Ok(db),
         Some(table) => Err(OpenError::Damaged(Damage {
@@ -83,6 +89,16 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
             cause: format!("it is truncated, and lacks {}", folder::file_name(&table)),
         })),
     }
+}
+
+/// If the newest log file is missing, returns the position up to which the others can be read.
+fn find_lost_end(path: &Path) -> io::Result<Option<WalPosition>> {
+    let files = if manifest::lacks_newest_log(path)? { wal::files(path)? } else { Vec::new() };
+    let Some(last) = files.last() else { return Ok(None) };
+    let report = wal::check(&files, CheckDepth::Checksums)?;
+    let fault = report.fault.map(|(WalFault::Torn { position, .. } | WalFault::Damaged { position, .. })| position);
+    let end = WalPosition { file: folder::file_name(last).to_owned(), offset: last.metadata()?.len() };
+    Ok(Some(report.gap.or(fault).unwrap_or(end)))
 }
 
 /// Finds a table file that the manifest does not list, although no other file has its rows. A crash leaves unlisted
@@ -117,11 +133,14 @@ enum Repair {
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
     let repair = if options.accepted_loss == ACCEPT_ALL_LOSS {
         Repair::Discarded
+    } else if let Some(position) = find_lost_end(path).map_err(|error| io_error(path, error))? {
+        discard_if_accepted(path, options, &position, NEWEST_LOG_MISSING)?;
+        Repair::Discarded
     } else {
         repair_wal(path, options, CheckDepth::Framing)?
     };
     match open_strict(path, options, repair) {
-        Err(error) if error.kind() == ErrorKind::Corruption => {
+        Err(error) if error.kind() == ErrorKind::Corruption || folder::is_failed_read(&error) => {
             match repair_wal(path, options, CheckDepth::Checksums)? {
                 Repair::NotNeeded => {
                     let (position, what) = find_missing_wal(path, &error)?;
@@ -189,13 +208,17 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
     }
 }
 
+/// Whether RocksDB refuses a database because a closed log file is missing or too short. Only the error text shows
+/// that. If RocksDB changes the text, the database is still refused, but the loss cannot be accepted.
+pub(crate) fn lacks_closed_log(path: &Path, error: &rocksdb::Error) -> bool {
+    error.kind() == ErrorKind::Corruption && error.as_ref().contains(" WAL ") && !folder::has_torn_manifest(path)
+}
+
 /// Explains why RocksDB refuses a database although every log record is valid. `Ok`: a closed log file is missing or
 /// too short, with the position and a description. `Err`: the problem is another one.
 fn find_missing_wal(path: &Path, error: &rocksdb::Error) -> Result<(WalPosition, String), OpenError> {
     let io_error = |error| io_error(path, error);
-    // Only the error text shows that a log file is the problem. If RocksDB changes the text, the database is still
-    // refused, but the loss cannot be accepted.
-    if error.kind() != ErrorKind::Corruption || !error.as_ref().contains("WAL") || folder::has_torn_manifest(path) {
+    if !lacks_closed_log(path, error) {
         return Err(engine_error(path, error.clone()));
     }
     let files = wal::files(path).map_err(io_error)?;
@@ -204,7 +227,8 @@ fn find_missing_wal(path: &Path, error: &rocksdb::Error) -> Result<(WalPosition,
     };
     let first = WalPosition { file: first.to_string_lossy().into_owned(), offset: 0 };
     let position = wal::check(&files, CheckDepth::Checksums).map_err(io_error)?.gap.unwrap_or(first);
-    Ok((position, format!("what was stored before this position is missing ({})", error.as_ref())))
+    let number = error.as_ref().split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty()).unwrap_or("?");
+    Ok((position, format!("{number:0>6}.log is missing or too short, so the log has a gap")))
 }
 
 /// Discards the log from `position` on, if the operator has accepted a loss at exactly this position.

@@ -11,13 +11,14 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
     DBCompressionType, Options as DbOptions, SliceTransform,
 };
+use rustix::process::{Resource, getrlimit};
 
 use crate::cf::Cf;
 use crate::damage::Database;
 use crate::index_gc::IndexGc;
 use crate::limits::{
-    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX, OPENING_THREADS_MAX,
-    RAFT_CACHE_BYTES, RAFT_WAL_BYTES_MAX, RAFT_WRITE_BUFFER_BYTES, RAFT_WRITE_BUFFERS,
+    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, DESCRIPTOR_SHARES, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX,
+    OPENING_THREADS_MAX, RAFT_CACHE_BYTES, RAFT_WAL_BYTES_MAX, RAFT_WRITE_BUFFERS, SPARE_DESCRIPTORS,
 };
 use crate::options::Options;
 
@@ -49,11 +50,28 @@ fn table_file_count(path: &Path) -> usize {
     std::fs::read_dir(path).map_or(0, |entries| entries.filter_map(Result::ok).filter(is_table).count())
 }
 
-fn common_options(options: &Options, path: &Path) -> DbOptions {
+/// Number of descriptors that one database may use.
+pub(crate) fn descriptor_budget() -> usize {
+    usize::try_from(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / DESCRIPTOR_SHARES).unwrap_or(usize::MAX)
+}
+
+/// Options with which the table files in `path` are opened. All stay open if possible, because reads are faster then.
+pub(crate) fn file_options(path: &Path) -> DbOptions {
     let mut db_options = DbOptions::default();
+    let tables = table_file_count(path);
+    db_options.set_max_file_opening_threads(opening_threads(tables));
+    if tables + SPARE_DESCRIPTORS > descriptor_budget() {
+        db_options.set_max_open_files(i32::try_from(descriptor_budget()).unwrap_or(i32::MAX));
+        // Each shard of the cache would keep at least one file open.
+        db_options.set_table_cache_num_shard_bits(0);
+    }
+    db_options
+}
+
+fn common_options(options: &Options, path: &Path) -> DbOptions {
+    let mut db_options = file_options(path);
     db_options.create_missing_column_families(true);
     db_options.set_max_background_jobs(options.background_jobs);
-    db_options.set_max_file_opening_threads(opening_threads(table_file_count(path)));
     db_options.set_paranoid_checks(true);
     db_options.set_write_buffer_manager(&options.write_buffers);
     db_options.set_keep_log_file_num(4);
@@ -94,7 +112,7 @@ pub(crate) fn raft_families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
         .into_iter()
         .map(|name| {
             let mut cf_options = options_with_insert_hint(4);
-            cf_options.set_write_buffer_size(RAFT_WRITE_BUFFER_BYTES);
+            cf_options.set_write_buffer_size(options.log_buffer_bytes);
             cf_options.set_max_write_buffer_number(RAFT_WRITE_BUFFERS);
             cf_options.set_disable_auto_compactions(is_damaged(Database::Log, options));
             cf_options.set_compression_type(DBCompressionType::None);

@@ -9,16 +9,17 @@ use std::io::{self, BufWriter};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use rocksdb::{DBRecoveryMode, FlushOptions, Options as DbOptions, WriteBatch, WriteOptions};
+use rocksdb::{DBRecoveryMode, FlushOptions, Options as DbOptions, WaitForCompactOptions, WriteBatch, WriteOptions};
 use wk_sst::{TableError, is_media_error};
 
 use crate::damage::{Damage, Database};
 use crate::error::{EngineError, OpenError};
-use crate::folder;
 use crate::limits::WRITER_BATCH_BYTES_MAX;
 use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
 use crate::verify::check_file;
+use crate::zero_fill::ZeroFillReader;
+use crate::{folder, recovery};
 
 /// Subfolder of the new database, which is removed at the end.
 const SCRATCH_FOLDER: &str = "salvage";
@@ -87,7 +88,8 @@ impl Salvage<'_> {
         })?;
         let mut blocks = None;
         if !folder::is_table(file) {
-            match File::open(file).and_then(|mut input| io::copy(&mut input, &mut File::create(&staged)?)) {
+            match ZeroFillReader::open(file, 0).and_then(|mut input| io::copy(&mut input, &mut File::create(&staged)?))
+            {
                 Err(error) if !is_media_error(&error) => return Err(error),
                 _ => {}
             }
@@ -112,14 +114,15 @@ impl Salvage<'_> {
     }
 
     /// Opens the staged files. `None`: there are no rows.
-    fn open_scratch(&mut self) -> Result<Option<Db>, rocksdb::Error> {
+    fn open_scratch(&mut self) -> Result<Option<Db>, EngineError> {
         // Without the options of the families, RocksDB reads no filters, which may be damaged.
-        let mut db_options = DbOptions::default();
-        db_options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
         let scratch = self.scratch;
-        let open = |db_options: &DbOptions| {
-            Db::open_cf_for_read_only(db_options, scratch, Db::list_cf(db_options, scratch)?, false)
-        };
+        let mut db_options = rocksdb_options::file_options(scratch);
+        db_options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
+        let open = |db_options: &DbOptions| open_read_only(db_options, scratch);
+        // RocksDB would skip the zeros of a bad sector, and so forget files.
+        let is_manifest_intact =
+            self.lost.iter().all(|lost| Some(&lost.damage.file) != folder::manifest(self.source).as_ref());
         let families = self.database.families();
         let is_complete = |db: &Db| {
             families.iter().all(|family| db.cf_handle(family).is_some())
@@ -136,20 +139,28 @@ impl Salvage<'_> {
             let lost = self.lost.iter_mut().filter(|lost| lost.damage.file == file);
             lost.for_each(|lost| lost.family = Some(table.column_family_name.clone()));
         }
-        let failure = match open(&db_options) {
-            Ok(db) if is_complete(&db) => return Ok(Some(db)),
+        let mut opened = open(&db_options);
+        if is_manifest_intact && opened.as_ref().is_err_and(|error| recovery::lacks_closed_log(scratch, error)) {
+            // This makes the manifest forget the closed log files. The caller finds the loss, as a start does.
+            let mut untracked = db_options.clone();
+            untracked.set_disable_auto_compactions(true);
+            opened = open_writable(&untracked, scratch).map(drop).and_then(|()| open(&db_options));
+        }
+        let opened = opened.map_err(|error| folder::diagnose(self.database, scratch, error));
+        let failure = match opened.and_then(|db| folder::check_table_sizes(self.database, &db).map(|()| db)) {
+            Ok(db) if is_manifest_intact && is_complete(&db) => return Ok(Some(limit_level0(db, db_options)?)),
             Ok(_) => folder::manifest(self.source).map(|manifest| (manifest, "it is truncated".to_owned())),
-            Err(error) => match folder::diagnose(self.database, scratch, error) {
-                OpenError::Damaged(damage) => Some((self.source.join(folder::file_name(&damage.file)), damage.cause)),
-                _ => None,
-            },
+            Err(OpenError::Damaged(damage)) => Some((self.source.join(folder::file_name(&damage.file)), damage.cause)),
+            // A new manifest would leave out the files that cannot be opened at the moment.
+            Err(OpenError::Engine { source, .. }) if folder::holds_data(scratch) => return Err(source),
+            Err(_) => None,
         };
         failure.into_iter().for_each(|(file, cause)| self.add_lost(file, cause, None));
         if !folder::holds_data(scratch) {
             return Ok(None);
         }
         Db::repair(&db_options, scratch)?;
-        open(&db_options).map(Some)
+        Ok(Some(limit_level0(open(&db_options)?, db_options)?))
     }
 
     fn copy_rows(&mut self, readable: &Db, new: &Db) -> Result<(), rocksdb::Error> {
@@ -172,4 +183,37 @@ impl Salvage<'_> {
         }
         Ok(())
     }
+}
+
+fn open_read_only(db_options: &DbOptions, path: &Path) -> Result<Db, rocksdb::Error> {
+    let mut db_options = db_options.clone();
+    // Without this option, RocksDB crashes if the manifest lists a closed log file.
+    db_options.set_track_and_verify_wals_in_manifest(true);
+    Db::open_cf_for_read_only(&db_options, path, Db::list_cf(&db_options, path)?, false)
+}
+
+/// RocksDB deletes only the links in the scratch folder, and never changes a table file.
+fn open_writable(db_options: &DbOptions, scratch: &Path) -> Result<Db, rocksdb::Error> {
+    let families = Db::list_cf(db_options, scratch)?.into_iter().map(|name| (name, db_options.clone()));
+    Db::open_cf_with_opts(db_options, scratch, families)
+}
+
+/// An iterator opens all files of level 0 at once. There may be more of them than descriptors, because a damaged
+/// database is not compacted, and a new manifest puts all files there. Then they are merged, a few at a time.
+fn limit_level0(db: Db, mut db_options: DbOptions) -> Result<Db, rocksdb::Error> {
+    let budget = rocksdb_options::descriptor_budget();
+    if db.live_files()?.iter().filter(|table| table.level == 0).count() <= budget {
+        return Ok(db);
+    }
+    let scratch = db.path().to_owned();
+    drop(db);
+    // The emptied blocks of a file lack some of the rows that its properties count.
+    let merging = db_options.get_options_from_string(format!(
+        "compaction_style=kCompactionStyleUniversal; level0_file_num_compaction_trigger={budget}; \
+         compaction_verify_record_count=false; ttl=0; periodic_compaction_seconds=0; \
+         compaction_options_universal={{max_merge_width={budget}; size_ratio={any}; max_size_amplification_percent={any}}}",
+        any = i32::MAX
+    ))?;
+    open_writable(&merging, &scratch)?.wait_for_compact(&WaitForCompactOptions::default())?;
+    open_read_only(&db_options, &scratch)
 }

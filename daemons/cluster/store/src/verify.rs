@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use wk_sst::is_media_error;
 
-use crate::damage::{Damage, DamageMonitor};
+use crate::damage::{Damage, DamageMonitor, Database};
 use crate::folder::{self, CURRENT, MANIFEST_PREFIX};
 use crate::limits::VERIFY_READ_BYTES;
+use crate::manifest;
 use crate::rocksdb_options::Db;
 use crate::wal::{self, CheckDepth, WalFault};
 
@@ -48,6 +49,10 @@ impl DatabaseFiles<'_> {
     /// # Errors
     /// The check was cancelled, or the file cannot be checked.
     pub fn verify(self, file: &Path, throttle: Throttle<'_>) -> io::Result<Option<Damage>> {
+        let DamageMonitor { database, folder, .. } = self.monitor;
+        if *database == Database::Log && file.ends_with(CURRENT) && manifest::lacks_newest_log(folder)? {
+            self.monitor.record(self.db, &folder.join("*.log"), "the newest of these files is missing".into());
+        }
         let Some(cause) = check_file(file, throttle)? else { return Ok(None) };
         let is_needed = self.list()?.iter().any(|(path, _)| path == file);
         Ok(is_needed.then(|| self.monitor.record(self.db, file, cause)))

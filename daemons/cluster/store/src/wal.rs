@@ -84,7 +84,7 @@ pub(crate) struct CheckReport {
     pub(crate) first_sequence: Option<u64>,
 }
 
-fn file_number(path: &Path) -> Option<u64> {
+pub(crate) fn file_number(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()
 }
 
@@ -137,6 +137,27 @@ pub(crate) fn check(files: &[PathBuf], depth: CheckDepth) -> io::Result<CheckRep
         return Ok(report);
     }
     Ok(report)
+}
+
+/// Contents of the records of a file, up to the first broken one.
+pub(crate) fn read_records(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let mut file = WalFile::open(path, CheckDepth::Checksums)?;
+    let mut records = Vec::new();
+    let mut record = Vec::new();
+    let mut offset = 0;
+    while let Ok(fragment) = file.fragment(offset)
+        && file.checksum_matches(fragment).unwrap_or(false)
+    {
+        record.extend_from_slice(file.read_at(fragment.payload_offset, fragment.len)?);
+        if matches!(fragment.kind, KIND_FULL | KIND_LAST) {
+            records.push(std::mem::take(&mut record));
+        }
+        offset = fragment.end();
+        if block_end(offset) - offset < HEADER_BYTES as u64 {
+            offset = block_end(offset);
+        }
+    }
+    Ok(records)
 }
 
 /// Name of the first of these files that contains a record.

@@ -56,6 +56,17 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     }
 }
 
+/// Syncs all folders above `path`, so that a new folder survives a power failure, whoever has created its parents.
+///
+/// # Errors
+/// Any I/O error, except for folders that this process cannot have changed.
+pub fn sync_parents(path: &Path) -> io::Result<()> {
+    std::path::absolute(path)?.ancestors().skip(1).try_for_each(|folder| match sync_folder(folder) {
+        Err(err) if matches!(err.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => Ok(()),
+        result => result,
+    })
+}
+
 /// Treats a missing file or folder as success.
 ///
 /// # Errors

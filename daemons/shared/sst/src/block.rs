@@ -107,7 +107,8 @@ fn without_restarts(block: &[u8]) -> Option<&[u8]> {
     rest.get(..rest.len().checked_sub(restarts.checked_mul(4)?)?)
 }
 
-pub(crate) fn read_varint(input: &mut &[u8]) -> Option<u64> {
+/// Takes a number in RocksDB's variable-length encoding from the start of `input`.
+pub fn read_varint(input: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let byte = *input.split_off_first()?;

@@ -28,11 +28,3 @@ impl TableError {
         matches!(self, Self::DamagedFooter | Self::DamagedBlock { .. })
     }
 }
-
-/// Whether the device or the file system has reported that it cannot read the data.
-pub fn is_media_error(error: &io::Error) -> bool {
-    const EIO: i32 = 5;
-    const EBADMSG: i32 = 74;
-    const EUCLEAN: i32 = 117;
-    matches!(error.raw_os_error(), Some(EIO | EBADMSG | EUCLEAN))
-}

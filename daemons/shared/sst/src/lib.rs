@@ -19,5 +19,7 @@ mod block;
 mod error;
 mod table;
 
-pub use error::{TableError, is_media_error};
+pub use block::read_varint;
+pub use error::TableError;
 pub use table::{check, copy_readable, largest_sequence};
+pub use wk_base::error::is_media_error;

@@ -2,8 +2,10 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
+use wk_base::error::is_media_error;
+
 use crate::block::{self, BlockHandle, TRAILER_BYTES};
-use crate::error::{TableError, is_media_error};
+use crate::error::TableError;
 
 const FOOTER_BYTES: usize = 53;
 const MAGIC_NUMBER: u64 = 0x88e2_41b7_85f4_cff7;
@@ -39,7 +41,7 @@ fn check_blocks(file: impl Read + Seek) -> Result<(), TableError> {
 }
 
 /// Copies a table file, and replaces its damaged blocks with empty ones. Returns their number. RocksDB can iterate over
-/// the copy, but must not use its filter or compact it.
+/// the copy, but must not use its filter or check its number of rows.
 ///
 /// # Errors
 /// Nothing of the file can be read, because its footer, metaindex, properties or top-level index is damaged.

@@ -294,6 +294,18 @@ fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
 }
 
 #[test]
+fn missing_newest_wal_is_refused_until_loss_is_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, _) = image_with_two_wals(dir.path());
+    fs::remove_file(newest_wal(&folder)).unwrap();
+    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &Options::default()) else {
+        unreachable!("the loss is not found")
+    };
+    assert_eq!(count_entries(&folder, &Options { accepted_loss: accept_token, ..Options::default() }).unwrap(), 5);
+    assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 5);
+}
+
+#[test]
 fn damaged_table_file_leaves_the_wal_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, _) = image_with_two_wals(dir.path());

@@ -204,6 +204,25 @@ codes! {
             "Stop the node, and put the file back from a copy, or restore a backup, or save everything readable \
              with `wkctl salvage NEW_FOLDER`",
             "请停止节点，然后从副本放回该文件，或恢复备份，或用 `wkctl salvage NEW_FOLDER` 抢救所有可读的数据";
+        repair_protected_file() =
+            "The node repairs it if the raft log or the serving node has a good copy. Otherwise put it back from a \
+             backup, or delete it, and delete its checksum `.NAME.sum` in the same folder",
+            "如果 raft 日志或服务节点有完好的副本，节点会自行修复。否则请从备份恢复或删除该文件，\
+             并删除同一目录中的校验和文件 `.NAME.sum`";
+        no_space(folder) = "the disk of {folder} is full. The node continues by itself when it has free space",
+            "{folder} 所在的磁盘已满。有可用空间后节点会自动恢复";
+        no_quota(folder) = "the disk quota for {folder} is used up. The node continues by itself when it has free space",
+            "{folder} 的磁盘配额已用完。有可用空间后节点会自动恢复";
+        no_inodes(folder) =
+            "the disk of {folder} has run out of inodes (`df -i`). The node continues by itself when files are deleted",
+            "{folder} 所在磁盘的 inode 已用完（`df -i`）。删除文件后节点会自动恢复";
+        read_only_mount(folder) =
+            "the disk of {folder} is mounted read-only (`dmesg`). The node continues by itself when it is writable",
+            "{folder} 所在的磁盘以只读方式挂载（`dmesg`）。恢复可写后节点会自动恢复";
+        no_descriptors() =
+            "too many open files: raise `ulimit -n`, filesMax or fs.file-max. The node continues by itself when it has \
+             free file descriptors",
+            "打开的文件过多：请提高 `ulimit -n`、filesMax 或 fs.file-max。有可用的文件描述符后节点会自动恢复";
         repairs_itself() = "The node repairs itself with the data of the other nodes",
             "节点会用其他节点的数据自行修复";
         repair_waits(repair, blocker) = "{repair}, but has to wait: {blocker}", "{repair}，但需要等待：{blocker}";

@@ -151,7 +151,7 @@ pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
         folder,
         node,
         append_only: &["ledger", "ledger.1", "import/prints"],
-        logged: &["operators", "password", "jwt.secret", "ledger", "erased/"],
+        protected: wk_files::API,
         charts_file: "past",
         delete_extraneous: false,
     }

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
+use wk_files::Lock;
 use wk_proto::wkplugin as plugin_pb;
-use wk_telemetry::Damaged;
 
 use crate::limits::PLUGIN_NO_BYTES_MAX;
 
@@ -139,14 +138,8 @@ impl RecordStore {
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let parsed = fs::read(&path).and_then(|text| {
-                let result = serde_json::from_slice::<PluginRecord>(&text);
-                // Valid JSON of another shape may be from another release.
-                if result.as_ref().is_err_and(|err| !err.is_data()) {
-                    Damaged::File.increment();
-                }
-                result.map_err(io::Error::from)
-            });
+            let parse = |text: Option<Vec<u8>>| Ok(serde_json::from_slice::<PluginRecord>(&text.unwrap_or_default())?);
+            let parsed = wk_files::read(&path).and_then(parse);
             match parsed {
                 Ok(record) if plugin_no_error(&record.no).is_none() => records.push(record),
                 Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),
@@ -158,16 +151,13 @@ impl RecordStore {
 
     /// Replaces a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, record: &PluginRecord) -> io::Result<()> {
-        // Only this user may read the file, because it may contain passwords.
-        file::replace(&self.path(&record.no), MODE_PRIVATE, serde_json::to_vec_pretty(record)?)
+        wk_files::replace(&self.path(&record.no), serde_json::to_vec_pretty(record)?)
     }
 
     /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's
     /// data in the cluster is removed even if the host crashes first.
     pub(crate) fn remove(&self, plugin_no: &str) -> io::Result<()> {
-        // The record may have been renamed before a crash.
-        ignore_not_found(fs::rename(self.path(plugin_no), self.removed_marker_path(plugin_no)))?;
-        file::sync_folder(&self.folder)
+        Lock::acquire(&self.path(plugin_no))?.rename(&self.removed_marker_path(plugin_no))
     }
 
     /// Returns the removed plugins (`plugin_no`) that may still have data in the cluster.
@@ -182,7 +172,7 @@ impl RecordStore {
 
     /// Records that the cluster no longer has data of a removed plugin.
     pub(crate) fn finish_removal(&self, plugin_no: &str) -> io::Result<()> {
-        file::remove(&self.removed_marker_path(plugin_no))
+        Lock::acquire(&self.removed_marker_path(plugin_no))?.remove()
     }
 
     fn removed_marker_path(&self, plugin_no: &str) -> PathBuf {

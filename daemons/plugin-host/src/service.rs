@@ -75,7 +75,7 @@ fn replicated_files(context: &Context) -> ReplicatedFiles {
         folder,
         node,
         append_only: &[],
-        logged: &[""],
+        protected: wk_files::PLUGIN_HOST,
         charts_file: "",
         delete_extraneous: true,
     }

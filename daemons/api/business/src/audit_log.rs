@@ -9,7 +9,6 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize};
 use wk_base::clock::unix_ms;
 use wk_proto::Reason;
@@ -56,31 +55,21 @@ pub type DescribeAction = fn(&Action) -> String;
 /// Handle to the audit log. Clones share it.
 #[derive(Debug, Clone)]
 pub struct AuditLog {
-    log_file: Arc<Mutex<LogFile>>,
+    path: Arc<Path>,
     describe: DescribeAction,
 }
 
-#[derive(Debug)]
-struct LogFile {
-    path: PathBuf,
-    /// The open file with its size. `None`: the next write opens it.
-    file: Option<(File, u64)>,
-}
-
-impl LogFile {
-    fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        let (mut file, size) = match self.file.take() {
-            Some(opened) => opened,
-            None => open_for_append(&self.path)?,
-        };
-        file.write_all(line)?;
-        let size = size.saturating_add(u64::try_from(line.len()).unwrap_or(u64::MAX));
-        if size < AUDIT_LOG_BYTES_MAX {
-            self.file = Some((file, size));
-            return Ok(());
-        }
-        fs::rename(&self.path, rotated_path(&self.path))
+/// The file is opened for each line, because a repair or another process may have replaced it.
+fn append(path: &Path, line: &[u8]) -> io::Result<()> {
+    // Create only the last folder: without a data folder the audit log is not written.
+    match path.parent().map_or(Ok(()), fs::create_dir) {
+        Err(err) if err.kind() != io::ErrorKind::AlreadyExists => return Err(err),
+        _ => {}
     }
+    let lock = wk_files::Lock::acquire(path)?;
+    let (mut file, size) = open_for_append(path)?;
+    file.write_all(line)?;
+    if size.saturating_add(line.len() as u64) < AUDIT_LOG_BYTES_MAX { Ok(()) } else { lock.rename(&rotated_path(path)) }
 }
 
 fn rotated_path(path: &Path) -> PathBuf {
@@ -88,11 +77,6 @@ fn rotated_path(path: &Path) -> PathBuf {
 }
 
 fn open_for_append(path: &Path) -> io::Result<(File, u64)> {
-    // Create only the last folder: without a data folder the audit log is not written.
-    match path.parent().map_or(Ok(()), fs::create_dir) {
-        Err(err) if err.kind() != io::ErrorKind::AlreadyExists => return Err(err),
-        _ => {}
-    }
     let mut file = OpenOptions::new().create(true).read(true).append(true).mode(0o600).open(path)?;
     let (size, mut last) = (file.metadata()?.len(), [b'\n']);
     if size > 0 {
@@ -108,10 +92,7 @@ fn open_for_append(path: &Path) -> io::Result<(File, u64)> {
 impl AuditLog {
     /// Opens the audit log of a data folder.
     pub fn open(data_dir: &Path, describe: DescribeAction) -> Self {
-        Self {
-            log_file: Arc::new(Mutex::new(LogFile { path: data_dir.join("api").join("ledger"), file: None })),
-            describe,
-        }
+        Self { path: data_dir.join("api").join("ledger").into(), describe }
     }
 
     /// Records a change with its author and result.
@@ -128,16 +109,15 @@ impl AuditLog {
         };
         let mut line = serde_json::to_vec(&entry).unwrap_or_default();
         line.push(b'\n');
-        if let Err(err) = self.log_file.lock().write(&line) {
+        if let Err(err) = append(&self.path, &line) {
             tracing::error!(%err, who, what, %result, "cannot write a change to the audit log");
         }
     }
 
     /// Returns the newest matching entries before a time, at most `limit`. Reads files: call it on a blocking thread.
     pub fn read(&self, filter: impl Fn(&Entry) -> bool, before_ms: i64, limit: usize) -> Vec<Entry> {
-        let path = self.log_file.lock().path.clone();
         let mut found = Vec::new();
-        for path in [path.clone(), rotated_path(&path)] {
+        for path in [self.path.to_path_buf(), rotated_path(&self.path)] {
             let collect_line = |line: &[u8]| {
                 let entry = parse_line(line, &path).filter(|entry| entry.at_ms < before_ms && filter(entry));
                 found.extend(entry.filter(|_| found.len() < limit));

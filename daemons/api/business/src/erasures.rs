@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +37,8 @@ use crate::restrictions::check_uid;
 
 /// Delay after a failure, and while the previous process still runs.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Longest time between two searches for pending erasures.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(600);
 /// A request for an erasure gets its response within this time, even if the work goes on.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const _: () = assert!(RESPONSE_TIMEOUT.as_secs() < REQUEST_DEADLINE.as_secs(), "it is answered before it is given up");
@@ -109,7 +111,7 @@ struct Inner {
 
 impl Erasures {
     /// Opens the erasures in a data folder.
-    pub fn open(data_dir: &std::path::Path) -> Self {
+    pub fn open(data_dir: &Path) -> Self {
         let folder = data_dir.join("api").join("erased");
         Self(Arc::new(Inner {
             folder,
@@ -124,15 +126,15 @@ impl Erasures {
     }
 
     /// Returns the record of a user. This function and `enqueue` access files, so do not call them on an async thread.
-    pub fn find(&self, uid: &str) -> Option<ErasureRecord> {
-        state_file::read(&self.path(uid)).filter(|record: &ErasureRecord| record.uid == uid)
+    fn find(&self, uid: &str) -> io::Result<Option<ErasureRecord>> {
+        Ok(read_record(&self.path(uid))?.filter(|record| record.uid == uid))
     }
 
     /// Queues the erasure of a user. If the user was already erased, the erasure runs again, removes newer data, and
     /// adds to the counts.
     pub fn enqueue(&self, uid: &str, requested_by: &str) -> io::Result<ErasureRecord> {
         let _guard = self.0.enqueue_lock.lock();
-        let record = match self.find(uid) {
+        let record = match self.find(uid)? {
             Some(record) if record.done_ms == 0 => record,
             existing => {
                 let (old, now_ms) = (existing.unwrap_or_default(), unix_ms());
@@ -146,7 +148,7 @@ impl Erasures {
                     interrupted: old.interrupted,
                     ..ErasureRecord::default()
                 };
-                state_file::write(&self.path(&record.uid), &record)?;
+                write_record(&self.path(&record.uid), &record)?;
                 record
             }
         };
@@ -192,14 +194,12 @@ impl Erasures {
     /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an
     /// erasure they are zero.
     pub async fn wait_for_report(&self, uid: &str, timeout: Duration) -> Result<ErasureReport, ApiError> {
-        // Checked before the read, because an erasure may begin at any time.
-        let path = self.path(uid);
-        let is_absent = matches!(spawn_blocking(move || path.try_exists()).await, Ok(Ok(false)));
-        let Some(record) = self.wait_until_done(uid, timeout).await else {
-            let empty = ErasureReport { status: 200, uid: uid.to_owned(), ..ErasureReport::default() };
-            return is_absent.then_some(empty).ok_or(ApiError::bad_request(
-                "读取清除记录失败！ The record of this erasure cannot be read: see the log of the api",
-            ));
+        let record = self.wait_until_done(uid, timeout).await.map_err(|err| {
+            tracing::warn!(%err, "cannot read the record of an erasure");
+            ApiError::Unavailable("the record of this erasure cannot be read: see `wkctl status`")
+        })?;
+        let Some(record) = record else {
+            return Ok(ErasureReport { status: 200, uid: uid.to_owned(), ..ErasureReport::default() });
         };
         Ok(ErasureReport {
             status: 200,
@@ -220,13 +220,13 @@ impl Erasures {
     }
 
     /// Returns the record of a user when the erasure ends, or after `timeout`.
-    pub async fn wait_until_done(&self, uid: &str, timeout: Duration) -> Option<ErasureRecord> {
+    async fn wait_until_done(&self, uid: &str, timeout: Duration) -> io::Result<Option<ErasureRecord>> {
         let (deadline, mut progress) = (Instant::now() + timeout, self.0.progress.subscribe());
         loop {
             let (erasures, owned_uid) = (self.clone(), uid.to_owned());
-            let record = spawn_blocking(move || erasures.find(&owned_uid)).await.ok()??;
+            let Some(record) = spawn_blocking(move || erasures.find(&owned_uid)).await?? else { return Ok(None) };
             if record.done_ms != 0 || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(()))) {
-                return Some(record);
+                return Ok(Some(record));
             }
         }
     }
@@ -238,7 +238,8 @@ impl Erasures {
         loop {
             let (erasures, failure_counts) = (self.clone(), failures.clone());
             match spawn_blocking(move || erasures.next_pending(&failure_counts)).await.ok().flatten() {
-                None => self.0.wake.notified().await,
+                // A pending record may be unreadable until it is repaired.
+                None => drop(timeout_at(Instant::now() + RESCAN_INTERVAL, self.0.wake.notified()).await),
                 Some(mut record) => {
                     // An erasure that has begun, but has not failed in this process, was interrupted in the previous
                     // process.
@@ -280,7 +281,7 @@ impl Erasures {
         let files = fs::read_dir(&self.0.folder).ok()?.filter_map(|file| Some(file.ok()?.path()));
         let records = files
             .filter(|path| path.extension().is_some_and(|extension| extension == "json"))
-            .filter_map(|path| state_file::read::<ErasureRecord>(&path));
+            .filter_map(|path| read_record(&path).ok()?);
         records
             .filter(|record| record.done_ms == 0 && !record.uid.is_empty())
             .min_by_key(|record| (failures.get(&record.uid).copied(), record.requested_ms))
@@ -338,11 +339,19 @@ impl Erasures {
 
     async fn save(&self, record: &ErasureRecord) {
         let (path, record) = (self.path(&record.uid), record.clone());
-        if let Ok(Err(err)) = spawn_blocking(move || state_file::write(&path, &record)).await {
+        if let Ok(Err(err)) = spawn_blocking(move || write_record(&path, &record)).await {
             tracing::warn!(%err, "cannot save the progress of an erasure: a restart will repeat some work");
         }
         self.0.progress.send_replace(());
     }
+}
+
+fn read_record(path: &Path) -> io::Result<Option<ErasureRecord>> {
+    wk_files::read(path)?.map(|bytes| state_file::parse(&bytes)).transpose()
+}
+
+fn write_record(path: &Path, record: &ErasureRecord) -> io::Result<()> {
+    wk_files::replace(path, serde_json::to_vec(record)?)
 }
 
 #[cfg(test)]
@@ -354,13 +363,13 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let erasures = Erasures::open(data_dir.path());
         let next = || erasures.next_pending(&Failures::new());
-        assert_eq!((next(), erasures.find("ann")), (None, None));
+        assert_eq!((next(), erasures.find("ann").unwrap()), (None, None));
         let first = erasures.enqueue("ann", "clerk").unwrap();
-        assert_eq!((erasures.find("Ann"), erasures.find("ann ")), (None, None));
+        assert_eq!((erasures.find("Ann").unwrap(), erasures.find("ann ").unwrap()), (None, None));
         // A repeated request returns the same record.
         assert_eq!(erasures.enqueue("ann", "another").unwrap(), first);
         let deleted = DeletedCounts { messages: 7, ..DeletedCounts::default() };
-        state_file::write(
+        write_record(
             &erasures.path("ann"),
             &ErasureRecord { done_ms: 9, buckets_scanned: BUCKETS, deleted, has_started: true, ..first.clone() },
         )

@@ -10,10 +10,8 @@ mod sign_in_limiter;
 pub mod stored_operators;
 mod token;
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -373,27 +371,13 @@ fn random_secret() -> io::Result<String> {
 /// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of
 /// them creates it.
 fn load_or_create_secret(folder: &Path) -> io::Result<String> {
-    fs::create_dir_all(folder)?;
     let path = folder.join("jwt.secret");
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
-        Ok(mut file) => {
-            let written = random_secret().and_then(|generated| {
-                file.write_all(generated.as_bytes()).and_then(|()| file.sync_all()).map(|()| generated)
-            });
-            // Remove an incomplete key: otherwise it would stay for ever.
-            written.inspect_err(|_| drop(fs::remove_file(&path)))
-        }
-        Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {
-            let mut text = String::new();
-            fs::File::open(&path)?.read_to_string(&mut text)?;
-            if text.len() < 64 {
-                Err(io::Error::other(format!("{} is damaged: remove it", path.display())))
-            } else {
-                Ok(text)
-            }
-        }
-        Err(err) => Err(err),
+    let file = wk_files::Lock::acquire(&path)?;
+    if let Some(secret) = file.inspect()?.into_content()? {
+        return String::from_utf8(secret).map_err(io::Error::other);
     }
+    let secret = random_secret()?;
+    file.replace(secret.as_bytes()).map(|()| secret)
 }
 
 #[cfg(test)]

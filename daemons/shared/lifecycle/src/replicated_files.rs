@@ -2,11 +2,14 @@
 //!
 //! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied
 //! within a second, so the last ones may be lost. Files whose changes are acknowledged to somebody are also stored in
-//! the raft log ([`file_log`]), from which the next serving node corrects its replicas.
+//! the raft log ([`file_log`]), from which the next serving node corrects its replicas. These *protected* files have
+//! checksums (`wk-files`). A damaged one is neither sent nor stored, but repaired ([`reconcile`]).
 
 mod chunks;
 mod file_log;
+mod logged_files;
 mod receiver;
+mod reconcile;
 mod sender;
 
 use std::collections::{BTreeMap, HashMap};
@@ -46,8 +49,8 @@ pub struct ReplicatedFiles {
     pub node: u16,
     /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
     pub append_only: &'static [&'static str],
-    /// Beginnings of the names of the files that are also stored in the raft log.
-    pub logged: &'static [&'static str],
+    /// The files that have checksums, and are also stored in the raft log.
+    pub protected: wk_files::ProtectedFolder,
     /// Name of the file with chart data, which changes all the time.
     /// It is copied only every few minutes, so recent data is lost if the serving node dies.
     pub charts_file: &'static str,
@@ -68,6 +71,17 @@ impl ReplicatedFiles {
     /// The thread cannot be started.
     pub fn follow(self, table: NodeTableWatch) -> io::Result<FileFollower> {
         FileFollower::start(self, table)
+    }
+
+    /// Reads all protected files, and returns the names of the damaged ones.
+    fn scrub(&self) -> io::Result<Vec<String>> {
+        let mut damaged = Vec::new();
+        for name in self.protected.list(&self.folder)? {
+            if let wk_files::State::Damaged(_) = wk_files::extend_checksum(&self.folder.join(&name))? {
+                damaged.push(name);
+            }
+        }
+        Ok(damaged)
     }
 
     /// Returns all files. A subfolder is listed again only when a file in it was added, removed or replaced.

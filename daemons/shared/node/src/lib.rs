@@ -23,6 +23,7 @@ pub mod password;
 pub mod planner;
 pub mod probe;
 pub mod shard_map;
+pub mod shortage;
 pub mod table;
 pub mod tunnel_socket;
 pub mod zones;

@@ -1,14 +1,11 @@
 //! Password of the built-in operator account. The data folder stores only its hash; the password itself is shown once.
 
-use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
-use wk_base::file::{self, MODE_PRIVATE};
 
 /// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal
 /// probability.
@@ -31,22 +28,20 @@ impl PasswordFile {
     /// Returns the hash. `None`: there is no password yet.
     ///
     /// # Errors
-    /// The file exists and cannot be read.
+    /// The file cannot be read, or is damaged.
     pub fn read_hash(&self) -> io::Result<Option<String>> {
-        match fs::read_to_string(&self.path) {
-            Ok(text) => Ok(Some(text.trim().to_owned())),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e),
-        }
+        Ok(wk_files::read(&self.path)?.map(|hash| String::from_utf8_lossy(&hash).trim().to_owned()))
     }
 
-    /// Creates the first password and returns it. `None`: there is one already.
+    /// Creates the first password and returns it. `None`: there is one already, even if its file needs a repair.
     ///
     /// # Errors
     /// The data folder cannot be written.
     pub fn create_initial(&self) -> io::Result<Option<String>> {
-        if self.read_hash()?.is_some() {
-            return Ok(None);
+        match self.read_hash() {
+            Ok(None) => {}
+            Err(err) if err.kind() != io::ErrorKind::InvalidData => return Err(err),
+            _ => return Ok(None),
         }
         let password = generate()?;
         self.set(&password)?;
@@ -58,19 +53,8 @@ impl PasswordFile {
     /// # Errors
     /// The data folder cannot be written.
     pub fn set(&self, password: &str) -> io::Result<()> {
-        write_atomically(&self.path, &hash_password(password)?)
+        wk_files::replace(&self.path, hash_password(password)? + "\n")
     }
-}
-
-/// Replaces the file at `path` by one with this line. A crash leaves either the old or the new file intact. Only the
-/// user of the node can read it.
-///
-/// # Errors
-/// The folder cannot be written.
-pub fn write_atomically(path: &Path, line: &str) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(path);
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    file::replace(path, MODE_PRIVATE, format!("{line}\n"))
 }
 
 /// Returns the Argon2id hash of a password, with a new salt. Takes about 20 ms of CPU time.
@@ -101,6 +85,7 @@ pub fn verify(hash: &str, password: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn initial_password_is_created_once_and_replaceable() {

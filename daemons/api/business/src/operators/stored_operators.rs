@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use wk_node::password::{hash_password, write_atomically};
+use wk_node::password::hash_password;
 
 use super::Rights;
 use crate::infra::state_file;
@@ -91,11 +91,7 @@ impl OperatorStore {
     }
 
     fn read(&self) -> io::Result<Vec<StoredOperator>> {
-        let text = match std::fs::read(&self.path) {
-            Ok(text) => text,
-            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(err) => return Err(err),
-        };
+        let Some(text) = wk_files::read(&self.path)? else { return Ok(Vec::new()) };
         let file: OperatorsFile = state_file::parse(&text)?;
         if file.version == VERSION {
             Ok(file.operators)
@@ -114,7 +110,7 @@ impl OperatorStore {
         let output = change(&mut operators)?;
         operators.sort_by(|a, b| a.name.cmp(&b.name));
         let text = serde_json::to_string(&OperatorsFile { version: VERSION, operators }).map_err(io::Error::from)?;
-        write_atomically(&self.path, &text)?;
+        wk_files::replace(&self.path, text + "\n")?;
         Ok(output)
     }
 }

@@ -109,8 +109,12 @@ pub(super) async fn commit_changes(State(api): State<Api>, request: Request, nex
 /// request.
 async fn commit_files(api: &Api, is_required: bool, response: Response) -> Response {
     let is_refused = response.status().is_client_error() || response.status().is_server_error();
+    if !is_required {
+        api.file_log.commit_audit_log().await;
+        return response;
+    }
     match api.file_log.commit().await {
-        Err(_) if is_required && !is_refused => ApiError::Unavailable(wk_lifecycle::NOT_REPLICATED).into_response(),
+        Err(_) if !is_refused => ApiError::Unavailable(wk_lifecycle::NOT_REPLICATED).into_response(),
         _ => response,
     }
 }

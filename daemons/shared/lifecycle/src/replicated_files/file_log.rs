@@ -1,45 +1,48 @@
-//! Stores files of the serving node in the raft log, so that no acknowledged change is lost in a failover.
+//! Stores the protected files of the serving node in the raft log, so that neither a failover nor damage loses an
+//! acknowledged change.
 //!
-//! The daemon reads and writes its files as on a single node, and calls [`FileLog::commit`] before it answers. A node
-//! that begins to serve first makes its files equal to the stored ones. The first commit at feature level 9 migrates
-//! the existing files, and stores [`COMPLETE_MARKER`] last.
+//! The daemon reads and writes its files through `wk-files`, and calls [`FileLog::commit`] before it answers. A node
+//! that begins to serve first makes its files equal to the stored ones. The first commit migrates the existing files,
+//! and stores [`COMPLETE_MARKER`] last. That needs feature level 9, or 10 on a single node.
 //!
-//! Without that marker the files count. They also count in the term that `.term` names, the last one in which this node
-//! served. For backups, the files are also copied to all nodes in the background.
+//! Without that marker the files count. Their deliberate changes also count in the term that `.term` names, the last
+//! one in which this node served. For backups, the files are also copied to all nodes in the background.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Component, Path};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fs, io};
 
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::until_next_tick;
 use wk_base::error::error_chain;
 use wk_base::file::{self, MODE_PRIVATE};
 use wk_proto::FILE_QUEUE_PREFIX;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::link::v1::FileState;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::LogRateLimiter;
-use wk_types::features::LEVEL_RECOVERY;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_RECOVERY};
 
-use super::chunks::{self, CHUNK_BYTES};
-use super::{FileStates, Listings, ReplicatedFiles, file_state};
+use super::logged_files::{LoggedFiles, Update};
+use super::reconcile::LogRole;
+use super::{ReplicatedFiles, chunks};
 use crate::Context;
 
-/// Empty file that exists only in the log. Without it, the log lacks files.
+/// File that exists only in the log. Without it, the log lacks files.
 const COMPLETE_MARKER: &str = ".complete";
+/// Content of the marker from feature level 10 on. COMPAT: below, it is empty. A single node of release 0.5 does not
+/// update the rows that it has from an earlier time in a cluster.
+const MARKER_AT_LEVEL_10: &[u8] = b"10";
 /// Local file with the serving term in which the local files are the newest ones.
 const TERM_FILE: &str = ".term";
 /// Interval at which changes are stored that nobody waits for.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for a commit. It covers a failover.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest time that a single node lets a caller, or its start, wait for a cluster daemon that does not answer.
+const SINGLE_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Chunks in one proposal. A smaller file is replaced atomically.
 const BATCH_CHUNKS: usize = 128;
 /// Chunks in one read.
@@ -65,7 +68,7 @@ pub enum CommitError {
     NotServing,
 }
 
-/// Clones share the state. The default stores nothing, as on a single node.
+/// Clones share the state. The default stores nothing.
 #[derive(Debug, Clone, Default)]
 pub struct FileLog(Option<Arc<Inner>>);
 
@@ -75,55 +78,49 @@ struct Inner {
     queue: String,
     context: Context,
     cluster: ClusterDataClient,
-    /// Held during a commit. `None`: this process has not begun to serve.
+    /// Not set: this process has not begun to serve.
+    serving_term: OnceLock<u64>,
+    /// Held during a commit. `None`: the log has to be read.
     stored: Mutex<Option<Stored>>,
 }
 
 /// What the log has.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Stored {
-    serving_term: u64,
-    /// The local state of each stored file. If the local file differs, only the size is set.
-    states: FileStates,
-    is_complete: bool,
-    listings: Listings,
+    /// Feature level at which it was read.
+    level: u32,
+    marker: Option<Vec<u8>>,
+    files: LoggedFiles,
 }
-
-/// Commands that make the log equal to a local file. `None`: the file was removed.
-type Update = (String, Option<FileState>, Vec<pb::Command>);
 
 impl FileLog {
     /// Does nothing until [`Self::recover`] is called.
     pub fn new(files: ReplicatedFiles, context: &Context, cluster: &ClusterDataClient) -> Self {
-        let (queue, cluster) = (format!("{FILE_QUEUE_PREFIX}{}", files.daemon), cluster.clone());
-        let inner = Inner { files, queue, context: context.clone(), cluster, stored: Mutex::default() };
-        Self(context.config().cluster.is_multi_node().then(|| Arc::new(inner)))
+        Self(Some(Arc::new(Inner {
+            queue: format!("{FILE_QUEUE_PREFIX}{}", files.daemon),
+            files,
+            context: context.clone(),
+            cluster: cluster.clone(),
+            serving_term: OnceLock::new(),
+            stored: Mutex::default(),
+        })))
     }
 
-    /// Makes the local files equal to the stored ones, and begins to store changes. Call it once, when this node
-    /// serves, and before the files are used. It retries until it succeeds.
+    /// Replaces outdated and damaged files with the stored ones, and begins to store changes. Call it once, when this
+    /// node serves, and before the files are used. In a cluster, it retries until it succeeds.
     pub async fn recover(&self) {
         let Some(inner) = &self.0 else { return };
-        let mut backoff = RECONNECT_BACKOFF;
-        let stored = loop {
-            match inner.load().await {
-                Ok(stored) => break stored,
-                Err(err) => tracing::warn!(err = error_chain(&err), "the files of the serving node are not loaded yet"),
-            }
-            sleep(backoff.next_delay()).await;
-        };
-        *inner.stored.lock().await = Some(stored);
-        let (log, stop) = (self.clone(), inner.context.shutdown_token());
-        inner.context.tasks().spawn(stop.run_until_cancelled_owned(async move {
-            loop {
-                // The error is logged.
-                drop(log.commit().await);
-                sleep(until_next_tick(COMMIT_INTERVAL)).await;
-            }
-        }));
+        if inner.is_multi_node() {
+            inner.load_with_retries().await;
+        } else {
+            inner.recover_single_node().await;
+        }
+        let stop = inner.context.shutdown_token();
+        inner.context.tasks().spawn(stop.run_until_cancelled_owned(Arc::clone(inner).maintain()));
     }
 
-    /// Returns when all changes so far are on a quorum, or at once below feature level 9.
+    /// Returns when all changes so far are on a quorum, or at once below feature level 9. A single node never fails,
+    /// because its files are its quorum.
     ///
     /// # Errors
     /// [`CommitError`]. It is logged.
@@ -131,174 +128,215 @@ impl FileLog {
     /// # Cancel safety
     /// The next commit repeats what a cancelled one has not finished.
     pub async fn commit(&self) -> Result<(), CommitError> {
-        let Some(inner) = &self.0 else { return Ok(()) };
-        let result = timeout(COMMIT_TIMEOUT, inner.store_changes()).await.unwrap_or(Err(CommitError::Timeout));
+        match &self.0 {
+            Some(inner) if inner.is_multi_node() => inner.commit(COMMIT_TIMEOUT).await,
+            Some(inner) => inner.commit(SINGLE_NODE_TIMEOUT).await.or(Ok(())),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Self::commit`], after a line of the audit log. A single node stores it within a second instead.
+    pub async fn commit_audit_log(&self) {
+        if self.0.as_ref().is_some_and(|inner| inner.is_multi_node()) {
+            // The error is logged, and fails no request.
+            drop(self.commit().await);
+        }
+    }
+}
+
+impl Inner {
+    fn is_multi_node(&self) -> bool {
+        self.context.config().cluster.is_multi_node()
+    }
+
+    fn is_enabled(&self, level: u32) -> bool {
+        level >= if self.is_multi_node() { LEVEL_RECOVERY } else { LEVEL_CHAT_STATE }
+    }
+
+    fn current_term(&self) -> Result<u64, CommitError> {
+        // A node without a lease is alone.
+        let Some(lease) = self.context.current_lease() else { return Ok(0) };
+        lease.is_held_by(self.files.node).then_some(lease.serving_term).ok_or(CommitError::NotServing)
+    }
+
+    /// Returns the term in which this process has begun to serve, if it still lasts.
+    fn check_term(&self) -> Result<u64, CommitError> {
+        let term = self.current_term()?;
+        (self.serving_term.get() == Some(&term)).then_some(term).ok_or(CommitError::NotServing)
+    }
+
+    /// The client knows the feature level only from replies, so an idle daemon has to ask.
+    async fn feature_level(&self) -> Result<u32, CallError> {
+        if !self.is_enabled(self.cluster.feature_level()) {
+            self.cluster.lookup(Vec::new()).await?;
+        }
+        Ok(self.cluster.feature_level())
+    }
+
+    async fn load_with_retries(self: &Arc<Self>) {
+        let mut backoff = RECONNECT_BACKOFF;
+        loop {
+            self.cluster.ready().await;
+            let attempt = async {
+                let term = self.current_term()?;
+                let stored = self.load(term).await?;
+                *self.stored.lock().await = Some(stored);
+                self.serving_term.get_or_init(|| term);
+                Ok::<_, CommitError>(())
+            };
+            let Err(err) = attempt.await else { return };
+            tracing::warn!(err = error_chain(&err), "the files of the serving node are not loaded yet");
+            sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// A single node must also start while its log cannot be read. So it waits only if its files may need a repair,
+    /// and only for a limited time.
+    async fn recover_single_node(self: &Arc<Self>) {
+        let files = self.files.clone();
+        let is_intact =
+            move || Ok(files.folder.join(TERM_FILE).exists() && files.protected.find_damage(&files.folder)?.is_empty());
+        let deadline = async {
+            self.context.wait_activated().await;
+            if timeout(SINGLE_NODE_TIMEOUT, self.cluster.ready()).await.is_ok() {
+                sleep(SINGLE_NODE_TIMEOUT).await;
+            }
+        };
+        if !blocking(is_intact).await.unwrap_or(false) {
+            // Cancel-safe: the next commit reads the log again.
+            tokio::select! {
+                () = self.load_with_retries() => {}
+                () = deadline => {}
+            }
+        }
+        self.serving_term.get_or_init(|| 0);
+    }
+
+    /// Stores the changes that nobody waits for, and looks for damage that leaves the size and time of a file alone.
+    async fn maintain(self: Arc<Self>) {
+        let mut next_scrub = Instant::now();
+        loop {
+            self.cluster.ready().await;
+            // The error is logged.
+            drop(self.commit(COMMIT_TIMEOUT).await);
+            let started = Instant::now();
+            if started >= next_scrub {
+                let files = self.files.clone();
+                // The cluster daemon reads the same files, and reports the error.
+                let damaged = blocking(move || files.scrub()).await.ok();
+                next_scrub = started + wk_files::check_interval(started.elapsed());
+                let is_outdated =
+                    |stored: &mut Stored| damaged.is_some_and(|names| !stored.files.is_known_damage(&names));
+                if self.stored.lock().await.take_if(is_outdated).is_some() {
+                    continue;
+                }
+            }
+            sleep(until_next_tick(COMMIT_INTERVAL)).await;
+        }
+    }
+
+    async fn commit(self: &Arc<Self>, limit: Duration) -> Result<(), CommitError> {
+        let result = timeout(limit, self.store_changes()).await.unwrap_or(Err(CommitError::Timeout));
         if let Err(err) = &result
             && let Some(suppressed) = FAILURE_LOG.check()
         {
             tracing::warn!(
                 err = error_chain(err),
                 suppressed,
-                "changes are on this node only: a failover would lose them"
+                "changes are only in local files: a failover or damage would lose them"
             );
         }
         result
     }
-}
 
-impl Inner {
-    fn serving_term(&self) -> Option<u64> {
-        // A node without a lease is alone.
-        let Some(lease) = self.context.current_lease() else { return Some(0) };
-        lease.is_held_by(self.files.node).then_some(lease.serving_term)
-    }
-
-    /// The client knows the feature level only from replies, so an idle daemon has to ask.
-    async fn is_enabled(&self) -> Result<bool, CallError> {
-        if self.cluster.feature_level() < LEVEL_RECOVERY {
-            self.cluster.lookup(Vec::new()).await?;
-        }
-        Ok(self.cluster.feature_level() >= LEVEL_RECOVERY)
-    }
-
-    fn is_logged(&self, name: &str) -> bool {
-        let is_inside = Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-        is_inside && self.files.logged.iter().any(|prefix| name.starts_with(prefix))
-    }
-
-    fn list(&self, listings: &mut Listings) -> io::Result<FileStates> {
-        let mut states = self.files.list(listings)?;
-        states.retain(|name, _| self.is_logged(name));
-        Ok(states)
-    }
-
-    async fn load(self: &Arc<Self>) -> Result<Stored, CommitError> {
-        self.cluster.ready().await;
-        let serving_term = self.serving_term().ok_or(CommitError::NotServing)?;
-        let (mut contents, mut after) = (BTreeMap::new(), None);
-        while self.is_enabled().await? {
+    /// Reads the log, and reconciles the local files with it.
+    async fn load(self: &Arc<Self>, term: u64) -> Result<Stored, CommitError> {
+        let level = self.feature_level().await?;
+        let mut contents = BTreeMap::new();
+        let mut after = None;
+        let mut has_more = self.is_enabled(level);
+        while has_more {
             let request = pb::SpoolRequest { queue: self.queue.clone(), limit: READ_ROWS, after, all_nodes: false };
             let page = self.cluster.read_spool(request).await?;
             page.rows.iter().for_each(|row| chunks::assemble(&mut contents, row));
             after = page.rows.last().and_then(|row| row.key.clone());
-            if !page.more {
-                break;
-            }
+            has_more = page.more;
         }
         let this = Arc::clone(self);
-        Ok(blocking(move || this.adopt(contents, serving_term)).await?)
+        Ok(blocking(move || this.reconcile(contents, level, term)).await?)
     }
 
-    /// Compares the local files with the stored `contents`. If another node has served meanwhile, replaces them.
-    fn adopt(&self, mut contents: BTreeMap<String, Vec<u8>>, serving_term: u64) -> io::Result<Stored> {
-        let (folder, is_complete) = (&self.files.folder, contents.contains_key(COMPLETE_MARKER));
-        contents.retain(|name, _| self.is_logged(name));
-        create_folder(folder)?;
-        let mut stored = Stored { serving_term, is_complete, ..Stored::default() };
-        let has_served = fs::read_to_string(folder.join(TERM_FILE)).is_ok_and(|term| term == serving_term.to_string());
-        let replaces_files = is_complete && !has_served;
-        let local = self.list(&mut Listings::new())?;
-        for name in local.keys().filter(|name| replaces_files && !contents.contains_key(*name)) {
-            file::remove(&folder.join(name))?;
+    fn reconcile(&self, mut contents: BTreeMap<String, Vec<u8>>, level: u32, term: u64) -> io::Result<Stored> {
+        let marker = contents.remove(COMPLETE_MARKER);
+        let term_file = self.files.folder.join(TERM_FILE);
+        let is_term_recorded = fs::read_to_string(&term_file).is_ok_and(|recorded| recorded == term.to_string());
+        let role = if !marker.as_ref().is_some_and(|marker| self.is_multi_node() || marker == MARKER_AT_LEVEL_10) {
+            LogRole::Incomplete
+        } else if term == 0 || is_term_recorded || self.serving_term.get().is_some() {
+            LogRole::Replica
+        } else {
+            LogRole::Authority
+        };
+        let files = LoggedFiles::reconcile(self.files.clone(), self.queue.clone(), &contents, role)?;
+        if !is_term_recorded {
+            let _lock = wk_files::Lock::acquire(&term_file)?;
+            file::replace(&term_file, MODE_PRIVATE, term.to_string())?;
         }
-        for (name, content) in contents {
-            let path = folder.join(&name);
-            let state = match local.get(&name).filter(|_| fs::read(&path).is_ok_and(|local| local == content)) {
-                Some(state) => *state,
-                None if replaces_files => {
-                    create_folder(path.parent().unwrap_or(folder))?;
-                    file::replace(&path, MODE_PRIVATE, &content)?;
-                    file_state(self.files.node, &fs::metadata(&path)?)
-                }
-                None => FileState { bytes: content.len() as u64, ..FileState::default() },
-            };
-            stored.states.insert(name, state);
-        }
-        if !has_served {
-            file::replace(&folder.join(TERM_FILE), MODE_PRIVATE, serving_term.to_string())?;
-        }
-        Ok(stored)
+        Ok(Stored { level, marker, files })
     }
 
     async fn store_changes(self: &Arc<Self>) -> Result<(), CommitError> {
-        if !self.is_enabled().await? {
+        let level = self.feature_level().await?;
+        let mut guard = self.stored.lock().await;
+        let mut backoff = RECONNECT_BACKOFF;
+        let (stored, updates) = loop {
+            let mut stored = match guard.take().filter(|stored| stored.level >= level) {
+                Some(stored) => stored,
+                None => self.load(self.check_term()?).await?,
+            };
+            if let (Some(updates), stored) = blocking(move || Ok((stored.files.find_updates()?, stored))).await? {
+                break (guard.insert(stored), updates);
+            }
+            sleep(backoff.next_delay()).await;
+        };
+        if !self.is_enabled(stored.level) {
+            updates.into_iter().for_each(|update| stored.files.confirm(update));
             return Ok(());
         }
-        let mut guard = self.stored.lock().await;
-        let stored = guard.as_mut().ok_or(CommitError::NotServing)?;
-        let (this, mut listings, known) =
-            (Arc::clone(self), std::mem::take(&mut stored.listings), stored.states.clone());
-        let (updates, listings) = blocking(move || Ok((this.find_updates(&known, &mut listings)?, listings))).await?;
-        stored.listings = listings;
-        let mut updates = updates.into_iter().peekable();
-        while updates.peek().is_some() {
-            let (mut states, mut commands) = (Vec::new(), Vec::new());
-            while let Some((name, state, own)) =
-                updates.next_if(|(.., own)| commands.is_empty() || commands.len() + own.len() <= BATCH_CHUNKS)
-            {
-                states.push((name, state));
-                commands.extend(own);
-            }
-            self.propose(&commands, stored.serving_term).await?;
-            for (name, state) in states {
-                match state {
-                    Some(state) => stored.states.insert(name, state),
-                    None => stored.states.remove(&name),
-                };
-            }
-        }
-        if !stored.is_complete {
-            self.propose(&chunks::put(&self.queue, COMPLETE_MARKER, 0, &[]), stored.serving_term).await?;
-            stored.is_complete = true;
+        self.store_updates(&mut stored.files, updates).await?;
+        let marker = if stored.level >= LEVEL_CHAT_STATE { MARKER_AT_LEVEL_10 } else { &[] };
+        if stored.marker.as_deref() != Some(marker) {
+            self.propose(&chunks::put(&self.queue, COMPLETE_MARKER, 0, marker)).await?;
+            stored.marker = Some(marker.to_vec());
         }
         Ok(())
     }
 
-    /// The next serving node reads the log only once, so a change counts only if this node still serves after it.
-    async fn propose(&self, commands: &[pb::Command], serving_term: u64) -> Result<(), CommitError> {
-        let check_term = || (self.serving_term() == Some(serving_term)).then_some(()).ok_or(CommitError::NotServing);
+    async fn store_updates(&self, files: &mut LoggedFiles, updates: Vec<Update>) -> Result<(), CommitError> {
+        let mut updates = updates.into_iter().peekable();
+        while updates.peek().is_some() {
+            let mut batch = Vec::new();
+            let mut commands = Vec::new();
+            while let Some(mut update) =
+                updates.next_if(|next| commands.is_empty() || commands.len() + next.commands.len() <= BATCH_CHUNKS)
+            {
+                commands.append(&mut update.commands);
+                batch.push(update);
+            }
+            self.propose(&commands).await?;
+            batch.into_iter().for_each(|update| files.confirm(update));
+        }
+        Ok(())
+    }
+
+    /// The next serving node reads the log at its start, so a change counts only if this node still serves after it.
+    async fn propose(&self, commands: &[pb::Command]) -> Result<(), CommitError> {
         for batch in commands.chunks(BATCH_CHUNKS) {
-            check_term()?;
+            self.check_term()?;
             self.cluster.propose(batch.to_vec()).await?;
         }
-        check_term()
+        self.check_term().map(drop)
     }
-
-    /// Changes of the local files, the smallest first, so that passwords and permissions do not wait for large files.
-    fn find_updates(&self, known: &FileStates, listings: &mut Listings) -> io::Result<Vec<Update>> {
-        let (current, mut updates) = (self.list(listings)?, Vec::new());
-        for (name, old) in known.iter().filter(|(name, _)| !current.contains_key(*name)) {
-            updates.push((name.clone(), None, chunks::remove(&self.queue, name, 0..chunks::count(old.bytes))));
-        }
-        for name in current.iter().filter(|(name, state)| known.get(*name) != Some(state)).map(|(name, _)| name) {
-            match self.read_update(name, known.get(name)) {
-                // The next commit finds that the file is gone.
-                Err(err) if err.kind() == io::ErrorKind::NotFound => {}
-                update => updates.push(update?),
-            }
-        }
-        updates.sort_by_key(|(.., commands)| commands.len());
-        Ok(updates)
-    }
-
-    fn read_update(&self, name: &str, old: Option<&FileState>) -> io::Result<Update> {
-        let mut file = File::open(self.files.folder.join(name))?;
-        let state = file_state(self.files.node, &file.metadata()?);
-        let has_grown =
-            |old: &&FileState| (old.node, old.inode) == (state.node, state.inode) && old.bytes <= state.bytes;
-        let unchanged = old.filter(has_grown).filter(|_| self.files.append_only.contains(&name));
-        let first = unchanged.map_or(0, |old| chunks::count(old.bytes) - 1);
-        let (offset, mut tail) = (file.seek(SeekFrom::Start((first * CHUNK_BYTES) as u64))?, Vec::new());
-        file.take(state.bytes - offset).read_to_end(&mut tail)?;
-        let mut commands = chunks::put(&self.queue, name, first, &tail);
-        let surplus = chunks::count(state.bytes)..old.map_or(0, |old| chunks::count(old.bytes));
-        commands.extend(chunks::remove(&self.queue, name, surplus));
-        Ok((name.to_owned(), Some(state), commands))
-    }
-}
-
-fn create_folder(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

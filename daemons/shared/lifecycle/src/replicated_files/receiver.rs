@@ -2,17 +2,17 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{DirBuilder, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use wk_base::backoff::Backoff;
-use wk_base::file::{AtomicFile, MODE_PRIVATE};
+use wk_base::file::{self, AtomicFile, MODE_PRIVATE};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_client::FilesClient;
 use wk_rpc::dial::{DialOptions, dial_with};
@@ -111,20 +111,57 @@ impl FileReceiver {
         let channel = dial_with(socket, options).await.map_err(io::Error::other)?;
         let request = pb::FollowFilesRequest { known_files: self.received.clone() };
         let mut parts = FilesClient::new(channel).follow(request).await.map_err(io::Error::other)?.into_inner();
-        while let Some(part) = parts.message().await.map_err(io::Error::other)? {
-            self.apply(part)?;
-            backoff.reset();
+        let mut next_scrub = Instant::now() + wk_files::check_interval(Duration::ZERO);
+        loop {
+            // Cancel-safe: the stream keeps an incomplete message.
+            if let Ok(part) = timeout_at(next_scrub, parts.message()).await {
+                let Some(part) = part.map_err(io::Error::other)? else { return Ok(()) };
+                self.apply(part)?;
+                backoff.reset();
+                continue;
+            }
+            let started = Instant::now();
+            // A new connection would interrupt a large file, which may be the repair.
+            if self.partial.is_none() && self.forget_damaged()? {
+                return Ok(());
+            }
+            next_scrub = started + wk_files::check_interval(started.elapsed());
         }
-        Ok(())
+    }
+
+    /// Makes the next connection fetch the damaged and lost files again. Returns whether there are any.
+    fn forget_damaged(&mut self) -> io::Result<bool> {
+        let mut names = self.files.scrub()?;
+        let is_lost = |name: &&String| self.files.protected.protects(name) && !self.files.folder.join(name).exists();
+        names.extend(self.received.keys().filter(is_lost).cloned());
+        let has_damage = !names.is_empty();
+        self.received.extend(names.into_iter().map(|name| (name, pb::FileState::default())));
+        Ok(has_damage)
+    }
+
+    /// Replaces or removes a file with `change`, and updates its checksum if it has one.
+    fn change_file(&self, name: &str, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        if !self.files.protected.protects(name) {
+            return change();
+        }
+        let path = self.path(name)?;
+        let lock = wk_files::Lock::acquire(&path)?;
+        lock.remove_checksum()?;
+        change()?;
+        match lock.inspect()?.into_content() {
+            Ok(Some(content)) => lock.accept(&content),
+            // UNTIL 0.7: a serving node of 0.5 also sends damaged files. Without a checksum they are still reported.
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
 
     pub(super) fn apply(&mut self, part: pb::FilePart) -> io::Result<()> {
         let path = self.path(&part.name)?;
         let Some(state) = part.state else {
             // Files that exist only on this node stay.
-            return match self.received.remove(&part.name).map(|_| fs::remove_file(path)) {
-                Some(Err(err)) if err.kind() != io::ErrorKind::NotFound => Err(err),
-                _ => Ok(()),
+            return match self.received.remove(&part.name) {
+                Some(_) => self.change_file(&part.name, || file::remove(&path)),
+                None => Ok(()),
             };
         };
         let is_complete = part.offset + part.data.len() as u64 == state.bytes;
@@ -138,7 +175,7 @@ impl FileReceiver {
             Some((name, file)) => {
                 file.as_file().write_all_at(&part.data, part.offset)?;
                 if is_complete {
-                    file.commit()?;
+                    self.change_file(&name, || file.commit())?;
                 } else {
                     self.partial = Some((name, file));
                 }

@@ -75,6 +75,9 @@ impl FileSender {
         let deleted: Vec<String> =
             self.peer_files.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
         for name in deleted {
+            if !self.may_send(&name, None)? {
+                continue;
+            }
             self.peer_files.remove(&name);
             send(out, pb::FilePart { name, ..pb::FilePart::default() }).await?;
         }
@@ -91,6 +94,18 @@ impl FileSender {
         Ok(())
     }
 
+    /// Whether a protected file is intact, and still the one of `state`. Otherwise it may have been damaged, and repaired
+    /// since. The caller then keeps its copy.
+    fn may_send(&self, name: &str, state: Option<pb::FileState>) -> io::Result<bool> {
+        if !self.files.protected.protects(name) {
+            return Ok(true);
+        }
+        let path = self.files.folder.join(name);
+        let is_damaged = matches!(wk_files::inspect(&path)?.state, wk_files::State::Damaged(_));
+        let inode = path.metadata().ok().map(|metadata| file_state(self.files.node, &metadata).inode);
+        Ok(!is_damaged && inode == state.map(|state| state.inode))
+    }
+
     /// Sends the current content of one file.
     async fn send_file(&mut self, name: String, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
         let file = match File::open(self.files.folder.join(&name)) {
@@ -104,6 +119,9 @@ impl FileSender {
         });
         let mut offset =
             previous.filter(|_| self.files.append_only.contains(&name.as_str())).map_or(0, |previous| previous.bytes);
+        if offset == 0 && !self.may_send(&name, Some(state))? {
+            return Ok(());
+        }
         loop {
             let mut data = vec![0; usize::try_from(state.bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES)];
             file.read_exact_at(&mut data, offset)?;

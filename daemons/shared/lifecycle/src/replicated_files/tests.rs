@@ -68,7 +68,7 @@ fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
         folder: data.join("api"),
         node,
         append_only: &["ledger"],
-        logged: &[],
+        protected: wk_files::API,
         charts_file: "past",
         delete_extraneous: false,
     }
@@ -102,24 +102,33 @@ fn read_file(data: &Path, name: &str) -> Option<String> {
 
 #[tokio::test]
 async fn follower_replicates_files_across_failover() {
-    let log_text = "a line\n".repeat(100_000);
+    let log_text = "{line}\n".repeat(100_000);
     let first = FakeServingNode::start(
         1001,
-        &[("operators", "ann"), ("erased/1f.json", "{}"), ("ledger", &log_text), ("erased/lock", ""), ("gone", "x")],
+        &[
+            ("operators", r#"["ann"]"#),
+            ("erased/1f.json", "{}"),
+            ("ledger", &log_text),
+            ("erased/lock", ""),
+            ("gone", "x"),
+        ],
     );
     let follower_dir = tempfile::tempdir().unwrap();
     for name in ["operators", "erased/2a.json"] {
-        write_file(follower_dir.path(), name, "mine");
+        write_file(follower_dir.path(), name, "[0]");
     }
     let (table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
     let follower = replicated_files(1002, follower_dir.path()).follow(NodeTableWatch::from_channel(table_rx)).unwrap();
     let has = |name: &'static str, expected: &str| read_file(follower_dir.path(), name).as_deref() == Some(expected);
     Poller::DEFAULT
         .assert("all files", async || {
-            has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &log_text) && has("gone", "x")
+            has("operators", r#"["ann"]"#)
+                && has("erased/1f.json", "{}")
+                && has("ledger", &log_text)
+                && has("gone", "x")
         })
         .await;
-    assert!(has("erased/2a.json", "mine"), "what this node alone has stays");
+    assert!(has("erased/2a.json", "[0]"), "what this node alone has stays");
     assert_eq!(read_file(follower_dir.path(), "erased/lock"), None);
     let mode =
         |name: &str| fs::metadata(follower_dir.path().join("api").join(name)).unwrap().permissions().mode() & 0o777;
@@ -133,13 +142,13 @@ async fn follower_replicates_files_across_failover() {
         .unwrap()
         .write_all(b"another\n")
         .unwrap();
-    write_file(first.data.path(), "operators", "ann and ben");
+    write_file(first.data.path(), "operators", r#"["ann and ben"]"#);
     write_file(first.data.path(), "erased/3b.json", "{}");
     fs::remove_file(first.data.path().join("api/gone")).unwrap();
     let appended_text = format!("{log_text}another\n");
     Poller::DEFAULT
         .assert("changes", async || {
-            has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &appended_text)
+            has("operators", r#"["ann and ben"]"#) && has("erased/3b.json", "{}") && has("ledger", &appended_text)
         })
         .await;
     Poller::DEFAULT.assert("an end", async || read_file(follower_dir.path(), "gone").is_none()).await;
@@ -147,19 +156,19 @@ async fn follower_replicates_files_across_failover() {
 
     // Another node, with different files, becomes the serving node.
     first.server.abort();
-    let second = FakeServingNode::start(1003, &[("operators", "eve")]);
+    let second = FakeServingNode::start(1003, &[("operators", r#"["eve"]"#)]);
     let next = table(&table_tx.borrow().clone(), &second);
     table_tx.send_replace(next);
-    Poller::DEFAULT.assert("files of the next one", async || has("operators", "eve")).await;
+    Poller::DEFAULT.assert("files of the next one", async || has("operators", r#"["eve"]"#)).await;
     follower.stop().await;
     write_file(second.data.path(), "operators", "late");
-    assert!(has("operators", "eve"), "nothing is written when this node serves");
+    assert!(has("operators", r#"["eve"]"#), "nothing is written when this node serves");
     second.server.abort();
 }
 
 #[tokio::test]
 async fn delete_extraneous_removes_local_only_files() {
-    let first = FakeServingNode::start(1001, &[("a.json", "set")]);
+    let first = FakeServingNode::start(1001, &[("a.json", r#"["set"]"#)]);
     let follower_dir = tempfile::tempdir().unwrap();
     for name in ["a.json", "removed.json"] {
         write_file(follower_dir.path(), name, "old");
@@ -169,7 +178,7 @@ async fn delete_extraneous_removes_local_only_files() {
     let follower = replica.follow(NodeTableWatch::from_channel(table_rx)).unwrap();
     Poller::DEFAULT
         .assert("the same files", async || {
-            read_file(follower_dir.path(), "a.json").as_deref() == Some("set")
+            read_file(follower_dir.path(), "a.json").as_deref() == Some(r#"["set"]"#)
                 && read_file(follower_dir.path(), "removed.json").is_none()
         })
         .await;

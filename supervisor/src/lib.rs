@@ -16,6 +16,7 @@ pub mod config;
 pub mod config_diff;
 pub mod console;
 pub mod control;
+mod disk_wait;
 pub mod early_stop;
 pub mod engine;
 pub mod error;

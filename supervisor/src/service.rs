@@ -223,7 +223,13 @@ fn prepare(
             ));
             (NodeDirs::from_inherited(&config.runtime_dir, &config.data_dir, handover.locks), Some(handover.sockets))
         }
-        None => (open_node_dirs(&config, options.replace, console)?, None),
+        None => {
+            // `wkctl start` gets the error at once.
+            if options.detach_notify_fd.is_none() {
+                crate::disk_wait::wait_until_writable(&config.data_dir, env, console);
+            }
+            (open_node_dirs(&config, options.replace, console)?, None)
+        }
     };
     console.follow_logs(&config.logs_dir);
     let log =

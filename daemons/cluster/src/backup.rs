@@ -4,6 +4,7 @@
 //! other nodes, and [`part_writer`] limits the speed. The crate `wk-backup` defines the format.
 //! [`crate::startup::restore`] handles the first start after a restore.
 
+mod checkpoint;
 mod files;
 mod part_writer;
 mod remote;
@@ -33,6 +34,7 @@ use wk_types::NodeId;
 use crate::config::{Config, ExtraFiles};
 use crate::control::Reconciler;
 use crate::dispatch::Dispatcher;
+use crate::integrity::protected_files;
 use crate::last_backup::LastBackup;
 
 use files::SourceFile;
@@ -54,6 +56,11 @@ pub enum BackupError {
     ForeignBase,
     #[error("{0}. A backup of it could not be restored. `wkctl backup --rescue` writes one that is marked as damaged")]
     Damaged(Damage),
+    #[error(
+        "{} is damaged: {cause}. {}. `wkctl backup --rescue` writes a backup that is marked as damaged",
+        path.display(), wk_proto::reasons::repair_protected_file()
+    )]
+    DamagedProtectedFile { path: PathBuf, cause: &'static str },
     #[error(
         "no quorum confirms that this node has the newest data of {} of its shards: see `wkctl nodes`, or use another \
          node. `wkctl backup --rescue` writes a backup that is marked as unconfirmed", .0.len()
@@ -100,7 +107,7 @@ impl BackupError {
             Self::Busy | Self::ShardMoving(_) => Status::resource_exhausted(text),
             Self::ForeignBase => Status::failed_precondition(text),
             Self::DiskFull(_) | Self::ShardUnavailable(_) | Self::Remote { .. } => Status::aborted(text),
-            Self::Damaged(_) | Self::Unconfirmed(_) => Status::data_loss(text),
+            Self::Damaged(_) | Self::DamagedProtectedFile { .. } | Self::Unconfirmed(_) => Status::data_loss(text),
             Self::Cancelled => Status::unavailable(text),
             Self::Checkpoint(_) | Self::File { .. } => Status::internal(text),
         }
@@ -175,7 +182,10 @@ impl Backups {
             return Err(BackupError::ForeignBase);
         }
         let data_dir = self.extra_files.data_dir.clone();
-        let audit_files = workspace.run(move |folder| files::copy_audit_files(&data_dir, &folder)).await?;
+        // This waits for repairs.
+        protected_files::check(&data_dir).await.map_err(file_error("check", &data_dir))?;
+        let (protected_files, mut damaged_protected) =
+            workspace.run(move |folder| files::copy_protected_files(&data_dir, &folder, request.rescue)).await?;
         let created_at_ms = unix_ms_u64();
         let (parts, mut checkpoints) = request_checkpoints(dispatcher, reconciler, request.rescue).await?;
         let is_local = |shard: &u16| !parts.iter().any(|part| part.shards.contains(shard));
@@ -186,12 +196,13 @@ impl Backups {
             unconfirmed.append(&mut checkpoint.unconfirmed);
             damaged.append(&mut checkpoint.damaged);
         }
+        damaged.append(&mut damaged_protected);
         unconfirmed.sort_unstable();
         unconfirmed.dedup();
         // Small files come first, so that they are read right after their sizes, and an error is reported early.
         let (extra_files, with_plugins) = (self.extra_files.clone(), !request.no_plugins);
         let mut sources = workspace.run(move |_| extra_files.list(with_plugins)).await?;
-        sources.extend(audit_files.into_iter().chain(db_files));
+        sources.extend(protected_files.into_iter().chain(db_files));
 
         let base_names: BTreeSet<&str> = request.base_tables.iter().map(String::as_str).collect();
         let mut base = BaseBackup { created_at_ms: request.base_time_ms, files: Vec::new() };

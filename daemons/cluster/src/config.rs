@@ -47,6 +47,8 @@ pub struct Config {
     pub cache_bytes: usize,
     /// Memory for rows of both databases that are not in files yet. Unit: bytes.
     pub write_buffer_bytes: usize,
+    /// Size of a write buffer of the log, for tests. `None`: the default. Unit: bytes.
+    pub log_buffer_bytes: Option<usize>,
     /// Number of `chan` rows that are kept in memory, for all groups together.
     pub channel_cache_rows: usize,
     /// Limits for stored messages.
@@ -120,6 +122,7 @@ impl Config {
             feature_raise_delay: FEATURE_RAISE_DELAY,
             stable_after: wk_node::planner::STABLE_AFTER,
             write_delay: None,
+            log_buffer_bytes: None,
             request_fault: crate::fault::RequestFault::from_env(file.mode, &wk_config::Env::from_process()),
         }
     }

@@ -1,5 +1,5 @@
-//! Test switches for whole nodes: a slow disk, failing requests, and shorter waits. They work only if the mode in the
-//! configuration is `test`.
+//! Test switches for whole nodes: a slow disk, failing requests, small buffers, and shorter waits. They work only if
+//! the mode in the configuration is `test`.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,6 +25,8 @@ pub const RETENTION_MIN_AGE_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 pub const STABLE_AFTER_ENV: &str = "WK_FAULT_STABLE_AFTER_MS";
 /// Environment variable: path of the file of a [`RequestFault`].
 pub const REQUESTS_ENV: &str = "WK_FAULT_REQUESTS";
+/// Environment variable: replaces the size at which the raft log begins a new file. Unit: bytes.
+const LOG_BUFFER_ENV: &str = "WK_FAULT_LOG_BUFFER_BYTES";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
 
@@ -75,6 +77,11 @@ fn parse_delay(text: &str) -> Duration {
 /// The time in the environment variable `name`. `None` outside of mode `test`.
 pub fn duration(mode: Mode, env: &Env, name: &str) -> Option<Duration> {
     env.get(name).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+}
+
+/// Size of a write buffer of the log. `None` outside of mode `test`.
+pub fn log_buffer_bytes(mode: Mode, env: &Env) -> Option<usize> {
+    env.get(LOG_BUFFER_ENV).filter(|_| mode == Mode::Test)?.parse().ok()
 }
 
 /// Faults with which the databases are opened.

@@ -36,13 +36,14 @@ pub(crate) async fn report_loop(
     metrics: Metrics,
 ) {
     let shutdown = context.shutdown_token();
+    let mut damaged_names = vec![String::new()];
     loop {
         let disk_full = refusal_rx.borrow_and_update().clone().filter(|refusal| refusal.code == Code::DiskFull);
         let disk_full = disk_full.map(|refusal| Reason::or_text(nodes.storage_outage().as_ref(), &refusal.detail));
         let reply = nodes.cluster_status();
         metrics.cluster.update(&reply);
-        context.set_problem(INTEGRITY_COMPONENT, damage.describe());
-        update_damaged_files(&metrics.damaged_files, &damage);
+        context.set_problem(INTEGRITY_COMPONENT, damage.describe_all());
+        update_damaged_files(&metrics.damaged_files, &damage, &mut damaged_names);
         for (component, ComponentHealth { is_healthy, text }) in [
             (DISK_SPACE_COMPONENT, disk_space_health(&reply, disk_full)),
             (MAJORITY_COMPONENT, majority_health(&reply)),
@@ -58,16 +59,19 @@ pub(crate) async fn report_loop(
     }
 }
 
-/// The list of files only grows while a process runs.
-fn update_damaged_files(gauges: &IntGaugeVec, damage: &DamageRecord) {
-    if !damage.has_damage() {
-        return gauges.with_label_values(&[""]).set(0);
+/// Sets one series for each damaged file, or one without a name if there is none. `shown`: the current names.
+fn update_damaged_files(gauges: &IntGaugeVec, damage: &DamageRecord, shown: &mut Vec<String>) {
+    let files = damage.report().0.into_iter().take(DAMAGED_FILE_SERIES_MAX);
+    let mut names: Vec<String> = files.map(|(path, _)| path.display().to_string()).collect();
+    if names.is_empty() {
+        names.push(String::new());
     }
-    // The error is ignored: the series was removed before.
-    drop(gauges.remove_label_values(&[""]));
-    for damage in damage.list().iter().take(DAMAGED_FILE_SERIES_MAX) {
-        gauges.with_label_values(&[damage.file.to_string_lossy()]).set(1);
+    names.iter().for_each(|name| gauges.with_label_values(&[name]).set((!name.is_empty()).into()));
+    for name in shown.iter().filter(|name| !names.contains(name)) {
+        // The error is ignored: the series does not exist.
+        drop(gauges.remove_label_values(&[name]));
     }
+    *shown = names;
 }
 
 /// Whether messages can be stored. `disk_full`: reason why this node has no space. A full local disk is not a failure

@@ -4,6 +4,7 @@
 //! goes on without compacting these files. A member of a cluster asks the leader for permission, and then repairs
 //! itself ([`crate::startup::repair`]). A single node needs an operator, see [`crate::salvage`].
 
+pub(crate) mod protected_files;
 mod record;
 mod scrub;
 

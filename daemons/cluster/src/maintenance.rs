@@ -16,6 +16,7 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::flush::blocking_flush;
 use wk_cluster_state::group::group_kind_name;
 use wk_config::DiskSpace;
+use wk_node::shortage::Shortage;
 use wk_proto::{Reason, reasons};
 use wk_raft::{Group, Groups};
 use wk_store::limits::FLUSH_THRESHOLD_BYTES;
@@ -102,14 +103,16 @@ impl Maintenance {
     /// Decides whether writes are accepted.
     fn update_write_gate(&self, sync_times: &mut SyncTimes) {
         let disk_space = self.read_fullest_disk();
-        self.update_account_gate(disk_space.as_ref());
-        let (refusal, outage) = match disk_space.and_then(|disk_space| self.check_disk_space(disk_space)) {
-            Some(reason) => Some((Refusal::disk_full(reason.to_string()), (reason, Duration::ZERO))),
-            None => self
-                .check_write_stall()
-                .map(|reason| (Refusal::overloaded(reason.to_string()), (reason, STORAGE_STALL_TIMEOUT))),
-        }
-        .unzip();
+        let shortage = self.folders.iter().find_map(|folder| Some(Shortage::detect(folder, 0)?.describe(folder)));
+        self.update_account_gate(disk_space.as_ref(), shortage.as_ref());
+        let (refusal, outage) =
+            match disk_space.and_then(|disk_space| self.check_disk_space(disk_space)).or(shortage) {
+                Some(reason) => Some((Refusal::disk_full(reason.to_string()), (reason, Duration::ZERO))),
+                None => self
+                    .check_write_stall()
+                    .map(|reason| (Refusal::overloaded(reason.to_string()), (reason, STORAGE_STALL_TIMEOUT))),
+            }
+            .unzip();
         let slow_reason = self.check_slow_log(sync_times);
         if self.write_gate.set_log_slow(slow_reason.is_some()) {
             match &slow_reason {
@@ -130,7 +133,10 @@ impl Maintenance {
     }
 
     /// Decides whether account writes are accepted while the disk is too full for other writes.
-    fn update_account_gate(&self, disk_space: Option<&DiskSpace>) {
+    fn update_account_gate(&self, disk_space: Option<&DiskSpace>, shortage: Option<&Reason>) {
+        if let Some(reason) = shortage {
+            return self.write_gate.set_account_refusal(Some(Refusal::disk_full(reason.to_string())));
+        }
         let was_used_up = self.write_gate.is_reserve_used_up();
         let untouched_bytes = self.disk_reserve_bytes / UNTOUCHED_RESERVE_DIVISOR;
         let full_disk = disk_space.filter(|disk_space| disk_space.is_full(untouched_bytes, was_used_up));
@@ -283,7 +289,8 @@ pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics:
         }
         let unflushed = db.unflushed_bytes();
         let is_due = unflushed >= FLUSH_THRESHOLD_BYTES || (last_flush.elapsed() >= interval && unflushed > 0);
-        if !is_due {
+        // A failed flush would end the process, and with it the reads. The log has the rows meanwhile.
+        if !is_due || Shortage::detect(db.path(), unflushed).is_some() {
             continue;
         }
         let started = Instant::now();

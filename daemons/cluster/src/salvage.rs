@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_backup::{LostFile, SalvageReport};
 use wk_base::clock::unix_ms;
 use wk_base::error::error_chain;
@@ -18,7 +19,7 @@ use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
 use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_cluster_state::messages::newest_id::scan_newest_id;
-use wk_raft::{MachineError, ReplicaError};
+use wk_raft::{MachineError, OnGap, ReplicaError};
 use wk_store::{Damage, DataDb, Database, OpenError, Options, RaftDb, StoreError, holds_data, salvage};
 use wk_types::NodeId;
 
@@ -63,6 +64,9 @@ pub struct SalvageArgs {
 
 /// Runs [`salvage_node`] for `wkctl`, which reads the output.
 pub fn run(args: &SalvageArgs) -> ExitCode {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // The error is ignored: with few descriptors, the salvage only takes longer.
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();
     let mut read_bytes = 0;
     let mut on_progress = |bytes| {
         read_bytes += bytes;
@@ -101,7 +105,7 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
         }));
     }
     for group in all_groups(shard_count) {
-        report.lost_entries += wk_raft::replay_salvaged(&log, group, &mut *new_machine(group))?;
+        report.lost_entries += wk_raft::replay_log(&log, group, &mut *new_machine(group), OnGap::Skip)?;
     }
     state.flush()?;
     let members = Members::load(&state)?;

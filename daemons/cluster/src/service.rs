@@ -48,6 +48,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     let min_age = test_duration(fault::RETENTION_MIN_AGE_ENV, config.retention.min_age);
     let mut config = Config {
         write_delay: fault::WriteDelay::from_env(mode, &env),
+        log_buffer_bytes: fault::log_buffer_bytes(mode, &env),
         feature_raise_delay: test_duration(fault::FEATURE_RAISE_DELAY_ENV, config.feature_raise_delay),
         stable_after: test_duration(fault::STABLE_AFTER_ENV, config.stable_after),
         retention: RetentionSettings { min_age, ..config.retention },

@@ -123,6 +123,11 @@ impl Groups {
         self.shared.node
     }
 
+    /// The logs of all groups, for reading.
+    pub fn log_backend(&self) -> Arc<dyn LogBackend> {
+        Arc::clone(&self.shared.backend)
+    }
+
     /// Opens a group: reads its log, replays entries that the state machine has lost, and starts raft. If this node is
     /// the only voter, it leads the group when this returns.
     ///

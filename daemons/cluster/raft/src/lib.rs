@@ -55,7 +55,7 @@ pub use groups::{Groups, ThreadProbe};
 pub use limits::MANY_GROUPS;
 pub use log_store::defects::needs_reset;
 pub use network::{Frames, Network, NetworkError, NoNetwork, Replies, RpcKind};
-pub use offline::{check_replica, record_log_loss, record_state_loss, replay_salvaged};
+pub use offline::{OnGap, check_replica, record_log_loss, record_state_loss, replay_log};
 pub use options::RaftOptions;
 pub use proposal::{AppliedProposal, ProposeCallback};
 pub use purge::PeerProgress;

@@ -78,20 +78,30 @@ pub fn record_log_loss(log: &dyn LogBackend, groups: &[GroupId]) -> Result<(), S
     log.write(&writes.iter().collect::<Vec<_>>(), Durability::Synced)
 }
 
-/// Applies the entries of a salvaged log that the state lacks, committed or not. Returns how many of them are missing
-/// in the log, as far as that can be seen.
-pub fn replay_salvaged(
+/// What [`replay_log`] does at missing entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnGap {
+    /// Continue after them, as in a salvaged log.
+    Skip,
+    /// Apply nothing more. The log of an open group may have been purged since the state was copied.
+    Stop,
+}
+
+/// Applies the entries of a log that the state lacks, committed or not. Returns how many of them are missing in the
+/// log, as far as that can be seen.
+pub fn replay_log(
     log: &dyn LogBackend,
     group: GroupId,
     machine: &mut dyn StateMachine,
+    on_gap: OnGap,
 ) -> Result<u64, MachineError> {
-    let read_error = |error| MachineError::new("read a salvaged log", error);
+    let read_error = |error| MachineError::new("read the log", error);
     let (mut applied, mut membership) = decode_applied(machine.applied_record()?).map_err(read_error)?;
     let mut missing = 0;
     loop {
         let stored =
             log.entries(group, next_index(applied.as_ref()), u64::MAX, READ_CHUNK_BYTES).map_err(read_error)?;
-        if stored.is_empty() {
+        if stored.first().is_none_or(|(index, _)| on_gap == OnGap::Stop && *index != next_index(applied.as_ref())) {
             let purged = read_purged(log, group).map_err(read_error)?;
             return Ok(missing + next_index(purged.as_ref()).saturating_sub(next_index(applied.as_ref())));
         }

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use wk_backup::FileEntry;
-use wk_store::{Damage, DataDb, Database};
+use wk_base::file::{self, MODE_PRIVATE};
+use wk_store::{Damage, DataDb, Database, ZeroFillReader};
 
 use super::{BackupError, file_error};
 use crate::config::ExtraFiles;
@@ -25,6 +26,9 @@ impl SourceFile {
     /// Opens the file. If it was removed after it was listed, the backup contains zeros instead, because plugins may
     /// remove their files at any time. A missing database file is an error.
     pub(super) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
+        if self.tolerates_bad_sectors() {
+            return Ok(Box::new(ZeroFillReader::open(&self.path, 0).map_err(file_error("read", &self.path))?));
+        }
         match FsFile::open(&self.path) {
             Ok(file) => Ok(Box::new(file)),
             Err(err) if err.kind() == io::ErrorKind::NotFound && !self.entry.name.starts_with(DB_PREFIX) => {
@@ -32,6 +36,13 @@ impl SourceFile {
             }
             Err(err) => Err(file_error("read", &self.path)(err)),
         }
+    }
+
+    /// Whether bad sectors are read as zeros. [`Self::verify`] reports those of a table file, and nothing reads
+    /// RocksDB's file of options.
+    pub(super) fn tolerates_bad_sectors(&self) -> bool {
+        self.entry.is_table()
+            || self.entry.name.strip_prefix(DB_PREFIX).is_some_and(|name| name.starts_with("/OPTIONS-"))
     }
 
     /// Checks the blocks of a table file of `db`. Right after the file was sent, this reads them from the page cache.
@@ -58,10 +69,6 @@ impl ExtraFiles {
         if let Some(path) = &self.config_file {
             files.extend(stat_file("config/wukongim.yaml".to_owned(), path.clone())?);
         }
-        for name in ["api/password", "api/jwt.secret", "api/operators"] {
-            files.extend(stat_file(name.to_owned(), self.data_dir.join(name))?);
-        }
-        files.extend(list_folder("plugin-host", &self.data_dir.join("plugin-host"))?);
         if with_plugins {
             files.extend(list_folder("plugins", &self.plugins_dir)?);
             if !self.plugin_data_dir.starts_with(&self.plugins_dir) {
@@ -74,25 +81,39 @@ impl ExtraFiles {
     }
 }
 
-/// Copies the API's records of erased users, and its audit log. Call it before the database is copied. Otherwise a
-/// record could say that a user is erased while the copied database still has their data.
-pub(super) fn copy_audit_files(data_dir: &Path, temp_dir: &Path) -> Result<Vec<SourceFile>, BackupError> {
-    // If the audit log is rotated in between, its entries appear twice, but none is missing.
-    let audit_logs = ["api/ledger", "api/ledger.1"].map(|name| stat_file(name.to_owned(), data_dir.join(name)));
-    let mut sources = list_folder("api/erased", &data_dir.join("api/erased"))?;
-    for audit_log in audit_logs {
-        sources.extend(audit_log?);
-    }
-    for SourceFile { entry, path } in sources {
-        let destination = temp_dir.join(&entry.name);
-        let copied =
-            fs::create_dir_all(destination.parent().unwrap_or(temp_dir)).and_then(|()| fs::copy(&path, &destination));
-        match copied {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(file_error("copy", &path)(err)),
-            _ => {}
+/// Copies the protected files of the api and the plugin host. Call it before the database is copied. Otherwise a record
+/// could say that a user is erased while the copied database still has their data.
+///
+/// A damaged file is an error. For a `rescue`, it is copied as it is, and its name is returned.
+pub(super) fn copy_protected_files(
+    data_dir: &Path,
+    temp_dir: &Path,
+    rescue: bool,
+) -> Result<(Vec<SourceFile>, Vec<String>), BackupError> {
+    let mut copies = Vec::new();
+    let mut damaged = Vec::new();
+    for folder in wk_files::FOLDERS {
+        let source = data_dir.join(folder.name);
+        // If the audit log is rotated in between, its entries appear twice, but none is missing.
+        for name in folder.list(&source).map_err(file_error("read", &source))? {
+            let path = source.join(&name);
+            let name = format!("{}/{name}", folder.name);
+            let file = wk_files::inspect(&path).map_err(file_error("read", &path))?;
+            if let wk_files::State::Damaged(cause) = file.state {
+                if !rescue {
+                    return Err(BackupError::DamagedProtectedFile { path, cause });
+                }
+                damaged.push(name.clone());
+            }
+            let Some(content) = file.content else { continue };
+            let copy = temp_dir.join(&name);
+            fs::create_dir_all(copy.parent().unwrap_or(temp_dir))
+                .and_then(|()| file::replace_unsynced(&copy, MODE_PRIVATE, content))
+                .map_err(file_error("copy", &path))?;
+            copies.extend(stat_file(name, copy)?);
         }
     }
-    list_folder("api", &temp_dir.join("api"))
+    Ok((copies, damaged))
 }
 
 pub(super) fn list_db_files(checkpoint: &Path) -> Result<Vec<SourceFile>, BackupError> {
@@ -155,7 +176,7 @@ mod tests {
             path
         };
         let (data_dir, plugins_dir) = (root_dir.path().join("data"), root_dir.path().join("plugins"));
-        for name in ["data/api/password", "data/plugin-host/a.json", "plugins/plugindata/old", "kept/a/b"] {
+        for name in ["plugins/plugindata/old", "kept/a/b"] {
             write_file(name);
         }
         fs::set_permissions(write_file("plugins/robot"), fs::Permissions::from_mode(0o700)).unwrap();
@@ -173,8 +194,7 @@ mod tests {
             let files = extra_files.list(with_plugins).unwrap();
             files.into_iter().map(|source| (source.entry.name, source.entry.executable)).collect::<Vec<_>>()
         };
-        let base_files =
-            ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
+        let base_files = ["config/wukongim.yaml"].map(|name| (name.to_owned(), false));
         assert_eq!(names(&extra_files, false), base_files);
         let expected_with = |data_file: &str| {
             [base_files.to_vec(), vec![(data_file.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat()
@@ -189,19 +209,20 @@ mod tests {
     }
 
     #[test]
-    fn audit_files_are_copied_before_the_checkpoint() {
+    fn protected_files_are_copied_before_the_checkpoint() {
         let root = tempfile::tempdir().unwrap();
         let (data_dir, temp_dir) = (root.path().join("data"), root.path().join("copy"));
-        fs::create_dir_all(data_dir.join("api/erased")).unwrap();
-        for name in ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/charts"] {
-            fs::write(data_dir.join(name), "before").unwrap();
+        for name in
+            ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/charts", "api/password", "plugin-host/a.json"]
+        {
+            wk_files::replace(&data_dir.join(name), "before").unwrap();
         }
-        let sources = copy_audit_files(&data_dir, &temp_dir).unwrap();
+        let sources = copy_protected_files(&data_dir, &temp_dir, false).unwrap().0;
         fs::write(data_dir.join("api/erased/a.json"), "after the state").unwrap();
         let names: Vec<&str> = sources.iter().map(|source| source.entry.name.as_str()).collect();
-        assert_eq!(names, ["api/erased/a.json", "api/ledger", "api/ledger.1"]);
+        assert_eq!(names, ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/password", "plugin-host/a.json"]);
         assert_eq!(io::read_to_string(sources[0].open().unwrap()).unwrap(), "before");
-        assert!(copy_audit_files(&root.path().join("none"), &root.path().join("other")).unwrap().is_empty());
+        assert!(copy_protected_files(&root.path().join("none"), &temp_dir, false).unwrap().0.is_empty());
     }
 
     #[test]
@@ -220,7 +241,7 @@ mod tests {
     fn read_error_names_the_file() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("api"), "a file, where a folder should be").unwrap();
-        let error = ExtraFiles { data_dir: root.path().to_owned(), ..ExtraFiles::default() }.list(false).unwrap_err();
-        assert!(error.to_string().contains("api/password"), "{error}");
+        let error = copy_protected_files(root.path(), root.path(), false).unwrap_err();
+        assert!(error.to_string().ends_with("/api"), "{error}");
     }
 }

@@ -21,7 +21,7 @@ use wk_backup::{BackupPart, FileEntry};
 use wk_cluster_peer::limits::SNAPSHOT_STALL_TIMEOUT;
 use wk_cluster_peer::{BackupConn, PeerCalls};
 use wk_proto::peer::v1::{CheckpointReply, CheckpointRequest, ChunkReply, ChunkRequest};
-use wk_store::DataDb;
+use wk_store::{DataDb, ZeroFillReader};
 use wk_types::NodeId;
 
 use super::files::{DB_PREFIX, SourceFile};
@@ -203,7 +203,11 @@ fn read_chunk(
         return Ok(Vec::new());
     };
     let mut data = vec![0; usize::try_from(entry.bytes.saturating_sub(offset).min(CHUNK_BYTES)).unwrap_or(0)];
-    File::open(path).and_then(|file| file.read_exact_at(&mut data, offset)).map_err(file_error("read", path))?;
+    let read = match source.tolerates_bad_sectors() {
+        true => ZeroFillReader::open(path, offset).and_then(|mut file| file.read_exact(&mut data)),
+        false => File::open(path).and_then(|file| file.read_exact_at(&mut data, offset)),
+    };
+    read.map_err(file_error("read", path))?;
     db.filter(|_| offset.saturating_add(CHUNK_BYTES) >= entry.bytes).map_or(Ok(()), |db| source.verify(db))?;
     Ok(data)
 }

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use tokio::sync::OwnedSemaphorePermit;
 use wk_cluster_state::group::shard_of_group;
-use wk_store::{DataDb, OpenError, Options, can_hard_link};
+use wk_store::can_hard_link;
 
-use super::files::{self, DB_PREFIX, SourceFile};
+use super::checkpoint::{self, LogTail};
+use super::files::{self, SourceFile};
 use super::part_writer::DiskGuard;
 use super::{BackupError, file_error};
 use crate::dispatch::Dispatcher;
@@ -107,27 +108,24 @@ impl Workspace {
             let damage = dispatcher.damage.list().into_iter().next();
             return Err(damage.map_or(BackupError::Unconfirmed(unconfirmed), BackupError::Damaged));
         }
+        let is_unconfirmed = |group: &_| shard_of_group(*group).is_some_and(|shard| unconfirmed.contains(&shard));
+        let log_tail = rescue.then(|| LogTail {
+            log: dispatcher.shards.groups().log_backend(),
+            groups: read_set.groups().filter(is_unconfirmed).collect(),
+            shard_count: dispatcher.shards.shard_count(),
+        });
         let (db, disk_guard) = (dispatcher.shards.db().clone(), self.disk_guard.clone());
         self.run(move |folder| {
             if !can_hard_link(db.path(), &folder) {
                 // RocksDB has to copy the files in this case, and does not check the free space.
                 disk_guard.check_for_copy(db.stats().files_bytes).map_err(file_error("write", &disk_guard.folder))?;
             }
-            let checkpoint = folder.join("data");
-            db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
-            let files = files::list_db_files(&checkpoint)?;
-            let mut damaged = BTreeSet::new();
-            let tables = files.iter().filter(|_| rescue).map(|file| file.verify(&db));
-            for result in std::iter::once(check_manifest(&db, &checkpoint)).chain(tables) {
-                match result {
-                    Err(BackupError::Damaged(damage)) if rescue => {
-                        damaged
-                            .insert(format!("{DB_PREFIX}/{}", damage.file.file_name().unwrap_or_default().display()));
-                    }
-                    result => result?,
-                }
-            }
-            Ok(Checkpoint { files, unconfirmed, damaged: damaged.into_iter().collect() })
+            let copy = folder.join("data");
+            let damaged = match &log_tail {
+                Some(log_tail) => checkpoint::create_for_rescue(&db, &copy, log_tail)?,
+                None => checkpoint::create(&db, &copy).map(|()| Vec::new())?,
+            };
+            Ok(Checkpoint { files: files::list_db_files(&copy)?, unconfirmed, damaged })
         })
         .await
     }
@@ -152,16 +150,6 @@ async fn find_unconfirmed(dispatcher: &Dispatcher, read_set: &ReadSet) -> Vec<u1
         shards.extend(barrier.wait(barrier.unleased_groups(read_set), CATCH_UP_TIMEOUT).await);
     }
     shards.into_iter().collect()
-}
-
-/// Checks that a checkpoint opens. Its manifest is a copy of a file that the running database never reads.
-fn check_manifest(db: &DataDb, checkpoint: &Path) -> Result<(), BackupError> {
-    let damage = match DataDb::open_read_only(checkpoint, &Options::default()) {
-        Ok(copy) => copy.files().truncated_manifest(),
-        Err(OpenError::Damaged(damage)) => Some(damage),
-        Err(error) => return Err(file_error("open", checkpoint)(io::Error::other(error))),
-    };
-    damage.map_or(Ok(()), |damage| Err(files::record_damage(db, &damage.file, damage.cause)))
 }
 
 impl Drop for Workspace {

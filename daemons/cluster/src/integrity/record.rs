@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use wk_base::file::{self, MODE_DEFAULT};
+use wk_files::DamagedFile;
 use wk_proto::{Reason, reasons};
 use wk_raft::Group;
 use wk_store::{Damage, Database, check_file};
@@ -51,6 +52,8 @@ pub struct DamageRecord {
     has_damage: AtomicBool,
     /// In a cluster: why the repair has not begun. Empty: no reason is known.
     repair_blocker: Mutex<Option<String>>,
+    /// Damaged files of other daemons. They are only reported, and do not affect the databases.
+    protected_files: Mutex<Vec<DamagedFile>>,
 }
 
 impl DamageRecord {
@@ -66,6 +69,7 @@ impl DamageRecord {
             state_folder: config.state_folder(),
             log_folder: config.raft_folder.clone(),
             repair_blocker: Mutex::default(),
+            protected_files: Mutex::default(),
         }
     }
 
@@ -73,7 +77,7 @@ impl DamageRecord {
         self.has_damage.load(Ordering::Relaxed)
     }
 
-    /// All damaged files.
+    /// All damaged files of the databases.
     pub fn list(&self) -> Vec<Damage> {
         let mut stored = self.stored.lock().clone();
         let of_database = |database: Database| {
@@ -139,15 +143,39 @@ impl DamageRecord {
         }
     }
 
-    /// The first damaged file and the remedy, for the operator. `None`: there is no damage.
+    /// Replaces the list of damaged protected files. Logs and counts the new ones.
+    pub(crate) fn set_protected_files(&self, files: Vec<DamagedFile>) {
+        let mut known = self.protected_files.lock();
+        for DamagedFile { path, cause } in files.iter().filter(|file| !known.contains(file)) {
+            Damaged::File.increment();
+            let remedy = reasons::repair_protected_file().text;
+            tracing::error!(file = %path.display(), cause, remedy, "a file is damaged");
+        }
+        *known = files;
+    }
+
+    /// Paths and causes of all damaged files, those of the databases first, and the remedy for the first one.
+    pub(crate) fn report(&self) -> (Vec<(PathBuf, String)>, Reason) {
+        let mut files: Vec<_> = self.list().into_iter().map(|damage| (damage.file, damage.cause)).collect();
+        let remedy = if files.is_empty() { reasons::repair_protected_file() } else { self.remedy() };
+        files.extend(self.protected_files.lock().iter().map(|file| (file.path.clone(), file.cause.to_owned())));
+        (files, remedy)
+    }
+
+    /// Like [`Self::describe_all`], but `None` while the databases are intact.
     pub fn describe(&self) -> Option<Reason> {
-        let all = self.has_damage().then(|| self.list())?;
-        let (first, others) = all.split_first()?;
+        self.has_damage().then(|| self.describe_all())?
+    }
+
+    /// The first damaged file and the remedy, for the operator. `None`: there is no damage.
+    pub(crate) fn describe_all(&self) -> Option<Reason> {
+        let (all, remedy) = self.report();
+        let ((first, _), others) = all.split_first()?;
         let files = match others.len() {
-            0 => reasons::one_file_damaged(first.file.display()),
-            count => reasons::files_damaged(first.file.display(), count),
+            0 => reasons::one_file_damaged(first.display()),
+            count => reasons::files_damaged(first.display(), count),
         };
-        Some(reasons::damaged(files, self.remedy()))
+        Some(reasons::damaged(files, remedy))
     }
 
     /// Whether a group has stalled before entries that may have been acknowledged, so that its rows must not be read.

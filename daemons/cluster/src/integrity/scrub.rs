@@ -15,7 +15,7 @@ use wk_proto::cluster::v1::{DamagedFile, VerifyProgress, VerifyResult};
 use wk_store::{DataDb, RaftDb};
 use wk_telemetry::{Damaged, IntGauge, OkOrReport as _, read_text_or_report};
 
-use super::DamageRecord;
+use super::{DamageRecord, protected_files};
 use crate::config::{Config, ScrubSettings};
 use crate::limits::{SCRUB_RETRY_DELAY, SCRUB_SAVE_INTERVAL, VERIFY_BYTES_PER_S, VERIFY_PROGRESS_INTERVAL};
 use crate::read_pool::{Priority, ReadPool};
@@ -52,6 +52,7 @@ pub struct Scrubber {
     state: DataDb,
     log: RaftDb,
     damage: Arc<DamageRecord>,
+    data_dir: PathBuf,
     schedule_file: PathBuf,
     /// Metric with [`Schedule::completed_ms`]. Unit: s since 1970.
     time_gauge: IntGauge,
@@ -67,7 +68,8 @@ impl Scrubber {
         time_gauge: IntGauge,
     ) -> Self {
         let (schedule_file, verifying) = (config.folder.join(FILE_NAME), Arc::new(Semaphore::new(1)));
-        let this = Self { state, log, damage, schedule_file, time_gauge, verifying };
+        let data_dir = config.backup_files.data_dir.clone();
+        let this = Self { state, log, damage, data_dir, schedule_file, time_gauge, verifying };
         this.update_gauge(this.schedule());
         this
     }
@@ -102,6 +104,7 @@ impl Scrubber {
         let bytes_per_s = if bytes_per_s == 0 { VERIFY_BYTES_PER_S } else { bytes_per_s };
         let (progress_tx, progress_rx) = mpsc::channel(1);
         let (result_tx, stop_scrub) = (progress_tx.clone(), stop.clone());
+        let this = Arc::clone(&self);
         let scrub = move || {
             let (mut reported_at, mut total) = (None::<Instant>, 0);
             let files = self.scrub(Schedule { last_table: 0, ..self.schedule() }, bytes_per_s, &mut |done, all| {
@@ -116,7 +119,11 @@ impl Scrubber {
             Ok(VerifyProgress { done_bytes: total, total_bytes: total, result: Some(self.result(files)) })
         };
         let work = async move {
-            let result = on_own_thread(scrub).await.map_err(|err| Status::aborted(err.to_string()));
+            let check_all = async {
+                this.check_protected_files().await?;
+                on_own_thread(scrub).await
+            };
+            let result = check_all.await.map_err(|err| Status::aborted(err.to_string()));
             drop(permit);
             stop.run_until_cancelled(result_tx.send(result)).await;
         };
@@ -124,14 +131,29 @@ impl Scrubber {
     }
 
     fn result(&self, files: u64) -> VerifyResult {
-        let describe =
-            |damage: wk_store::Damage| DamagedFile { path: damage.file.display().to_string(), cause: damage.cause };
-        let damaged: Vec<_> = self.damage.list().into_iter().map(describe).collect();
+        let (damaged, remedy) = self.damage.report();
+        let describe = |(path, cause): (PathBuf, String)| DamagedFile { path: path.display().to_string(), cause };
         VerifyResult {
             files,
-            remedy: if damaged.is_empty() { String::new() } else { self.damage.remedy().text },
-            damaged,
+            remedy: if damaged.is_empty() { String::new() } else { remedy.text },
+            damaged: damaged.into_iter().map(describe).collect(),
         }
+    }
+
+    /// Keeps the list of damaged protected files up to date. Never returns.
+    pub(crate) async fn watch_protected_files(self: Arc<Self>) {
+        loop {
+            let checked = self.check_protected_files().await;
+            let checked = checked.inspect_err(|err| tracing::warn!(%err, "files of other daemons cannot be checked"));
+            sleep(checked.map_or(SCRUB_RETRY_DELAY, wk_files::check_interval)).await;
+        }
+    }
+
+    /// Returns the time that reading the files took.
+    async fn check_protected_files(&self) -> io::Result<Duration> {
+        let result = protected_files::check(&self.data_dir).await?;
+        self.damage.set_protected_files(result.damaged);
+        Ok(result.read_time)
     }
 
     /// Reads the files that `schedule` has not covered, and returns their number. The databases record the damage.

@@ -52,13 +52,14 @@ pub(crate) use storage::wait_for_removal;
 mod databases;
 mod error;
 mod inspection;
+mod log_loss;
 mod storage;
 
 /// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
 /// message ids needs only the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartupStage {
-    /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
+    /// The start waits for other nodes or for its disk, for this reason. May be reported several times.
     Waiting(String),
     /// The port for other nodes is open, or this node needs none.
     PeerPort,
@@ -221,6 +222,7 @@ impl Engine {
         let databases = (storage.db.clone(), storage.raft_db.clone());
         let scrubber = Arc::new(Scrubber::new(config, databases, storage.damage, metrics.last_scrub_time.clone()));
         tasks.spawn(Arc::clone(&scrubber).run(config.scrub, stop.clone()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&scrubber).watch_protected_files()));
         let failover = start_cluster_tasks(config, &nodes, (&dispatcher, &backups), &tasks, &stop);
         start_housekeeping(config, &group_context, &dispatcher, node_group, nodes.reconciler());
         tracing::info!(node = %config.node, cluster = storage.identity.cluster_id, slot_groups = config.slot_groups,

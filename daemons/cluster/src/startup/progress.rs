@@ -23,7 +23,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a start that waits for other nodes checks whether it was asked to stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reason why the start waits for other nodes, if it does.
+/// Reason why the start waits for other nodes or for its disk, if it does.
 #[derive(Debug)]
 pub(crate) struct WaitStatus {
     context: Context,
@@ -39,7 +39,7 @@ impl WaitStatus {
     /// Tells operators why the start waits. Empty: it no longer waits.
     pub(crate) fn set_reason(&self, reason: String) {
         if !reason.is_empty() && *self.reason.borrow() != reason {
-            tracing::warn!(reason, "the start waits for other nodes");
+            tracing::warn!(reason, "the start waits");
         }
         self.context.set_waiting_for(&reason);
         self.reason.replace(reason);

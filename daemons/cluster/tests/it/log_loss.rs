@@ -13,6 +13,8 @@ use crate::node;
 use crate::startup::Daemon;
 
 const ACCEPT_ALL_LOSS: &str = "  acceptLogLoss: everything\n";
+/// Number of sequences that a small channel skips after a loss.
+const GAP: std::ops::Range<u64> = 10_000..20_000;
 
 /// Configuration lines that put the raft log on a separate disk.
 fn raft_dir_config(disk: &Path, extra_config: &str) -> String {
@@ -72,19 +74,21 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
 
     // The disk is lost. The operator accepts the loss for one start, and the next start needs no setting.
     fs::remove_dir_all(&disk).unwrap();
-    for accept_setting in [ACCEPT_ALL_LOSS, ""] {
+    let mut newest = 30;
+    for (accept_setting, gap) in [(ACCEPT_ALL_LOSS, GAP), ("", 0..1)] {
         let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, accept_setting));
         let mut client = Client::connect(&daemon.socket).await;
         let before = last_seq(&mut client).await;
-        assert!(before >= 30);
+        assert_eq!(before, newest);
         send(&mut client, 1000 + i64::try_from(before).unwrap()..1010 + i64::try_from(before).unwrap()).await;
-        assert_eq!(last_seq(&mut client).await, before + 10);
+        newest = last_seq(&mut client).await;
+        assert!(gap.contains(&(newest - before - 10)), "from {before} to {newest}");
         daemon.kill();
     }
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     assert_eq!(
         last_seq(&mut Client::connect(&daemon.socket).await).await,
-        50,
+        newest,
         "what was acknowledged after the loss survives a kill"
     );
 }
@@ -113,7 +117,7 @@ async fn a_log_that_ends_before_its_state_is_refused() {
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 49);
     send(&mut client, 50..60).await;
-    assert_eq!(last_seq(&mut client).await, 59);
+    assert!(GAP.contains(&(last_seq(&mut client).await - 59)));
 }
 
 fn newest_wal(disk: &Path) -> PathBuf {
@@ -157,7 +161,7 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let survivors = last_seq(&mut client).await;
     assert!((200..300).contains(&survivors), "{survivors} messages are left");
     send(&mut client, 1001..1011).await;
-    assert_eq!(last_seq(&mut client).await, survivors + 10);
+    assert!(GAP.contains(&(last_seq(&mut client).await - survivors - 10)));
 }
 
 #[tokio::test]

@@ -35,6 +35,7 @@ pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
         slot_groups,
         flush_interval: Duration::from_secs(1),
         disk_reserve_bytes: 1 << 20,
+        log_buffer_bytes: None,
         accepted_loss: String::new(),
         cache_bytes: 8 << 20,
         write_buffer_bytes: 64 << 20,

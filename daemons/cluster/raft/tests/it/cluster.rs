@@ -116,6 +116,39 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
     });
 }
 
+/// The survivor cannot tell an entry without a quorum from an acknowledged one whose commit notice was late.
+#[test]
+fn forced_restart_keeps_entries_whose_commit_is_unknown() {
+    block_on(async {
+        let cluster = cluster(4).await;
+        cluster.groups[0].initialize(&[1, 2, 3, 4].map(NodeId)).await.unwrap();
+        let leader = propose_on_any(&cluster, &[0, 1, 2, 3], b"one").await;
+        let survivor = (leader + 1) % 4;
+        let applied = || deduped_commands(&cluster.nodes[survivor].data, GROUP);
+        let lose = async |index: usize| {
+            cluster.network.detach(cluster.nodes[index].groups.node());
+            cluster.groups[index].shutdown().await;
+        };
+        POLL.assert("replication", async || applied() == ["one"]).await;
+        lose((leader + 2) % 4).await;
+        lose((leader + 3) % 4).await;
+        let before = cluster.groups[leader].last_position();
+        tokio::select! {
+            result = cluster.groups[leader].propose(Bytes::from_static(b"two")) => unreachable!("{result:?}"),
+            () = POLL.assert("the entry", async || cluster.groups[survivor].last_position() > before) => {}
+        }
+        lose(leader).await;
+        assert_eq!(applied(), ["one"]);
+
+        let survivor_id = cluster.nodes[survivor].groups.node();
+        cluster.groups[survivor].force_restart(|node| node != survivor_id, None).await.unwrap();
+        POLL.assert("the last entry", async || applied() == ["one", "two"]).await;
+        for node in cluster.nodes {
+            node.close().await;
+        }
+    });
+}
+
 #[test]
 fn leadership_transfers_on_request() {
     block_on(async {

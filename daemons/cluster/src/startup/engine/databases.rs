@@ -9,8 +9,8 @@ use wk_cluster_state::messages::newest_id::scan_newest_id;
 use wk_store::{DataDb, GroupId, Options, RaftDb, holds_data, move_database, remove_database};
 use wk_types::Bucket;
 
-use super::OpenError;
 use super::inspection::{LogStatus, in_parallel, inspect};
+use super::{OpenError, log_loss};
 use crate::backup;
 use crate::config::Config;
 use crate::groups::ids::recovery;
@@ -41,10 +41,14 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
     let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay.clone()));
     options.accepted_loss.clone_from(&config.accepted_loss);
     options.disk_reserve_bytes = config.disk_reserve_bytes;
+    options.log_buffer_bytes = config.log_buffer_bytes.unwrap_or(options.log_buffer_bytes);
     if !options.accepted_loss.is_empty() {
         tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: remove it after this start");
     }
     backup::remove_temp_files(&config.folder);
+    for folder in [&config.state_folder(), &config.raft_folder] {
+        wk_store::remove_unreadable_identity(folder).map_err(OpenError::Repair)?;
+    }
     restore::finish_restore(config, &options, unix_ms())?;
     let damage = Arc::new(DamageRecord::load(config));
     repair::discard(config, &options, &damage)?;
@@ -52,6 +56,9 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
         Some(identity) => (identity, LogStatus::Complete),
         None => inspect(config, &options)?,
     };
+    if matches!(log_status, LogStatus::LossAccepted | LogStatus::Unusable) {
+        log_loss::begin(config)?;
+    }
     if let LogStatus::LossReplicated(accept_token) = &log_status {
         options.accepted_loss.clone_from(accept_token);
     } else if log_status == LogStatus::Unusable {
@@ -88,6 +95,7 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
         let newest_id = scan_newest_id(&db, Bucket::all()).map_err(OpenError::from_read)?;
         recovery::raise_ceiling(&raft_db, 0, newest_id, unix_ms()).map_err(OpenError::Read)?;
     }
+    log_loss::finish(config, &db, &raft_db)?;
     Ok(OpenedStorage { lock, identity, db, raft_db, damage, groups, loss_accepted, log_lost })
 }
 

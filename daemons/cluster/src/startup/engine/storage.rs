@@ -1,14 +1,17 @@
 //! First steps of a start: finds the cluster, and opens the databases and the port for other nodes.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use wk_base::backoff::Backoff;
 use wk_cluster_peer::join::{self, JoinError, JoinOutcome};
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{DataLock, Identity, LinkSettings, PeerLinks};
 use wk_cluster_state::cluster::Members;
+use wk_node::shortage::Shortage;
 use wk_types::NodeId;
 
 use super::databases::{self, OpenedStorage};
@@ -16,11 +19,14 @@ use super::{OpenError, StartupStage};
 use crate::config::Config;
 use crate::control::reconciler;
 use crate::integrity::DamageRecord;
+use crate::limits::STATS_INTERVAL;
 use crate::startup::restore::split_guard::{self, Origin};
 use crate::startup::{empty_folder, repair, restore};
 
 /// Id of a node until the cluster has assigned one.
 const UNASSIGNED: NodeId = NodeId(0);
+/// Delays between attempts to open the databases. Each attempt reads the whole log.
+const OPEN_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
 /// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
 pub(super) async fn open_storage_and_links(
@@ -161,9 +167,7 @@ async fn open_or_repair(
     on_stage: &impl Fn(StartupStage),
 ) -> Result<OpenedStorage, OpenError> {
     loop {
-        let (owned_config, cluster_id) = (config.clone(), cluster_id.clone());
-        let opened = spawn_blocking(move || databases::open(&owned_config, cluster_id.as_deref())).await;
-        let damage = match opened.map_err(OpenError::BlockingTask)? {
+        let damage = match open_when_writable(config, cluster_id.as_deref(), on_stage).await {
             Err(OpenError::Damaged(damage)) => damage,
             result => return result,
         };
@@ -191,6 +195,37 @@ async fn open_or_repair(
                 sleep(RECONCILE_INTERVAL).await;
             }
         }
+    }
+}
+
+/// Opens the databases, and waits as long as a [`Shortage`] prevents that.
+async fn open_when_writable(
+    config: &Config,
+    cluster_id: Option<&str>,
+    on_stage: &impl Fn(StartupStage),
+) -> Result<OpenedStorage, OpenError> {
+    let folders = [&config.folder, &config.raft_folder];
+    let mut backoff = OPEN_RETRY_BACKOFF;
+    loop {
+        while let Some(reason) = folders.iter().find_map(|folder| Some(Shortage::detect(folder, 0)?.describe(folder))) {
+            // The files of an interrupted backup may be what fills the disk.
+            if let Ok(_lock) = DataLock::acquire(&config.folder) {
+                crate::backup::remove_temp_files(&config.folder);
+            }
+            on_stage(StartupStage::Waiting(reason.text));
+            sleep(STATS_INTERVAL).await;
+        }
+        let owned_config = config.clone();
+        let cluster_id = cluster_id.map(str::to_owned);
+        let opened = spawn_blocking(move || databases::open(&owned_config, cluster_id.as_deref())).await;
+        let opened = opened.map_err(OpenError::BlockingTask)?;
+        let cause = opened.as_ref().err().map(|error| wk_base::error::error_chain(error)).unwrap_or_default();
+        let Some(shortage) = Shortage::from_error_text(&cause) else { return opened };
+        tracing::warn!(cause, "the databases cannot be opened yet");
+        let is_in_log = cause.contains(&*config.raft_folder.to_string_lossy());
+        let folder = if is_in_log { &config.raft_folder } else { &config.folder };
+        on_stage(StartupStage::Waiting(shortage.describe(folder).text));
+        sleep(backoff.next_delay()).await;
     }
 }
 

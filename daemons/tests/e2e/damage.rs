@@ -19,13 +19,20 @@ use wk_testkit::webhook_sink::WebhookSink;
 use crate::alerts::{ALERT_EVENT, receiver_config};
 use crate::backup::{create_backup, list_backups};
 
+mod bad_sectors;
 mod every_file;
 mod first_start;
 mod lost_log;
+mod many_files;
+pub(crate) mod protected_files;
+mod shortages;
 
-const GROUPS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-const MESSAGES_PER_GROUP: u64 = 12;
+pub(crate) const GROUPS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+pub(crate) const MESSAGES_PER_GROUP: u64 = 12;
 const STATE_FOLDER: &str = "data/cluster/data";
+const LOG_FOLDER: &str = "data/raft";
+/// In mode `test`, this gives a node the files of a long run: several log files, and compacted table files.
+pub(crate) const SMALL_BUFFERS: (&str, &str) = ("WK_FAULT_LOG_BUFFER_BYTES", "65536");
 /// Exit code of `wkctl` when something is damaged or missing.
 const INCOMPLETE: Option<i32> = Some(5);
 
@@ -36,7 +43,7 @@ fn payload(group: &str, seq: u64) -> String {
 }
 
 /// Sends a message, and returns the HTTP status.
-async fn send(api: &Api, group: &str, seq: u64) -> anyhow::Result<u16> {
+pub(crate) async fn send(api: &Api, group: &str, seq: u64) -> anyhow::Result<u16> {
     let message = json!({
         "from_uid": "ann", "channel_id": group, "channel_type": 2, "payload": payload(group, seq),
         "client_msg_no": format!("{group} {seq}"),
@@ -111,6 +118,37 @@ async fn start_filled(extra_yaml: &str) -> anyhow::Result<Node> {
     let node = Node::start(&NodeOptions { extra_yaml: extra_yaml.to_owned() }).await?;
     fill_groups(&node.api().await?).await?;
     Ok(node)
+}
+
+/// Like [`start_filled`], with several log files and levels. The last message of the group `late` is only in the newest
+/// log file. Also returns its sequence.
+async fn start_aged() -> anyhow::Result<(Node, u64)> {
+    let options = NodeOptions { extra_yaml: "mode: test\nstorage: {flushEvery: 10m}".into() };
+    let node = Node::start_with_env(&options, &[SMALL_BUFFERS]).await?;
+    let api = node.api().await?;
+    fill_groups(&api).await?;
+    api.create_group("late", &["ann"]).await?;
+    // RocksDB compacts four files, and a backup flushes.
+    let mut seq = 0;
+    while seq < 5 {
+        seq += 1;
+        ensure!(send(&api, "late", seq).await? == 200);
+        create_backup(&node, &node.dir().join("backup.tar"), &[]).await?;
+    }
+    let newest_before = log_files(&node).pop();
+    let mut has_switched = false;
+    while !has_switched {
+        has_switched = log_files(&node).len() > 1 && log_files(&node).pop() != newest_before;
+        seq += 1;
+        ensure!(seq < 500, "the log begins no new file");
+        ensure!(send(&api, "late", seq).await? == 200);
+    }
+    Ok((node, seq))
+}
+
+/// Files of the write-ahead log, the oldest first.
+pub(crate) fn log_files(node: &Node) -> Vec<PathBuf> {
+    read_files(&node.dir().join(LOG_FOLDER)).into_keys().filter(|file| is_write_ahead_log(file)).collect()
 }
 
 /// Waits until the output of a command has the damaged file and the remedy.

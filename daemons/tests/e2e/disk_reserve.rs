@@ -17,11 +17,11 @@ const CONFIG: &str = "tokenAuthOn: true\nauth: {users: ['admin:secret:*']}\n";
 const POLL: Poller = Poller::DEFAULT.every(std::time::Duration::from_millis(200));
 
 /// A disk in memory. Making it smaller has the effect of another program's file, but needs no memory.
-struct ResizableDisk(tempfile::TempDir);
+pub(crate) struct ResizableDisk(tempfile::TempDir);
 
 impl ResizableDisk {
     /// `None`: the test is skipped.
-    fn mount() -> anyhow::Result<Option<Self>> {
+    pub(crate) fn mount() -> anyhow::Result<Option<Self>> {
         if !nix::unistd::geteuid().is_root() {
             wk_testkit::skip("a mount needs root");
             return Ok(None);
@@ -31,16 +31,16 @@ impl ResizableDisk {
         Ok(Some(disk))
     }
 
-    fn folder(&self, name: &str) -> String {
+    pub(crate) fn folder(&self, name: &str) -> String {
         self.0.path().join(name).display().to_string()
     }
 
-    fn set_free_mib(&self, mib: u64) -> anyhow::Result<()> {
+    pub(crate) fn set_free_mib(&self, mib: u64) -> anyhow::Result<()> {
         let bytes = DiskSpace::for_folder(self.0.path())?.used_bytes + (mib << 20);
         self.run_mount(&["-o", &format!("remount,size={bytes}")])
     }
 
-    fn run_mount(&self, args: &[&str]) -> anyhow::Result<()> {
+    pub(crate) fn run_mount(&self, args: &[&str]) -> anyhow::Result<()> {
         ensure!(Command::new("mount").args(args).arg(self.0.path()).status()?.success(), "mount {args:?}");
         Ok(())
     }

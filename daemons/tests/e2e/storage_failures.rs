@@ -203,6 +203,6 @@ async fn unreadable_erasure_does_not_look_like_none() -> anyhow::Result<()> {
     }
     let (status, report) = api.get("/user/erase?uid=ann").await?;
     // The node may already have repaired the file.
-    ensure!(status == 400 || report.contains(r#""done":true"#), "{status} {report}");
+    ensure!(status == 503 || report.contains(r#""done":true"#), "{status} {report}");
     Ok(())
 }

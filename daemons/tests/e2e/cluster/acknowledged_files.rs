@@ -1,9 +1,12 @@
 //! Operators, the audit log, erasures and plugin settings survive a failover, although their files were not copied.
+//! Their damage does not spread.
 
+use wk_testkit::damage::FileFault;
 use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::bin_dir;
 
 use super::*;
+use crate::damage::protected_files::{damage_all, read_contents, wait_contents};
 
 const PASSWORD: &str = "eight-letters";
 const PLUGIN_NO: &str = "wk.plugin.assistant";
@@ -31,6 +34,20 @@ async fn plugin_settings(node: &Node) -> anyhow::Result<String> {
     Ok(String::from_utf8(node.wkctl(&["plugin", "configure", PLUGIN_NO]).await?.stdout)?)
 }
 
+/// Damages the files of the serving node, which is the first one, and then those of a follower.
+async fn check_damage_is_repaired(nodes: [&Node; 3]) -> anyhow::Result<()> {
+    let good = read_contents(nodes[0]);
+    for (damaged, fault) in [(0, FileFault::Halve), (0, FileFault::Remove), (1, FileFault::FlipBit(400))] {
+        for node in nodes {
+            wait_contents(node, &good).await?;
+        }
+        damage_all(nodes[damaged], fault)?;
+        wait_contents(nodes[damaged], &good).await?;
+        ensure!(read_contents(nodes[2]) == good, "the damage has spread");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
@@ -40,6 +57,11 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
         root.submit("/web/operators/make", &format!("name={name}&password={PASSWORD}")).await?;
     }
     first.api().await?.post_ok("/user/erase", &json!({"uid": "early"})).await?;
+    let audit_log_file = first.dir().join("data/api/ledger");
+    POLL.until_true("the end of the erasure", async || {
+        Ok(std::fs::read_to_string(&audit_log_file)?.contains("\"erased\""))
+    })
+    .await?;
     std::fs::create_dir_all(first.dir().join("plugins"))?;
     std::os::unix::fs::symlink(bin_dir()?.join("wk-assistant"), first.dir().join("plugins/assistant.wkp"))?;
     POLL.until_true("the plugin", async || Ok(plugin_settings(&first).await?.contains("model"))).await?;
@@ -51,6 +73,10 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
     })
     .await?;
     ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("10 now, 8 before"));
+    // These wait until the log has the files of both daemons.
+    first.wkctl_ok(&["plugin", "configure", PLUGIN_NO, "model=the-first-one"]).await?;
+    root.submit("/web/operators/make", &format!("name=ben&password={PASSWORD}")).await?;
+    check_damage_is_repaired([&first, &second, &third]).await?;
 
     let receivers = || [&second, &third].into_iter().flat_map(|node| RECEIVERS.map(|daemon| (node, daemon)));
     for (node, daemon) in receivers() {

@@ -8,7 +8,7 @@ use wk_testkit::damage::{FileFault, damage_table, is_table, read_files};
 
 use super::*;
 use crate::backup::{create_backup, list_backups};
-use crate::damage::{count_unreadable, fill_groups, wkctl};
+use crate::damage::{self, GROUPS, MESSAGES_PER_GROUP, SMALL_BUFFERS, count_unreadable, fill_groups, log_files, wkctl};
 
 fn state_folder(node: &Node) -> PathBuf {
     node.dir().join("data/cluster/data")
@@ -16,7 +16,7 @@ fn state_folder(node: &Node) -> PathBuf {
 
 /// Starts three nodes whose messages are in table files.
 async fn start_filled() -> anyhow::Result<[Node; 3]> {
-    let nodes = start_three_nodes().await?;
+    let nodes = start_three_nodes_with_env("", [&[SMALL_BUFFERS]; 3]).await?;
     fill_groups(&nodes[0].api().await?).await?;
     for node in &nodes {
         // A backup flushes.
@@ -70,6 +70,15 @@ async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let mut nodes = start_filled().await?;
     let run = async {
+        // A node that was killed with several log files.
+        nodes[2].kill_all().await?;
+        ensure!(log_files(&nodes[2]).len() > 1);
+        for table in read_files(&nodes[2].dir().join("data/raft")).keys().filter(|file| is_table(file)) {
+            FileFault::Halve.apply(table)?;
+        }
+        nodes[2].restart().await?;
+        wait_repaired(&nodes).await.context("tables of the log")?;
+
         // The serving node, while it runs. Reads through it are answered by the others.
         damage_table(&state_folder(&nodes[0]), "msg")?;
         find_damage(&nodes[0]).await?;
@@ -132,7 +141,25 @@ async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()
     wait_repaired(nodes).await
 }
 
+/// Leaves acknowledged messages in the log of the first node, before their commit notices reach it.
+async fn kill_two_right_after_messages(nodes: &[Node; 3]) -> anyhow::Result<()> {
+    // From now on, each quorum includes the first node.
+    nodes[2].signal_all(Signal::SIGKILL)?;
+    wait_spread(&nodes[0], &[1001, 1002], SHARD_COUNT).await?;
+    let api = &nodes[1].api().await?;
+    for seq in 1..=2 {
+        let send = async |group| {
+            let is_stored =
+                async || Ok(damage::send(api, group, MESSAGES_PER_GROUP + seq).await.is_ok_and(|status| status == 200));
+            POLL.until_true("a stored message", is_stored).await
+        };
+        futures_util::future::try_join_all(GROUPS.map(send)).await?;
+    }
+    nodes[1].signal("cluster@0", Signal::SIGSTOP).await
+}
+
 async fn check_damaged_at_start(nodes: &mut [Node; 3]) -> anyhow::Result<()> {
+    kill_two_right_after_messages(nodes).await?;
     let mut before = Vec::new();
     for node in &mut nodes[1..] {
         node.kill_all().await?;
@@ -162,6 +189,12 @@ async fn check_backup_without_quorum(node: &Node) -> anyhow::Result<()> {
     let (kept, new): (Vec<_>, Vec<_>) = list_backups(&folder)?.into_iter().partition(|path| good.contains(path));
     ensure!(code == Some(5) && kept == good && new.len() == 1, "{output}");
     let options = NodeOptions { extra_yaml: format!("cluster:\n  slotGroupCount: {SHARD_COUNT}\n") };
-    ensure!(count_unreadable(&Node::start_restored(&[&new[0]], &options).await?.api().await?).await? == 0);
+    let restored = Node::start_restored(&[&new[0]], &options).await?;
+    let api = restored.api().await?;
+    ensure!(count_unreadable(&api).await? == 0);
+    for group in GROUPS {
+        let count = api.history("ann", group, 2).await?.len() as u64;
+        ensure!(count == MESSAGES_PER_GROUP + 2, "{group} lacks an acknowledged message");
+    }
     Ok(())
 }

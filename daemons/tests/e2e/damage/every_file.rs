@@ -56,9 +56,9 @@ fn data_files(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Returns the folder of a node that was killed, with recent changes only in its write-ahead log, and that of a node
-/// that was stopped.
-async fn create_originals() -> anyhow::Result<[Original; 2]> {
+/// Returns the folder of a node that was killed, with recent changes only in its write-ahead log, that of a node that
+/// was stopped, and that of a node that was killed after a long run.
+async fn create_originals() -> anyhow::Result<[Original; 3]> {
     let mut node = start_filled("").await?;
     node.wkctl_ok(&["scale", "worker.push=2"]).await?;
     node.wkctl_ok(&["verify"]).await?;
@@ -69,7 +69,11 @@ async fn create_originals() -> anyhow::Result<[Original; 2]> {
     let (data, answers) = (node.dir().join("data"), query_all(&node.api().await?).await?);
     let killed = Original { name: "killed", folder: copy_as_if_killed(&data)?, answers: answers.clone() };
     node.stop().await?;
-    Ok([killed, Original { name: "stopped", folder: copy_as_if_killed(&data)?, answers }])
+    let stopped = Original { name: "stopped", folder: copy_as_if_killed(&data)?, answers };
+    let (node, _) = start_aged().await?;
+    populate(&node.api().await?).await?;
+    let answers = query_all(&node.api().await?).await?;
+    Ok([killed, stopped, Original { name: "aged", folder: copy_as_if_killed(&node.dir().join("data"))?, answers }])
 }
 
 impl Trial<'_> {
@@ -84,7 +88,12 @@ impl Trial<'_> {
             FileFault::FlipBit(bit) => bit / 8 % bytes.max(1) + LAST_RECORD_BYTES_MAX > bytes,
             FileFault::Remove => false,
         };
-        Ok(is_write_ahead_log(&self.file) && bytes > 0 && is_at_end)
+        Ok(self.is_newest_log() && bytes > 0 && is_at_end)
+    }
+
+    fn is_newest_log(&self) -> bool {
+        let files = read_files(&self.original.folder.path().join("raft"));
+        files.keys().rfind(|file| is_write_ahead_log(file)).is_some_and(|newest| newest.ends_with(&self.file))
     }
 
     /// Checks that the node has all data. If it is damaged, it may answer with server errors instead.
@@ -131,7 +140,7 @@ impl Trial<'_> {
             if !node.wait_started().await? {
                 let output = fs::read_to_string(node.dir().join("supervisor.out"))?;
                 // Nothing says which number the missing log had.
-                let is_log_missing = self.fault == FileFault::Remove && is_write_ahead_log(&file);
+                let is_log_missing = self.fault == FileFault::Remove && self.is_newest_log();
                 let name = if is_log_missing { "*.log" } else { file_name(&file) };
                 ensure!(output.contains(name), "the refusal does not name the file");
                 ensure!(data_files(&data) == before, "the refused start has changed other files");

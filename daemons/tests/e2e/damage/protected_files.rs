@@ -1,0 +1,133 @@
+//! Damage of operators, secrets, the audit log, erasures and plugin settings is repaired from the raft log, or
+//! reported. The folder is from release 0.5, and has all of these files.
+
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+
+use wk_testkit::damage::FileFault;
+use wk_testkit::manager::ManagerSession;
+
+use super::*;
+
+const CONFIG: &str = "mode: test\nauth: {users: ['root:eight-letters:*']}\ncluster:\n  nodeId: 251\n";
+const ERASURE: &str = "api/erased/9d017e2681b7f31725e1c0fbe2612e89.json";
+const FILES: [&str; 6] =
+    ["api/operators", "api/password", "api/jwt.secret", "api/ledger", ERASURE, "plugin-host/wk.plugin.assistant.json"];
+
+pub(crate) type Contents = BTreeMap<&'static str, Vec<u8>>;
+
+fn old_folder(name: &str) -> anyhow::Result<tempfile::TempDir> {
+    Node::create_dir_with_data(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder").join(name))
+}
+
+fn data_file(node: &Node, name: &str) -> PathBuf {
+    node.dir().join("data").join(name)
+}
+
+/// Those of [`FILES`] that a node has.
+pub(crate) fn read_contents(node: &Node) -> Contents {
+    FILES.into_iter().filter_map(|name| Some((name, fs::read(data_file(node, name)).ok()?))).collect()
+}
+
+pub(crate) async fn wait_contents(node: &Node, expected: &Contents) -> anyhow::Result<()> {
+    let repaired = wait_until("repaired files", async || Ok((read_contents(node) == *expected).then_some(())));
+    repaired.await.with_context(|| node.log_tail())
+}
+
+pub(crate) fn damage_all(node: &Node, fault: FileFault) -> anyhow::Result<()> {
+    read_contents(node).into_keys().try_for_each(|name| Ok(fault.apply(&data_file(node, name))?))
+}
+
+/// Fills a file with zeros, and keeps its size and time, as a bad disk does.
+fn zero_silently(path: &Path) -> anyhow::Result<()> {
+    let file = fs::File::options().write(true).open(path)?;
+    let before = file.metadata()?;
+    file.write_all_at(&vec![0; before.len().try_into()?], 0)?;
+    Ok(file.set_modified(before.modified()?)?)
+}
+
+/// Waits until the raft log has all files of both daemons.
+async fn wait_migrated(node: &Node) -> anyhow::Result<()> {
+    let marker = b".complete\x0010";
+    wait_until("two markers in the log", async || {
+        let logs = read_files(&node.dir().join(LOG_FOLDER));
+        let markers = logs.values().flat_map(|log| log.windows(marker.len())).filter(|bytes| bytes == marker);
+        Ok((markers.count() >= 2).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn single_node_repairs_its_files_from_the_log() -> anyhow::Result<()> {
+    let options = NodeOptions { extra_yaml: CONFIG.into() };
+    let env = [("WK_FAULT_RAISE_AFTER_MS", "100")];
+    let mut node = Node::spawn_in(old_folder("v2-features-9-operators")?, None, &options, &env)?;
+    node.wait_state("ready").await?;
+    let history = node.api().await?.history("ann", "team", 2).await?;
+    ensure!(history.iter().any(|message| message["message_seq"] == 301 && message["client_msg_no"] == "large"));
+    wait_migrated(&node).await?;
+    let root = ManagerSession::sign_in(&node, "root", "eight-letters").await?.context("root")?;
+    root.submit("/web/operators/make", "name=ann&password=eight-letters").await?;
+    let good = read_contents(&node);
+    ensure!(good.len() == FILES.len());
+
+    for fault in [FileFault::Halve, FileFault::Remove, FileFault::FlipBit(400)] {
+        damage_all(&node, fault)?;
+        wait_contents(&node, &good).await.with_context(|| format!("{fault:?}"))?;
+    }
+    FILES.iter().try_for_each(|name| zero_silently(&data_file(&node, name)))?;
+    wait_contents(&node, &good).await?;
+    node.kill_all().await?;
+    damage_all(&node, FileFault::Remove)?;
+    fs::remove_dir_all(data_file(&node, "plugin-host"))?;
+    node.restart().await?;
+    wait_contents(&node, &good).await?;
+    let ann = ManagerSession::sign_in(&node, "ann", "eight-letters").await?.context("ann")?;
+    ensure!(ann.get("/web/ledger").await?.contains("olga"));
+    node.wkctl_ok(&["verify"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn damage_without_a_good_copy_is_reported_and_replaces_no_backup() -> anyhow::Result<()> {
+    let dir = old_folder("v2-features-9-operators")?;
+    let good = read_files(dir.path());
+    FILES.iter().try_for_each(|name| zero_silently(&dir.path().join("data").join(name)))?;
+    let options = NodeOptions { extra_yaml: CONFIG.into() };
+    let mut node = Node::spawn_in(dir, None, &options, &[("WK_FAULT_RAISE_AFTER_MS", "100")])?;
+    ensure!(node.wait_started().await?);
+    let backups = node.dir().join("backups/");
+    let backup = ["backup", path_str(&backups)?, "--keep", "1"];
+    let (verified, backed_up) = tokio::try_join!(wkctl(&node, &["verify"]), wkctl(&node, &backup))?;
+    ensure!(verified.0 == INCOMPLETE, "{verified:?}");
+    // The backup adds a line to the audit log, which is then like one after a power failure.
+    ensure!(FILES.iter().all(|name| *name == "api/ledger" || verified.1.contains(name)), "{verified:?}");
+    ensure!(backed_up.0 == INCOMPLETE, "{backed_up:?}");
+    ensure!(backed_up.1.contains(ERASURE), "{backed_up:?}");
+    wait_until("the status", async || Ok(wkctl(&node, &["status"]).await?.1.contains(ERASURE).then_some(()))).await?;
+    wait_metric(&node, "wk_cluster_damaged_files{", |line| line.contains("api/password")).await?;
+    let api = node.api().await?;
+    ensure!(api.get("/user/erase?uid=zoe").await?.0 != 200);
+    ensure!(api.get("/readyz").await?.0 == 200);
+
+    FILES
+        .map(|name| data_file(&node, name))
+        .iter()
+        .filter(|file| !file.ends_with("ledger"))
+        .try_for_each(|file| fs::write(file, &good[file]))?;
+    node.wait_state("ready").await?;
+    node.wkctl_ok(&backup).await.map(drop)
+}
+
+/// This node was the only one that remained of its cluster, so its log has the files at feature level 9.
+#[tokio::test]
+async fn member_of_0_5_repairs_files_that_have_no_checksums() -> anyhow::Result<()> {
+    let dir = old_folder("v2-features-9-member")?;
+    let file = dir.path().join("data/api/jwt.secret");
+    let secret = fs::read(&file)?;
+    FileFault::FlipBit(0).apply(&file)?;
+    let extra_yaml = format!("{CONFIG}  addr: tcp://127.0.0.1:0\n  token: sixteen letters.\n");
+    let node = Node::spawn_in(dir, None, &NodeOptions { extra_yaml }, &[])?;
+    node.wait_state("ready").await?;
+    wait_until("the repair", async || Ok((fs::read(&file)? == secret).then_some(()))).await?;
+    fill_groups(&node.api().await?).await
+}

@@ -159,6 +159,9 @@ impl Salvage<'_> {
         if !folder::holds_data(scratch) {
             return Ok(None);
         }
+        if self.database == Database::Log {
+            add_table_for_each_family(scratch, &families)?;
+        }
         Db::repair(&db_options, scratch)?;
         Ok(Some(limit_level0(open(&db_options)?, db_options)?))
     }
@@ -183,6 +186,26 @@ impl Salvage<'_> {
         }
         Ok(())
     }
+}
+
+/// A new manifest has only the column families that have a table file, and RocksDB drops the batches of the log that
+/// touch another one. So each family gets a file without rows, from a new database.
+fn add_table_for_each_family(scratch: &Path, families: &[&str]) -> Result<(), EngineError> {
+    /// Above the numbers of all real files.
+    const FIRST_FILE_NUMBER: u64 = 1 << 40;
+    let mut db_options = DbOptions::default();
+    db_options.create_if_missing(true);
+    db_options.create_missing_column_families(true);
+    let db = Db::open_cf(&db_options, scratch.join("families"), families)?;
+    for family in families.iter().filter_map(|name| db.cf_handle(name)) {
+        // No row has this key.
+        db.delete_cf(family, [0])?;
+        db.flush_cf(family)?;
+    }
+    for (number, table) in (FIRST_FILE_NUMBER..).zip(db.live_files()?) {
+        fs::copy(folder::table_path(db.path(), &table), scratch.join(format!("{number}.sst")))?;
+    }
+    Ok(())
 }
 
 fn open_read_only(db_options: &DbOptions, path: &Path) -> Result<Db, rocksdb::Error> {

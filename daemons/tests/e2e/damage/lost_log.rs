@@ -50,6 +50,11 @@ async fn killed_node_with_several_log_files_is_salvaged_whole() -> anyhow::Resul
     node.kill_all().await?;
     let (new, report) = salvage(&node).await?;
     ensure!(report["complete"] == true, "{report}");
+    fs::remove_dir_all(new)?;
+    // The same without a manifest, while one column family is only in the log files.
+    fs::remove_file(node.dir().join(LOG_FOLDER).join("CURRENT"))?;
+    let (new, report) = salvage(&node).await?;
+    ensure!(report["lost_entries"] == 0, "{report}");
     let salvaged = Node::start_with_data(&new, &NodeOptions::default(), &[]).await?;
     ensure!(late_seqs(&salvaged).await? == Vec::from_iter(1..=last_seq));
     Ok(())

@@ -69,6 +69,10 @@ impl ExtraFiles {
         if let Some(path) = &self.config_file {
             files.extend(stat_file("config/wukongim.yaml".to_owned(), path.clone())?);
         }
+        // The records of plugins are copied with a check, and get new checksums after a restore.
+        let is_other = |name: &str| !name.starts_with('.') && !wk_files::PLUGIN_HOST.protects(name);
+        let host_files = list_folder("plugin-host", &self.data_dir.join("plugin-host"))?.into_iter();
+        files.extend(host_files.filter(|file| file.entry.name.strip_prefix("plugin-host/").is_some_and(is_other)));
         if with_plugins {
             files.extend(list_folder("plugins", &self.plugins_dir)?);
             if !self.plugin_data_dir.starts_with(&self.plugins_dir) {

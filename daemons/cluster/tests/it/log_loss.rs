@@ -21,9 +21,9 @@ fn raft_dir_config(disk: &Path, extra_config: &str) -> String {
     format!("  raftDir: \"{}\"\n{extra_config}", disk.display())
 }
 
-/// Appends messages with these ids, one entry each.
-async fn send(client: &mut Client, ids: std::ops::Range<i64>) {
-    for id in ids {
+/// Appends messages with new ids, one entry each.
+async fn send(client: &mut Client, count: usize) {
+    for id in client.alloc_ids(count).await {
         let stored = client
             .append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", b"text")])]))
             .await
@@ -49,10 +49,10 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let (disk, unmounted) = (folder.path().join("disk"), folder.path().join("away"));
     // Start several times, so that the state has a higher term than a new log would have.
-    for incarnation in 0..3 {
+    for _start in 0..3 {
         let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
         let mut client = Client::connect(&daemon.socket).await;
-        send(&mut client, incarnation * 10 + 1..incarnation * 10 + 11).await;
+        send(&mut client, 10).await;
         drop(client);
         assert_eq!(daemon.stop().await, 0);
     }
@@ -80,7 +80,7 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
         let mut client = Client::connect(&daemon.socket).await;
         let before = last_seq(&mut client).await;
         assert_eq!(before, newest);
-        send(&mut client, 1000 + i64::try_from(before).unwrap()..1010 + i64::try_from(before).unwrap()).await;
+        send(&mut client, 10).await;
         newest = last_seq(&mut client).await;
         assert!(gap.contains(&(newest - before - 10)), "from {before} to {newest}");
         daemon.kill();
@@ -99,13 +99,13 @@ async fn a_log_that_ends_before_its_state_is_refused() {
     let (disk, old) = (folder.path().join("disk"), folder.path().join("old"));
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
-    send(&mut client, 1..5).await;
+    send(&mut client, 4).await;
     drop(client);
     assert_eq!(daemon.stop().await, 0);
     copy_folder(&disk, &old);
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
-    send(&mut client, 5..50).await;
+    send(&mut client, 45).await;
     drop(client);
     assert_eq!(daemon.stop().await, 0);
     fs::remove_dir_all(&disk).unwrap();
@@ -116,7 +116,7 @@ async fn a_log_that_ends_before_its_state_is_refused() {
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ACCEPT_ALL_LOSS));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 49);
-    send(&mut client, 50..60).await;
+    send(&mut client, 10).await;
     assert!(GAP.contains(&(last_seq(&mut client).await - 59)));
 }
 
@@ -134,8 +134,8 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let disk = folder.path().join("disk");
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
-    send(&mut client, 1..101).await;
-    send(&mut client, 101..201).await;
+    send(&mut client, 100).await;
+    send(&mut client, 100).await;
     daemon.kill();
     // Simulate a batch that was only partly written.
     let log = fs::File::options().write(true).open(newest_wal(&disk)).unwrap();
@@ -144,7 +144,7 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 200);
-    send(&mut client, 201..301).await;
+    send(&mut client, 100).await;
     daemon.kill();
 
     let path = newest_wal(&disk);
@@ -160,7 +160,7 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let mut client = Client::connect(&daemon.socket).await;
     let survivors = last_seq(&mut client).await;
     assert!((200..300).contains(&survivors), "{survivors} messages are left");
-    send(&mut client, 1001..1011).await;
+    send(&mut client, 10).await;
     assert!(GAP.contains(&(last_seq(&mut client).await - survivors - 10)));
 }
 

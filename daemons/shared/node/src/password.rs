@@ -85,7 +85,6 @@ pub fn verify(hash: &str, password: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs;
 
     #[test]
     fn initial_password_is_created_once_and_replaceable() {

@@ -199,10 +199,8 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
 
     // On a busy machine the first response comes before the end. A repeated request waits for it.
-    POLL.until_true("the end of the erasure", async || {
-        Ok(first.api().await?.post_ok("/user/erase", &json!({ "uid": "cat" })).await?["done"] == true)
-    })
-    .await?;
+    let erase = async || first.api().await?.post_ok("/user/erase", &json!({ "uid": "cat" })).await;
+    POLL.until_true("the end of the erasure", async || Ok(erase().await?["done"] == true)).await?;
     let erasure_report = first.api().await?.get("/user/erase?uid=cat").await?;
     ensure!(erasure_report.1.contains("\"done\":true"), "{erasure_report:?}");
     let read_api_file = |node: &Node, name: &str| std::fs::read(node.dir().join("data/api").join(name)).ok();

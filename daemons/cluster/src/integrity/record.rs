@@ -162,7 +162,7 @@ impl DamageRecord {
         (files, remedy)
     }
 
-    /// Like [`Self::describe_all`], but `None` while the databases are intact.
+    /// The first damaged file of the databases and the remedy. `None`: they are intact.
     pub fn describe(&self) -> Option<Reason> {
         self.has_damage().then(|| self.describe_all())?
     }

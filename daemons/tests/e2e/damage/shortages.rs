@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use wk_testkit::poll::Poller;
 
 use super::*;
@@ -58,14 +59,19 @@ async fn restarted_cluster_daemon_waits_for_its_disk() -> anyhow::Result<()> {
     }
     let too_little: Shortage = ("is full", |disk| disk.set_free_mib(3));
     for (seq, (cause, apply)) in (100..).zip([too_little, SPACE, INODES]) {
-        node.signal("cluster@0", Signal::SIGSTOP).await?;
+        // The supervisor is paused too, so that it restarts the daemon only when the disk is full.
+        let pid = node.instance("cluster@0").await?.pid;
+        ensure!(pid != 0);
+        node.signal_all(Signal::SIGSTOP)?;
+        kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
+        wait_until("the end of the daemon", async || Ok((!node.running_pids()?.contains(&pid)).then_some(()))).await?;
         // Otherwise the next process gets the space that RocksDB has allocated in advance.
         for log in read_files(disk.folder("data").as_ref()).into_keys() {
             let file = fs::File::options().write(true).open(log)?;
             file.set_len(file.metadata()?.len())?;
         }
         Poller::DEFAULT.retry(async || apply(&disk)).await?;
-        node.signal("cluster@0", Signal::SIGKILL).await?;
+        node.signal_all(Signal::SIGCONT)?;
         wait_output(&node, &["status"], cause).await?;
         release(&disk)?;
         wait_recovered(&node, seq).await.context(cause)?;

@@ -314,8 +314,8 @@ impl DataDb {
             if !error.as_ref().contains("/OPTIONS-") {
                 return Err(error);
             }
-            // RocksDB copies its file of options, which nothing reads. Changing an option writes a new one. This one
-            // belongs to the default column family, which is empty.
+            // A checkpoint fails if RocksDB's file of options is missing. Changing any option writes that file again.
+            // This option belongs to the default column family, which is empty.
             for value in ["true", "false"] {
                 self.inner.db.set_options(&[("disable_auto_compactions", value)])?;
             }

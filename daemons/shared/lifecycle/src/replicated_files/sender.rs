@@ -94,8 +94,8 @@ impl FileSender {
         Ok(())
     }
 
-    /// Whether a protected file is intact, and still the one of `state`. Otherwise it may have been damaged, and
-    /// repaired since. The caller then keeps its copy.
+    /// False if a protected file is damaged, or was replaced since `state` was read: `state` may then belong to a
+    /// damaged version. The other node keeps its copy.
     fn may_send(&self, name: &str, state: Option<pb::FileState>) -> io::Result<bool> {
         if !self.files.protected.protects(name) {
             return Ok(true);

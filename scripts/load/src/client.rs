@@ -47,7 +47,8 @@ pub(crate) const VERSION: Version = Version::V5;
 impl Client {
     /// Connects as user `index`. The index also selects the gateway, and the source address 127.0.0.x.
     pub(crate) async fn connect(options: &Options, index: usize, web_socket: bool) -> anyhow::Result<Self> {
-        let uid = format!("{}{index}", options.prefix);
+        let user = if options.one_user { index.min(options.light_users) } else { index };
+        let uid = format!("{}{user}", options.prefix);
         let addr = route::gateway_addr(options, index, &uid).await?;
         let socket = TcpSocket::new_v4()?;
         if addr.ip().is_loopback() {
@@ -69,9 +70,9 @@ impl Client {
         let connect = Connect {
             version: VERSION.get(),
             device_flag: DeviceFlag(0),
-            device_id: format!("load-{uid}"),
+            device_id: format!("load-{}{index}", options.prefix),
             uid: uid.clone(),
-            token: String::new(),
+            token: options.token.clone(),
             client_timestamp: 0,
             client_key: key_pair.public_b64(),
         };

@@ -4,11 +4,13 @@
 //! Each run prints one line of JSON. `cargo xtask bench` starts a node, runs this program several times and prints
 //! medians.
 
+mod app;
 mod app_launch;
 mod client;
 mod cpu;
 mod echo;
 mod fanout;
+mod http;
 mod idle;
 mod pauses;
 mod rate;
@@ -43,6 +45,13 @@ enum Command {
     Send(Options),
     /// Like `send`, but the users send at random times and at a fixed total rate, without waiting for responses.
     Rate(Options),
+    /// The traffic of an app. `setup` must run first, with the same `--prefix`, `--connections` and `--token`.
+    App {
+        #[arg(value_enum)]
+        load: app::Load,
+        #[command(flatten)]
+        options: Options,
+    },
     /// PING and PONG only.
     Echo(Options),
     /// One group; one member sends, all others receive.
@@ -75,7 +84,7 @@ struct Options {
     /// TCP addresses of the gateways, separated by commas. The users are spread evenly over them.
     #[arg(long = "addr", value_name = "ADDR", required = true, value_delimiter = ',')]
     addrs: Vec<SocketAddr>,
-    /// For `opening` and `--routed`: addresses of the HTTP APIs, in the order of `--addr`.
+    /// For `app`, `opening` and `--routed`: addresses of the HTTP APIs, in the order of `--addr`.
     #[arg(long = "api", value_name = "ADDR", value_delimiter = ',')]
     api_addrs: Vec<SocketAddr>,
     /// Each user connects to the node that `/route` names.
@@ -114,6 +123,18 @@ struct Options {
     /// For `rate`: number of users who send one message a second instead. The report has their share of successes.
     #[arg(long, default_value_t = 0)]
     light_users: usize,
+    /// All connections except those of the light users belong to one user.
+    #[arg(long)]
+    one_user: bool,
+    /// Token of all users.
+    #[arg(long, default_value = "")]
+    token: String,
+    /// For `app`: address on which webhooks are received.
+    #[arg(long, value_name = "ADDR")]
+    backend: Option<SocketAddr>,
+    /// For `app`: time that the backend takes for each webhook. Unit: ms.
+    #[arg(long, default_value_t = 0)]
+    backend_ms: u64,
     /// For `fanout`: a message is in flight until the members have received it, and not only until its SENDACK.
     #[arg(long)]
     until_delivered: bool,
@@ -197,6 +218,7 @@ fn main() -> anyhow::Result<()> {
         match &cli.command {
             Command::Send(options) => send::run(options).await.map(Some),
             Command::Rate(options) => rate::run(options).await.map(Some),
+            Command::App { load, options } => app::run(*load, options).await,
             Command::Echo(options) => echo::run(options).await.map(Some),
             Command::Fanout(options) => fanout::run(options).await.map(Some),
             Command::Idle(options) => idle::run(options).await.map(|()| None),

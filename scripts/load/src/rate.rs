@@ -37,15 +37,37 @@ struct Phases {
     end: Duration,
 }
 
+/// Chooses the receivers of a run, and can add other requests to it.
+pub(crate) trait Traffic: Send + Sync {
+    /// Channel id for message number `n` of a user.
+    fn next_receiver(&self, options: &Options, index: usize, n: usize) -> String;
+    fn on_recv(&self, _options: &Options, _index: usize, _from_uid: &str) {}
+}
+
+/// Each user writes to one partner.
+struct Pairs;
+
+impl Traffic for Pairs {
+    fn next_receiver(&self, options: &Options, index: usize, _: usize) -> String {
+        format!("{}{}", options.prefix, index ^ 1)
+    }
+}
+
 /// What the users of a run share.
 struct Run {
     options: Options,
+    traffic: Arc<dyn Traffic>,
     start: Instant,
     phases: Phases,
     outcomes: Mutex<Outcomes>,
 }
 
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
+    Ok(run_with(options, Arc::new(Pairs)).await?.0)
+}
+
+/// Also returns the start of the run, to which [`parse_due`] refers.
+pub(crate) async fn run_with(options: &Options, traffic: Arc<dyn Traffic>) -> anyhow::Result<(Report, Instant)> {
     ensure!(options.rate > 0, "--rate is missing");
     ensure!(options.light_users < options.connections, "--light-users must be less than --connections");
     let cpu_share = available_cpu_share();
@@ -59,7 +81,7 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let end = measured.end + recovery;
     let phases = Phases { measured, end };
     let outcomes = Mutex::new(Outcomes::new(phases.measured.clone()));
-    let run = Arc::new(Run { options: options.clone(), start: Instant::now(), phases, outcomes });
+    let run = Arc::new(Run { options: options.clone(), traffic, start: Instant::now(), phases, outcomes });
     let light_run = Arc::clone(&run);
     let light_thread = spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -73,7 +95,7 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     let closed = heavy_closed + light_thread.await??;
     let (counts, mut details) = std::mem::take(&mut *run.outcomes.lock()).summarize(options.normal_rate.is_some());
     details.insert("closed", as_f64(closed as u64));
-    Ok(Report { details, ..Report::new("rate", options.connections, 0, counts, &measurement) })
+    Ok((Report { details, ..Report::new("rate", options.connections, 0, counts, &measurement) }, run.start))
 }
 
 /// Runs users on this thread until the run ends. Returns the number of connections that have failed.
@@ -103,22 +125,27 @@ impl Run {
         let measured = &self.phases.measured;
         let rate = if measured.contains(&previous) { rate } else { normal_rate.unwrap_or(rate) };
         let mean_s = as_f64((connections - light_users) as u64) / f64::from(rate);
-        let due = previous + Duration::from_secs_f64(-(1.0 - fastrand::f64()).ln() * mean_s);
+        let due = previous + random_interval(mean_s);
         // The intervals have no memory, so a new one can begin where the rate changes.
         let rate_change = [measured.start, measured.end].into_iter().find(|time| previous < *time && *time <= due);
         rate_change.map_or(due, |time| self.next_due(time, false))
     }
 }
 
+/// Time between two events of a Poisson process.
+pub(crate) fn random_interval(mean_s: f64) -> Duration {
+    Duration::from_secs_f64(-(1.0 - fastrand::f64()).ln() * mean_s)
+}
+
 /// Returns the time when a received message was due. Its `client_msg_no` begins with it.
-fn parse_due(client_msg_no: &str) -> anyhow::Result<Duration> {
+pub(crate) fn parse_due(client_msg_no: &str) -> anyhow::Result<Duration> {
     let micros = client_msg_no.split('-').next().and_then(|digits| digits.parse().ok());
     micros.map(Duration::from_micros).context("a message of another program")
 }
 
 async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Result<()> {
     let is_light = index < run.options.light_users;
-    let (payload, peer_uid) = (vec![b'x'; run.options.payload], format!("{}{}", run.options.prefix, index ^ 1));
+    let payload = vec![b'x'; run.options.payload];
     let pid = std::process::id();
     let mut due =
         if is_light { LIGHT_USER_INTERVAL.mul_f64(fastrand::f64()) } else { run.next_due(Duration::ZERO, false) };
@@ -127,6 +154,7 @@ async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Re
     loop {
         while due <= run.start.elapsed() && due < run.phases.end {
             let client_msg_no = format!("{}-{pid:x}-{}", due.as_micros(), due_times.len());
+            let peer_uid = run.traffic.next_receiver(&run.options, index, due_times.len());
             due_times.push(due);
             client.queue_send(&peer_uid, ChannelType::PERSON, &client_msg_no, &payload)?;
             run.outcomes.lock().on_send(due, is_light);
@@ -141,7 +169,8 @@ async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Re
                     outcomes.on_sendack(due, run.start.elapsed(), ack.reason.is_success(), is_light);
                 }
                 ServerFrame::Recv(recv) => {
-                    outcomes.on_recv(parse_due(recv.client_msg_no)?, run.start.elapsed());
+                    outcomes.on_recv(parse_due(recv.client_msg_no)?, run.start.elapsed(), is_light);
+                    run.traffic.on_recv(&run.options, index, recv.from_uid);
                     let receipt =
                         Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                     encode::recvack(out, &receipt, VERSION);

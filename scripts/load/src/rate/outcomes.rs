@@ -22,6 +22,8 @@ pub(super) struct Outcomes {
     light_offered: u64,
     light_prompt: u64,
     light_refused: u64,
+    light_latencies_us: Vec<u32>,
+    light_delivery_latencies_us: Vec<u32>,
     /// Of all phases.
     unanswered: u64,
     /// Time when the last message was due that did not succeed promptly.
@@ -54,15 +56,17 @@ impl Outcomes {
         if self.measured.contains(&due) {
             self.light_prompt += u64::from(is_light && is_prompt);
             self.light_refused += u64::from(is_light && !is_success);
+            self.light_latencies_us.extend((is_light && is_success).then(|| latency_us(due, now)));
             self.counts.messages += u64::from(is_success && now <= due + RESPONSE_DEADLINE);
             self.counts.refused += u64::from(!is_success);
             self.counts.latencies_us.extend(is_success.then(|| latency_us(due, now)));
         }
     }
 
-    pub(super) fn on_recv(&mut self, due: Duration, now: Duration) {
+    pub(super) fn on_recv(&mut self, due: Duration, now: Duration, is_light: bool) {
         if self.measured.contains(&due) {
             self.counts.received += 1;
+            self.light_delivery_latencies_us.extend(is_light.then(|| latency_us(due, now)));
             self.delivery_latencies_us.push(latency_us(due, now));
         }
     }
@@ -80,6 +84,12 @@ impl Outcomes {
         if self.light_offered > 0 {
             details.insert("light_share", round_to_3_decimals(as_f64(self.light_prompt) / as_f64(self.light_offered)));
             details.insert("light_refused", as_f64(self.light_refused));
+            self.light_latencies_us.sort_unstable();
+            self.light_delivery_latencies_us.sort_unstable();
+            let delivered = as_f64(self.light_delivery_latencies_us.len() as u64);
+            details.insert("light_p50_ms", percentile(&self.light_latencies_us, 50));
+            details.insert("light_delivery_p50_ms", percentile(&self.light_delivery_latencies_us, 50));
+            details.insert("light_delivered_share", round_to_3_decimals(delivered / as_f64(self.light_offered)));
         }
         if has_recovery && self.unanswered == 0 {
             let recovery = self.last_failure.saturating_sub(self.measured.end);

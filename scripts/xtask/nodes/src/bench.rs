@@ -4,6 +4,7 @@
 //! starts its own node in a new folder. CPU is the time that the scheduler has charged to each process. `cpu_share` is
 //! the share of two cores that two busy threads got before the run.
 
+mod app;
 mod app_launch;
 mod cgroup;
 mod cluster;
@@ -55,6 +56,8 @@ pub(crate) struct Options {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Benchmark {
+    /// The load of an app: 6,000 chats, half of the receivers offline, webhooks, read marks and conversation syncs
+    App(app::AppOptions),
     /// Durable SEND, SENDACK, RECV, RECVACK between pairs
     Send(throughput::SendOptions),
     /// Latency of a single message, and of 64 messages in flight on 64 connections
@@ -79,6 +82,12 @@ enum Benchmark {
     Overload(overload::OverloadOptions),
     /// Latency of personal messages beside a burst in a group of 100,000
     Burst {
+        /// Folder with the programs of another build, to be measured alternately with this build
+        #[arg(long = "against", value_name = "DIR")]
+        baseline: Option<PathBuf>,
+    },
+    /// Latency of 20 users beside one user who sends a message a second on each of 2,000 connections
+    Fairness {
         /// Folder with the programs of another build, to be measured alternately with this build
         #[arg(long = "against", value_name = "DIR")]
         baseline: Option<PathBuf>,
@@ -146,6 +155,7 @@ struct Bench {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     match &options.benchmark {
+        Benchmark::App(app_options) => app_options.check()?,
         Benchmark::Nodes(nodes_options) => nodes_options.check()?,
         Benchmark::Overload(overload_options) => overload_options.check()?,
         _ => {}
@@ -157,12 +167,14 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     };
     let bench = Bench { bin_dir, runs: options.runs, seconds: options.seconds, config: options.config.clone() };
     match &options.benchmark {
+        Benchmark::App(app_options) => bench.app(app_options),
         Benchmark::Send(send_options) => bench.send(send_options),
         Benchmark::Latency => bench.latency(),
         Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
         Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
         Benchmark::Overload(overload_options) => bench.overload(overload_options),
         Benchmark::Burst { baseline } => bench.burst(baseline.as_deref()),
+        Benchmark::Fairness { baseline } => bench.fairness(baseline.as_deref()),
         Benchmark::Fanout(fanout_options) => bench.fanout(fanout_options),
         Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
         Benchmark::Idle => bench.idle(),

@@ -49,8 +49,9 @@ impl Bench {
     /// CPU time for each kind of request, and for one app launch with 200 groups.
     pub(super) fn app_launch(&self, original: Option<&Path>) -> anyhow::Result<()> {
         self.with_node("opening", &self.config, |node| {
-            let original_server =
-                original.map(|program| OriginalServer::start(program, self.data_dir("original"))).transpose()?;
+            let original_server = original
+                .map(|program| OriginalServer::start(program, self.data_dir("original"), "tokenAuthOn: false"))
+                .transpose()?;
             let ours = ("opening", node.address("api")?, node.address("tcp")?, node.pids());
             let theirs = original_server.as_ref().map(|original_server| {
                 ("opening-original", original_server.api.clone(), original_server.tcp.clone(), original_server.pids())

@@ -104,8 +104,19 @@ impl<'a> BenchCluster<'a> {
         size: ClusterSize,
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Self> {
-        let (ClusterSize { nodes: node_count, copies, .. }, started) = (size, Instant::now());
-        let network = Network::new(node_count)?;
+        Self::start_in(Network::new(size.nodes)?, bench, bin_dir, size, interrupted)
+    }
+
+    /// Like [`Self::start`], for a configuration that contains addresses of the network.
+    pub(super) fn start_in(
+        network: Network,
+        bench: &Bench,
+        bin_dir: &'a Path,
+        size: ClusterSize,
+        interrupted: &'a AtomicBool,
+    ) -> anyhow::Result<Self> {
+        let ClusterSize { nodes: node_count, copies, .. } = size;
+        let started = Instant::now();
         let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), network, copies, start_time: Duration::ZERO };
         cluster.check_interrupt()?;
         for number in 1..=node_count {
@@ -184,6 +195,11 @@ impl<'a> BenchCluster<'a> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "wkctl {} on node {}: {stdout}{stderr}", args.join(" "), node.id);
         Ok(stdout)
+    }
+
+    /// The metrics of all nodes, one node after the other.
+    pub(super) fn metrics(&self) -> anyhow::Result<String> {
+        self.nodes.iter().map(|node| self.wkctl_on(node, &["metrics"])).collect()
     }
 
     /// Sets the CPU quota of every node. `None`: no limit. Unit: µs per period.

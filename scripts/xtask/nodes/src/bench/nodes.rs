@@ -383,7 +383,7 @@ fn summarize(name: &str, line: &Value) -> String {
     format!("{name:<28} {}", figures.collect::<Vec<_>>().join(", "))
 }
 
-fn join_addresses(nodes: &[&ClusterNode], port: u16) -> String {
+pub(super) fn join_addresses(nodes: &[&ClusterNode], port: u16) -> String {
     nodes.iter().map(|node| node.address(port)).collect::<Vec<_>>().join(",")
 }
 

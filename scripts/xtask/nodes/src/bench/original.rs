@@ -19,7 +19,7 @@ pub(super) struct OriginalServer {
 }
 
 impl OriginalServer {
-    pub(super) fn start(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
+    pub(super) fn start(program: &Path, dir: PathBuf, extra_config: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         // The listeners are closed at the end of this line, so the ports are free again.
         let ports = [(); 5]
@@ -31,9 +31,9 @@ impl OriginalServer {
         let (file, data) = (dir.join("wk.yaml"), dir.display());
         let config = format!(
             "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
-             httpAddr: {api}\ntokenAuthOn: false\n\
+             httpAddr: {api}\n\
              manager: {{on: true, addr: \"{manager}\"}}\ndemo: {{on: false}}\n\
-             cluster: {{nodeId: 1, addr: \"tcp://{cluster}\", serverAddr: \"{cluster}\"}}\n"
+             cluster: {{nodeId: 1, addr: \"tcp://{cluster}\", serverAddr: \"{cluster}\"}}\n{extra_config}"
         );
         fs::write(&file, config)?;
         let log = File::create(dir.join("output.log"))?;

@@ -16,7 +16,7 @@ use super::cluster::{BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, che
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::nodes::measure_load;
-use super::report::{Series, round};
+use super::report::{Series, as_f64, round};
 
 const CONNECTIONS: usize = 4_000;
 /// Users who send one message a second, beside the others.
@@ -25,6 +25,8 @@ const LIGHT_USERS: &str = "20";
 const CAPACITY_SECONDS: &str = "8";
 /// Load before and after the measured time, as a share of the capacity.
 const NORMAL_LOAD: f64 = 0.25;
+/// During overload, admission control allows as many messages in flight as the nodes store in this time. Unit: s.
+const ADMISSION_WINDOW_S: f64 = 0.25;
 const BURST_MEMBERS: usize = 100_000;
 const BURST_MESSAGES: u64 = 20_000;
 
@@ -89,6 +91,17 @@ impl Bench {
         .map(drop)
     }
 
+    /// Latency of light users beside one user with many connections, each of which gets a copy of all their messages.
+    pub(super) fn fairness(&self, baseline: Option<&Path>) -> anyhow::Result<()> {
+        let extra_args = &["--one-user", "--light-users", LIGHT_USERS];
+        let workload = Workload { subcommand: "rate", connections: 2_020, rate: 2_000, extra_args, ..Workload::SEND };
+        self.run_in_turns("fairness", baseline, |bin_dir| {
+            let start = |dir: &Path| BenchNode::start(bin_dir, dir, &self.config);
+            self.with_custom_node("fairness", |node| self.run_load(node, &workload, "user"), start)
+        })
+        .map(drop)
+    }
+
     /// Measures the capacity of this build with a closed loop, and then offers multiples of it to new clusters.
     pub(super) fn overload(&self, options: &OverloadOptions) -> anyhow::Result<()> {
         let interrupted = interrupt_flag()?;
@@ -104,11 +117,17 @@ impl Bench {
             progress.finish_and_clear();
             line
         };
-        let mut capacities = Series::new("overload-capacity");
-        for _ in 0..self.runs {
-            capacities.add(measure(&self.bin_dir, "send", &["--seconds", CAPACITY_SECONDS])?)?;
-        }
-        let capacity = capacities.finish()?["rate_per_s"].as_f64().context("no capacity")?;
+        let measure_capacity = |name: &str, in_flight: f64| {
+            let per_sender = (in_flight / as_f64(CONNECTIONS as u64)).ceil();
+            let senders = (in_flight / per_sender).ceil().to_string();
+            let args = ["--seconds", CAPACITY_SECONDS, "--senders", &senders, "--in-flight", &per_sender.to_string()];
+            let mut series = Series::new(name);
+            (0..self.runs).try_for_each(|_| series.add(measure(&self.bin_dir, "send", &args)?))?;
+            series.finish()?["rate_per_s"].as_f64().context("no capacity")
+        };
+        let capacity = measure_capacity("overload-capacity", as_f64(CONNECTIONS as u64))?;
+        // Fewer messages in flight make smaller batches, so this is the capacity that shedding can reach.
+        let window_capacity = measure_capacity("overload-window-capacity", capacity * ADMISSION_WINDOW_S)?;
         let rate = |multiple: f64| (capacity * multiple).ceil().to_string();
         let mut points = Vec::new();
         for multiple in &options.multiples {
@@ -121,6 +140,8 @@ impl Bench {
                 |bin_dir| {
                     let mut line = measure(bin_dir, "rate", &args)?;
                     line["multiple"] = json!(round(line["rate_per_s"].as_f64().unwrap_or(0.0) / capacity));
+                    line["window_multiple"] =
+                        json!(round(line["rate_per_s"].as_f64().unwrap_or(0.0) / window_capacity));
                     Ok(line)
                 },
             )?);

@@ -98,7 +98,7 @@ impl Bench {
                 measure(&node.address("api")?, &node.address("tcp")?, &node.pids(), 0)
             })?)?;
             if let Some((program, series)) = &mut original {
-                let server = OriginalServer::start(program, self.data_dir("original"))?;
+                let server = OriginalServer::start(program, self.data_dir("original"), "tokenAuthOn: false")?;
                 // The original sometimes closes a connection during its login.
                 series.add(measure(&server.api, &server.tcp, &server.pids(), 3)?)?;
             }

@@ -1,0 +1,54 @@
+//! Sends the requests of a queue over a pool of connections.
+
+use std::cell::RefCell;
+
+use futures_util::future::try_join_all;
+use serde_json::Value;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::Instant;
+
+use crate::Options;
+use crate::http::ApiClient;
+use crate::report::RunCounts;
+
+#[derive(Debug)]
+pub(super) struct Request {
+    path: &'static str,
+    body: String,
+}
+
+impl Request {
+    pub(super) fn new(path: &'static str, body: &Value) -> Self {
+        Self { path, body: body.to_string() }
+    }
+}
+
+pub(super) async fn post_all(options: &Options, connections: usize, all: Vec<Request>) -> anyhow::Result<RunCounts> {
+    let (request_tx, request_rx) = mpsc::channel(all.len().max(1));
+    all.into_iter().try_for_each(move |request| request_tx.try_send(request))?;
+    post_queued(options, connections, request_rx).await
+}
+
+/// Returns when the queue is closed and empty.
+pub(super) async fn post_queued(
+    options: &Options,
+    connections: usize,
+    queue: mpsc::Receiver<Request>,
+) -> anyhow::Result<RunCounts> {
+    let queue = &Mutex::new(queue);
+    let counts = &RefCell::new(RunCounts::default());
+    let run_connection = |index| async move {
+        let mut api = ApiClient::connect(options, index).await?;
+        loop {
+            let Some(request) = queue.lock().await.recv().await else { return anyhow::Ok(()) };
+            let start = Instant::now();
+            let is_ok = api.post(request.path, &request.body).await?;
+            let mut counts = counts.borrow_mut();
+            counts.messages += u64::from(is_ok);
+            counts.refused += u64::from(!is_ok);
+            counts.latencies_us.push(u32::try_from(start.elapsed().as_micros()).unwrap_or(u32::MAX));
+        }
+    };
+    try_join_all((0..connections).map(run_connection)).await?;
+    Ok(counts.take())
+}

@@ -1,0 +1,226 @@
+//! `bench app`: the load of an app at a fixed rate. Each run has new servers.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use wk_testkit::network::Network;
+use xtask::steps::{print_status, spinner};
+
+use super::Bench;
+use super::cluster::{
+    API_PORT, BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, TCP_PORT, check_sizes, interrupt_flag,
+};
+use super::http::HttpClient;
+use super::node::BenchNode;
+use super::nodes::join_addresses;
+use super::original::OriginalServer;
+use super::procfs::Pids;
+use super::report::{Series, round};
+use super::startup::sleep;
+
+const MARKS_IN_FLIGHT: &str = "200";
+/// Time in which the servers finish their background work, and renew their cached metrics.
+const SETTLE_TIME: Duration = Duration::from_millis(1_500);
+/// Figures for each message or request: their names, and the series that are summed for them.
+const COUNTERS: [(&str, &str, &str); 4] = [
+    ("metadata_entries", "wk_cluster_slot_apply_entries_total", ""),
+    ("barrier_requests", "wk_cluster_barrier_requests_total", ""),
+    ("journal_reads", "wk_cluster_requests_total", "\"journal\""),
+    ("cluster_requests", "wk_cluster_requests_total", ""),
+];
+const SUMMARY_KEYS: [&str; 6] =
+    ["rate_per_s", "server_cpu_us", "p99_ms", "delivery_p99_ms", "push_p99_ms", "push_missing"];
+
+#[derive(Debug, Clone, Args)]
+pub(super) struct AppOptions {
+    /// Sizes of the clusters: 1, or 3 to 9. Several nodes need root
+    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = clap::value_parser!(u8).range(1..=9))]
+    nodes: Vec<u8>,
+    /// Keep the messages of each shard on three nodes, instead of all
+    #[arg(long)]
+    three_copies: bool,
+    /// What to measure
+    #[arg(long, value_enum, default_value_t = Load::Mix)]
+    load: Load,
+    /// Messages or syncs a second, on all nodes together
+    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    rate: u32,
+    /// Time that the backend takes for each webhook. Unit: ms
+    #[arg(long, default_value_t = 0)]
+    backend_ms: u64,
+    /// Further keys of the section `webhook`, such as 'batch: true, concurrency: 400'
+    #[arg(long, default_value = "", value_name = "KEYS")]
+    webhook: String,
+    /// Folder with the programs of another build, to be measured alternately with this build
+    #[arg(long = "against", value_name = "DIR")]
+    baseline: Option<PathBuf>,
+    /// Program of the original server, to be measured alternately with a single node of this build
+    #[arg(long, value_name = "FILE")]
+    original: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Load {
+    /// Messages with both webhooks, a read mark for every 4 and a conversation sync for every 10
+    Mix,
+    /// Only read marks, 200 in flight
+    Marks,
+    /// Only conversation syncs
+    Syncs,
+}
+
+impl Load {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+enum Programs<'a> {
+    Build(&'a Path),
+    Original(&'a Path),
+}
+
+/// Running servers. The addresses of several nodes are separated by commas.
+struct Target<'a> {
+    tcp: String,
+    api: String,
+    pids: Pids,
+    read_metrics: &'a dyn Fn() -> anyhow::Result<String>,
+}
+
+impl AppOptions {
+    /// Fails if the benchmark cannot run.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        ensure!(self.original.is_none() || self.nodes.contains(&1), "--original is compared with --nodes 1");
+        if self.nodes == [1] { Ok(()) } else { check_sizes(&self.nodes) }
+    }
+}
+
+impl Bench {
+    pub(super) fn app(&self, options: &AppOptions) -> anyhow::Result<()> {
+        let interrupted = interrupt_flag()?;
+        let mut summary = Vec::new();
+        for &nodes in &options.nodes {
+            let series = |suffix| Series::new(&format!("app-{}-{nodes}{suffix}", options.load.name()));
+            let mut turns = vec![(Programs::Build(&self.bin_dir), series(""))];
+            turns.extend(options.baseline.as_deref().map(|dir| (Programs::Build(dir), series("-against"))));
+            let original = options.original.as_deref().filter(|_| nodes == 1);
+            turns.extend(original.map(|program| (Programs::Original(program), series("-original"))));
+            for _ in 0..self.runs {
+                for (programs, series) in &mut turns {
+                    ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
+                    series.add(self.run_app(options, programs, nodes, &interrupted)?)?;
+                }
+            }
+            for (_, series) in turns {
+                let medians = series.finish()?;
+                let figures = SUMMARY_KEYS.iter().filter_map(|key| Some(format!("{key} {}", medians.get(key)?)));
+                let name = medians["bench"].as_str().unwrap_or_default();
+                summary.push(format!("{name:<22} {}", figures.collect::<Vec<_>>().join(", ")));
+            }
+        }
+        print_status(&summary.join("\n"));
+        Ok(())
+    }
+
+    /// Starts the servers, and measures them once.
+    fn run_app(
+        &self,
+        options: &AppOptions,
+        programs: &Programs<'_>,
+        nodes: u8,
+        interrupted: &AtomicBool,
+    ) -> anyhow::Result<Value> {
+        let network = (nodes > 1).then(|| Network::new(nodes)).transpose()?;
+        let host_ip = network.as_ref().map_or(Ipv4Addr::LOCALHOST, Network::host_ip);
+        let backend = TcpListener::bind((host_ip, 0))?.local_addr()?;
+        let config = format!(
+            "tokenAuthOn: true\n\
+             webhook: {{httpAddr: 'http://{backend}/', focusEvents: [msg.notify, msg.offline], {}}}\n{}",
+            options.webhook, self.config
+        );
+        let measure = |target: Target<'_>| self.measure_app(options, &target, backend, nodes);
+        match (programs, network) {
+            (Programs::Original(program), _) => {
+                let server = OriginalServer::start(program, self.data_dir("original"), &config)?;
+                let mut api = HttpClient::connect(&server.api)?;
+                // Its groups elect their leaders after it has begun to listen.
+                let token = |n| json!({"uid": format!("probe{n}"), "token": "t"});
+                (0..256).try_for_each(|n| api.post_with_retry("/user/token", &token(n)))?;
+                let read_metrics = &|| Ok(String::new());
+                measure(Target { tcp: server.tcp.clone(), api: server.api.clone(), pids: server.pids(), read_metrics })
+            }
+            (Programs::Build(bin_dir), None) => {
+                let measure_node = |node: &BenchNode| {
+                    let read_metrics = &|| Ok(String::from_utf8(node.wkctl().arg("metrics").output()?.stdout)?);
+                    let pids = node.pids();
+                    measure(Target { tcp: node.address("tcp")?, api: node.address("api")?, pids, read_metrics })
+                };
+                self.with_custom_node("app", measure_node, |dir| BenchNode::start(bin_dir, dir, &config))
+            }
+            (Programs::Build(bin_dir), Some(network)) => {
+                let copies = if options.three_copies { 3 } else { nodes };
+                let size = ClusterSize { nodes, copies, shards: DEFAULT_SHARDS };
+                let bench = Self { bin_dir: self.bin_dir.clone(), config, ..*self };
+                let progress = spinner(&format!("start {nodes} nodes"));
+                let cluster = BenchCluster::start_in(network, &bench, bin_dir, size, interrupted)?;
+                progress.finish_and_clear();
+                let members: Vec<&ClusterNode> = cluster.nodes.iter().collect();
+                measure(Target {
+                    tcp: join_addresses(&members, TCP_PORT),
+                    api: join_addresses(&members, API_PORT),
+                    pids: cluster.nodes.iter().flat_map(ClusterNode::pids).collect(),
+                    read_metrics: &|| cluster.metrics(),
+                })
+            }
+        }
+    }
+
+    fn measure_app(
+        &self,
+        options: &AppOptions,
+        target: &Target<'_>,
+        backend: SocketAddr,
+        nodes: u8,
+    ) -> anyhow::Result<Value> {
+        let run_load = |load: &str| {
+            let progress = spinner(&format!("wk-load app {load}"));
+            let mut command = Command::new(self.bin_dir.join("wk-load"));
+            command.args(["app", load, "--addr", &target.tcp, "--api", &target.api, "--prefix", "partner0x"]);
+            command.args(["--token", "benchmark", "--login-retries", "3", "--in-flight", MARKS_IN_FLIGHT]);
+            command.args(["--backend", &backend.to_string(), "--backend-ms", &options.backend_ms.to_string()]);
+            command.args(["--rate", &options.rate.to_string(), "--seconds", &self.seconds.to_string()]);
+            command.args(target.pids.iter().map(|(name, pid)| format!("--pid={name}={pid}")));
+            let output = command.stderr(Stdio::inherit()).output().context("run wk-load")?;
+            sleep(SETTLE_TIME);
+            progress.finish_and_clear();
+            ensure!(output.status.success(), "wk-load ended with {}", output.status);
+            Ok(output.stdout)
+        };
+        run_load("setup")?;
+        let before = (target.read_metrics)()?;
+        let report = run_load(&options.load.name())?;
+        let after = (target.read_metrics)()?;
+        let mut line: Value = serde_json::from_slice(&report).context("read the report of wk-load")?;
+        let total = line["total"].as_f64().filter(|total| *total > 0.0).context("nothing was completed")?;
+        for (key, name, label) in COUNTERS.into_iter().filter(|_| !after.is_empty()) {
+            // Every node applies each entry.
+            let copies = if key == "metadata_entries" { f64::from(nodes) } else { 1.0 };
+            let count = sum_series(&after, name, label) - sum_series(&before, name, label);
+            line[key] = json!(round(count / copies / total));
+        }
+        Ok(line)
+    }
+}
+
+/// Sum of the series of a metric whose labels contain `label`.
+fn sum_series(metrics: &str, name: &str, label: &str) -> f64 {
+    let samples = metrics.lines().filter(|line| line.starts_with(name) && line.contains(label));
+    samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+}

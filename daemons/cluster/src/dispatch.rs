@@ -4,6 +4,7 @@ pub mod data;
 mod edit;
 mod gather;
 mod import;
+mod mark_queue;
 mod outdated;
 mod propose;
 mod reads;
@@ -12,5 +13,6 @@ mod stream;
 mod text_search;
 
 pub use data::Dispatcher;
+pub use mark_queue::MarkQueue;
 pub use stream::DataService;
 pub use text_search::TextSearchPool;

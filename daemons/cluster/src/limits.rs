@@ -20,6 +20,11 @@ pub const ENTRY_MESSAGES_TARGET: usize = 256;
 /// Maximum number of entries in flight for one channel group. While the first is synced, the next one collects
 /// messages.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
+/// Maximum number of read marks in one log entry.
+pub const MARKS_PER_ENTRY_MAX: usize = 512;
+const _: () = assert!(MARKS_PER_ENTRY_MAX <= wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX);
+/// Maximum number of read marks that wait for one slot group. Further ones are refused with OVERLOADED.
+pub const QUEUED_MARKS_MAX: usize = 8 * MARKS_PER_ENTRY_MAX;
 /// Maximum number of messages that wait for one channel group. Further ones are refused with OVERLOADED. Source:
 /// `docs/internals/replication.md` §3.
 pub const QUEUE_MESSAGES_MAX: usize = 4_096;

@@ -23,7 +23,7 @@ use wk_store::DataDb;
 use wk_types::Bucket;
 use wk_types::features::LEVEL_RETENTION;
 
-use super::{TextSearchPool, reads};
+use super::{MarkQueue, TextSearchPool, reads};
 use crate::fault::RequestFault;
 use crate::groups::Shards;
 use crate::groups::append::Appender;
@@ -41,6 +41,8 @@ use crate::routing::{Barrier, Forwarder};
 pub struct Dispatcher {
     pub shards: Shards,
     pub appender: Appender,
+    /// Read marks that wait for a log entry, by shard.
+    pub mark_queues: Vec<parking_lot::Mutex<MarkQueue<(pb::Command, PendingResponse)>>>,
     pub id_service: IdService,
     /// Threads for long reads.
     pub read_pool: ReadPool,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | about one channel; the journal of one shard | not at all |
 //! | lookups, newest messages of many channels | by item; the responses are put back in order |
-//! | conversations | this node reads them, and the nodes with their channels say which have new messages |
+//! | conversations | this node reads them, and the nodes with their channels return the new messages |
 //! | lists of channels, searches | a page from each node; the merged page ends where the first incomplete one ends |
 //!
 //! While a home is not available, the read is repeated for 10 s.
@@ -121,21 +121,21 @@ impl Dispatcher {
         by_host
     }
 
-    /// Reads the conversations here, and asks the nodes with their channels which of them have new messages.
+    /// Reads the conversations here, and asks the nodes with their channels for the new messages.
     async fn gather_conversations(
         self: &Arc<Self>,
         barrier: &Barrier,
         request: pb::ConversationSyncRequest,
         deadline: Instant,
     ) -> Outcome {
-        barrier.pass(&ReadSet::with_all_metadata(self.shards.shard_count(), Vec::new()), BARRIER_TIMEOUT).await?;
+        self.pass_sync_barrier(barrier, &request, Vec::new()).await?;
         let db = self.shards.db().clone();
         let candidates = match SyncCandidates::find(&db.memory_only(), &request, INLINE_ROWS_MAX) {
             Ok(candidates) => candidates,
             Err(_) => self.slow_read_pool.read(move || SyncCandidates::find(&db, &request, u32::MAX)).await?,
         };
         match self.read_everywhere(Op::Changed(candidates.to_request()), deadline).await? {
-            ReplyResult::Changed(changed) => candidates.to_reply(&changed).map(ReplyResult::ConversationSync),
+            ReplyResult::Changed(changed) => candidates.to_reply(changed).map(ReplyResult::ConversationSync),
             _ => Err(Refusal::mismatched_reply()),
         }
     }

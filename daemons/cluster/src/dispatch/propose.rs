@@ -1,4 +1,4 @@
-//! Changes of metadata. Each shard that a request changes gets one log entry.
+//! Changes of metadata. Each shard that a request changes gets one log entry, which read marks share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::metadata::command::{
     SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
-    is_account_write,
+    is_account_write, is_read_mark,
 };
 use wk_cluster_state::metadata::read::unacked_command_syncs;
 use wk_proto::cluster::v1 as pb;
@@ -18,6 +18,7 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_raft::{AppliedProposal, ProposeError};
 
 use super::Dispatcher;
+use super::mark_queue::PushOutcome;
 use crate::metrics::RefusalReason;
 use crate::response::PendingResponse;
 
@@ -70,34 +71,74 @@ impl Dispatcher {
             }
             checked => checked,
         };
-        let (first_shard, by_shard) = match self.split_by_shard(request).and_then(|split| writable.map(|()| split)) {
+        let is_single_mark = matches!(request.commands.as_slice(), [command] if is_read_mark(command));
+        let (first_shard, mut by_shard) = match self.split_by_shard(request).and_then(|split| writable.map(|()| split))
+        {
             Ok(split) => split,
             Err(refusal) => {
                 self.metrics.count_refusal(RefusalReason::Invalid);
                 return responder.refuse(&refusal);
             }
         };
-        let now_ms = unix_ms();
+        if is_single_mark && let Some(mark) = by_shard.get_mut(&first_shard).and_then(Vec::pop) {
+            return self.queue_mark(first_shard, mark, responder);
+        }
         let state = State { remaining: by_shard.len(), outcome: Ok(0), responder: Some(responder) };
         let pending_request = Arc::new(PendingRequest { state: Mutex::new(state) });
         for (shard, commands) in by_shard {
-            let Some(group) = self.shards.shard_group(slot_group_id(shard)) else {
-                pending_request.on_group_done(false, Err(Refusal::not_ready("slot group is not open")));
-                continue;
-            };
-            let command = SlotCommand { now_ms, request: pb::ProposeRequest { commands } }.encode();
-            let this = Arc::clone(self);
             let pending_request = Arc::clone(&pending_request);
-            let started = Instant::now();
-            let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
-                this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
-                let applied = outcome
-                    .map_err(Refusal::from)
-                    .and_then(|proposal| decode_response(&proposal.response).map(|_| proposal.index));
-                pending_request.on_group_done(shard == first_shard, applied);
+            self.propose_entry(shard, commands, move |index| {
+                pending_request.on_group_done(shard == first_shard, index)
             });
-            group.propose_with(command, callback);
         }
+    }
+
+    fn queue_mark(self: &Arc<Self>, shard: u16, mark: pb::Command, responder: PendingResponse) {
+        let outcome = self.mark_queues[usize::from(shard)].lock().push((mark, responder));
+        match outcome {
+            PushOutcome::Propose(mark) => self.propose_marks(shard, vec![mark]),
+            PushOutcome::Queued => {}
+            PushOutcome::Full((_, responder)) => {
+                self.metrics.count_refusal(RefusalReason::QueueFull);
+                responder.refuse(&Refusal::overloaded("too many read marks wait"));
+            }
+        }
+    }
+
+    /// Proposes these marks, and afterwards those that have arrived meanwhile.
+    fn propose_marks(self: &Arc<Self>, shard: u16, marks: Vec<(pb::Command, PendingResponse)>) {
+        let (commands, responders): (Vec<_>, Vec<_>) = marks.into_iter().unzip();
+        let this = Arc::clone(self);
+        self.propose_entry(shard, commands, move |outcome| {
+            for responder in responders {
+                responder.finish(outcome.clone().map(|index| ReplyResult::Propose(pb::ProposeReply { index })));
+            }
+            let next = this.mark_queues[usize::from(shard)].lock().next_entry();
+            if let Some(marks) = next {
+                this.propose_marks(shard, marks);
+            }
+        });
+    }
+
+    /// Calls `on_done` once, with the index of the applied entry or with the refusal.
+    fn propose_entry(
+        self: &Arc<Self>,
+        shard: u16,
+        commands: Vec<pb::Command>,
+        on_done: impl FnOnce(Result<u64, Refusal>) + Send + 'static,
+    ) {
+        let Some(group) = self.shards.shard_group(slot_group_id(shard)) else {
+            return on_done(Err(Refusal::not_ready("slot group is not open")));
+        };
+        let command = SlotCommand { now_ms: unix_ms(), request: pb::ProposeRequest { commands } }.encode();
+        let this = Arc::clone(self);
+        let started = Instant::now();
+        let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
+            this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
+            let to_index = |proposal: AppliedProposal| decode_response(&proposal.response).map(|_| proposal.index);
+            on_done(outcome.map_err(Refusal::from).and_then(to_index));
+        });
+        group.propose_with(command, callback);
     }
 
     /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at

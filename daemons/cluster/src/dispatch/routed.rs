@@ -11,6 +11,7 @@ use wk_base::clock::unix_ms;
 use wk_cluster_peer::ForwardHandler;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
+use wk_cluster_state::metadata::conversation_sync::is_reused_uid;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
@@ -64,8 +65,17 @@ impl Dispatcher {
                 if groups.is_empty() {
                     return self.execute(op, responder, is_backlogged);
                 }
-                let read = LocalRead { op, groups, scope: None, is_backlogged };
-                async move { this.read_after_barrier(&barrier, read, responder).await }.boxed()
+                async move {
+                    let Op::ConversationSync(request) = &op else {
+                        let read = LocalRead { op, groups, scope: None, is_backlogged };
+                        return this.read_after_barrier(&barrier, read, responder).await;
+                    };
+                    match this.pass_sync_barrier(&barrier, request, read_set.messages).await {
+                        Ok(()) => this.execute_to_end(op, responder, is_backlogged).await,
+                        Err(refusal) => responder.refuse(&refusal),
+                    }
+                }
+                .boxed()
             }
             Route::Journal(_) => async move { responder.finish(this.gather(&barrier, op).await) }.boxed(),
             Route::Claim(shards) => this.claim_as_leader(shards, op, responder).boxed(),
@@ -73,6 +83,21 @@ impl Dispatcher {
             Route::Split => async move { responder.finish(this.run_parts(&barrier, op).await) }.boxed(),
         };
         Some(work)
+    }
+
+    /// Waits for the metadata that a conversation sync reads, and for the messages of these shards.
+    pub(super) async fn pass_sync_barrier(
+        &self,
+        barrier: &Barrier,
+        request: &pb::ConversationSyncRequest,
+        messages: Vec<u16>,
+    ) -> Result<(), Refusal> {
+        let shard_count = self.shards.shard_count();
+        barrier.pass(&ReadSet::with_user(shard_count, &request.uid, messages), BARRIER_TIMEOUT).await?;
+        if is_reused_uid(self.shards.db(), request)? {
+            barrier.pass(&ReadSet::with_all_metadata(shard_count, Vec::new()), BARRIER_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Whether a read covers only the shards that have a quorum.

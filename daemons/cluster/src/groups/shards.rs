@@ -228,6 +228,7 @@ impl Shards {
         let placement = GroupPlacement { group: slot_group_id(shard), shard, shard_count: self.shard_count() };
         let machine = MetadataStateMachine::new(placement, context.db.clone(), context.metrics.slot_apply.clone());
         let group = open_group(context, placement.group, Box::new(machine)).await?;
+        group.delay_commit_notices();
         if let Some(cell) = self.inner.slot_groups.get(usize::from(shard)) {
             // The result is ignored: a group can only be opened once, so a second attempt has failed above.
             drop(cell.set(group));

@@ -42,6 +42,11 @@ impl ReadSet {
         Self { metadata: (0..shard_count).collect(), messages }
     }
 
+    /// The metadata of one user, and the messages of some shards.
+    pub fn with_user(shard_count: u16, uid: &str, messages: Vec<u16>) -> Self {
+        Self { metadata: vec![shard_of(uid, shard_count)], messages }
+    }
+
     /// Both groups of these shards.
     pub fn both(shards: Vec<u16>) -> Self {
         Self { metadata: shards.clone(), messages: shards }
@@ -169,9 +174,16 @@ impl Route {
             Op::PendingUpdates(request) => metadata(sorted(request.buckets.iter().copied().map(shard_at))),
             Op::Newest(request) if request.table() == pb::Table::Unspecified => messages(all()),
             Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::DeadLetters(_) => metadata(all()),
+            // The most that a sync can read. Its barrier usually covers less metadata.
             Op::ConversationSync(_) => with_all_metadata(all()),
             Op::Readers(request) => with_all_metadata(vec![shard(&request.channel)]),
-            Op::Current(request) => with_all_metadata(sorted(request.messages.iter().map(|copy| shard(&copy.channel)))),
+            Op::Current(request) => {
+                let receivers = request.messages.iter().flat_map(|copy| &copy.receivers);
+                Self::Read(ReadSet {
+                    metadata: sorted(receivers.map(|uid| shard_of(uid, shard_count))),
+                    messages: sorted(request.messages.iter().map(|copy| shard(&copy.channel))),
+                })
+            }
             Op::Channels(request) if request.last_bucket.is_none() && !request.claimed => {
                 Self::Read(ReadSet::both(vec![shard_at(request.bucket)]))
             }

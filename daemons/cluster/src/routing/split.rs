@@ -4,7 +4,7 @@
 
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::limits::RESPONSE_BYTES_MAX;
-use wk_cluster_state::metadata::conversation_sync::{decode_activities, encode_activities};
+use wk_cluster_state::metadata::conversation_sync::{decode_changes, encode_changes};
 use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -55,7 +55,9 @@ pub fn restrict(op: &Op, shard_count: u16, shards: &[u16]) -> Op {
         Op::Changed(request) => Op::Changed(pb::ChangedRequest {
             keys: select(&request.keys, &mask),
             after_seqs: select(&request.after_seqs, &mask),
-            since_ms: request.since_ms,
+            heads: select(&request.heads, &mask),
+            uid: request.uid.clone(),
+            ..*request
         }),
         _ => op.clone(),
     }
@@ -101,8 +103,8 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
             })
         }
         Op::Changed(_) => {
-            let items = replies!(parts, Changed).map(|(shards, reply)| (shards, decode_activities(&reply)));
-            ReplyResult::Changed(encode_activities(&interleave(&item_shards, items, |_| 0)))
+            let items = replies!(parts, Changed).map(|(shards, reply)| (shards, decode_changes(reply)));
+            ReplyResult::Changed(encode_changes(interleave(&item_shards, items, |_| 0)))
         }
         Op::LoadCursors(_) => {
             let mut merged = pb::LoadCursorsReply { applied: vec![0; shard_count.into()], ..Default::default() };

@@ -341,13 +341,18 @@ proptest! {
     }
 }
 
-/// A node that lacks the channels finds the same entries, without their messages.
+/// A node that lacks the channels finds the same entries. Nodes of 0.5 give it no messages.
 fn assert_remote_sync_agrees(db: &DataDb, cache: &LastSeqCache, request: &pb::ConversationSyncRequest) {
     let mut entries = sync_conversations(db, cache, request, u32::MAX).expect("rows are read").entries;
-    entries.iter_mut().for_each(|entry| entry.recent = None);
     let candidates = SyncCandidates::find(db, request, u32::MAX).expect("rows are read");
     let changed = find_changed(db, cache, &candidates.to_request(), u32::MAX).expect("channels are read");
-    assert_eq!(candidates.to_reply(&changed).expect("a reply").entries, entries, "{request:?}");
+    // With more chats than a page has, it cannot know in advance that the changed ones fit on it.
+    if request.since_ms == 0 || !candidates.to_request().heads.is_empty() {
+        assert_eq!(candidates.to_reply(changed.clone()).expect("a reply").entries, entries, "{request:?}");
+    }
+    entries.iter_mut().for_each(|entry| entry.recent = None);
+    let without_messages = pb::ChangedReply { recents: Vec::new(), ..changed };
+    assert_eq!(candidates.to_reply(without_messages).expect("a reply").entries, entries, "{request:?}");
 }
 
 fn run_sync(fixture: &Fixture, request: &pb::ConversationSyncRequest) -> pb::ConversationSyncReply {

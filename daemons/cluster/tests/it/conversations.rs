@@ -229,3 +229,30 @@ async fn recent_messages_stop_at_response_size_limit() {
     assert_eq!(responses.iter().map(|recent| recent.head.unwrap().last_sent_seq).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
     node.close().await;
 }
+
+#[tokio::test]
+async fn concurrent_read_marks_share_entries_and_an_invalid_one_fails_alone() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    let mut request_ids = Vec::new();
+    for number in 0..200 {
+        let mut mark = conversation_change("ann", &format!("g{number}"), pb::MergeMode::Change);
+        mark.read = Some(7);
+        mark.channel.take_if(|_| number == 100);
+        let request = pb::ProposeRequest { commands: vec![conversation_command(mark)] };
+        request_ids.push(client.send(Op::Propose(request)).await);
+    }
+    let mut entries = std::collections::BTreeSet::new();
+    for _ in &request_ids {
+        let reply = client.next_reply().await.unwrap();
+        if let Some(ReplyResult::Propose(applied)) = reply.result {
+            entries.insert(applied.index);
+        } else {
+            assert_eq!(reply.id, request_ids[100], "{reply:?}");
+        }
+    }
+    assert!(entries.len() < 199, "each mark has its own entry");
+    let (rows, _) = conversations(&mut client, "ann", None, 500).await;
+    assert_eq!(rows.into_iter().map(|(_, [read, ..])| read).collect::<Vec<_>>(), [7; 199]);
+}

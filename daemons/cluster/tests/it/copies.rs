@@ -63,7 +63,14 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
     let sync = |page_size, last_seq: usize| {
         let last_msg_seqs = all().map(|channel| format!("{}:2:{last_seq}|", channel.id)).collect();
         let (uid, kinds) = ("bob".to_owned(), pb::Kinds::Chat.into());
-        Op::ConversationSync(pb::ConversationSyncRequest { uid, kinds, page_size, last_msg_seqs, ..Default::default() })
+        Op::ConversationSync(pb::ConversationSyncRequest {
+            uid,
+            kinds,
+            page_size,
+            last_msg_seqs,
+            message_limit: 2,
+            ..Default::default()
+        })
     };
     let channels = pb::ChannelsRequest { last_bucket: Some(1023), limit: 3, ..Default::default() };
     let search = pb::SearchRequest { limit: 7, ..Default::default() };
@@ -127,10 +134,6 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
             reply.sort_keys.clear();
             let page = Some(pb::AgePage { cursor: reply.next_cursor, ..request.page.unwrap_or_default() });
             reply.more.then_some(Op::Newest(pb::NewestRequest { page, ..request }))
-        }
-        (_, ReplyResult::ConversationSync(reply)) => {
-            reply.entries.iter_mut().for_each(|entry| entry.recent = None);
-            None
         }
         // Changes of the members add entries to the logs.
         (_, ReplyResult::LoadCursors(reply)) => {

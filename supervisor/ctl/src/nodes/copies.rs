@@ -43,10 +43,19 @@ pub(super) fn to_json(reply: &NodesReply) -> Value {
     json!({ "copies": (reply.replication_factor > 0).then_some(reply.replication_factor), "shards_moving": reply.shards_moving })
 }
 
+/// From five nodes on, a cluster stores more messages only if it keeps fewer copies.
+pub(super) fn should_limit(reply: &NodesReply) -> bool {
+    reply.replication_factor == 0 && reply.nodes.len() >= 5
+}
+
 /// Describes the setting, and whether replicas are moving.
 pub(super) fn describe(reply: &NodesReply) -> String {
     let setting = describe_setting(reply.replication_factor, Some(reply.nodes.len()));
     match reply.shards_moving {
+        0 if should_limit(reply) => format!(
+            "{setting}\nWith `wkctl nodes copies 3`, the cluster stores more messages, but only one node may fail at a \
+             time."
+        ),
         0 if reply.replication_factor == 0 => setting,
         0 => format!("{setting} All replicas are in place."),
         1 => format!("{setting} The replicas of 1 shard are moving."),
@@ -113,7 +122,10 @@ mod tests {
 
     #[test]
     fn description_has_setting_and_progress() {
-        assert_eq!(describe(&five_nodes(0, 0)), "Copies: all. Every node keeps all messages.");
+        let mut all_copies = five_nodes(0, 0);
+        assert!(describe(&all_copies).contains("With `wkctl nodes copies 3`"));
+        all_copies.nodes.pop();
+        assert_eq!(describe(&all_copies), "Copies: all. Every node keeps all messages.");
         assert!(describe(&five_nodes(3, 0)).ends_with("kept on 3 nodes. All replicas are in place."));
         assert!(describe(&five_nodes(0, 4)).ends_with("The replicas of 4 shards are moving."));
         assert!(describe(&five_nodes(5, 0)).contains("until the cluster has more than 5 nodes"));

@@ -172,7 +172,7 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         text.push_str("\n\nThis node is alone. How others join it: docs/operate/cluster.md");
         return text;
     }
-    if reply.replication_factor > 0 || reply.shards_moving > 0 {
+    if reply.replication_factor > 0 || reply.shards_moving > 0 || copies::should_limit(reply) {
         text.push_str(&format!("\n\n{}", copies::describe(reply)));
     }
     if !reply.summary.is_empty() {

@@ -217,6 +217,13 @@ pub fn is_account_write(request: &pb::ProposeRequest) -> bool {
     request.commands.len() <= DeviceFlag::STANDARD.len() && request.commands.iter().all(changes_account)
 }
 
+/// Whether a command moves a position in a conversation. Such commands may be applied in any order, and the state
+/// machine refuses none that has passed [`check_propose`]. So those of different requests can share a log entry.
+pub fn is_read_mark(command: &pb::Command) -> bool {
+    let Some(pb::command::Change::Conversation(change)) = &command.change else { return false };
+    matches!(change.merge_mode(), pb::MergeMode::Change | pb::MergeMode::IfPresent | pb::MergeMode::MarkUnread)
+}
+
 fn changes_account(command: &pb::Command) -> bool {
     use pb::command::Change;
     match &command.change {
@@ -228,9 +235,7 @@ fn changes_account(command: &pb::Command) -> bool {
             }
             _ => false,
         },
-        Some(Change::Conversation(change)) => {
-            matches!(change.merge_mode(), pb::MergeMode::Change | pb::MergeMode::IfPresent | pb::MergeMode::MarkUnread)
-        }
+        Some(Change::Conversation(_)) => is_read_mark(command),
         change => matches!(change, Some(Change::RecordCommandSync(_) | Change::AckCommandSync(_))),
     }
 }

@@ -30,7 +30,7 @@ use crate::messages::message_log::MessageLog;
 use crate::messages::rows::{ChannelRow, len_u32};
 
 use candidate::{Candidate, Selection, malformed_key};
-pub use remote::{SyncCandidates, decode_activities, encode_activities, find_changed};
+pub use remote::{ChannelChange, SyncCandidates, decode_changes, encode_changes, find_changed};
 
 /// Reading this many conversations costs as much as reading the row of one channel.
 const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
@@ -95,6 +95,15 @@ pub fn sync_conversations(
     query.build_reply(query.read_channels(&page.candidates)?, false, page.next)
 }
 
+/// Whether a sync must hide the messages of an erased user with the same uid. Only then does it read metadata outside
+/// the user's own shard.
+///
+/// # Errors
+/// The read has failed.
+pub fn is_reused_uid(db: &DataDb, request: &pb::ConversationSyncRequest) -> Result<bool, Refusal> {
+    Ok(request.kinds() != Kinds::Commands && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some())
+}
+
 impl<'a> SyncQuery<'a> {
     fn new(
         db: &'a DataDb,
@@ -109,13 +118,12 @@ impl<'a> SyncQuery<'a> {
         if largest_count > rows_max {
             return Err(Refusal::too_large("too many channels or messages"));
         }
-        let is_chat = request.kinds() != Kinds::Commands;
         Ok(Self {
             db,
             last_seq_cache,
             request,
             filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
-            is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some(),
+            is_reused_uid: is_reused_uid(db, request)?,
             rows_max,
         })
     }

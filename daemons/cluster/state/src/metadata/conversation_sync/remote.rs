@@ -1,5 +1,5 @@
 //! The same comparison in two steps, for a node that lacks some channels: it reads the conversations, and the nodes
-//! with the channels say which of them have new messages. The reply has no messages, so the caller asks for them next.
+//! with the channels return the new messages.
 
 use std::cmp::Reverse;
 
@@ -7,22 +7,41 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Kinds;
 use wk_store::DataDb;
 
-use super::{CandidatePage, Selection, SyncQuery, read_logs};
+use super::{Candidate, CandidatePage, Selection, SyncQuery, read_logs};
 use crate::error::Refusal;
-use crate::messages::channel_heads::ChannelActivity;
+use crate::limits::RESPONSE_BYTES_MAX;
+use crate::messages::channel_heads::{ChannelActivity, recent_for_channel};
 use crate::messages::last_seq_cache::LastSeqCache;
 use crate::messages::rows::len_u32;
+
+/// The part of a `ChangedReply` that is about one channel.
+#[derive(Debug, Clone, Default)]
+pub struct ChannelChange {
+    activity: ChannelActivity,
+    recent: Option<pb::RecentMessages>,
+}
 
 /// Conversations whose channels have to be compared.
 #[derive(Debug)]
 pub struct SyncCandidates {
     page: CandidatePage,
-    /// The fields of the request that select among the candidates.
+    /// The request, without its lists.
     request: pb::ConversationSyncRequest,
-    /// The page has all changed chats, which are listed newest first.
-    sorts_by_time: bool,
-    /// The page has all chats, which are listed only if one of them has changed.
-    needs_change: bool,
+    listing: Listing,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    /// The changed ones of the requested chats, in their order.
+    Requested,
+    /// All changed chats, newest first. They fit on one page.
+    OnePage,
+    /// Like `OnePage`, but the caller may need only some of them.
+    Changed,
+    /// All chats, if one of them has changed.
+    AllIfChanged,
+    /// The selected candidates in key order.
+    Unsorted,
 }
 
 impl SyncCandidates {
@@ -32,62 +51,90 @@ impl SyncCandidates {
     /// As there.
     pub fn find(db: &DataDb, request: &pb::ConversationSyncRequest, rows_max: u32) -> Result<Self, Refusal> {
         let query = SyncQuery::new(db, None, request, rows_max)?;
-        let lists_all_chats = request.kinds() != Kinds::Commands && request.channels.is_empty();
-        let mut needs_change = false;
-        let is_incremental = request.since_ms > 0;
-        let selecting = pb::ConversationSyncRequest {
-            since_ms: request.since_ms,
-            include_removed: request.include_removed,
-            ..Default::default()
+        let candidates = |page, listing| {
+            let request = pb::ConversationSyncRequest {
+                uid: request.uid.clone(),
+                after: None,
+                channels: Vec::new(),
+                last_msg_seqs: String::new(),
+                excluded_types: Default::default(),
+                ..*request
+            };
+            Ok(Self { page, request, listing })
         };
-        if !lists_all_chats || is_incremental || request.after.is_none() {
-            let page = query.find_candidates(Selection::Changed)?;
-            if !lists_all_chats
-                || is_incremental
-                || (page.next.is_none() && page.conversation_count <= request.page_size)
-            {
-                return Ok(Self { page, request: selecting, sorts_by_time: lists_all_chats, needs_change });
-            }
-            needs_change = page.next.is_none();
+        if request.kinds() == Kinds::Commands {
+            return candidates(query.find_candidates(Selection::Changed)?, Listing::Unsorted);
         }
-        Ok(Self {
-            page: query.find_candidates(Selection::Visible)?,
-            request: selecting,
-            sorts_by_time: false,
-            needs_change,
-        })
+        if !request.channels.is_empty() {
+            return candidates(query.find_candidates(Selection::Changed)?, Listing::Requested);
+        }
+        let mut listing = Listing::Unsorted;
+        if request.since_ms > 0 || request.after.is_none() {
+            let page = query.find_candidates(Selection::Changed)?;
+            let is_complete = request.after.is_none() && page.next.is_none();
+            if is_complete && page.conversation_count <= request.page_size {
+                return candidates(page, Listing::OnePage);
+            } else if request.since_ms > 0 {
+                return candidates(page, Listing::Changed);
+            } else if is_complete {
+                listing = Listing::AllIfChanged;
+            }
+        }
+        candidates(query.find_candidates(Selection::Visible)?, listing)
     }
 
     pub fn to_request(&self) -> pb::ChangedRequest {
-        let candidates = self.page.candidates.iter();
-        let (keys, after_seqs) =
-            candidates.map(|candidate| (candidate.channel_key.clone(), candidate.threshold_seq)).unzip();
-        pb::ChangedRequest { keys, after_seqs, since_ms: self.request.since_ms }
+        let candidates = &self.page.candidates;
+        let head_query = |candidate: &Candidate| pb::HeadQuery {
+            after_seq: candidate.after_seq.unwrap_or(0),
+            count_after_seq: Some(candidate.row.read_position().max(candidate.row.deleted_seq)),
+            marked_seq: candidate.row.marked_seq,
+            red_dot_only: self.request.red_dot_only,
+            ..pb::HeadQuery::default()
+        };
+        let wants_messages = matches!(self.listing, Listing::Requested | Listing::OnePage);
+        pb::ChangedRequest {
+            keys: candidates.iter().map(|candidate| candidate.channel_key.clone()).collect(),
+            after_seqs: candidates.iter().map(|candidate| candidate.threshold_seq).collect(),
+            since_ms: self.request.since_ms,
+            heads: if wants_messages { candidates.iter().map(head_query).collect() } else { Vec::new() },
+            uid: self.request.uid.clone(),
+            message_limit: self.request.message_limit,
+        }
     }
 
     /// Builds the reply from the answer to [`Self::to_request`].
     ///
     /// # Errors
     /// The answer has the wrong length, or a key is damaged.
-    pub fn to_reply(&self, changed: &pb::ChangedReply) -> Result<pb::ConversationSyncReply, Refusal> {
+    pub fn to_reply(&self, changed: pb::ChangedReply) -> Result<pb::ConversationSyncReply, Refusal> {
         if changed.last_seqs.len().min(changed.last_ms.len()) != self.page.candidates.len() {
             return Err(Refusal::mismatched_reply());
         }
         let mut entries = Vec::new();
-        for (candidate, activity) in self.page.candidates.iter().zip(decode_activities(changed)) {
-            entries.extend(candidate.to_entry(&self.request, activity)?);
+        for (candidate, ChannelChange { activity, recent }) in self.page.candidates.iter().zip(decode_changes(changed))
+        {
+            if let Some(entry) = candidate.to_entry(&self.request, activity)? {
+                entries.push(pb::SyncEntry { recent: recent.filter(|_| entry.last_seq > 0), ..entry });
+            }
         }
-        if self.sorts_by_time {
-            entries.sort_by_key(|entry| Reverse(entry.last_ms));
+        let is_changed = |entry: &pb::SyncEntry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq);
+        match self.listing {
+            Listing::OnePage | Listing::Changed => entries.sort_by_key(|entry| Reverse(entry.last_ms)),
+            Listing::AllIfChanged if !entries.iter().any(is_changed) => entries.clear(),
+            Listing::AllIfChanged | Listing::Requested | Listing::Unsorted => {}
         }
-        if self.needs_change && !entries.iter().any(|entry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq)) {
-            entries.clear();
+        // Each node has applied the limit only to its own part.
+        let mut bytes = 0;
+        for entry in &mut entries {
+            bytes += entry.recent.as_ref().map_or(0, |recent| recent.records.len());
+            entry.recent.take_if(|_| bytes > RESPONSE_BYTES_MAX);
         }
         Ok(pb::ConversationSyncReply { entries, next: self.page.next.clone() })
     }
 }
 
-/// Handles a `ChangedRequest`. `rows_max`: maximum number of channels that are read.
+/// Handles a `ChangedRequest`. `rows_max`: maximum number of channels, and of messages, that are read.
 ///
 /// # Errors
 /// [`Refusal`]: it needs more than `rows_max`, or a read has failed.
@@ -101,30 +148,50 @@ pub fn find_changed(
         !last_seq_cache.is_unchanged(db, key, **after_seq, request.since_ms)
     };
     let to_read: Vec<_> = request.keys.iter().zip(&request.after_seqs).enumerate().filter(may_have_changed).collect();
-    if len_u32(to_read.len()) > rows_max {
-        return Err(Refusal::too_large("too many channels"));
+    if len_u32(to_read.len()).max(request.message_limit) > rows_max {
+        return Err(Refusal::too_large("too many channels or messages"));
     }
     let keys: Vec<&[u8]> = to_read.iter().map(|(_, (key, _))| key.as_slice()).collect();
-    let mut activities = vec![ChannelActivity::default(); request.keys.len()];
-    for ((index, (_, after_seq)), (_, activity)) in to_read.iter().zip(read_logs(db, Some(last_seq_cache), &keys)?) {
-        if activity.last_seq > **after_seq || request.since_ms > 0 && activity.changed_ms >= request.since_ms {
-            activities[*index] = activity;
+    let mut changes = vec![ChannelChange::default(); request.keys.len()];
+    let mut bytes = 0;
+    let mut message_count = 0;
+    for ((index, (_, after_seq)), (log, activity)) in to_read.iter().zip(read_logs(db, Some(last_seq_cache), &keys)?) {
+        let has_new_state = request.since_ms > 0 && activity.changed_ms >= request.since_ms;
+        if activity.last_seq <= **after_seq && !has_new_state {
+            continue;
+        }
+        changes[*index].activity = activity;
+        if let Some(head) = request.heads.get(*index).filter(|_| activity.last_seq > 0 && bytes <= RESPONSE_BYTES_MAX) {
+            let after_seq = head.after_seq.min(activity.last_seq - 1);
+            let query = pb::HeadQuery { uid: request.uid.clone(), after_seq, ..head.clone() };
+            let recent = recent_for_channel(db, &query, Some((log.bucket, log.row)), request.message_limit)?;
+            message_count += recent.count;
+            if message_count > rows_max {
+                return Err(Refusal::too_large("too many messages"));
+            }
+            bytes += recent.records.len();
+            changes[*index].recent = (bytes <= RESPONSE_BYTES_MAX).then_some(recent);
         }
     }
-    Ok(encode_activities(&activities))
+    Ok(encode_changes(changes))
 }
 
-pub fn encode_activities(activities: &[ChannelActivity]) -> pb::ChangedReply {
+pub fn encode_changes(changes: Vec<ChannelChange>) -> pb::ChangedReply {
     pb::ChangedReply {
-        last_seqs: activities.iter().map(|activity| activity.last_seq).collect(),
-        last_ms: activities.iter().map(|activity| activity.last_ms).collect(),
-        changed_ms: activities.iter().map(|activity| activity.changed_ms).collect(),
+        last_seqs: changes.iter().map(|change| change.activity.last_seq).collect(),
+        last_ms: changes.iter().map(|change| change.activity.last_ms).collect(),
+        changed_ms: changes.iter().map(|change| change.activity.changed_ms).collect(),
+        recents: changes.into_iter().map(|change| change.recent.unwrap_or_default()).collect(),
     }
 }
 
-pub fn decode_activities(reply: &pb::ChangedReply) -> Vec<ChannelActivity> {
-    // UNTIL 0.7: a node of 0.5 reports only new messages.
+pub fn decode_changes(reply: pb::ChangedReply) -> Vec<ChannelChange> {
+    // UNTIL 0.7: a node of 0.5 reports only that there are new messages.
     let changed_ms = if reply.changed_ms.is_empty() { &reply.last_ms } else { &reply.changed_ms };
-    let fields = reply.last_seqs.iter().zip(&reply.last_ms).zip(changed_ms);
-    fields.map(|((&last_seq, &last_ms), &changed_ms)| ChannelActivity { last_seq, last_ms, changed_ms }).collect()
+    let mut recents = reply.recents.into_iter();
+    let to_change = |((&last_seq, &last_ms), &changed_ms)| ChannelChange {
+        activity: ChannelActivity { last_seq, last_ms, changed_ms },
+        recent: recents.next().filter(|recent| recent.head.is_some()),
+    };
+    reply.last_seqs.iter().zip(&reply.last_ms).zip(changed_ms).map(to_change).collect()
 }

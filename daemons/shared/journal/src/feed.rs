@@ -16,8 +16,8 @@ use crate::batch_sizer::{BatchSizer, NextStep};
 use crate::consumer::{Failure, FailureKind, Message};
 use crate::dead_letter_builder::{self, EntryRange};
 use crate::limits::{
-    BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL, READ_ENTRIES_MAX,
-    READ_RETRY_DELAY, REPLAY_POLL_TIMEOUT, SKIP_GRACE_DIVISOR,
+    BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, BUSY_READ_PAUSE, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL,
+    READ_ENTRIES_MAX, READ_PAUSE_MAX, READ_RETRY_DELAY, REPLAY_POLL_TIMEOUT, SHORT_READ_BYTES_MAX, SKIP_GRACE_DIVISOR,
 };
 use crate::poison_detector::RequestSeqs;
 use crate::queue::{Batch, Queue};
@@ -67,6 +67,8 @@ pub(crate) struct Feed {
     change_epoch: ChangeEpoch,
     /// The last batch has left messages of other batch keys behind, which have waited long enough.
     has_overdue_batch_keys: bool,
+    /// Pause after a read that has reached the end of the journal. Without it, each entry would cost a read.
+    read_pause: Duration,
 }
 
 impl Feed {
@@ -98,6 +100,7 @@ impl Feed {
             progress: GroupProgress { read_index, ..GroupProgress::default() },
             change_epoch: ChangeEpoch::default(),
             has_overdue_batch_keys: false,
+            read_pause: READ_PAUSE_MAX,
         }
     }
 
@@ -131,7 +134,9 @@ impl Feed {
     /// the process stops. During a backoff it reads until the backoff ends, to have other messages with which to test
     /// the consumer.
     async fn fill_queue(&mut self) {
-        let (mut backoff_until, mut batch_at) = (None, None);
+        let mut backoff_until = None;
+        let mut batch_at = None;
+        let mut is_caught_up = false;
         while !self.stop.is_cancelled() && !self.is_done() {
             // A retry that ends meanwhile may start a backoff.
             backoff_until = self.resume_at.take().or(backoff_until);
@@ -142,6 +147,7 @@ impl Feed {
             let timeout = send_at.map_or(LONG_POLL_TIMEOUT, |at: Instant| at.saturating_duration_since(Instant::now()));
             let is_full = self.queue.unblocked_count() >= self.shared.config.batch_limits.messages_max;
             if timeout.is_zero() || is_full && backoff_until.is_none() {
+                self.read_pause = if is_full { BUSY_READ_PAUSE } else { READ_PAUSE_MAX };
                 return;
             }
             if is_full
@@ -150,13 +156,19 @@ impl Feed {
             {
                 self.run_unless_interrupted(sleep(timeout)).await;
             } else {
-                self.read_journal(timeout).await;
+                // A read always follows the pause, so the batch gets the messages that have arrived meanwhile.
+                let pause =
+                    if is_caught_up && batch_at.is_some() { self.read_pause.min(timeout) } else { Duration::ZERO };
+                if pause.is_zero() || self.run_unless_interrupted(sleep(pause)).await.is_some() {
+                    is_caught_up = self.read_journal(timeout - pause).await;
+                }
             }
             self.publish_progress();
         }
     }
 
-    async fn read_journal(&mut self, timeout: Duration) {
+    /// Returns whether the read has reached the end of the journal.
+    async fn read_journal(&mut self, timeout: Duration) -> bool {
         // With an upper bound, all wanted entries exist already, so there is no need to wait for new ones.
         let long_poll = if self.end_index.is_some() { timeout.min(REPLAY_POLL_TIMEOUT) } else { timeout };
         let request = pb::JournalRequest {
@@ -170,15 +182,18 @@ impl Feed {
         let epoch = self.change_epoch.current(self.shared.journal());
         let shared = Arc::clone(&self.shared);
         // Cancel-safe: an abandoned read has no effect.
-        let Some(reply) = self.run_unless_interrupted(shared.journal().read(request)).await else { return };
+        let Some(reply) = self.run_unless_interrupted(shared.journal().read(request)).await else { return false };
         match reply {
             Ok(reply) => {
                 self.enqueue(&reply, epoch);
                 self.read_index = self.read_index.max(reply.upto);
+                let bytes: usize = reply.entries.iter().map(|entry| entry.records.len()).sum();
+                reply.entries.len() < READ_ENTRIES_MAX as usize && bytes < SHORT_READ_BYTES_MAX
             }
             Err(err) => {
                 tracing::debug!(consumer = &*self.shared.name, group = self.group, %err, "journal was not read");
                 self.sleep_unless_stopped(READ_RETRY_DELAY.min(timeout)).await;
+                false
             }
         }
     }

@@ -10,6 +10,12 @@ pub const METADATA_ENTRIES_MAX: u32 = 1_000;
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a long poll when all wanted entries are already stored.
 pub const REPLAY_POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Longest pause before the next read, while a feed that has caught up waits for its batch interval.
+pub const READ_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Like [`READ_PAUSE_MAX`], if the previous batch was full before its interval had passed.
+pub const BUSY_READ_PAUSE: Duration = Duration::from_millis(10);
+/// A smaller reply was not cut off by a size limit. Unit: bytes.
+pub const SHORT_READ_BYTES_MAX: usize = 64 << 10;
 /// Delay after a failed read of the journal.
 pub const READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which moved cursors are saved.

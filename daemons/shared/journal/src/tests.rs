@@ -296,6 +296,18 @@ async fn batches_are_bounded_and_in_commit_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn steady_messages_share_reads_and_arrive_within_the_batch_interval() {
+    let fixture = Fixture::start(MemoryJournal::new(1), Arc::default(), 100).await;
+    for id in 1..=200 {
+        fixture.journal.append(0, id.into(), 2, &[id]);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(fixture.consumer.accepted_ids().len() + 11 >= id.into(), "{id}");
+    }
+    let reads = fixture.journal.reads.load(Ordering::Relaxed);
+    assert!(reads <= 50, "{reads}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_message_is_lost_while_consumer_is_unavailable() {
     let journal = MemoryJournal::new(1);
     let consumer = Arc::new(FakeConsumer { failures_left: AtomicUsize::new(20), ..FakeConsumer::default() });

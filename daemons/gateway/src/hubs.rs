@@ -121,6 +121,9 @@ impl Hubs {
             (_, Some(reactor)) => smallvec![(Some(reactor), WorkerMessage::Item(from, kind, body))],
             (_, None) => smallvec![(None, WorkerMessage::UnroutedSendack(body))],
         }));
+        if !self.has_capacity() {
+            self.shared.copy_limit.on_congestion(now_ms);
+        }
     }
 
     /// Splits a frame for many connections into one message for each reactor.

@@ -25,6 +25,7 @@
 
 pub mod config;
 pub mod connections;
+pub mod copy_limit;
 pub mod downlink;
 mod follower;
 pub mod hub;

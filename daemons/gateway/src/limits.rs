@@ -80,6 +80,17 @@ pub const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// read. Unit: bytes.
 pub const MAILBOX_BYTES_MAX: u64 = 4 << 20;
 
+/// When the mailboxes are full, the messages of users with at least this many connections are limited.
+pub const COPY_LIMIT_CONNS_MIN: u32 = 32;
+/// Such a user may cause one copy to another of their connections in this time, so 20,000 a second. Unit: µs.
+pub const COPY_COST_US: u64 = 50;
+/// A copy counts once for each started block of this size. Unit: bytes.
+pub const COPY_UNIT_BYTES: usize = 1 << 10;
+/// The copies of this much time may be caused at once. Unit: ms.
+pub const COPY_BURST_MS: u64 = 1_000;
+/// The limit ends after this time without full mailboxes and without a refusal. Unit: ms.
+pub const COPY_LIMIT_HOLD_MS: u64 = 5_000;
+
 /// Output buffers up to this capacity are reused. Unit: bytes.
 pub const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of output buffers that one reactor keeps for reuse.

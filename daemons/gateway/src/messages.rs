@@ -17,6 +17,7 @@ use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
 use wk_wire::jsonrpc::{Dialect, Id};
 use wk_wire::{Connect, Flags, Sub, Version};
 
+use crate::copy_limit::CopyLimit;
 use crate::reactor::{FreezeRequest, RestoredConns};
 use crate::traffic::StatsBatch;
 
@@ -376,6 +377,7 @@ pub struct SharedState {
     pub input_budget: MemoryBudget,
     /// TLS handshakes in progress.
     pub tls_handshakes: HandshakeTracker,
+    pub copy_limit: CopyLimit,
     pre_login_conns: AtomicU64,
     client_count: AtomicU64,
     /// Last token that was assigned to a SUB.
@@ -415,12 +417,14 @@ impl SharedState {
     }
 
     /// Counts a successful login.
-    pub fn inc_clients(&self) {
+    pub fn inc_clients(&self, uid: &str) {
+        self.copy_limit.on_login(uid);
         self.client_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Removes a client from the count, because its connection is ending.
-    pub fn dec_clients(&self) {
+    pub fn dec_clients(&self, uid: &str) {
+        self.copy_limit.on_close(uid);
         self.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 

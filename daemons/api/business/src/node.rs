@@ -384,6 +384,7 @@ impl Node for LiveNode {
             Ok(response) => Err(match response.map(|response| response.code) {
                 Some(cluster::Code::DiskFull) => NodeError::DiskFull,
                 Some(cluster::Code::Importing) => NodeError::Importing,
+                Some(cluster::Code::Overloaded) => NodeError::Overloaded,
                 Some(code @ cluster::Code::Damaged) => {
                     CallError::from(cluster::Error { code: code.into(), ..cluster::Error::default() }).into()
                 }

@@ -114,7 +114,7 @@ impl Reactor {
             self.start_send(index)?;
             if let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) {
                 slot.is_logged_in = true;
-                self.deps.shared.inc_clients();
+                self.deps.shared.inc_clients(&slot.conn.uid);
             }
             self.with_slot(index, |conn, cx| conn.complete_login(cx));
         }

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use wk_admission::{Admission, SenderRate};
+use wk_admission::Admission;
 use wk_link::item::{Encoder, Receipt};
 use wk_types::{Bucket, Reason};
 use wk_wire::jsonrpc::{Dialect, Id, Splitter};
@@ -144,7 +144,6 @@ pub(super) struct Conn {
     pub(super) parked: Option<Box<ParkedFrames>>,
     pending_sends: u32,
     pending_send_bytes: u32,
-    send_rate: SenderRate,
     /// Size of the refusals at the start of the output. If there is no other output, they are not sent yet.
     pub(super) refusal_bytes: u16,
     /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to
@@ -203,7 +202,6 @@ impl Conn {
             parked: None,
             pending_sends: 0,
             pending_send_bytes: 0,
-            send_rate: SenderRate::default(),
             refusal_bytes: 0,
             unacked_recvs: 0,
             pending_subs: 0,

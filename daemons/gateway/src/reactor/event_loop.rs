@@ -325,7 +325,7 @@ impl Reactor {
                 slot.closing = Some(closing);
             }
             if slot.is_logged_in {
-                self.deps.shared.dec_clients();
+                self.deps.shared.dec_clients(&slot.conn.uid);
             } else if !slot.conn.is_registered() {
                 self.deps.shared.dec_pre_login_conns();
             }

@@ -386,7 +386,7 @@ impl Reactor {
             self.deps.metrics.conns.inc();
             match slot.conn.stage {
                 Stage::Ended => {}
-                _ if slot.is_logged_in => self.deps.shared.inc_clients(),
+                _ if slot.is_logged_in => self.deps.shared.inc_clients(&slot.conn.uid),
                 _ if slot.conn.registration != HubRegistration::Registered => self.deps.shared.inc_pre_login_conns(),
                 _ => {}
             }

@@ -1,16 +1,18 @@
 //! Decides whether a message is admitted.
 //!
 //! Idle time between bursts does not count towards the throughput, so clients that retry together do not shrink the
-//! window. A sender is a connection in the gateway, and a `from_uid` in the api. SENDs that the gateway holds back are
+//! window. A sender is a user, with any number of connections. SENDs that the gateway holds back are
 //! refused without a wait while the window is full. Otherwise the burst of a single client only waits.
 
-use crate::SenderRate;
+use std::hash::Hash;
+
 use crate::detector::{Detector, Sample, to_f64};
 use crate::in_flight::InFlight;
 use crate::limits::{
     ADJUST_INTERVAL_MS, BASE_DELAY_MAX_MS, DISRUPTION_GRACE_MS, LIGHT_SCORE_MAX, LIGHT_SHARE, OVERLOAD_IN_FLIGHT_MIN,
     SAMPLE_MS, TARGET_DELAY_MS, UNLOADED_IN_FLIGHT_MAX, WINDOW_IDLE_MS, WINDOW_MIN,
 };
+use crate::sender_rate::SenderRates;
 
 /// Admission control of one entry point. Several of them need no coordination, because they all see the same delay.
 #[derive(Debug)]
@@ -18,6 +20,7 @@ pub struct Admission {
     /// Fewer messages in flight are never overload.
     overload_in_flight_min: u32,
     in_flight: InFlight,
+    sender_rates: SenderRates,
     sample: Sample,
     /// Delay without queues, which a smaller window would not reduce.
     base_delay_ms: f64,
@@ -38,11 +41,12 @@ struct Window {
 }
 
 impl Admission {
-    /// Creates the control. `sender_in_flight_max` is the number of messages that one sender can have in flight.
+    /// Creates the control. `sender_in_flight_max` is the number of messages that one connection can have in flight.
     pub fn new(sender_in_flight_max: u32) -> Self {
         Self {
             overload_in_flight_min: OVERLOAD_IN_FLIGHT_MIN.max(sender_in_flight_max.saturating_mul(2)),
             in_flight: InFlight::default(),
+            sender_rates: SenderRates::default(),
             sample: Sample::default(),
             base_delay_ms: 0.0,
             grace_until_ms: 0,
@@ -62,8 +66,9 @@ impl Admission {
     }
 
     /// Returns whether a message of this sender is admitted. If so, call [`Admission::on_response`] for it.
-    pub fn admit(&mut self, sender: &mut SenderRate, now_ms: u64) -> bool {
-        let (score, in_flight) = (sender.record(now_ms), self.in_flight.count(now_ms));
+    pub fn admit(&mut self, sender: impl Hash, now_ms: u64) -> bool {
+        let score = self.sender_rates.record(sender, now_ms);
+        let in_flight = self.in_flight.count(now_ms);
         let period_ms = if self.window.is_some() { ADJUST_INTERVAL_MS } else { SAMPLE_MS };
         if self.sample.responses > 0 && now_ms >= self.sample.start_ms + period_ms {
             self.end_sample(now_ms);

@@ -2,7 +2,7 @@
 //!
 //! Normally every message is admitted. When responses are late and the backlog keeps growing, the node is overloaded
 //! (`detector`). [`Admission`] then limits the messages in flight to a *window*, which is as large as the node can
-//! answer within a target delay. It refuses the rest, beginning with the senders that have the highest [`SenderRate`].
+//! answer within a target delay. It refuses the rest, beginning with the senders that have the highest rates.
 //!
 //! Not included: I/O, clocks, locks and queues. Times are monotonic ms, and a message is never made to wait.
 
@@ -16,5 +16,4 @@ mod sender_rate;
 mod status;
 
 pub use admission::Admission;
-pub use sender_rate::SenderRate;
 pub use status::ShedStatus;

@@ -36,7 +36,9 @@ pub(crate) const UNLOADED_IN_FLIGHT_MAX: u32 = 128;
 pub(crate) const BASE_DELAY_MAX_MS: f64 = 1_000.0;
 
 /// Time constant with which the messages of a sender are forgotten.
-pub(crate) const RATE_DECAY_MS: f32 = 2_000.0;
+pub(crate) const RATE_DECAY_MS: f64 = 2_000.0;
+/// The score of a sender is dropped after this time without a message.
+pub(crate) const SENDER_IDLE_MS: u64 = 10_000;
 /// A sender with at most this score is a light sender. One message a second gives 2.5, or more if its arrivals are
 /// uneven.
 pub(crate) const LIGHT_SCORE_MAX: f64 = 3.5;

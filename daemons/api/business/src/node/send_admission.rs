@@ -4,10 +4,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use wk_admission::{Admission, SenderRate};
+use wk_admission::Admission;
 use wk_base::clock::monotonic_ms;
 use wk_telemetry::IntCounter;
-use wk_types::{BUCKETS, Bucket};
 
 use crate::limits::SENDBATCH_CONCURRENCY;
 
@@ -15,37 +14,25 @@ use crate::limits::SENDBATCH_CONCURRENCY;
 #[derive(Debug, Clone)]
 pub struct SendAdmission {
     /// `None`: every message is admitted.
-    state: Option<Arc<Mutex<State>>>,
+    state: Option<Arc<Mutex<Admission>>>,
     shed_total: IntCounter,
-}
-
-#[derive(Debug)]
-struct State {
-    admission: Admission,
-    /// Rates by the bucket of `from_uid`. Senders in the same bucket count as one.
-    rates: Vec<SenderRate>,
 }
 
 impl SendAdmission {
     pub fn new(is_enabled: bool, shed_total: IntCounter) -> Self {
-        let state = || State {
-            admission: Admission::new(u32::try_from(SENDBATCH_CONCURRENCY).unwrap_or(u32::MAX)),
-            rates: vec![SenderRate::default(); BUCKETS.into()],
-        };
+        let state = || Admission::new(u32::try_from(SENDBATCH_CONCURRENCY).unwrap_or(u32::MAX));
         Self { state: is_enabled.then(|| Arc::new(Mutex::new(state()))), shed_total }
     }
 
     /// Records a change of the node table. The delays of a failover or roll are no overload.
     pub fn on_table_changed(&self) {
-        self.state.iter().for_each(|state| state.lock().admission.set_disrupted_at(monotonic_ms()));
+        self.state.iter().for_each(|state| state.lock().set_disrupted_at(monotonic_ms()));
     }
 
     /// Returns whether a message of this user is admitted.
     pub(super) fn admit(&self, from_uid: &str, now_ms: u64) -> bool {
         let Some(state) = &self.state else { return true };
-        let State { admission, rates } = &mut *state.lock();
-        let rate = rates.get_mut(usize::from(Bucket::for_key(from_uid).index()));
-        let is_admitted = rate.is_none_or(|rate| admission.admit(rate, now_ms));
+        let is_admitted = state.lock().admit(from_uid, now_ms);
         self.shed_total.inc_by(u64::from(!is_admitted));
         is_admitted
     }
@@ -60,7 +47,7 @@ impl SendAdmission {
         response: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<T, E> {
         let Some(state) = self.state.clone() else { return response.await };
-        let record = move |_: &T| state.lock().admission.on_response(admitted_ms, monotonic_ms());
+        let record = move |_: &T| state.lock().on_response(admitted_ms, monotonic_ms());
         let mut unfinished = SpawnOnDrop(None);
         let result = unfinished.0.insert(Box::pin(async { response.await.inspect(record) })).await;
         unfinished.0 = None;
@@ -91,7 +78,7 @@ mod tests {
     async fn cancelled_requests_count_until_their_responses() {
         let admission = SendAdmission::new(true, IntCounter::new("shed", "shed").unwrap());
         let now_ms = monotonic_ms();
-        let is_loaded = || admission.state.as_ref().unwrap().lock().admission.is_loaded(now_ms);
+        let is_loaded = || admission.state.as_ref().unwrap().lock().is_loaded(now_ms);
         for _ in 0..2_000 {
             assert!(admission.admit("ann", now_ms));
             let response = sleep(Duration::from_secs(1)).map(Ok::<(), ()>);

@@ -1,7 +1,6 @@
 //! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code
 //! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
-use wk_admission::SenderRate;
 use wk_proto::gateway::v1 as pb;
 use wk_types::Bucket;
 use wk_wire::Version;
@@ -62,7 +61,6 @@ impl Conn {
             parked,
             pending_sends,
             pending_send_bytes,
-            send_rate: _,
             refusal_bytes: _,
             unacked_recvs,
             pending_subs,
@@ -176,7 +174,6 @@ impl Conn {
             parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames::new(parked.into()))),
             pending_sends,
             pending_send_bytes,
-            send_rate: SenderRate::default(),
             refusal_bytes: 0,
             unacked_recvs: u16::try_from(unacked_recvs).ok()?,
             pending_subs: u16::try_from(pending_subs).ok()?,

@@ -128,7 +128,9 @@ impl Conn {
         size_bytes: usize,
         cx: &mut ConnContext<'_>,
     ) {
-        if cx.settings.sheds_load && !cx.admission.admit(&mut self.send_rate, cx.now_ms) {
+        let is_admitted = !cx.settings.sheds_load
+            || cx.shared.copy_limit.admit(&self.uid, size_bytes, cx.now_ms) && cx.admission.admit(&self.uid, cx.now_ms);
+        if !is_admitted {
             return self.shed_send(send, id.as_ref(), size_bytes, cx);
         }
         let Some(message_id) = cx.message_ids.take() else { return };

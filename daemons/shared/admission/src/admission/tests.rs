@@ -20,10 +20,9 @@ struct Outcome {
 struct Node {
     admission: Admission,
     now_ms: u64,
-    senders: Vec<SenderRate>,
+    senders: usize,
     next_sender: usize,
-    /// Sends one message a second.
-    light_sender: SenderRate,
+    /// Of a sender of one message a second.
     light: Outcome,
     /// Time of each admission, and whether it is of the light sender.
     queue: VecDeque<(u64, bool)>,
@@ -39,9 +38,8 @@ impl Node {
         let mut node = Self {
             admission: Admission::new(64),
             now_ms: START_MS,
-            senders: vec![SenderRate::default(); SENDERS],
+            senders: SENDERS,
             next_sender: 0,
-            light_sender: SenderRate::default(),
             light: Outcome::default(),
             queue: VecDeque::new(),
             writing: VecDeque::new(),
@@ -59,15 +57,15 @@ impl Node {
         for _ in 0..duration_ms {
             self.now_ms += 1;
             for _ in 0..offered(self) {
-                self.next_sender = (self.next_sender + 1) % self.senders.len();
-                if self.admission.admit(&mut self.senders[self.next_sender], self.now_ms) {
+                self.next_sender = (self.next_sender + 1) % self.senders;
+                if self.admission.admit(self.next_sender, self.now_ms) {
                     self.queue.push_back((self.now_ms, false));
                 } else {
                     outcome.refused += 1;
                 }
             }
             if self.now_ms % 1_000 == 200 {
-                if self.admission.admit(&mut self.light_sender, self.now_ms) {
+                if self.admission.admit("light", self.now_ms) {
                     self.queue.push_back((self.now_ms, true));
                 } else {
                     self.light.refused += 1;
@@ -112,7 +110,7 @@ fn mild_overload_is_detected_before_the_deadline_of_a_message() {
 #[test]
 fn overload_by_light_senders_alone_is_limited_too() {
     let mut node = Node::new();
-    node.senders = vec![SenderRate::default(); 500_000];
+    node.senders = 500_000;
     node.run(3_000, |_| 3 * CAPACITY);
     node.run(2_000, |_| 3 * CAPACITY);
     let outcome = node.run(20_000, |_| 3 * CAPACITY);

@@ -11,7 +11,7 @@ impl Fixture {
         fixture.complete_login();
         fixture.feed(&[1, 2, 3, 4].map(|seq| send(seq, 10)).concat());
         fixture.with_conn(|conn, cx| conn.complete_send(0, cx));
-        assert!((0..1_000).all(|_| fixture.admission.admit(&mut SenderRate::default(), fixture.now_ms)));
+        assert!((0..1_000).all(|sender| fixture.admission.admit(sender, fixture.now_ms)));
         fixture
     }
 

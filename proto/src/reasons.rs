@@ -36,6 +36,8 @@ macro_rules! codes {
 pub const CONNECT_FAILED: &str = "connect_failed";
 /// Code of [`damaged`].
 pub const DAMAGED: &str = "damaged";
+/// Code of [`delivery_backlog`].
+pub const DELIVERY_BACKLOG: &str = "delivery_backlog";
 /// Code of [`disk_full_until`].
 pub const DISK_FULL: &str = "disk_full_until";
 
@@ -88,10 +90,29 @@ codes! {
         dependency_failed(name, cause) = "{name} failed: {cause}", "{name} 已失败：{cause}";
         overloaded(count) = "overloaded: {count} messages were refused; reduce the load, or add processors",
             "过载：已拒绝 {count} 条消息；请降低负载或增加处理器";
+        delivery_backlog(seconds, channel) =
+            "messages have waited {seconds} s for delivery, the oldest in channel {channel}; send less to large \
+             groups, or check the load of push workers and gateways",
+            "消息已等待投递 {seconds} 秒，最早的在频道 {channel}；请减少发往大群的消息，或检查 push worker 和 gateway 的负载";
         channels_closed(channels) =
             "an import has left channels closed for writing: {channels}. `wkctl import --stop` opens them",
             "导入后仍有频道禁止写入：{channels}。`wkctl import --stop` 可恢复写入";
         and_others(names) = "{names} and others", "{names} 等";
+
+        // Why webhooks are behind.
+        lag_concurrency(count, ms) =
+            "All {count} allowed requests are in flight, and the backend takes {ms} ms for each. Raise the endpoint's \
+             `concurrency`, set its `batch`, or respond sooner.",
+            "允许的 {count} 个并发请求已用完，后端处理每个请求需要 {ms} 毫秒。请提高该端点的 `concurrency`、启用 `batch`，或更快地响应。";
+        lag_order(ms) =
+            "Events wait for earlier ones to keep their order, and the backend takes {ms} ms for each request. Respond \
+             sooner, or take more events in a request (`batch`, webhook.msgNotifyEventCountPerPush).",
+            "事件为保持顺序而等待之前的事件，后端处理每个请求需要 {ms} 毫秒。请更快地响应，或在一个请求中接收更多事件\
+             （`batch`、webhook.msgNotifyEventCountPerPush）。";
+        lag_storage() =
+            "The events wait for reads from this server's storage, not for the backend. Check the disks, the network \
+             and the load of the nodes.",
+            "事件在等待读取本服务器的存储，而不是在等待后端。请检查磁盘、网络和节点的负载。";
 
         // Results of commands, and of other entries in the audit log.
         no_key_differs() = "no key differs", "配置没有变化";

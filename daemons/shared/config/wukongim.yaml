@@ -98,6 +98,8 @@ webhook:
   msgNotifyEventCountPerPush: 100
   msgNotifyEventRetryMaxCount: 5
   # focusEvents: [msg.offline]    # default: msg.notify, msg.offline, user.onlinestatus; there is also msg.updated
+  batch: false                    # true: httpAddr or grpcAddr gets msg.offline as an array
+  concurrency: 100                # requests in flight to an endpoint, for each event
   # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 1s to 3m
   # endpoints:                    # further backends, each with a queue of its own
   #   - name: orders
@@ -106,6 +108,7 @@ webhook:
   #     channelTypes: [1, 2]      # default: all
   #     secret: whsec_...         # signs each request; two while you change it
   #     batch: false              # true: msg.offline is an array
+  #     concurrency: 100          # default: as above
   #     keepFor: 7d               # how long messages wait for this backend
   # replayFor: 1h                 # how far back messages can be sent again
 # agent:
@@ -215,8 +218,9 @@ limits:
   parseAheadBytes: 1MB
   outboundBytes: 8MB
   outboundTotalBytes: 256MB       # this default shrinks with less than 8GB of memory; other values do not
-  shedLoad: true                  # an overloaded node refuses the messages that it cannot store in time, of the heaviest senders first
+  shedLoad: true                  # an overloaded node refuses the messages that it cannot store or deliver in time, of the heaviest senders first
   connectionsPerAddress: 0        # 0: no limit
+  connectionsPerUser: 0           # for each user and device flag; a further login closes the oldest. 0: no limit
   messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed
 workers:                          # processes of each pool, 1 to 64. auto: an eighth of the cores, between 1 and 4
   user: 1

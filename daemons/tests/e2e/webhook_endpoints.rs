@@ -152,3 +152,35 @@ async fn operator_skips_backlog_and_replays_it() -> anyhow::Result<()> {
     };
     run.await.map_err(|err: anyhow::Error| err.context(fixture.node.log_tail()))
 }
+
+#[tokio::test]
+async fn status_names_the_concurrency_that_limits_an_endpoint() -> anyhow::Result<()> {
+    let healthy = WebhookSink::start().await?;
+    let faulty = WebhookSink::start().await?;
+    faulty.set_fault(ResponseFault::Delayed(Duration::from_secs(1)));
+    let extra_yaml = format!(
+        "webhook: {{httpAddr: '{}', batch: true, focusEvents: [msg.offline], endpoints: [{{name: crm, url: '{}', \
+         events: [msg.offline], concurrency: 2}}]}}",
+        healthy.url(),
+        faulty.url()
+    );
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    let mut fixture = Fixture { node, healthy, faulty, ann, sent_count: 0 };
+    for number in 0..200 {
+        fixture.ann.send(&format!("user{number}"), 1, &format!("n{number}"), b"hi").await?;
+    }
+    let names_limit = |text: &str| text.contains("All 2 allowed requests are in flight");
+    fixture.wait_crm_state(|crm| crm["state"] == "slow" && names_limit(&crm["lag_cause"].to_string())).await?;
+    wk_testkit::wait_until("the cause in the status", async || {
+        let status = fixture.node.wkctl(&["status", "-o", "json"]).await?;
+        Ok(names_limit(&String::from_utf8_lossy(&status.stdout)).then_some(()))
+    })
+    .await?;
+    fixture.faulty.set_fault(ResponseFault::None);
+    for backend in [&fixture.healthy, &fixture.faulty] {
+        backend.wait_events("msg.offline", |events| events.len() >= 200).await?;
+    }
+    assert!(fixture.healthy.requests().iter().all(|request| request.body.starts_with('[')));
+    fixture.wait_crm_state(|crm| crm["state"] == "ok" && crm["lag_cause"].is_null()).await.map(drop)
+}

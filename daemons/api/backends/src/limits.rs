@@ -38,12 +38,10 @@ pub const WEBHOOK_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const WEBHOOK_BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Redirects that one request follows.
 pub const WEBHOOK_REDIRECTS_MAX: usize = 10;
-/// Idle connections kept per backend. Source: `docs/reference/webhook-protocol.md` §1.
+/// Idle connections kept for a backend without the setting `concurrency`.
 pub const WEBHOOK_IDLE_PER_HOST: usize = 100;
 /// Idle timeout of connections to backends. Source: `docs/reference/webhook-protocol.md` §1.
 pub const WEBHOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Parallel webhook requests of all groups together. Source: `webhook-protocol.md` §1 (connections per host).
-pub const WEBHOOK_CONCURRENCY: usize = 100;
 /// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after
 /// they failed in a request of their own. At this limit, all other notices of the queue wait.
 pub const WEBHOOK_ISOLATED_NOTICES_MAX: usize = 1_000;
@@ -58,9 +56,10 @@ pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
 pub const UNSPOOLED_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(4 << 20);
 /// Rows per read from the spool, the cluster's storage for notices that have to wait.
 pub const SPOOL_PAGE_ROWS: u32 = 16;
-/// No more rows are read from the spool while the queue has this many notices. The queue can grow because the notices
-/// of a channel wait while an earlier one is retried.
-pub const SPOOL_READ_AHEAD_MAX: usize = 10_000;
+/// Number of notices that wait in memory for their requests. Further ones wait only in the spool.
+pub const WAITING_NOTICES_MAX: usize = 10_000;
+/// Like [`WAITING_NOTICES_MAX`], for their size. Unit: bytes.
+pub const WAITING_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(4 << 20);
 /// Number of recent requests to each webhook endpoint that are kept for operators.
 pub const DELIVERY_HISTORY_MAX: usize = 50;
 /// Maximum number of messages in one request to the `beforeSend` hook. Source: `docs/reference/webhook-protocol.md` §7.

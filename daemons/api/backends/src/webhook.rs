@@ -5,7 +5,8 @@
 //! - `msg.notify` and `msg.updated` come from the journal, which [`wk_journal`] follows in commit order. [`notify`]
 //!   sends them.
 //! - `msg.offline` and `user.onlinestatus` come from workers, and are called [`notices`].
-//! - [`admin`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
+//! - [`admin`] has the state and the actions for operators, and [`lag`] finds out why an endpoint is behind.
+//!   [`super::endpoints`] sends dead letters again.
 //!
 //! Invariants
 //! - At least once: a cursor moves only past messages that the endpoint has clearly accepted ([`sender`]), or that are
@@ -21,6 +22,7 @@ mod cleanup;
 pub mod endpoint;
 mod grpc;
 mod health_file;
+mod lag;
 pub mod notices;
 pub(crate) mod notify;
 pub mod sender;

@@ -1,8 +1,10 @@
 //! Metrics of the api daemon.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use wk_proto::Reason;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, LATENCY_BUCKETS_S, Metrics};
 
 /// Responses by class.
@@ -157,6 +159,8 @@ pub struct ApiMetrics {
     pub hook_seconds: Histogram,
     /// 1: the hook does not respond, and messages are sent without it.
     pub hook_down: IntGauge,
+    /// For each webhook endpoint: why it is behind although it accepts its requests.
+    pub webhook_lag_causes: Arc<Mutex<BTreeMap<String, Option<Reason>>>>,
     /// Last response of the hook.
     pub hook_last_response: LastResponse,
     /// 1: the datasource has not sent the list of system accounts.
@@ -268,6 +272,7 @@ impl ApiMetrics {
             ),
             hook_down: metrics
                 .gauge("wk_api_hook_away", "1 while hooks.beforeSend does not respond and is not called for messages."),
+            webhook_lag_causes: Arc::default(),
             hook_last_response: LastResponse::default(),
             datasource_last_response: LastResponse::default(),
             datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),

@@ -11,8 +11,9 @@ use crate::schema::{BeforeSend, Config};
 use crate::value::ITEM_TERMINATOR;
 
 /// Keys and whole sections that affect clients and backends.
-/// Nodes of different releases compare them by index, so add new entries at the end and never remove one.
-const SHARED_KEYS: [&str; 55] = [
+/// Nodes of different releases compare them by index, so add new entries at the end and never remove one. A new
+/// key inside one of these sections would change its fingerprint, and must be left out.
+const SHARED_KEYS: [&str; 57] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -68,6 +69,8 @@ const SHARED_KEYS: [&str; 55] = [
     "channel.streamTimeout",
     "allowedOrigins",
     "conversation.exact",
+    "webhook.batch",
+    "limits.connectionsPerUser",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
@@ -81,7 +84,9 @@ impl Config {
     /// fingerprint, so a fingerprint cannot confirm a guess. The cost is that two different values look equal in one of
     /// 255 cases. A difference from the default is always detected.
     pub fn fingerprints(&self) -> Vec<u8> {
-        let (actual, defaults) = (self.normalized().to_map(), Self::default().normalized().to_map());
+        let mut actual = self.normalized().to_map();
+        actual.retain(|path, _| !(path.starts_with("webhook.endpoints.") && path.ends_with(".concurrency")));
+        let defaults = Self::default().normalized().to_map();
         let fingerprint = |key: &&str| {
             let text = values_under(&actual, key);
             if text == self::values_under(&defaults, key) {
@@ -188,6 +193,15 @@ mod tests {
             ["tokenAuthOn", "managerToken"],
             "nor does it know newer keys"
         );
+    }
+
+    #[test]
+    fn endpoints_keep_the_fingerprint_of_release_0_5() {
+        let text = "webhook: {endpoints: [{name: a, url: 'http://a', batch: true}, {name: b, url: 'http://b'}]}";
+        let mut released = vec![0; 55];
+        released[24] = 91;
+        assert_eq!(fingerprints(text)[..55], released);
+        assert_eq!(fingerprints(&text.replace("name: b", "name: b, concurrency: 400"))[..55], released);
     }
 
     #[test]

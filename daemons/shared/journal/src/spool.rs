@@ -166,16 +166,23 @@ impl Spool {
     /// # Errors
     /// [`WriteError`].
     pub async fn append(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
-        let values: Vec<_> = rows.iter().map(|row| encode(row)).collect();
-        let (mut positions, mut values) = (Vec::with_capacity(rows.len()), values.into_iter().peekable());
+        self.write(rows.iter().map(|row| (self.next_position(), encode(row))).collect()).await
+    }
+
+    /// Like [`Self::append`], for encoded rows with positions from [`Self::next_position`].
+    ///
+    /// # Errors
+    /// [`WriteError`].
+    pub async fn write(&self, rows: Vec<(RowPosition, Vec<u8>)>) -> Result<Vec<RowPosition>, WriteError> {
+        let mut positions = Vec::with_capacity(rows.len());
+        let mut values = rows.into_iter().peekable();
         while values.peek().is_some() {
             let written_count = positions.len();
             let mut commands = Vec::new();
             let (mut bytes, queue) = (0, self.writable_queue());
-            while let Some(value) =
-                values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX)
+            while let Some((position, value)) =
+                values.next_if(|(_, value)| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX)
             {
-                let position = self.next_position();
                 bytes += value.len();
                 positions.push(position);
                 if queue != self.queue_name {
@@ -273,7 +280,8 @@ impl Spool {
         names.find(|name| !self.cluster.is_stopped(Bucket::for_key(name))).unwrap_or_else(|| self.queue_name.clone())
     }
 
-    fn next_position(&self) -> RowPosition {
+    /// Returns an unused position after all earlier ones.
+    pub fn next_position(&self) -> RowPosition {
         let mut newest = self.newest_ms.lock();
         *newest = (*newest).max(unix_ms_u64());
         (*newest, self.writer_id | (self.row_counter.fetch_add(1, Ordering::Relaxed) & u64::from(u32::MAX)))

@@ -39,6 +39,7 @@ pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
         "waiting": endpoint.waiting,
         "notices": endpoint.notices,
         "oldest_ms": endpoint.oldest_ms,
+        "lag_cause": endpoint.lag_cause.as_ref().map(|cause| &cause.text),
         "keep_for_ms": endpoint.keep_for_ms,
         "dead": endpoint.dead_letters,
         "replay": endpoint.replay.as_ref().map(replay_json),
@@ -132,11 +133,12 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         }
         EndpointState::Slow => {
             lines.push(format!("\n{name} is behind"));
-            lines.push(
-                "  It gets the backlog, oldest first. If LAG grows, make it answer 200 before it does its work."
-                    .to_owned(),
-            );
-            lines.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
+            if let Some(cause) = &endpoint.lag_cause {
+                lines.extend(cause.text.split_inclusive(". ").map(|sentence| format!("  {}", sentence.trim_end())));
+            } else {
+                lines.push("  It gets the backlog, oldest first.".to_owned());
+                lines.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
+            }
         }
         _ if endpoint.refused > 0 => {
             lines.push(format!(
@@ -437,7 +439,7 @@ mod tests {
         let golden = json!({
             "name": "crm", "url": "http://crm/hook", "events": [], "state": "down", "since_ms": NOW_MS - 3 * HOUR_MS,
             "error": "backend answered 503\u{1b}[2J", "waiting": 12345, "notices": 0, "requests": 0, "refused": 0,
-                "refusal": "",
+                "refusal": "", "lag_cause": null,
             "oldest_ms": NOW_MS - 2 * HOUR_MS, "keep_for_ms": 168 * HOUR_MS, "dead": 2, "replay": null,
         });
         assert_eq!(endpoint_json(&down_endpoint()), golden);

@@ -11,6 +11,7 @@ use wk_business::infra::text::redact_url;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
 use wk_journal::{Failure, FailureKind, Lag, Registration, Replay, Subscription, TaskScope};
+use wk_proto::Reason;
 use wk_proto::api::v1 as pb;
 use wk_rpc::CallError;
 
@@ -23,6 +24,8 @@ use crate::endpoints::Endpoints;
 
 /// An endpoint counts as slow if its oldest waiting event is older than this.
 const SLOW_LAG_MS: u64 = 10_000;
+/// Like [`SLOW_LAG_MS`], for notices that keep arriving faster than they can be sent.
+const GROWING_LAG_MS: u64 = 3_000;
 /// Interval at which the gauges are updated.
 const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of rows from which the number of events in a spool is estimated.
@@ -52,16 +55,14 @@ struct Backlog {
     notices: u64,
     /// Time of the oldest event. 0: nothing waits.
     oldest_ms: u64,
+    /// Name of that event.
+    oldest_event: &'static str,
 }
 
 impl Backlog {
     fn merge(self, other: Self) -> Self {
-        let oldest = [self.oldest_ms, other.oldest_ms].into_iter().filter(|oldest| *oldest > 0).min();
-        Self {
-            events: self.events + other.events,
-            notices: self.notices + other.notices,
-            oldest_ms: oldest.unwrap_or(0),
-        }
+        let oldest = [self, other].into_iter().filter(|part| part.oldest_ms > 0).min_by_key(|part| part.oldest_ms);
+        Self { events: self.events + other.events, notices: self.notices + other.notices, ..oldest.unwrap_or_default() }
     }
 }
 
@@ -95,13 +96,16 @@ impl RunningWebhooks {
             health_file.save_if_changed(&endpoints).await;
             for (index, running) in self.endpoints.iter().enumerate() {
                 let oldest_message_ms = running.live.as_ref().map_or(0, |live| secs_to_ms(live.oldest_timestamp_s()));
-                let message_backlog = Backlog { oldest_ms: oldest_message_ms, ..Backlog::default() };
+                let message_backlog =
+                    Backlog { oldest_ms: oldest_message_ms, oldest_event: MSG_NOTIFY, ..Backlog::default() };
                 let backlog = self
                     .notice_backlog(&running.endpoint)
                     .await
                     .map_or(message_backlog, |notices| notices.merge(message_backlog));
                 let lag_ms = if backlog.oldest_ms == 0 { 0 } else { unix_ms_u64().saturating_sub(backlog.oldest_ms) };
                 self.ctx.gauges.lag_seconds.at(index).set(i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX));
+                let cause = self.lag_cause(&running.endpoint, backlog);
+                self.ctx.metrics.webhook_lag_causes.lock().insert(running.endpoint.name().to_owned(), cause);
                 // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge
                 // then keeps its value.
                 if let Ok(dead_letters) = self.ctx.cluster.list_dead_letters(running.endpoint.name(), None, 0).await {
@@ -133,9 +137,20 @@ impl RunningWebhooks {
                 events,
                 notices: events,
                 oldest_ms: page.rows.first().map_or(0, |row| row.position.0),
+                oldest_event: event,
             });
         }
         Ok(total)
+    }
+
+    /// Describes why an endpoint is behind although it accepts its requests.
+    fn lag_cause(&self, endpoint: &Endpoint, backlog: Backlog) -> Option<Reason> {
+        let lag_ms_min = match backlog.oldest_event {
+            MSG_NOTIFY => SLOW_LAG_MS + millis(self.ctx.config.push_interval),
+            _ => GROWING_LAG_MS,
+        };
+        let is_behind = backlog.oldest_ms > 0 && backlog.oldest_ms + lag_ms_min < unix_ms_u64();
+        endpoint.lag_cause(backlog.oldest_event).filter(|_| is_behind)
     }
 
     async fn describe(&self, running: &RunningEndpoint) -> Result<pb::Endpoint, CallError> {
@@ -144,9 +159,10 @@ impl RunningWebhooks {
             backlog = backlog.merge(journal_backlog(live.lag().await?));
         }
         let (health, (requests, refused, refusal)) = (endpoint.health(), endpoint.recent_stats());
+        let lag_cause = self.lag_cause(endpoint, backlog);
         let (state, error) = if health.failing_since_ms > 0 {
             (pb::EndpointState::Down, health.error)
-        } else if backlog.oldest_ms > 0 && backlog.oldest_ms + SLOW_LAG_MS < unix_ms_u64() {
+        } else if lag_cause.is_some() || backlog.oldest_ms > 0 && backlog.oldest_ms + SLOW_LAG_MS < unix_ms_u64() {
             (pb::EndpointState::Slow, health.refusal)
         } else {
             (pb::EndpointState::Ok, refusal)
@@ -170,6 +186,7 @@ impl RunningWebhooks {
             since_ms: health.failing_since_ms,
             reason: endpoint.reason_for(&error),
             error,
+            lag_cause,
             unreachable: health.is_unreachable,
             gone: endpoint.is_gone(),
             requests,
@@ -205,7 +222,12 @@ fn start_replay(
 }
 
 fn journal_backlog(lag: Lag) -> Backlog {
-    Backlog { events: lag.messages, notices: 0, oldest_ms: secs_to_ms(lag.oldest_timestamp_s) }
+    Backlog {
+        events: lag.messages,
+        notices: 0,
+        oldest_ms: secs_to_ms(lag.oldest_timestamp_s),
+        oldest_event: MSG_NOTIFY,
+    }
 }
 
 pub(super) fn display_address(address: &EndpointAddress) -> String {
@@ -306,7 +328,7 @@ mod tests {
 
     #[test]
     fn merged_backlog_keeps_the_oldest_time() {
-        let backlog = |events, oldest_ms| Backlog { events, notices: 0, oldest_ms };
+        let backlog = |events, oldest_ms| Backlog { events, oldest_ms, ..Backlog::default() };
         assert_eq!(backlog(1, 0).merge(backlog(2, 7)).merge(backlog(3, 9)), backlog(6, 7));
         assert_eq!(Backlog::default().merge(Backlog::default()), Backlog::default());
     }

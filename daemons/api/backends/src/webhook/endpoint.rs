@@ -1,6 +1,6 @@
 //! One webhook endpoint: settings, client and health.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use wk_journal::{Failure, FailureKind};
 use wk_proto::Reason;
 use wk_proto::api::v1::Delivery;
 
+use super::lag::LagMeter;
 use super::sender::{self, Sender, SenderError, WebhookRequest};
 use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_410_THRESHOLD};
 
@@ -36,6 +37,8 @@ pub struct Endpoint {
     skip_tx: watch::Sender<u64>,
     /// Hashes of the different requests that were answered with 410 since the last accepted one.
     gone_body_hashes: Mutex<HashSet<u64>>,
+    /// By event. `msg.notify` stands for `msg.updated` too.
+    lag_meters: Mutex<BTreeMap<&'static str, LagMeter>>,
 }
 
 /// Result of the latest requests.
@@ -83,6 +86,7 @@ impl Endpoint {
             deliveries,
             skip_tx: watch::Sender::new(0),
             gone_body_hashes: Mutex::default(),
+            lag_meters: Mutex::default(),
         })
     }
 
@@ -215,6 +219,18 @@ impl Endpoint {
     /// Returns the latest requests, newest first.
     pub(super) fn deliveries(&self) -> Vec<Delivery> {
         self.deliveries.lock().iter().cloned().collect()
+    }
+
+    pub(super) fn update_lag(&self, event: &'static str, update: impl FnOnce(&mut LagMeter, Instant)) {
+        let now = Instant::now();
+        update(self.lag_meters.lock().entry(event).or_insert_with(|| LagMeter::new(now)), now);
+    }
+
+    /// Describes what these events wait for. `None`: nothing lasting, or the retries of failed requests.
+    pub(super) fn lag_cause(&self, event: &str) -> Option<Reason> {
+        let (_, failed_requests, _) = self.recent_stats();
+        let is_accepting = failed_requests == 0 && self.health() == Health::default();
+        self.lag_meters.lock().get(event).filter(|_| is_accepting)?.cause(self.settings.concurrency, Instant::now())
     }
 
     /// Drops the notices in memory. Those in the spool are already removed.

@@ -3,14 +3,17 @@
 //! A worker keeps a notice until the api *settles* (acknowledges) it. The api does so when the backend has accepted the
 //! notice. If that takes more than 250 ms, the api stores the notice in the cluster's *spool* and settles it then. So
 //! no worker waits for a backend, and a notice survives the crash of any process. Each endpoint has a [`queue`] for
-//! each event that it wants. [`requests`] builds the requests, [`batch`] handles the results, and [`store`] keeps
-//! notices that have to wait, and [`refresh`] keeps them current.
+//! each event that it wants, which makes all decisions. Its [`driver`] carries them out, with the endpoint and the
+//! [`store`]. [`waiting`] orders the notices, [`requests`] builds their requests, [`batch`] handles the results, and
+//! [`refresh`] keeps late notices current.
 
 mod batch;
+mod driver;
 mod queue;
 pub(crate) mod refresh;
 mod requests;
 mod store;
+mod waiting;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,7 +37,8 @@ use wk_types::{Incarnation, NodeId};
 
 use super::endpoint::Endpoint;
 use crate::limits::NOTICE_QUEUE_CAPACITY;
-use queue::NoticeQueue;
+use driver::Driver;
+use queue::QueueConfig;
 use requests::RequestRules;
 use store::ClusterStore;
 
@@ -164,17 +168,15 @@ impl NoticeQueues {
                 let Some(incoming) = incoming else { continue };
                 let spool = Spool::new(cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
                 let store = Arc::new(ClusterStore::new(spool, cluster.clone()));
-                let mut queue = NoticeQueue::new(
-                    (event, rules, config.refusals_max),
-                    incoming,
-                    store,
-                    Arc::clone(endpoint),
-                    metrics.clone(),
-                );
-                queue.injected_bug = self.injected_bug;
-                queue.unread_window =
-                    config.offline_after.map_or(refresh::UNREAD_WINDOW, |after| after.min(refresh::UNREAD_WINDOW));
-                tasks.spawn(queue.run(stop.clone()));
+                let queue_config = QueueConfig {
+                    rules,
+                    concurrency: if event == MSG_OFFLINE { endpoint.settings.concurrency } else { 1 },
+                    refusals_max: config.refusals_max,
+                    unread_window: refresh::UNREAD_WINDOW.min(config.offline_after.unwrap_or(Duration::MAX)),
+                    injected_bug: self.injected_bug,
+                };
+                let driver = Driver::new(event, queue_config, store, Arc::clone(endpoint), metrics.clone());
+                tasks.spawn(driver.run(incoming, stop.clone()));
             }
         }
     }

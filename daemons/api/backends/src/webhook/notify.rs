@@ -1,6 +1,7 @@
 //! `msg.notify` and `msg.updated`: sends new and changed messages of the journal to an endpoint.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::Serialize;
@@ -16,8 +17,8 @@ use wk_proto::cluster::v1::MessageChange;
 use wk_types::ChannelType;
 
 use super::endpoint::Endpoint;
+use super::lag::Bottleneck;
 use super::sender::WebhookRequest;
-use crate::limits::WEBHOOK_CONCURRENCY;
 
 /// Bit of the batch key for messages of agent channels, if the endpoint has a separate URL for them. Messages of
 /// different batch keys are never sent in the same request.
@@ -45,7 +46,23 @@ pub(super) struct NotifyConsumer {
 
 impl NotifyConsumer {
     pub(super) fn new(endpoint: Arc<Endpoint>, replay_id: Option<String>, metrics: ApiMetrics) -> Arc<Self> {
-        Arc::new(Self { endpoint, permits: Semaphore::new(WEBHOOK_CONCURRENCY), replay_id, metrics })
+        Arc::new(Self { permits: Semaphore::new(endpoint.settings.concurrency), endpoint, replay_id, metrics })
+    }
+
+    /// A feed that is behind either has a request in flight, or reads the journal. `elapsed`: duration of the request
+    /// that has just ended.
+    fn record_bottleneck(&self, elapsed: Option<Duration>) {
+        let bottleneck = match self.permits.available_permits() {
+            0 => Bottleneck::Concurrency,
+            free if free < self.endpoint.settings.concurrency => Bottleneck::Order,
+            _ => Bottleneck::Storage,
+        };
+        if self.replay_id.is_none() {
+            self.endpoint.update_lag(MSG_NOTIFY, |meter, now| {
+                meter.set(Some(bottleneck), now);
+                elapsed.into_iter().for_each(|elapsed| meter.on_response(elapsed, now));
+            });
+        }
     }
 }
 
@@ -86,13 +103,16 @@ impl Consumer for NotifyConsumer {
 
     async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure> {
         // The semaphore is never closed. If it were, the request would be sent without a permit.
-        let _permit = self.permits.acquire().await.ok();
+        let permit = self.permits.acquire().await.ok();
+        self.record_bottleneck(None);
         let started = Instant::now();
         let (for_agent, replay_id) = (batch.key() & AGENT_KEY_BIT != 0, self.replay_id.as_deref());
         let event = if batch.key() & UPDATE_KEY_BIT == 0 { MSG_NOTIFY } else { MSG_UPDATED };
         let request =
             WebhookRequest { event, body: encode_array(batch), for_agent, replay_id, isolated: batch.isolated };
         let result = self.endpoint.send(&request).await;
+        drop(permit);
+        self.record_bottleneck(Some(started.elapsed()));
         self.metrics.webhook_seconds.observe(started.elapsed().as_secs_f64());
         if result.is_ok() {
             self.metrics.webhook_messages.inc_by(u64::try_from(batch.messages.len()).unwrap_or(0));

@@ -184,10 +184,12 @@ pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
         EndpointAddress::Http(url) => {
             // COMPAT: the original accepts only 200.
             let only_200 = endpoint.name == DEFAULT_ENDPOINT;
-            Arc::new(HttpSender { only_200, ..HttpSender::new(url, agent_url.unwrap_or(url), signer)? })
+            let sender = HttpSender::new(url, agent_url.unwrap_or(url), signer, endpoint.concurrency)?;
+            Arc::new(HttpSender { only_200, ..sender })
         }
         EndpointAddress::Grpc(address) => {
-            let agent_sender = agent_url.map(|url| HttpSender::new(url, url, Signer::default())).transpose()?;
+            let agent_sender =
+                agent_url.map(|url| HttpSender::new(url, url, Signer::default(), endpoint.concurrency)).transpose()?;
             Arc::new(GrpcSender::new(address, agent_sender, signer))
         }
     })
@@ -198,7 +200,7 @@ pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
 /// # Errors
 /// [`SenderError::Client`].
 pub fn for_url(url: &str, keys: &[Vec<u8>]) -> Result<Arc<dyn Sender>, SenderError> {
-    Ok(Arc::new(HttpSender { only_200: false, ..HttpSender::new(url, url, Signer::new(keys))? }))
+    Ok(Arc::new(HttpSender { only_200: false, ..HttpSender::new(url, url, Signer::new(keys), WEBHOOK_IDLE_PER_HOST)? }))
 }
 
 /// Client over HTTP.
@@ -214,8 +216,8 @@ pub(super) struct HttpSender {
 }
 
 impl HttpSender {
-    pub(super) fn new(url: &str, agent_url: &str, signer: Signer) -> Result<Self, SenderError> {
-        let client = pooled_client(&[url, agent_url], &signer)?;
+    pub(super) fn new(url: &str, agent_url: &str, signer: Signer, idle_max: usize) -> Result<Self, SenderError> {
+        let client = client_with_pool_size(idle_max, &[url, agent_url], &signer)?;
         Ok(Self {
             client,
             isolated_client: OnceLock::new(),

@@ -52,6 +52,8 @@ pub struct Endpoint {
     pub signing_keys: Vec<Vec<u8>>,
     /// Send `msg.offline` as an array.
     pub batch_offline: bool,
+    /// Maximum number of requests in flight for each event.
+    pub concurrency: usize,
     /// Time for which messages are kept when the endpoint does not accept them.
     pub retention: Duration,
 }
@@ -98,7 +100,9 @@ impl ChannelTypeSet {
 impl WebhookConfig {
     pub(super) fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
         let webhook = &config.webhook;
-        let extra = (1..).zip(&webhook.endpoints).map(|(number, endpoint)| extra_endpoint(number, endpoint));
+        let extra = (1..)
+            .zip(&webhook.endpoints)
+            .map(|(number, endpoint)| extra_endpoint(number, endpoint, webhook.concurrency));
         let to_usize = |count: u32| usize::try_from(count).unwrap_or(usize::MAX);
         Ok(Self {
             endpoints: default_endpoint(config)?.into_iter().map(Ok).chain(extra).collect::<Result<_, _>>()?,
@@ -140,12 +144,17 @@ fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, Conf
         wants_online_status: webhook.subscribes_to(USER_ONLINE_STATUS),
         channel_types: ChannelTypeSet::ALL,
         signing_keys: Vec::new(),
-        batch_offline: false,
+        batch_offline: webhook.batch,
+        concurrency: webhook.concurrency as usize,
         retention: WEBHOOK_RETENTION_MAX,
     }))
 }
 
-fn extra_endpoint(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpoint, ConfigError> {
+fn extra_endpoint(
+    number: usize,
+    endpoint: &wk_config::Endpoint,
+    default_concurrency: u32,
+) -> Result<Endpoint, ConfigError> {
     let key = format!("webhook.endpoints.{number}.url");
     Ok(Endpoint {
         name: endpoint.name.clone(),
@@ -162,6 +171,7 @@ fn extra_endpoint(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpo
         // Invalid keys were already refused when the configuration was read.
         signing_keys: endpoint.secret.iter().filter_map(signing::decode_key).collect(),
         batch_offline: endpoint.batch,
+        concurrency: endpoint.concurrency.unwrap_or(default_concurrency) as usize,
         retention: endpoint.keep_for,
     })
 }

@@ -96,7 +96,7 @@ struct BackendHook {
 struct ExtensionsPage<'a> {
     ctx: &'a PageContext,
     heading: Badge,
-    advice: &'static str,
+    advice: String,
     webhooks: FetchResult<Vec<WebhookRow>>,
     hooks: Vec<BackendHook>,
     plugins: FetchResult<Vec<PluginRow>>,
@@ -118,7 +118,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     };
     let (heading, advice) = match health.heading(t, now_ms) {
         (heading, _) if heading.class.is_empty() && pages.metrics.is_datasource_unresponsive() => {
-            (Badge { class: "warn", text: t.datasource_down().to_owned() }, "")
+            (Badge { class: "warn", text: t.datasource_down().to_owned() }, String::new())
         }
         (heading, _)
             if heading.class.is_empty()
@@ -126,7 +126,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
                     .iter()
                     .any(|last| last.parse_error().is_some()) =>
         {
-            (Badge { class: "warn", text: t.extensions_bad_response().to_owned() }, "")
+            (Badge { class: "warn", text: t.extensions_bad_response().to_owned() }, String::new())
         }
         other => other,
     };

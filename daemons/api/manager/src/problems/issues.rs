@@ -2,6 +2,7 @@
 
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::node::v1::State;
+use wk_proto::reasons::DELIVERY_BACKLOG;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::backup;
@@ -13,7 +14,7 @@ use crate::problems::node_problems::NodeProblem;
 use crate::problems::timeline::Timeline;
 use crate::problems::{node_problems, root_cause};
 
-/// Events that wait longer than this are reported. Unit: s.
+/// Events that wait longer than this for a backend that fails are reported. Unit: s.
 const WEBHOOK_LAG_S_MAX: i64 = 60;
 /// A process is reported if it uses more than this share of its open-file limit. Unit: percent.
 const OPEN_FILES_PERCENT_MAX: u64 = 85;
@@ -78,14 +79,15 @@ pub fn collect_issues(
     issues.extend(disk_issues(t, sample, nodes.is_some_and(|reply| reply.nodes.len() > 1)));
     issues.extend(backup::backup_issue(t, sample));
     for webhook in &sample.webhooks {
-        if webhook.lag_s >= WEBHOOK_LAG_S_MAX {
+        let lag_cause = sample.webhook_lag_causes.get(&webhook.name).and_then(Option::as_ref);
+        if webhook.lag_s >= WEBHOOK_LAG_S_MAX || lag_cause.is_some() {
             let waited = t.duration(u64::try_from(webhook.lag_s).unwrap_or(0) * 1000);
             issues.push(extension_issue(
                 t,
                 ProblemKey::WebhookLag,
                 &webhook.name,
                 t.webhook_lagging(&webhook.name, waited),
-                t.webhook_lagging_text().into(),
+                lag_cause.map_or_else(|| t.webhook_lagging_text().into(), |cause| t.reason(cause)),
             ));
         }
         if webhook.dead_letters > 0 {
@@ -140,6 +142,8 @@ pub(crate) fn process_issue(
         issue(true, t.is_not_running(&instance.name), reason)
     } else if instance.state() == State::Degraded && !root_cause::is_missing_dependency(instance) {
         issue(true, t.is_degraded(&instance.name), reason)
+    } else if ready && instance.reason.as_ref().is_some_and(|reason| reason.code == DELIVERY_BACKLOG) {
+        issue(true, t.effect_push().to_owned(), reason)
     } else if ready && !instance.why.is_empty() {
         // A certificate expires soon. The text of the process says what to do.
         issue(false, instance.name.clone(), reason)

@@ -124,6 +124,8 @@ pub struct HealthSample {
     /// Time until the disk is full, if usage continues to grow like this.
     pub(crate) full_in_ms: Option<u64>,
     pub webhooks: Vec<WebhookBacklog>,
+    /// For each endpoint: why it is behind although it accepts its requests.
+    pub(crate) webhook_lag_causes: BTreeMap<String, Option<Reason>>,
     pub(crate) plugins: Vec<FailingPlugin>,
     pub(crate) hook_failures: Vec<HookFailure>,
     /// The nodes that have answered, including this one.
@@ -379,6 +381,7 @@ fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> Hea
         free_bytes: latest.map(|latest| latest.get(Series::DiskFree)).filter(|free| !free.is_nan()).map(to_u64),
         full_in_ms: time_until_full(&day.series(Series::DiskFree), u64::from(day.step_s) * 1000),
         webhooks: parse_webhook_metrics(&sources.registry.gather()),
+        webhook_lag_causes: sources.metrics.webhook_lag_causes.lock().clone(),
         hook_failures: hook_failures(sources),
         ..HealthSample::default()
     }

@@ -6,7 +6,7 @@ use wk_base::memory::ScaledLimit;
 
 use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
 use crate::reload::{
-    ALL, API, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
+    ALL, API, CHANNEL, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
 };
 use crate::value::{
     ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, PoolSize, Restart, Role,
@@ -228,10 +228,13 @@ section! {
         /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
         /// A short burst of up to five times this number is allowed.
         messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000 => restart(API | USER);
-        /// True: an overloaded node refuses the messages that it cannot store in time.
-        shed_load: bool = true, "shedLoad" => restart(GATEWAY | API);
+        /// True: an overloaded node refuses the messages that it cannot store or deliver in time.
+        shed_load: bool = true, "shedLoad" => restart(GATEWAY | API | CHANNEL);
         /// Maximum number of connections from one address; 0: no limit.
         connections_per_address: u32 = 0, "connectionsPerAddress", 0..=u32::MAX => restart(GATEWAY);
+        /// Maximum number of connections of a user with the same device flag, on all nodes; 0: no limit. A further
+        /// login closes the oldest one.
+        connections_per_user: u32 = 0, "connectionsPerUser", 0..=1_000_000 => restart(USER);
     }
 }
 

@@ -26,6 +26,10 @@ section! {
         /// Events for the endpoint `default`; not set: `msg.notify`, `msg.offline` and `user.onlinestatus`, but not
         /// `msg.updated`.
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
+        /// True: the endpoint `default` gets `msg.offline` as an array.
+        batch: bool = false, "batch" => restart(API);
+        /// Maximum number of requests in flight to an endpoint, for each event.
+        concurrency: u32 = 100, "concurrency", 1..=4_096 => restart(API);
         /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
         /// when its connection has ended.
         offline_after: Option<Duration> = None, "offlineAfter", secs(1)..=secs(180) => restart(API | USER | PUSH);
@@ -55,6 +59,8 @@ section! {
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
         /// True: `msg.offline` is sent as an array.
         batch: bool = false, "batch" => restart(API | USER | PUSH);
+        /// Maximum number of requests in flight to this endpoint, for each event; not set: `webhook.concurrency`.
+        concurrency: Option<u32> = None, "concurrency", 1..=4_096 => restart(API);
         /// Time for which messages wait for this backend.
         keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168) => restart(API | USER | PUSH);
     }

@@ -1,6 +1,6 @@
 //! Tracks notices that are being sent to an endpoint, until all are accepted or given up. Does no I/O.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -25,6 +25,58 @@ pub(super) struct Batch {
     pub(super) chunk_count: usize,
     /// Number of units at the front that were just compared with the stored messages.
     pub(super) refreshed_len: usize,
+    /// A comparison has failed. The next ones are not shared, so that they cannot make other batches wait.
+    pub(super) refreshes_alone: bool,
+}
+
+/// The batches of a queue, by id. To change one, remove it and insert it again.
+#[derive(Default)]
+pub(super) struct Batches {
+    by_id: BTreeMap<u64, Batch>,
+    /// The batches without a request in flight, by the time of their next one.
+    schedule: BTreeSet<(Instant, u64)>,
+    isolated_count: usize,
+}
+
+impl Batches {
+    /// Drops the batch if it is empty.
+    pub(super) fn insert(&mut self, id: u64, batch: Batch) {
+        if !batch.is_empty() {
+            self.schedule.extend(batch.resume_at.map(|at| (at, id)));
+            self.isolated_count += usize::from(batch.is_isolated());
+            self.by_id.insert(id, batch);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<Batch> {
+        let batch = self.by_id.remove(&id)?;
+        if let Some(at) = batch.resume_at {
+            self.schedule.remove(&(at, id));
+        }
+        self.isolated_count -= usize::from(batch.is_isolated());
+        Some(batch)
+    }
+
+    pub(super) fn remove_all(&mut self) -> BTreeMap<u64, Batch> {
+        std::mem::take(self).by_id
+    }
+
+    pub(super) fn by_id(&self) -> &BTreeMap<u64, Batch> {
+        &self.by_id
+    }
+
+    pub(super) fn isolated_count(&self) -> usize {
+        self.isolated_count
+    }
+
+    /// Time and batch of the next scheduled request.
+    pub(super) fn next_scheduled(&self) -> Option<(Instant, u64)> {
+        self.schedule.first().copied()
+    }
+
+    pub(super) fn notices_mut(&mut self) -> impl Iterator<Item = &mut Notice> {
+        self.by_id.values_mut().flat_map(Batch::notices_mut)
+    }
 }
 
 impl Batch {
@@ -37,17 +89,12 @@ impl Batch {
             poison_detector: None,
             chunk_count: 1,
             refreshed_len: 0,
+            refreshes_alone: false,
         };
         batch.request_len = batch.next_request_len();
         batch
     }
 
-    /// All notices of the batch.
-    pub(super) fn notices(&self) -> impl Iterator<Item = &Notice> {
-        self.units.iter().flatten()
-    }
-
-    /// See [`Self::notices`].
     pub(super) fn notices_mut(&mut self) -> impl Iterator<Item = &mut Notice> {
         self.units.iter_mut().flatten()
     }
@@ -64,10 +111,6 @@ impl Batch {
     /// Whether probes are needed to see if the endpoint accepts anything. Later notices may then be sent first.
     pub(super) fn should_probe(&self, now: Instant) -> bool {
         self.poison_detector.as_ref().is_some_and(|detector| detector.should_probe(now))
-    }
-
-    pub(super) fn resume_at(&self) -> Option<Instant> {
-        self.resume_at
     }
 
     /// Ends the backoff, because the endpoint accepts requests again.
@@ -236,7 +279,7 @@ mod tests {
             assert!(
                 batch.on_isolated_failure(&refused, RequestSeqs::default(), 3, now).is_none()
                     && batch.is_isolated()
-                    && batch.resume_at() == Some(now)
+                    && batch.resume_at == Some(now)
             );
         }
     }

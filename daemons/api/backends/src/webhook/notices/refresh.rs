@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use tokio::time::Instant;
 use wk_business::sending::SYNC_ONCE;
 use wk_link::codec::Reader;
 use wk_link::item::{Body as _, OfflineNotice, Receivers};
@@ -16,6 +17,27 @@ use wk_types::channel::{CMD_SUFFIX, internal_id};
 /// Age below which a message counts as unread by its offline receivers, so that their read positions need not be looked
 /// up.
 pub(super) const UNREAD_WINDOW: Duration = Duration::from_secs(2);
+
+/// Time for which a comparison stays valid, unless a message is changed or a request fails.
+const REFRESH_TTL: Duration = Duration::from_millis(500);
+
+/// Start of a comparison with the stored messages.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RefreshTime {
+    pub at: Instant,
+    pub ctx: RefreshContext,
+    /// Number of requests that had failed by then.
+    pub failures: u64,
+}
+
+impl RefreshTime {
+    pub(super) fn is_valid_at(self, now: Self) -> bool {
+        // A change with a time in the future could hide later ones.
+        let is_unchanged =
+            now.ctx.last_change_ms == self.ctx.last_change_ms && self.ctx.last_change_ms < self.ctx.now_ms;
+        is_unchanged && now.failures == self.failures && now.at < self.at + REFRESH_TTL
+    }
+}
 
 /// What is known about changes at one moment.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,6 @@
 //! Builds the requests for notices (`msg.offline` and `user.onlinestatus` events). Does no I/O.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::Write as _;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use wk_telemetry::Damaged;
 use wk_types::{ChannelType, NodeId};
 
 use super::UnsettledNotice;
-use crate::limits::WEBHOOK_CONCURRENCY;
+use super::refresh::RefreshTime;
 
 /// Time to wait until all push workers have sent their part of a message's receivers.
 const MERGE_DELAY: Duration = Duration::from_millis(100);
@@ -35,8 +35,23 @@ const RECEIVERS_PER_CHUNK_MIN: usize = 100;
 pub(super) enum NoticeLocation {
     /// The worker that sent it.
     Worker(UnsettledNotice),
+    /// The worker, while this row of the spool is being written.
+    Writing(UnsettledNotice, RowPosition),
     /// The spool.
     Spool(RowPosition),
+}
+
+impl NoticeLocation {
+    pub(super) fn row(&self) -> Option<RowPosition> {
+        match self {
+            Self::Worker(_) => None,
+            Self::Writing(_, position) | Self::Spool(position) => Some(*position),
+        }
+    }
+
+    pub(super) fn update(&mut self, change: impl FnOnce(Self) -> Self) {
+        *self = change(std::mem::replace(self, Self::Spool(RowPosition::default())));
+    }
 }
 
 /// A notice that the backend has not received yet.
@@ -47,9 +62,17 @@ pub(super) struct Notice {
     /// Notices of one channel, or of one user, have the same key and are sent in order.
     pub(super) ordering_key: u64,
     /// Id of the message. 0: the notice is not about a message.
-    message_id: i64,
+    pub(super) message_id: i64,
+    /// Other push workers may report further receivers of the message.
+    pub(super) may_have_parts: bool,
     /// Wait until this time for other notices of the same request.
-    ready_at: Option<Instant>,
+    pub(super) ready_at: Option<Instant>,
+    /// Position in the order of all notices of the queue.
+    pub(super) seq: u64,
+    /// Size of the body when it arrived. Unit: bytes.
+    pub(super) size: usize,
+    /// Last comparison with the stored message.
+    pub(super) refreshed: Option<RefreshTime>,
 }
 
 /// Notices that are sent together and fail together: the parts of one message, or one event.
@@ -58,8 +81,8 @@ pub(super) type DeliveryUnit = Vec<Notice>;
 impl Notice {
     pub(super) fn new(kind: Kind, body: Bytes, location: NoticeLocation, rules: RequestRules) -> Self {
         let offline_notice = if kind == Kind::Offline { OfflineNotice::decode(&body).ok() } else { None };
-        let should_merge = offline_notice
-            .is_some_and(|offline| offline.channel_type != ChannelType::PERSON || rules.units_per_request() > 1);
+        let may_have_parts = offline_notice.is_some_and(|offline| offline.channel_type != ChannelType::PERSON);
+        let should_merge = may_have_parts || offline_notice.is_some() && rules.units_per_request() > 1;
         let ready_at = match &location {
             NoticeLocation::Worker(unsettled) if should_merge => Some(unsettled.received_at + MERGE_DELAY),
             _ => None,
@@ -71,7 +94,18 @@ impl Notice {
             (None, Ok(online)) => online.uid.hash(&mut hasher),
             (None, Err(err)) => Damaged::Row.report("notice in the spool", err),
         }
-        Self { ordering_key: hasher.finish(), kind, body, location, message_id, ready_at }
+        Self {
+            ordering_key: hasher.finish(),
+            kind,
+            size: body.len(),
+            body,
+            location,
+            message_id,
+            may_have_parts,
+            ready_at,
+            seq: 0,
+            refreshed: None,
+        }
     }
 
     /// Number of users in the notice.
@@ -82,16 +116,6 @@ impl Notice {
             OfflineNotice::decode(&self.body).map_or(0, |offline| offline.receivers.iter().count())
         }
     }
-}
-
-/// Next step of a queue.
-pub(super) enum NextStep {
-    /// Send these units in one or several requests.
-    Send(Vec<DeliveryUnit>),
-    /// Wait until this time.
-    Wait(Instant),
-    /// The queue has nothing to send.
-    Empty,
 }
 
 /// Result of building the bodies for some units.
@@ -114,67 +138,12 @@ pub(super) enum RequestRules {
 }
 
 impl RequestRules {
-    /// Largest number of requests in flight.
-    pub(super) fn concurrency(self) -> usize {
-        if matches!(self, Self::Online) { 1 } else { WEBHOOK_CONCURRENCY }
-    }
-
     /// Largest number of units in one request.
     pub(super) fn units_per_request(self) -> usize {
         match self {
             Self::Offline { batch_size, .. } => batch_size.unwrap_or(1),
             Self::Online => ONLINE_EVENTS_MAX,
         }
-    }
-
-    /// Removes units for a request from the queue. Skips units whose key is in `busy_keys`.
-    pub(super) fn take_next(self, queue: &mut VecDeque<Notice>, now: Instant, mut busy_keys: HashSet<u64>) -> NextStep {
-        let mut units = Vec::new();
-        let mut index = 0;
-        let mut ready_at = None;
-        while units.len() < self.units_per_request()
-            && let Some(notice) = queue.get(index)
-        {
-            if busy_keys.contains(&notice.ordering_key) {
-                index += 1;
-            } else if let Some(until) = notice.ready_at.filter(|ready_at| *ready_at > now) {
-                ready_at = ready_at.into_iter().chain([until]).min();
-                busy_keys.insert(notice.ordering_key);
-                index += 1;
-            } else {
-                units.push(take_unit(queue, index));
-            }
-        }
-        if units.is_empty() { ready_at.map_or(NextStep::Empty, NextStep::Wait) } else { NextStep::Send(units) }
-    }
-
-    /// Takes one unit from the queue as a *probe*, to test whether the endpoint refuses everything or only certain
-    /// units. Also returns the number of earlier notices with the same key.
-    ///
-    /// Normally the candidates are the first unit of each key that is not in `busy_keys`. If `include_blocked` is set,
-    /// all units are candidates in two of every three rounds. Each `round` picks a different candidate.
-    pub(super) fn take_probe(
-        queue: &mut VecDeque<Notice>,
-        busy_keys: &HashSet<u64>,
-        include_blocked: bool,
-        round: usize,
-    ) -> Option<(DeliveryUnit, usize)> {
-        let mut seen_keys = busy_keys.clone();
-        let first_per_key: Vec<_> =
-            queue.iter().enumerate().filter(|(_, notice)| seen_keys.insert(notice.ordering_key)).collect();
-        // A channel with many refused units must not take all probes from the others.
-        let candidates = if include_blocked && (first_per_key.is_empty() || !round.is_multiple_of(3)) {
-            queue.iter().enumerate().collect()
-        } else {
-            first_per_key
-        };
-        let rotation = if include_blocked { round / 3 + round % 3 } else { round - round / 3 };
-        // Every third probe is the newest unit: it may be of a new kind, which the endpoint accepts.
-        let candidate =
-            if round % 3 == 2 { candidates.last() } else { candidates.get(rotation % candidates.len().max(1)) };
-        let (index, ordering_key) = candidate.map(|(index, notice)| (*index, notice.ordering_key))?;
-        let same_key_ahead = queue.iter().take(index).filter(|notice| notice.ordering_key == ordering_key).count();
-        Some((take_unit(queue, index), same_key_ahead))
     }
 
     /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at
@@ -237,23 +206,6 @@ impl RequestRules {
 /// Whether the receivers of this message can be divided into more chunks.
 pub(super) fn can_split_receivers(unit: &DeliveryUnit, chunk_count: usize) -> bool {
     unit.iter().map(Notice::receiver_count).sum::<usize>() > chunk_count * RECEIVERS_PER_CHUNK_MIN
-}
-
-/// Removes a notice from the queue, together with the other notices about its message.
-fn take_unit(queue: &mut VecDeque<Notice>, mut index: usize) -> DeliveryUnit {
-    let message_id = queue.get(index).map_or(0, |notice| notice.message_id);
-    if message_id == 0 {
-        return queue.remove(index).into_iter().collect();
-    }
-    let mut unit = Vec::new();
-    while let Some(notice) = queue.get(index) {
-        if notice.message_id == message_id {
-            unit.extend(queue.remove(index));
-        } else {
-            index += 1;
-        }
-    }
-    unit
 }
 
 /// A message with its offline receivers.
@@ -331,6 +283,7 @@ mod tests {
     use wk_types::{ConnId, DeviceFlag};
 
     use super::*;
+    use crate::webhook::notices::waiting::{NextStep, WaitingNotices};
 
     fn notice(message_id: i64, channel_type: ChannelType, uids: &[&str], received_at: Option<Instant>) -> Notice {
         let (count, list) = Receivers::encode_list(uids.iter().copied());
@@ -376,8 +329,14 @@ mod tests {
         rules.build_bodies(&units.iter().collect::<Vec<_>>(), 1).into_iter().next()
     }
 
-    fn take_next(rules: RequestRules, queue: &mut VecDeque<Notice>, now: Instant) -> NextStep {
-        rules.take_next(queue, now, HashSet::new())
+    fn take_next(rules: RequestRules, queue: &mut WaitingNotices, now: Instant) -> NextStep {
+        queue.take_next(rules.units_per_request(), now)
+    }
+
+    fn waiting(notices: impl IntoIterator<Item = Notice>) -> WaitingNotices {
+        let mut queue = WaitingNotices::default();
+        queue.extend(notices);
+        queue
     }
 
     const RULES: RequestRules = RequestRules::Offline {
@@ -392,7 +351,7 @@ mod tests {
         let now = Instant::now();
         let group = |id, uids: &[&str]| notice(id, ChannelType::GROUP, uids, Some(now));
         let person = notice(2, ChannelType::PERSON, &["u2"], Some(now));
-        let mut queue: VecDeque<Notice> = [group(1, &["a"]), person, group(3, &["x"]), group(1, &["b", "a"])].into();
+        let mut queue = waiting([group(1, &["a"]), person, group(3, &["x"]), group(1, &["b", "a"])]);
         let NextStep::Send(units) = take_next(RULES, &mut queue, now) else {
             unreachable!("a person's message waits for nobody")
         };
@@ -416,8 +375,8 @@ mod tests {
         };
         let notice = |id, kind, uid| notice(id, kind, &[uid], Some(now));
         let (group, person) = (ChannelType::GROUP, ChannelType::PERSON);
-        let mut queue: VecDeque<Notice> =
-            [notice(1, group, "a"), notice(2, person, "b"), notice(1, group, "c"), notice(3, group, "d")].into();
+        let mut queue =
+            waiting([notice(1, group, "a"), notice(2, person, "b"), notice(1, group, "c"), notice(3, group, "d")]);
         let NextStep::Send(units) = take_next(rules, &mut queue, now + MERGE_DELAY) else {
             unreachable!("all are due")
         };
@@ -488,19 +447,23 @@ mod tests {
             ready_at: None,
             ..notice(message_id, ChannelType::GROUP, &["a"], None)
         };
-        let mut queue: VecDeque<Notice> = [group(1, 7), group(2, 7), group(3, 8), group(4, 8), group(5, 9)].into();
+        let mut queue = waiting([group(1, 7), group(2, 7), group(3, 8), group(4, 8), group(5, 9)]);
         let message_ids = |units: &[DeliveryUnit]| units.iter().map(|unit| unit[0].message_id).collect::<Vec<_>>();
-        let NextStep::Send(units) = RULES.take_next(&mut queue, now, HashSet::from([7])) else {
-            unreachable!("others are free")
+        let mut take = || match queue.take_next(1, now) {
+            NextStep::Send(units) => units,
+            _ => Vec::new(),
         };
-        assert_eq!(message_ids(&units), [3]);
-        let mut probe = |include_blocked, round| {
-            let (unit, same_key_ahead) =
-                RequestRules::take_probe(&mut queue, &HashSet::from([7]), include_blocked, round).expect("a unit");
-            (message_ids(&[unit]), same_key_ahead)
-        };
-        assert_eq!([probe(false, 1), probe(true, 1), probe(true, 2)], [(vec![5], 0), (vec![2], 1), (vec![4], 0)]);
-        assert!(matches!(RULES.take_next(&mut queue, now, HashSet::from([7])), NextStep::Empty));
+        let mut first = take();
+        assert_eq!(message_ids(&first), [1]);
+        assert_eq!(message_ids(&take()), [3]);
+        let mut probe = |include_blocked, round| queue.take_probe(include_blocked, round).expect("a unit");
+        let probes = [probe(false, 1), probe(true, 1), probe(true, 2)];
+        assert_eq!(message_ids(&probes), [5, 4, 2]);
+        probes.into_iter().for_each(|unit| queue.put_back(unit));
+        queue.put_back(first.remove(0));
+        let NextStep::Send(units) = queue.take_next(9, now) else { unreachable!("only one channel is busy") };
+        assert_eq!(message_ids(&units), [1, 2, 5]);
+        assert!(matches!(queue.take_next(9, now), NextStep::Empty));
     }
 
     #[test]
@@ -522,7 +485,7 @@ mod tests {
                 RequestRules::Online,
             )
         };
-        let mut queue: VecDeque<Notice> = [event("a-b", true), event("c", false)].into();
+        let mut queue = waiting([event("a-b", true), event("c", false)]);
         let NextStep::Send(units) = take_next(RequestRules::Online, &mut queue, Instant::now()) else {
             unreachable!("there are two")
         };

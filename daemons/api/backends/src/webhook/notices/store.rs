@@ -1,14 +1,18 @@
 //! Storage for notices that an endpoint does not accept.
 
-use wk_journal::spool::{RowPage, RowPosition, Spool, SpoolItem, WriteError};
+use wk_journal::spool::{RowPage, RowPosition, Spool, SpoolItem, WriteError, encode};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
+
+pub(super) type NewRow = (RowPosition, Vec<SpoolItem>);
 
 /// Spool and dead letters of a queue. A trait, so that tests can make it fail.
 #[tonic::async_trait]
 pub(super) trait NoticeStore: Send + Sync + 'static {
-    /// Appends rows to the spool.
-    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError>;
+    /// Returns an unused position after all earlier ones.
+    fn next_position(&self) -> RowPosition;
+    /// Writes rows to the spool.
+    async fn put(&self, rows: Vec<NewRow>) -> Result<(), WriteError>;
     /// Reads up to `limit` rows that follow `after`, oldest first. `None`: starts at the oldest row.
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError>;
     async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError>;
@@ -44,8 +48,12 @@ impl ClusterStore {
 
 #[tonic::async_trait]
 impl NoticeStore for ClusterStore {
-    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
-        self.spool.append(rows).await
+    fn next_position(&self) -> RowPosition {
+        self.spool.next_position()
+    }
+
+    async fn put(&self, rows: Vec<NewRow>) -> Result<(), WriteError> {
+        self.spool.write(rows.iter().map(|(position, items)| (*position, encode(items))).collect()).await.map(drop)
     }
 
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {

@@ -16,10 +16,12 @@ use wk_rpc::CallError;
 use wk_testkit::poll::Poller;
 use wk_types::{ChannelType, ConnId, DeviceFlag};
 
-use super::store::NoticeStore;
+use super::store::{NewRow, NoticeStore};
 use super::*;
 use crate::webhook::sender::{Sender, SenderError, WebhookRequest};
 use crate::webhook::tests::endpoint_config;
+
+mod speed;
 
 /// A spool in memory.
 #[derive(Default)]
@@ -36,11 +38,44 @@ struct MemoryStore {
     /// Age of new rows. Unit: ms.
     age_ms: AtomicU64,
     dead_letters: Mutex<Vec<serde_json::Value>>,
+    /// Time before a call takes effect, and again before its response. Unit: ms.
+    write_delay_ms: AtomicU64,
+    read_delay_ms: AtomicU64,
+    refresh_calls: AtomicU64,
+    /// Time at which all messages were deleted. 0: never. Unit: ms since 1970.
+    deleted_ms: AtomicU64,
+}
+
+async fn delay(delay_ms: &AtomicU64) {
+    if let delay_ms @ 1.. = delay_ms.load(Ordering::Relaxed) {
+        sleep(Duration::from_millis(delay_ms)).await;
+    }
 }
 
 impl MemoryStore {
+    fn append(&self, items: Vec<SpoolItem>) {
+        self.rows.lock().insert(self.next_position(), items);
+    }
+
     fn check_available(&self) -> Result<(), CallError> {
         if self.is_failing.load(Ordering::Relaxed) { Err(CallError::NotSent) } else { Ok(()) }
+    }
+
+    fn page(&self, after: Option<RowPosition>, limit: u32) -> RowPage {
+        let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
+        let row = |(position, items): (&RowPosition, &Vec<SpoolItem>)| Row {
+            position: *position,
+            bytes: 1,
+            items: Ok(items.clone()),
+        };
+        let bytes = u64::try_from(rows.len()).unwrap();
+        let remaining = || rows.iter().filter(|(position, _)| Some(**position) > after);
+        RowPage {
+            rows: remaining().take(limit).map(row).collect(),
+            total_bytes: bytes,
+            has_more: remaining().count() > limit,
+            clocks_differ: self.clocks_differ.load(Ordering::Relaxed),
+        }
     }
 
     fn len(&self) -> usize {
@@ -51,54 +86,49 @@ impl MemoryStore {
 #[tonic::async_trait]
 impl NoticeStore for MemoryStore {
     fn last_change_ms(&self) -> i64 {
-        0
+        self.deleted_ms.load(Ordering::Relaxed).cast_signed()
     }
 
     async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
-        Ok(vec![pb::CurrentMessage::default(); queries.len()])
+        self.refresh_calls.fetch_add(1, Ordering::Relaxed);
+        delay(&self.read_delay_ms).await;
+        Ok(vec![pb::CurrentMessage { deleted: self.last_change_ms() > 0, ..Default::default() }; queries.len()])
     }
 
-    async fn put(&self, rows: &[&[SpoolItem]]) -> Result<Vec<RowPosition>, WriteError> {
+    fn next_position(&self) -> RowPosition {
+        let time_ms = wk_base::clock::unix_ms_u64() - self.age_ms.load(Ordering::Relaxed);
+        (time_ms, self.next_row_id.fetch_add(1, Ordering::Relaxed))
+    }
+
+    async fn put(&self, rows: Vec<NewRow>) -> Result<(), WriteError> {
+        delay(&self.write_delay_ms).await;
         let disk_full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
         let checked = self
             .check_available()
             .and_then(|()| if self.is_full.load(Ordering::Relaxed) { Err(disk_full()) } else { Ok(()) });
         checked.map_err(|err| WriteError { err, positions: Vec::new() })?;
-        let mut positions = Vec::new();
-        for row in rows {
-            let now = wk_base::clock::unix_ms_u64();
-            let position =
-                (now - self.age_ms.load(Ordering::Relaxed), self.next_row_id.fetch_add(1, Ordering::Relaxed));
-            self.rows.lock().insert(position, row.to_vec());
-            positions.push(position);
-        }
+        let positions = rows.iter().map(|(position, _)| *position).collect();
+        self.rows.lock().extend(rows);
+        delay(&self.write_delay_ms).await;
         if self.lose_next_response.swap(false, Ordering::Relaxed) {
             return Err(WriteError { err: CallError::UnknownOutcome, positions });
         }
-        Ok(positions)
+        Ok(())
     }
 
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         self.check_available()?;
-        let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
-        let row = |(position, items): (&RowPosition, &Vec<SpoolItem>)| Row {
-            position: *position,
-            bytes: 1,
-            items: Ok(items.clone()),
-        };
-        let bytes = u64::try_from(rows.len()).unwrap();
-        let remaining = || rows.iter().filter(|(position, _)| Some(**position) > after);
-        Ok(RowPage {
-            rows: remaining().take(limit).map(row).collect(),
-            total_bytes: bytes,
-            has_more: remaining().count() > limit,
-            clocks_differ: self.clocks_differ.load(Ordering::Relaxed),
-        })
+        delay(&self.read_delay_ms).await;
+        let page = self.page(after, limit);
+        delay(&self.read_delay_ms).await;
+        Ok(page)
     }
 
     async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError> {
         self.check_available()?;
+        delay(&self.write_delay_ms).await;
         positions.iter().for_each(|position| drop(self.rows.lock().remove(position)));
+        delay(&self.write_delay_ms).await;
         Ok(())
     }
 
@@ -126,6 +156,7 @@ impl NoticeStore for MemoryStore {
 struct FakeBackend {
     is_down: AtomicBool,
     should_hang: AtomicBool,
+    delay_ms: AtomicU64,
     /// Bodies with one of these texts are refused.
     refused_patterns: Mutex<Vec<String>>,
     bodies: Mutex<Vec<serde_json::Value>>,
@@ -135,6 +166,7 @@ struct FakeBackend {
 impl Sender for FakeBackend {
     async fn send(&self, request: &WebhookRequest<'_>) -> Result<(), SenderError> {
         let body = String::from_utf8(request.body.to_vec()).unwrap();
+        delay(&self.delay_ms).await;
         if self.should_hang.load(Ordering::Relaxed) {
             sleep(Duration::from_secs(30)).await;
             return Err(SenderError::Timeout(Duration::from_secs(30)));
@@ -153,6 +185,7 @@ impl Sender for FakeBackend {
 struct Harness {
     store: Arc<MemoryStore>,
     backend: Arc<FakeBackend>,
+    endpoint: Arc<Endpoint>,
     worker_tx: mpsc::Sender<UnsettledNotice>,
     settled: Arc<Mutex<Vec<u64>>>,
     tasks: TaskTracker,
@@ -171,16 +204,20 @@ impl Harness {
         store: &Arc<MemoryStore>,
         backend: &Arc<FakeBackend>,
     ) -> Self {
-        let (worker_tx, incoming) = mpsc::channel(1_000);
+        let concurrency = if matches!(rules, RequestRules::Online) { 1 } else { 100 };
+        Self::with_config(QueueConfig { injected_bug, ..queue_config(rules, concurrency) }, store, backend)
+    }
+
+    fn with_config(config: QueueConfig, store: &Arc<MemoryStore>, backend: &Arc<FakeBackend>) -> Self {
+        let (worker_tx, incoming) = mpsc::channel(NOTICE_QUEUE_CAPACITY);
         let metrics = ApiMetrics::new(&wk_telemetry::Metrics::new());
         let (store, backend) = (Arc::clone(store), Arc::clone(backend));
         let endpoint = Endpoint::with_sender(Arc::clone(&backend) as _, endpoint_config("a"), metrics.clone());
-        let mut queue = NoticeQueue::new(("event", rules, 3), incoming, Arc::clone(&store) as _, endpoint, metrics);
-        queue.injected_bug = injected_bug;
+        let driver = Driver::new("event", config, Arc::clone(&store) as _, Arc::clone(&endpoint), metrics);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let task = tasks.spawn(queue.run(stop.clone())).abort_handle();
+        let task = tasks.spawn(driver.run(incoming, stop.clone())).abort_handle();
         tasks.close();
-        Self { store, backend, worker_tx, settled: Arc::default(), tasks, stop, task }
+        Self { store, backend, endpoint, worker_tx, settled: Arc::default(), tasks, stop, task }
     }
 
     fn submit(&self, kind: Kind, body: Bytes, id: u64) {
@@ -239,7 +276,7 @@ impl Harness {
         };
         let receivers = Receivers::new(count, &list);
         let offline =
-            OfflineNotice { message_seq: 1, timestamp_s: 1, channel_type, channel_id: "u2", message, receivers };
+            OfflineNotice { message_seq: 1, timestamp_s: 1, channel_type, channel_id: uids[0], message, receivers };
         Encoder::default().encode(&offline)
     }
 
@@ -260,6 +297,10 @@ impl Harness {
         self.stop.cancel();
         timeout(Duration::from_secs(60), self.tasks.wait()).await.unwrap();
     }
+}
+
+fn queue_config(rules: RequestRules, concurrency: usize) -> QueueConfig {
+    QueueConfig { rules, concurrency, refusals_max: 3, unread_window: refresh::UNREAD_WINDOW, injected_bug: None }
 }
 
 fn ids_upto(upto: u64) -> Vec<u64> {
@@ -336,7 +377,7 @@ async fn rows_spooled_by_a_worker_are_sent_first() {
         };
         (Kind::Online, Encoder::default().encode(&online))
     };
-    store.put(&[&[event(2), event(3)]]).await.unwrap();
+    store.append(vec![event(2), event(3)]);
     harness.submit_online(4, 7);
     harness.submit_online(5, 0);
     harness.wait_until(|harness| harness.received_ids().len() == 5).await;
@@ -540,10 +581,7 @@ async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
     for id in 0..=1_100 {
         let (channel_type, client_msg_no) =
             if id % 1_100 == 0 { (ChannelType::PERSON, "good") } else { (ChannelType::GROUP, "bad") };
-        store
-            .put(&[&[(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, client_msg_no))]])
-            .await
-            .unwrap();
+        store.append(vec![(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, client_msg_no))]);
     }
     let harness = Harness::start(rules, &store, &backend);
     sleep(Duration::from_secs(60)).await;

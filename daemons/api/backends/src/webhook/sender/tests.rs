@@ -48,7 +48,7 @@ async fn start_backend(statuses: &'static [u16]) -> (String, RequestLog) {
 }
 
 fn sender(url: String) -> HttpSender {
-    HttpSender::new(&url, &url, Signer::default()).unwrap()
+    HttpSender::new(&url, &url, Signer::default(), 1).unwrap()
 }
 
 fn webhook_request(body: Bytes) -> WebhookRequest<'static> {

@@ -30,10 +30,7 @@ texts! {
     webhook_heading_dead(name) = "{name} has dead letters", "{name} 有一些事件从未被接收";
     webhook_retained_advice = "Nothing is lost: events are queued, and sent in order when the backend recovers.",
         "没有丢失：未接收的事件会保留，恢复后按顺序发送。";
-    webhook_slow_advice =
-        "The backlog is sent oldest first. If it keeps growing, make the backend respond with 200 before it processes \
-         an event.",
-        "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
+    webhook_slow_advice = "The backlog is sent oldest first.", "积压的事件从最早的开始发送。";
     webhook_dead_advice = "These events were never accepted. Fix the backend, then retry them.",
         "修复后端后，再次发送即可。";
     webhook_backend = "Backend", "后端";
@@ -149,9 +146,9 @@ pub(super) fn describe_backlog(t: Lang, events: u64, notices: u64) -> String {
 }
 
 /// Describes the state as a sentence, and says what to do about it.
-pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Badge, &'static str) {
+pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Badge, String) {
     let name = &endpoint.name;
-    match endpoint.state() {
+    let (heading, advice) = match endpoint.state() {
         EndpointState::Down if endpoint.unreachable => (
             badge("bad", t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
             t.webhook_retained_advice(),
@@ -170,7 +167,8 @@ pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Bad
         ),
         _ if endpoint.dead_letters > 0 => (badge("warn", t.webhook_heading_dead(name)), t.webhook_dead_advice()),
         _ => (badge("", t.webhook_heading_ok(name)), ""),
-    }
+    };
+    (heading, endpoint.lag_cause.as_ref().map_or_else(|| advice.to_owned(), |cause| t.reason(cause)))
 }
 
 fn is_paused(plugin: &Plugin) -> bool {
@@ -216,18 +214,21 @@ pub(super) struct ExtensionsHealth<'a> {
 
 impl ExtensionsHealth<'_> {
     /// Describes the worst problem as a sentence, and says what to do about it.
-    pub(super) fn heading(&self, t: Lang, now_ms: i64) -> (Badge, &'static str) {
+    pub(super) fn heading(&self, t: Lang, now_ms: i64) -> (Badge, String) {
         if self.hook_down {
-            return (badge("bad", t.hook_down()), t.extensions_hook_advice());
+            return (badge("bad", t.hook_down()), t.extensions_hook_advice().into());
         }
         let down_count =
             self.webhooks.unwrap_or_default().iter().filter(|endpoint| endpoint.state() == EndpointState::Down).count();
         if down_count > 1 {
-            return (badge("bad", t.webhook_heading_several(down_count)), t.webhook_retained_advice());
+            return (badge("bad", t.webhook_heading_several(down_count)), t.webhook_retained_advice().into());
         }
         let webhooks = self.webhooks.unwrap_or_default().iter().map(|endpoint| webhook_heading(t, endpoint, now_ms));
-        let plugins =
-            self.plugins.unwrap_or_default().iter().map(|plugin| (plugin_heading(t, plugin), t.plugin_log_advice()));
+        let plugins = self
+            .plugins
+            .unwrap_or_default()
+            .iter()
+            .map(|plugin| (plugin_heading(t, plugin), t.plugin_log_advice().into()));
         let headings: Vec<_> = webhooks.chain(plugins).collect();
         if let Some(worst) =
             ["bad", "warn"].iter().find_map(|class| headings.iter().find(|(heading, _)| heading.class == *class))
@@ -239,7 +240,7 @@ impl ExtensionsHealth<'_> {
             (Some(_), Some(_)) => t.extensions_ok(),
             _ => t.extensions_unknown(),
         };
-        (badge("", text), "")
+        (badge("", text), String::new())
     }
 }
 

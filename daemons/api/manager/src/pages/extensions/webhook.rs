@@ -133,7 +133,7 @@ struct WebhookPage<'a> {
     ctx: &'a PageContext,
     href: String,
     heading: Badge,
-    advice: &'static str,
+    advice: String,
     backlog: String,
     retention: String,
     /// Number of messages that a replay has sent.

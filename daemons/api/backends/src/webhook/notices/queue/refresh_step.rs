@@ -1,77 +1,132 @@
-//! Compares the notices of a request with the stored messages before the request is sent.
+//! Compares late notices with the stored messages before they are sent. One call to the cluster covers all batches that
+//! wait for it, and a page of the notices that follow them.
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::clock::unix_ms;
 use wk_link::Kind;
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::CallError;
 
-use super::NoticeQueue;
+use super::{Action, CallState, NoticeQueue, Now};
 use crate::webhook::notices::batch::Batch;
-use crate::webhook::notices::refresh::{self, RefreshContext};
+use crate::webhook::notices::refresh::{self, RefreshContext, RefreshTime};
+use crate::webhook::notices::requests::Notice;
 
 /// Delay after the cluster has not answered.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Limits of the page. A larger one would be outdated before its notices are sent.
+const PAGE_NOTICES_MAX: usize = 64;
+const PAGE_RECEIVERS_MAX: usize = 1_000;
 
-/// Result of a comparison.
-pub(super) struct RefreshResult {
-    batch_id: u64,
-    /// Number of units at the front of the batch that it covers.
-    unit_count: usize,
-    /// Positions of the compared notices in the batch, in ascending order.
-    indexes: Vec<usize>,
-    current: Result<Vec<pb::CurrentMessage>, CallError>,
+#[derive(Default)]
+pub(super) struct SharedRefresh {
+    call: CallState,
+    /// Batches that wait for the next call.
+    waiting: Vec<u64>,
+}
+
+/// A comparison in flight.
+pub(in super::super) struct Refresh {
+    time: RefreshTime,
+    is_shared: bool,
+    batch_ids: Vec<u64>,
+    /// Ordering key and `seq` of the notice of each query.
+    notices: Vec<(u64, u64)>,
+}
+
+fn query_if_stale(notice: &Notice, now: RefreshTime) -> Option<((u64, u64), pb::MessageCopy)> {
+    if notice.kind != Kind::Offline || notice.refreshed.is_some_and(|time| time.is_valid_at(now)) {
+        return None;
+    }
+    Some(((notice.ordering_key, notice.seq), refresh::query_if_stale(&notice.body, now.ctx)?))
 }
 
 impl NoticeQueue {
-    /// Starts a comparison if the next request of the batch needs one. Returns true then, and the batch waits for
-    /// [`Self::apply_refresh`].
-    pub(super) fn start_refresh(&mut self, batch_id: u64, batch: &mut Batch) -> bool {
-        let units = batch.next_request();
-        let unit_count = units.len();
-        if unit_count <= batch.refreshed_len {
-            return false;
-        }
-        let ctx = RefreshContext {
-            now_ms: unix_ms(),
-            last_change_ms: self.store.last_change_ms(),
-            unread_window: self.unread_window,
+    /// Handles the end of a comparison. `None`: it has failed.
+    pub(in super::super) fn on_refreshed(
+        &mut self,
+        Refresh { time, is_shared, batch_ids, notices }: Refresh,
+        results: Option<&[pb::CurrentMessage]>,
+        now: Instant,
+    ) {
+        let by_seq: HashMap<u64, _> = notices.iter().map(|(_, seq)| *seq).zip(results.unwrap_or_default()).collect();
+        let apply = |notice: &mut Notice| {
+            let Some(current) = by_seq.get(&notice.seq) else { return };
+            notice.body = refresh::apply_changes(&notice.body, current).unwrap_or_else(|| notice.body.clone());
+            notice.refreshed = Some(time);
         };
-        let notices = units.into_iter().flatten().enumerate().filter(|(_, notice)| notice.kind == Kind::Offline);
-        let (indexes, queries): (Vec<_>, Vec<_>) =
-            notices.filter_map(|(index, notice)| Some((index, refresh::query_if_stale(&notice.body, ctx)?))).unzip();
-        if queries.is_empty() {
-            return false;
+        for (key, seq) in notices {
+            self.waiting.get_mut(key, seq).into_iter().for_each(apply);
         }
-        batch.mark_in_flight();
-        let store = Arc::clone(&self.store);
-        self.refreshes.spawn(async move {
-            RefreshResult { batch_id, unit_count, indexes, current: store.current_messages(&queries).await }
-        });
-        true
+        let mut resumed: Vec<(u64, bool)> = batch_ids.into_iter().map(|id| (id, true)).collect();
+        if is_shared {
+            // The page may have covered the batches that were formed meanwhile.
+            resumed.extend(std::mem::take(&mut self.shared_refresh).waiting.into_iter().map(|id| (id, false)));
+        }
+        for (batch_id, was_requested) in resumed {
+            // A batch that was skipped is already gone.
+            let Some(mut batch) = self.batches.remove(batch_id) else { continue };
+            batch.notices_mut().for_each(apply);
+            batch.schedule_at(now);
+            if was_requested && results.is_some() {
+                // It is sent even if a message has changed meanwhile, because changes may never stop.
+                batch.refreshed_len = batch.next_request().len();
+            } else if was_requested {
+                batch.refreshes_alone = true;
+                batch.schedule_at(now + RETRY_DELAY);
+            }
+            self.batches.insert(batch_id, batch);
+        }
     }
 
-    /// Updates the notices of a batch, which is then due.
-    pub(super) fn apply_refresh(&mut self, RefreshResult { batch_id, unit_count, indexes, current }: RefreshResult) {
-        // A batch that was skipped is already gone.
-        let Some(batch) = self.batches.get_mut(&batch_id) else { return };
-        let current = match current {
-            Ok(current) => current,
-            Err(err) => {
-                tracing::debug!(%err, "waiting notices could not be compared with the stored messages");
-                return batch.schedule_at(Instant::now() + RETRY_DELAY);
-            }
-        };
-        let notices = batch.notices_mut().enumerate().filter(|(index, _)| indexes.binary_search(index).is_ok());
-        for ((_, notice), current) in notices.zip(current) {
-            if let Some(body) = refresh::apply_changes(&notice.body, &current) {
-                notice.body = body;
-            }
+    pub(super) fn needs_refresh(&self, batch: &Batch, now: Now) -> bool {
+        let time = self.refresh_time(now);
+        let mut notices = batch.next_request().into_iter().skip(batch.refreshed_len).flatten();
+        notices.any(|notice| query_if_stale(notice, time).is_some())
+    }
+
+    /// Lets a batch wait for [`Self::on_refreshed`].
+    pub(super) fn queue_refresh(&mut self, batch_id: u64, mut batch: Batch, now: Now) {
+        let is_shared = !batch.refreshes_alone;
+        batch.mark_in_flight();
+        self.batches.insert(batch_id, batch);
+        if is_shared { self.shared_refresh.waiting.push(batch_id) } else { self.refresh(vec![batch_id], false, now) }
+    }
+
+    pub(super) fn start_shared_refresh(&mut self, now: Now) {
+        if self.shared_refresh.call == CallState::Idle && !self.shared_refresh.waiting.is_empty() {
+            self.shared_refresh.call = CallState::InFlight;
+            let batch_ids = std::mem::take(&mut self.shared_refresh.waiting);
+            self.refresh(batch_ids, true, now);
         }
-        batch.refreshed_len = unit_count;
-        batch.schedule_at(Instant::now());
+    }
+
+    fn refresh(&mut self, batch_ids: Vec<u64>, is_shared: bool, now: Now) {
+        let time = self.refresh_time(now);
+        let units = batch_ids.iter().filter_map(|id| self.batches.by_id().get(id)).flat_map(Batch::next_request);
+        let mut queries: Vec<_> = units.flatten().filter_map(|notice| query_if_stale(notice, time)).collect();
+        if is_shared {
+            let mut busy_keys: Vec<u64> = queries.iter().map(|((key, _), _)| *key).collect();
+            busy_keys.sort_unstable();
+            busy_keys.dedup();
+            let page = self.waiting.upcoming(&busy_keys).take(PAGE_NOTICES_MAX);
+            let mut receivers = 0;
+            queries.extend(page.filter_map(|notice| query_if_stale(notice, time)).take_while(|(_, query)| {
+                receivers += query.receivers.len();
+                receivers <= PAGE_RECEIVERS_MAX
+            }));
+        }
+        let (notices, queries) = queries.into_iter().unzip();
+        self.actions.push(Action::Refresh(Refresh { time, is_shared, batch_ids, notices }, queries));
+    }
+
+    fn refresh_time(&self, now: Now) -> RefreshTime {
+        let ctx = RefreshContext {
+            now_ms: now.unix_ms.cast_signed(),
+            last_change_ms: now.last_change_ms,
+            unread_window: self.config.unread_window,
+        };
+        RefreshTime { at: now.instant, ctx, failures: self.failed_requests }
     }
 }

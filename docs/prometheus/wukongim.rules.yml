@@ -115,6 +115,14 @@ groups:
           summary: "{{ $labels.instance }} is overloaded, and refuses {{ $value | humanize }} messages a second"
           description: "The heaviest senders are refused first. Reduce the load, or add processors."
 
+      - alert: WuKongIMDeliveryBacklog
+        expr: max by (job, instance, id) (wk_worker_channel_backlog_age_seconds{job="wukongim"}) > 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages have waited {{ $value | humanizeDuration }} for delivery on {{ $labels.instance }}"
+          description: "They are stored, but their receivers get them late. `wkctl status` names the channel."
+
       - alert: WuKongIMMessagesWait
         expr: histogram_quantile(0.99, sum by (job, instance, id, le) (rate(wk_gateway_sendack_seconds_bucket{job="wukongim"}[5m]))) > 1
         for: 5m

@@ -108,6 +108,21 @@ tests:
               description: The heaviest senders are refused first. Reduce the load, or add processors.
       - {eval_time: 8m, alertname: WuKongIMOverloaded}
 
+  - name: a short delivery backlog is followed by a long one
+    interval: 1m
+    input_series:
+      - {series: 'wk_worker_channel_backlog_age_seconds{job="wukongim", instance="im:5300", id="1001", daemon="worker.channel", slot="0"}', values: "0 15 0 20 45 45 0"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: WuKongIMDeliveryBacklog}
+      - eval_time: 5m
+        alertname: WuKongIMDeliveryBacklog
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001"}
+            exp_annotations:
+              summary: Messages have waited 45s for delivery on im:5300
+              description: They are stored, but their receivers get them late. `wkctl status` names the channel.
+      - {eval_time: 6m, alertname: WuKongIMDeliveryBacklog}
+
   - name: a disk is nearly full until room is made
     interval: 1m
     input_series:

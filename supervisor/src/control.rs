@@ -16,7 +16,7 @@ use wk_proto::node::v1 as node;
 use wk_proto::reasons;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_server::Supervisor;
-use wk_types::{Daemon, Exit, InstanceName};
+use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::config::LoadError;
 use crate::engine::InstanceCommand;
@@ -69,7 +69,7 @@ impl ControlState {
     async fn check_components(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
         // Only ask ready daemons that may have something to report, such as a full disk, closed channels or overload.
         let should_query = |i: &pb::InstanceStatus| {
-            let reporters = [Daemon::Cluster, Daemon::Gateway, Daemon::Api];
+            let reporters = [Daemon::Cluster, Daemon::Gateway, Daemon::Api, Daemon::Worker(Pool::Channel)];
             i.state() == node::State::Ready && reporters.iter().any(|daemon| i.name.starts_with(daemon.name()))
         };
         // Ask all daemons in parallel, so that several that do not answer cost only one timeout.

@@ -1,6 +1,6 @@
 //! A user who floods the node is limited, and others are not affected.
 
-use wk_testkit::client::{Client, Login};
+use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_types::Reason;
 
@@ -29,6 +29,28 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     for n in 0..10 {
         let client_seq = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
         assert!(ben.wait_ack(client_seq).await?.reason.is_success());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn oldest_connection_of_a_device_flag_is_closed_without_a_disconnect() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions { extra_yaml: "limits: {connectionsPerUser: 2}".into() }).await?;
+    let tcp = node.tcp_addr().await?;
+    let connect = async |device_id: &str, device_flag| {
+        Client::connect(tcp, &Login { device_id: device_id.into(), device_flag, ..Login::new("ann") }).await
+    };
+    let phone = connect("phone", 0).await?;
+    let mut first_tab = connect("first", 1).await?;
+    node.kill_and_wait_ready("worker.user@0").await?;
+    let second_tab = connect("second", 1).await?;
+    let third_tab = connect("third", 1).await?;
+    let event = first_tab.next_event().await?;
+    assert!(matches!(event, Event::Closed), "{event:?}");
+    let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
+    ben.send("ann", 1, "n", b"hi").await?;
+    for mut device in [phone, second_tab, third_tab] {
+        assert_eq!(device.next_message().await?.payload, b"hi");
     }
     Ok(())
 }

@@ -105,6 +105,26 @@ async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow:
     Ok(())
 }
 
+#[tokio::test]
+async fn status_names_a_delivery_backlog_until_it_is_delivered() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    let api = node.api().await?;
+    api.create_group("news", &["ann", "ben"]).await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+    let mut ben = Client::connect(node.tcp_addr().await?, &Login::new("ben")).await?;
+    node.wkctl_ok(&["stop", "worker.push", "--force-alone"]).await?;
+    let client_seq = ann.send("news", 2, "n", b"late").await?;
+    assert!(ann.wait_ack(client_seq).await?.reason.is_success());
+    let names_backlog = |why: &str| why.contains("for delivery, the oldest in channel \"news\"");
+    node.wait_status("a backlog", |status| status.instances.iter().any(|i| names_backlog(&i.why))).await?;
+    let metrics = node.wkctl_ok(&["metrics"]).await?;
+    let sample = metrics.lines().find(|line| line.starts_with("wk_worker_channel_backlog_age_seconds"));
+    assert!(sample.and_then(|line| line.rsplit(' ').next()?.parse::<u32>().ok()) > Some(0), "{sample:?}");
+    node.wkctl_ok(&["start", "worker.push"]).await?;
+    assert_eq!(ben.next_message().await?.payload, b"late");
+    node.wait_status("no backlog", |status| !status.instances.iter().any(|i| names_backlog(&i.why))).await.map(drop)
+}
+
 fn message(number: u32) -> Value {
     json!({
         "from_uid": "ann", "channel_id": "ben", "channel_type": 1, "payload": "aGk=", "client_msg_no": number.to_string(),

@@ -42,3 +42,4 @@ pub mod state;
 mod stopped_shards;
 pub mod stream;
 mod tag_listing;
+pub mod throttle;

@@ -20,6 +20,7 @@ pub fn user_rules(config: &Config) -> login::Rules {
         visitors: config.visitors(),
         disable_encryption: config.disable_encryption,
         messages_per_second: config.limits.messages_per_second,
+        connections_per_user: config.limits.connections_per_user as usize,
     }
 }
 
@@ -31,6 +32,7 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
         before_send: before_send_hook(&config.hooks.before_send),
         datasource_enabled: !config.datasource.pull.is_empty(),
         plugins_required: !config.plugin.required.is_empty(),
+        sheds_load: config.limits.shed_load,
         incarnation: 0,
         bug: None,
         tag_expire_ms: millis(config.tag.expire),

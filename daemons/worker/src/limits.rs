@@ -136,9 +136,19 @@ pub const SCAN_PAGE_MEMBERS: u32 = 10_000;
 /// Receivers of one channel's messages that push workers have not settled. Above it, further messages of this channel
 /// wait. A message of another channel waits behind at most this many receivers and one more message.
 pub const CHANNEL_RECEIVERS_IN_FLIGHT_MAX: u64 = 50_000;
-/// If a channel stays above [`CHANNEL_RECEIVERS_IN_FLIGHT_MAX`] for this time, its limit grows by the same amount. The
+/// If a channel stays above [`CHANNEL_RECEIVERS_IN_FLIGHT_MAX`] for this time, these receivers no longer count. The
 /// cause is then a slow node or backend, which must not stop the delivery to other receivers. Unit: ms.
 pub const DELIVERY_WINDOW_GROWTH_MS: u64 = 1_000;
+/// The status names an older backlog of deliveries, and a channel that causes it is throttled. Unit: ms.
+pub const BACKLOG_AGE_MAX_MS: u64 = 10_000;
+/// Interval at which the age of the backlog is measured. Unit: ms.
+pub const BACKLOG_CHECK_INTERVAL_MS: u64 = 1_000;
+/// Messages that may wait in a throttled channel. Above it the oldest are refused, because waiting messages fill the
+/// links and the admission window, which all channels share.
+pub const THROTTLED_MESSAGES_MAX: usize = 256;
+/// A message is refused when it has waited this long in a throttled channel. Unit: ms.
+pub const THROTTLE_WAIT_MS_MAX: u64 = 3_000;
+const _: () = assert!((THROTTLE_WAIT_MS_MAX as u128) < SEND_DEADLINE.as_millis(), "the sender learns the outcome");
 /// Bytes of messages that wait for distribution. Above it, no new appends start. A channel stops appending earlier,
 /// when it has more of these bytes than are still free. Unit: bytes.
 pub const UNDISTRIBUTED_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);

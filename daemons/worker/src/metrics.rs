@@ -100,6 +100,8 @@ pub struct ChannelMetrics {
     pub(crate) channels: IntGauge,
     pub(crate) delivering: IntGauge,
     pub(crate) undistributed: IntGauge,
+    pub(crate) backlog_age: IntGauge,
+    pub(crate) throttled: IntCounter,
     pub(crate) streams: IntGauge,
     pub(crate) stream_events: IntCounter,
     pub(crate) stream_saves: IntCounter,
@@ -155,6 +157,14 @@ impl ChannelMetrics {
                 .gauge("wk_worker_channel_distributing", "Messages that push workers have and have not delivered yet."),
             undistributed: registry
                 .gauge("wk_worker_channel_undistributed_bytes", "Bytes of messages that wait for distribution."),
+            backlog_age: registry.gauge(
+                "wk_worker_channel_backlog_age_seconds",
+                "Time for which the oldest accepted message has waited for its delivery.",
+            ),
+            throttled: registry.counter(
+                "wk_worker_channel_throttled_total",
+                "Messages refused because the delivery in their channel was far behind.",
+            ),
             streams: registry
                 .gauge("wk_worker_channel_streams", "Messages in memory whose text still grows by events."),
             stream_events: registry.counter("wk_worker_channel_stream_events_total", "Events of streams received."),

@@ -454,6 +454,7 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
         // Serve until the process ends: by then the links of the senders are closed.
         servers.push(Box::pin(wk_rpc::serve(listener, running.routes.clone(), options, std::future::pending())));
         context.component(components(*pool)[0]).set_serving();
+        worker_context.spawn_until_stop(report_warnings(context.clone(), *pool, Arc::clone(&running.state)));
         pool_states.push((running.links.clone(), Arc::clone(&running.state)));
         pool_tasks.push(running.task);
     }
@@ -529,6 +530,13 @@ async fn report_ready(context: &Context, pools: &[Pool], states: Vec<Arc<PoolSta
     tokio::select! {
         () = wait_ready => {}
         () = shutdown.cancelled() => {}
+    }
+}
+
+async fn report_warnings(context: Context, pool: Pool, state: Arc<PoolState>) {
+    let mut warning = state.watch_warning();
+    while warning.changed().await.is_ok() {
+        context.set_component_status(components(pool)[0], true, warning.borrow_and_update().clone());
     }
 }
 

@@ -17,6 +17,7 @@ config:
     visitorsOn: false             # true: names that end with ___vstr log in without a token
   # limits:
   #   messagesPerSecond: 20       # keeps one client from filling the volumes
+  #   connectionsPerUser: 20      # for each user and device flag
   # external:                     # what /route tells clients; not set: the address of the pod
   #   tcpAddr: im.example.com:5100
   #   wsAddr: ws://im.example.com:5200

@@ -16,6 +16,7 @@ use wk_types::Reason;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::buckets::Buckets;
+use super::distribute::LogPosition;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Channel, DecidedMessage, IncomingMessage, PendingAppend, Verdict};
 use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, LEADER_RETRY_DELAY};
@@ -206,6 +207,7 @@ impl ChannelWorker {
             let incoming = decided.incoming;
             let id = appended.message_ids.get(position).copied().unwrap_or_default();
             let seq = appended.message_seqs.get(position).copied().unwrap_or_default();
+            let stored_at = LogPosition { seq, timestamp_s: appended.timestamp, journal_index: appended.index };
             let is_duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
             position += 1;
             if seq == 0 {
@@ -229,12 +231,17 @@ impl ChannelWorker {
                 // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor
                 // must not pass `cursor_floor` yet.
                 retried_count += 1;
-                self.enqueue_stored(channel_index, incoming, seq, appended.timestamp, cursor_floor + 1);
+                self.enqueue_stored(
+                    channel_index,
+                    incoming,
+                    LogPosition { journal_index: cursor_floor + 1, ..stored_at },
+                    now,
+                );
                 continue;
             }
             self.counts.stored += 1;
             new_count += 1;
-            self.enqueue_stored(channel_index, incoming, seq, appended.timestamp, appended.index);
+            self.enqueue_stored(channel_index, incoming, stored_at, now);
         }
         let tracker = self.buckets.cursor_tracker(bucket);
         tracker.add_messages(cursor_floor + 1, retried_count);

@@ -16,6 +16,7 @@ pub(super) fn update_metrics(metrics: &ChannelMetrics, channels: &ChannelWorker,
     {
         advance_to(metrics.messages.at(index), total);
     }
+    advance_to(&metrics.throttled, counts.throttled);
     advance_to(&metrics.appends, counts.appends);
     advance_to(&metrics.append_retries, counts.append_retries);
     advance_to(&metrics.delivers, counts.delivers);

@@ -23,6 +23,7 @@ use super::handler::{ChannelWorker, Counts, Output, Sizes};
 use super::receiver_tag::{PushOwners, ReceiverTag};
 use super::state::{Channel, DeferredAck, IncomingMessage, OutgoingMessage, ReceiverTagState};
 use super::stream::completion::is_streaming_message;
+use super::throttle::Throttle;
 use crate::conversations::cluster::MemberHistory;
 use crate::fault::InjectedBug;
 use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, RECEIVERS_PER_DELIVER, UNDISTRIBUTED_BYTES_MAX};
@@ -35,6 +36,11 @@ struct InFlightMessage {
     channel_index: usize,
     /// Receivers that count towards the delivery window of the channel.
     receivers: u64,
+    window_epoch: u32,
+    /// Unit: monotonic ms.
+    queued_ms: u64,
+    /// One of `unsettled` stands for the creation of conversations.
+    creates_conversations: bool,
     bucket: Bucket,
     /// Journal index; 0: no cursor waits for the message.
     journal_index: u64,
@@ -119,10 +125,25 @@ impl Distribution {
             && (unsettled > 0 || self.in_flight.iter().any(|(_, message)| message.unsettled > message.lost))
     }
 
+    /// Time since which each message with unsettled Delivers has waited, with the index of its channel.
+    pub(super) fn undelivered(&self) -> impl Iterator<Item = (u64, usize)> {
+        let messages = self.in_flight.iter().map(|(_, message)| message);
+        let undelivered = messages.filter(|message| message.unsettled > u32::from(message.creates_conversations));
+        undelivered.map(|message| (message.queued_ms, message.channel_index))
+    }
+
     /// True when a message of one of these buckets has Delivers in flight.
     pub(super) fn is_delivering(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
         self.in_flight.iter().any(|(_, message)| is_match(message.bucket))
     }
+}
+
+/// Where and when a message was stored.
+#[derive(Clone, Copy)]
+pub(super) struct LogPosition {
+    pub(super) seq: u64,
+    pub(super) timestamp_s: i64,
+    pub(super) journal_index: u64,
 }
 
 impl ChannelWorker {
@@ -131,10 +152,10 @@ impl ChannelWorker {
         &mut self,
         channel_index: usize,
         incoming: IncomingMessage,
-        seq: u64,
-        timestamp_s: i64,
-        journal_index: u64,
+        position: LogPosition,
+        now: Now,
     ) {
+        let LogPosition { seq, timestamp_s, journal_index } = position;
         let IncomingMessage { message, conn, sender_channel_id, .. } = incoming;
         let cursor_generation = self
             .channels
@@ -149,7 +170,7 @@ impl ChannelWorker {
                 sender_channel_id,
                 journal_index,
                 cursor_generation,
-                ..OutgoingMessage::new(message)
+                ..OutgoingMessage::new(message, now)
             },
         );
     }
@@ -167,7 +188,7 @@ impl ChannelWorker {
                 sender_channel_id,
                 receivers,
                 deferred_ack,
-                ..OutgoingMessage::new(message)
+                ..OutgoingMessage::new(message, now)
             },
         );
     }
@@ -215,7 +236,7 @@ impl ChannelWorker {
                 receivers,
                 journal_index: entry.index,
                 cursor_generation,
-                ..OutgoingMessage::new(message)
+                ..OutgoingMessage::new(message, now)
             };
             self.enqueue(channel_index, OutgoingMessage { edited: row.last_edit.is_some(), ..outgoing });
         }
@@ -229,7 +250,19 @@ impl ChannelWorker {
     pub(super) fn distribute(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
         loop {
             let Some(channel) = self.channels.get_mut(channel_index) else { return };
-            if channel.outgoing.is_empty() || channel.blocked || !channel.delivery_window.is_open(now.mono_ms) {
+            let Some(age_ms) = channel.outgoing.front().map(|next| now.mono_ms.saturating_sub(next.queued_ms)) else {
+                if std::mem::take(&mut channel.throttle) != Throttle::Off {
+                    self.channels.mark_dirty(channel_index);
+                }
+                return;
+            };
+            if channel.blocked {
+                return;
+            }
+            if !channel.delivery_window.is_open(now.mono_ms) {
+                if self.rules.sheds_load {
+                    channel.throttle.on_window_full(age_ms);
+                }
                 return;
             }
             if self.distribution.is_paused(output) {
@@ -243,6 +276,7 @@ impl ChannelWorker {
                 return;
             };
             let Some(outgoing) = channel.outgoing.pop_front() else { return };
+            channel.throttle.on_distributed(age_ms);
             let bytes = &mut self.distribution.undistributed_bytes;
             *bytes = bytes.saturating_sub(outgoing.message.len());
             channel.outgoing_bytes = channel.outgoing_bytes.saturating_sub(outgoing.message.len());
@@ -294,11 +328,14 @@ impl ChannelWorker {
         let retain_until = if outgoing.deferred_ack.is_some() { RetainUntil::Confirmed } else { RetainUntil::Settled };
         let deferred_ack = outgoing.deferred_ack.map(|deferred_ack| (deferred_ack, outgoing.audience.sender_conn()));
         let receivers = tag.uid_count as u64;
-        channel.delivery_window.add(receivers, now.mono_ms);
+        let window_epoch = channel.delivery_window.add(receivers, now.mono_ms);
         self.distribution.cursor_schedule.on_distributed(receivers);
         let slot = self.distribution.in_flight.insert(InFlightMessage {
             channel_index,
             receivers,
+            window_epoch,
+            queued_ms: outgoing.queued_ms,
+            creates_conversations: false,
             bucket,
             journal_index: outgoing.journal_index,
             cursor_generation: outgoing.cursor_generation,
@@ -342,6 +379,8 @@ impl ChannelWorker {
             outgoing.journal_index > 0 && channel.conversation_state.block_cursor(outgoing.seq, blocking_slot);
         if !is_cursor_blocked || blocking_slot != slot {
             self.on_deliver_settled(slot, output);
+        } else if let Some(in_flight) = self.distribution.in_flight.get_mut(slot) {
+            in_flight.creates_conversations = true;
         }
     }
 
@@ -405,7 +444,7 @@ impl ChannelWorker {
         let unsettled_receivers = message.receivers.min(u64::from(message.unsettled) * RECEIVERS_PER_DELIVER as u64);
         let settled_receivers = std::mem::replace(&mut message.receivers, unsettled_receivers) - unsettled_receivers;
         if let Some(channel) = self.channels.get_mut(message.channel_index).filter(|_| settled_receivers > 0) {
-            channel.delivery_window.remove(settled_receivers);
+            channel.delivery_window.remove(settled_receivers, message.window_epoch);
             if !channel.outgoing.is_empty() {
                 self.channels.mark_dirty(message.channel_index);
             }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::reasons::delivery_backlog;
 use wk_proto::worker::v1::{TagsReply, TagsRequest};
 use wk_rpc::Table;
 use wk_types::{ChannelType, Daemon, Incarnation, Pool, features};
@@ -23,7 +24,7 @@ use crate::changes::members::MemberChange;
 use crate::changes::tracker::ChangeTracker;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::FaultInjector;
-use crate::limits::SYSTEM_UIDS_TTL;
+use crate::limits::{BACKLOG_AGE_MAX_MS, BACKLOG_CHECK_INTERVAL_MS, SYSTEM_UIDS_TTL};
 use crate::metrics::ChannelMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
@@ -103,6 +104,8 @@ pub struct BackgroundState {
     last_gain_epoch: u64,
     /// Buckets are leaving this worker, so cursors are saved as soon as they change.
     is_releasing_buckets: bool,
+    /// Unit: monotonic ms.
+    next_backlog_check_ms: u64,
 }
 
 impl PoolHandler for ChannelPool {
@@ -257,6 +260,7 @@ impl PoolHandler for ChannelPool {
         let unsettled = self.links.peers.unsettled();
         self.state.unsettled.store(u64::try_from(self.worker.in_flight()).unwrap_or(0), Ordering::Relaxed);
         update_metrics(&self.metrics, &self.worker, &self.streams, unsettled);
+        self.report_backlog(now);
     }
 
     fn has_retries(&self) -> bool {
@@ -324,6 +328,18 @@ impl PoolHandler for ChannelPool {
 }
 
 impl ChannelPool {
+    fn report_backlog(&mut self, now: Now) {
+        if now.mono_ms < self.background.next_backlog_check_ms {
+            return;
+        }
+        self.background.next_backlog_check_ms = now.mono_ms + BACKLOG_CHECK_INTERVAL_MS;
+        let oldest = self.worker.oldest_undelivered(now);
+        self.metrics.backlog_age.set(oldest.map_or(0, |(_, age_ms)| age_ms / 1_000).cast_signed());
+        let late = oldest.filter(|(_, age_ms)| *age_ms > BACKLOG_AGE_MAX_MS);
+        // Users choose the id, so it is quoted and escaped.
+        self.state.set_warning(late.map(|(key, age_ms)| delivery_backlog(age_ms / 1_000, format!("{:?}", key.id))));
+    }
+
     fn resume_journal_readers(&mut self) {
         if !self.background.journal_waiters.is_empty() && self.worker.distribution.has_capacity() {
             notify_all(&mut self.background.journal_waiters);

@@ -12,7 +12,7 @@ use wk_link::sender::Ticket;
 use wk_link::{Delivery, Kind, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::{Bucket, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
+use wk_types::{Bucket, ChannelKey, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
 
 use super::append::AppendQueue;
 use super::buckets::Buckets;
@@ -24,7 +24,8 @@ use super::move_deadline::BucketMove;
 use super::permissions::QueryContext;
 use super::refusals::RecentRefusals;
 use super::registry::ChannelRegistry;
-use super::state::{DecidedMessage, IncomingMessage, OutgoingMessage};
+use super::state::{DecidedMessage, IncomingMessage, OutgoingMessage, Verdict};
+use super::throttle::ThrottleDecision;
 use crate::conversations::rules::ConversationMode;
 use crate::fault::InjectedBug;
 use crate::lookups::{DedupState, Lookups};
@@ -99,6 +100,8 @@ pub struct Rules {
     pub datasource_enabled: bool,
     /// `plugin.required` names plugins. Messages are refused while these plugins are unavailable.
     pub plugins_required: bool,
+    /// Channels whose delivery is far behind are throttled.
+    pub sheds_load: bool,
     /// Incarnation of this worker. Responses to requests of an earlier incarnation are ignored.
     pub incarnation: Incarnation,
     /// Fixed bug that a test has enabled again.
@@ -123,6 +126,7 @@ impl Default for Rules {
             before_send: None,
             datasource_enabled: false,
             plugins_required: false,
+            sheds_load: true,
             incarnation: 0,
             bug: None,
             tag_expire_ms: 1_200_000,
@@ -147,6 +151,8 @@ pub struct Counts {
     pub refused: u64,
     /// SENDs whose deadline has passed.
     pub expired: u64,
+    /// Messages refused because their channel was throttled.
+    pub throttled: u64,
     /// Append requests.
     pub appends: u64,
     /// Channel batches that were retried.
@@ -304,7 +310,7 @@ impl ChannelWorker {
     pub(super) fn enqueue_edit_notice(&mut self, body: Bytes, now: Now) -> Result<(), DecodeError> {
         let notice = item::EditNotice::decode(&body)?;
         let index = self.channels.get_or_insert(notice.channel_id, notice.channel_type, now.mono_ms);
-        self.enqueue(index, OutgoingMessage { kind: Kind::EditNotice, ..OutgoingMessage::new(body) });
+        self.enqueue(index, OutgoingMessage { kind: Kind::EditNotice, ..OutgoingMessage::new(body, now) });
         Ok(())
     }
 
@@ -365,11 +371,22 @@ impl ChannelWorker {
             self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.settle_token)
         {
             output.begin_item(settle_token);
-            let Some(verdict) = self.next_verdict(index, now) else { break };
+            let verdict = match self.channels.get(index).map(|channel| channel.throttle_decision(now)) {
+                Some(ThrottleDecision::Pass) => self.next_verdict(index, now),
+                Some(ThrottleDecision::Refuse) => {
+                    self.counts.throttled += 1;
+                    Some(Verdict::StoreFailed(pb::Code::Overloaded))
+                }
+                Some(ThrottleDecision::Wait) | None => None,
+            };
+            let Some(verdict) = verdict else { break };
             let Some(channel) = self.channels.get_mut(index) else { break };
             let Some(incoming) = channel.incoming.pop_front() else { break };
             let verdict = self.refusals.resolve(&incoming, verdict);
             self.refusals.record(channel, &incoming, verdict, now);
+            if matches!(verdict, Verdict::Store | Verdict::DistributeOnly) {
+                channel.throttle.on_accepted();
+            }
             channel.append_queue.push_back(DecidedMessage { incoming, verdict });
         }
         output.end_item();
@@ -399,6 +416,14 @@ impl ChannelWorker {
         }
         self.unblock_all(now, output);
         self.channels.sweep(&self.rules, now);
+    }
+
+    /// Channel of the oldest message that is not delivered yet, and the time for which it has waited. Unit: ms.
+    pub fn oldest_undelivered(&self, now: Now) -> Option<(&ChannelKey, u64)> {
+        let busy = self.channels.busy_where(|channel| !channel.outgoing.is_empty()).into_iter();
+        let queued = busy.filter_map(|index| Some((self.channels.get(index)?.outgoing.front()?.queued_ms, index)));
+        let (queued_ms, index) = queued.chain(self.distribution.undelivered()).min()?;
+        Some((&self.channels.get(index)?.key, now.mono_ms.saturating_sub(queued_ms)))
     }
 
     /// Number of messages that are accepted and not distributed. A graceful stop waits for them.

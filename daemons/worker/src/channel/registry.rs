@@ -174,8 +174,9 @@ mod tests {
         let (mut registry, rules) = (ChannelRegistry::default(), Rules { idle_ttl_ms: 0, ..Rules::default() });
         let indexes: Vec<usize> =
             (0..100).map(|n| registry.get_or_insert(&format!("g{n}"), ChannelType::GROUP, 0)).collect();
+        let message = || OutgoingMessage::new(Bytes::new(), Now { mono_ms: 0, unix_ms: 0 });
         for index in [indexes[7], indexes[7], indexes[9]] {
-            registry.mark_dirty(index).unwrap().outgoing.push_back(OutgoingMessage::new(Bytes::new()));
+            registry.mark_dirty(index).unwrap().outgoing.push_back(message());
         }
         assert_eq!((registry.message_count(), registry.busy.len()), (3, 2));
         registry.take_dirty().unwrap().into_iter().for_each(|index| registry.get_mut(index).unwrap().dirty = false);
@@ -184,7 +185,7 @@ mod tests {
         assert_eq!((registry.message_count(), registry.busy.len(), registry.iter().len()), (2, 1, 1));
         // A new channel that reuses the index of a dropped channel is counted once.
         let reused = registry.get_or_insert("new", ChannelType::GROUP, 0);
-        registry.mark_dirty(reused).unwrap().outgoing.push_back(OutgoingMessage::new(Bytes::new()));
+        registry.mark_dirty(reused).unwrap().outgoing.push_back(message());
         assert_eq!((registry.message_count(), registry.busy.len()), (3, 2));
     }
 }

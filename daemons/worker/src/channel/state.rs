@@ -18,6 +18,7 @@ use super::datasource::DatasourceState;
 use super::delivery_window::DeliveryWindow;
 use super::hooks::HookState;
 use super::receiver_tag::ReceiverTag;
+use super::throttle::{Throttle, ThrottleDecision};
 use crate::lookups::DedupState;
 use crate::types::{Now, SettleToken};
 
@@ -174,11 +175,13 @@ pub struct OutgoingMessage {
     pub edited: bool,
     /// Item that is settled when the push workers have settled the message.
     pub item_to_settle: Option<SettleToken>,
+    /// Unit: monotonic ms.
+    pub queued_ms: u64,
 }
 
 impl OutgoingMessage {
     /// Unstored message or event for all members.
-    pub fn new(message: Bytes) -> Self {
+    pub fn new(message: Bytes, now: Now) -> Self {
         Self {
             message,
             kind: Kind::Deliver,
@@ -192,6 +195,7 @@ impl OutgoingMessage {
             deferred_ack: None,
             edited: false,
             item_to_settle: None,
+            queued_ms: now.mono_ms,
         }
     }
 }
@@ -288,6 +292,7 @@ pub struct Channel {
     /// Size of the messages in `outgoing`. Unit: bytes.
     pub outgoing_bytes: usize,
     pub delivery_window: DeliveryWindow,
+    pub throttle: Throttle,
     pub permissions: PermissionCache,
     /// Conversations of the users whose uids are part of the channel id.
     pub conversation_state: ConversationState,
@@ -332,6 +337,7 @@ impl Channel {
             outgoing: VecDeque::new(),
             outgoing_bytes: 0,
             delivery_window: DeliveryWindow::default(),
+            throttle: Throttle::Off,
             permissions: PermissionCache::default(),
             conversation_state: ConversationState::Unknown,
             datasource_state: DatasourceState::Unknown,
@@ -375,6 +381,17 @@ impl Channel {
     pub fn invalidate_receivers(&mut self) {
         self.receiver_tag = ReceiverTagState::Unknown;
         self.member_updates = VecDeque::new();
+    }
+
+    /// Decides whether the first incoming message may get a verdict.
+    pub(super) fn throttle_decision(&self, now: Now) -> ThrottleDecision {
+        match self.incoming.front() {
+            // Another copy of a replay may be stored, so it must not be refused here.
+            Some(front) if !front.replay => {
+                self.throttle.decide(now.mono_ms.saturating_sub(front.accepted_ms), self.incoming.len())
+            }
+            _ => ThrottleDecision::Pass,
+        }
     }
 
     /// Number of messages that are not yet distributed or answered.

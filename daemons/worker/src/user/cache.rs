@@ -30,6 +30,8 @@ pub struct Session {
     /// Session keys; `None` if payloads are not encrypted.
     pub keys: Option<SessionKeys>,
     pub has_valid_token: bool,
+    /// Unit: monotonic ms.
+    pub login_ms: u64,
     /// A kick is in progress, so the connection is not kicked again.
     pub kicked: bool,
 }
@@ -46,6 +48,7 @@ impl Session {
             device_level: DeviceLevel::SLAVE,
             keys: None,
             has_valid_token: false,
+            login_ms: 0,
             kicked: false,
         }
     }
@@ -152,6 +155,7 @@ pub fn parse_session(item: &item::Session<'_>, gateway: GatewayIncarnation) -> S
         device_level: item.device_level,
         keys: gateways::session_keys(item),
         has_valid_token: item.has_valid_token,
+        login_ms: item.login_ms,
         kicked: false,
     }
 }

@@ -128,6 +128,7 @@ impl UserWorker {
         for (conn, action) in kicks {
             self.kick(conn, action, now, output);
         }
+        self.kick_oldest_over_limit(connect, now, output);
         let session = Session {
             conn: connect.conn,
             gateway: work_item.sender.gateway_incarnation(),
@@ -137,6 +138,7 @@ impl UserWorker {
             device_level: level,
             keys: keys.session_keys,
             has_valid_token,
+            login_ms: now.mono_ms,
             kicked: false,
         };
         self.presence.insert(session.clone());
@@ -157,6 +159,19 @@ impl UserWorker {
             has_valid_token,
         };
         output.send_connack(&connack, work_item.settle_token);
+    }
+
+    /// Closes as many connections as needed for a new one to stay within `limits.connectionsPerUser`.
+    fn kick_oldest_over_limit(&mut self, connect: &item::Connect<'_>, now: Now, output: &mut impl Output) {
+        let Some(others_max) = self.rules.connections_per_user.checked_sub(1) else { return };
+        let sessions = self.presence.user_sessions(connect.uid);
+        let same_flag = sessions.filter(|session| session.device_flag == connect.device_flag && !session.kicked);
+        let mut logins: Vec<(u64, ConnId)> = same_flag.map(|session| (session.login_ms, session.conn)).collect();
+        logins.sort_by_key(|(login_ms, _)| *login_ms);
+        logins.truncate(logins.len().saturating_sub(others_max));
+        for (_, conn) in logins {
+            self.kick(conn, kick::OVER_LIMIT, now, output);
+        }
     }
 
     pub(super) fn refuse_connect(

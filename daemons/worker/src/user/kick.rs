@@ -57,6 +57,8 @@ pub const BY_OPERATOR: KickAction = with_disconnect("server kick", LogoutCause::
 /// Kick of one connection by `POST /conn/remove`.
 pub const SILENT: KickAction =
     KickAction { disconnect_reason: None, text: "", close_after_ms: 0, cause: Some(LogoutCause::Kicked) };
+/// Kick of a connection above `limits.connectionsPerUser`. COMPAT: after a DISCONNECT, phone SDKs erase their token.
+pub const OVER_LIMIT: KickAction = KickAction { cause: Some(LogoutCause::ConnectionLimit), ..SILENT };
 
 #[cfg(test)]
 mod tests {

@@ -26,6 +26,8 @@ pub struct Rules {
     pub disable_encryption: bool,
     /// Messages that a user may send in a second; 0: no limit.
     pub messages_per_second: u32,
+    /// Connections that a user may have with one device flag; 0: no limit.
+    pub connections_per_user: usize,
 }
 
 /// Credential that a login has to show.
@@ -187,6 +189,7 @@ mod tests {
             visitors: Visitors::with_suffix("___vstr"),
             disable_encryption: false,
             messages_per_second: 0,
+            connections_per_user: 0,
         }
     }
 

@@ -4,11 +4,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::Kind;
 
-/// Offset of the monotonic time in a body, for kinds that have one: the time of acceptance, or a deadline.
+/// Offset of the monotonic time in a body, for kinds that have one: the time of acceptance or login, or a deadline.
 const fn time_offset(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Connect | Kind::ChannelSend | Kind::Ask => Some(8),
         Kind::Send | Kind::Event => Some(16),
+        Kind::SessionUp => Some(44),
         _ => None,
     }
 }
@@ -34,7 +35,7 @@ pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {
 mod tests {
     use wk_types::{ChannelType, ConnId, DeviceFlag};
 
-    use super::super::{Body, ChannelSend, Connect, Device, HookRequest, Receivers, Send};
+    use super::super::{Body, ChannelSend, Connect, Device, HookRequest, Receivers, Send, Session};
     use super::*;
     use crate::record::Message;
 
@@ -92,6 +93,14 @@ mod tests {
         };
         assert_eq!(Send::decode(&encode_and_convert(Kind::Send, &send)), Ok(Send { accepted_ms: 60, ..send }));
         assert_eq!(to_local_clock(Kind::Send, Bytes::from_static(b"short"), 40), "short");
+    }
+
+    #[test]
+    fn login_time_is_converted() {
+        let blank = Session::read(&mut crate::codec::Reader::new(&[0; 64]), "session").unwrap();
+        let session = Session { aes_iv: [255; 16], login_ms: 100, uid: "u", ..blank };
+        let body = encode_and_convert(Kind::SessionUp, &session);
+        assert!(Session::decode(&body) == Ok(Session { login_ms: 60, ..session }));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use crate::conversations::cluster::MemberHistory;
 use crate::types::PeerId;
 
 mod append;
+mod backlog;
 mod conversation_setup;
 mod crashes;
 mod datasource;

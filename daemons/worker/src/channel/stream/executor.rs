@@ -90,7 +90,7 @@ impl Output for PoolOutput<'_> {
                 audience: Audience::StreamEnd,
                 sender_channel_id: sender_channel_id.into(),
                 item_to_settle: Some(settle_token),
-                ..OutgoingMessage::new(completed.message)
+                ..OutgoingMessage::new(completed.message, self.now)
             },
         );
     }
@@ -100,7 +100,7 @@ impl ChannelWorker {
     /// Adds an event to the queue of its channel, behind earlier messages. `body`: an [`EventOut`] without receivers.
     pub(in crate::channel) fn enqueue_event(&mut self, channel: &ChannelKey, body: Bytes, now: Now) {
         let index = self.channels.get_or_insert(&channel.id, channel.kind, now.mono_ms);
-        self.enqueue(index, OutgoingMessage { kind: Kind::EventOut, ..OutgoingMessage::new(body) });
+        self.enqueue(index, OutgoingMessage { kind: Kind::EventOut, ..OutgoingMessage::new(body, now) });
     }
 }
 

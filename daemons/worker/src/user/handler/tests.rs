@@ -209,6 +209,24 @@ fn sends_over_rate_limit_are_refused() {
     assert_eq!((actions.len(), refused, fixture.worker.counts().rate_limited), (30, 10, 10));
 }
 
+#[test]
+fn login_over_the_limit_closes_the_oldest_connections_of_a_snapshot() {
+    let mut fixture = Fixture::new(Rules { connections_per_user: 2, ..Rules::default() });
+    fixture.deliver(Kind::SnapshotBegin, Bytes::new(), false);
+    for (counter, login_ms) in [(1, 30), (2, 10), (3, 20)] {
+        let body = session_up(conn_id(counter), "u1");
+        let session = item::Session { login_ms, ..item::Body::decode(&body).unwrap() };
+        fixture.deliver(Kind::SessionUp, Encoder::default().encode(&session), false);
+    }
+    fixture.deliver(Kind::SnapshotEnd, Bytes::new(), false);
+    fixture.deliver(Kind::Connect, connect(conn_id(4), "u1", "d4", ""), false);
+    fixture.respond_not_found();
+    // The kicked connections are still open, and count no longer.
+    fixture.deliver(Kind::Connect, connect(conn_id(5), "u1", "d5", ""), false);
+    fixture.out.actions.retain(|action| matches!(action, Action::Kick(..)));
+    assert_eq!(fixture.out.actions, [2, 3, 1].map(|counter| Action::Kick(conn_id(counter), false, 0)));
+}
+
 fn device_row(level: u32) -> impl Fn(&pb::RowKey) -> Option<Vec<u8>> {
     move |key| {
         let row = pb::DeviceRow { token: "t".into(), level, updated_at_ms: 0, quit_ms: 0 };

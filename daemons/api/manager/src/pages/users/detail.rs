@@ -62,6 +62,8 @@ texts! {
     logout_other_device = "logged in on another device of this type", "在另一台同类设备上登录";
     logout_new_token = "your backend set a new token", "业务后端设置了新令牌";
     logout_no_token = "its token was removed", "令牌已被移除";
+    logout_connection_limit = "a newer login exceeded limits.connectionsPerUser",
+        "新的登录超过了 limits.connectionsPerUser";
     logout_gateway = "its gateway process has ended", "其 gateway 进程已结束";
     logout_kicked = "kicked by an operator or your backend", "被操作员或业务后端踢出";
     profile_tokens = "Tokens", "令牌";
@@ -425,6 +427,7 @@ fn describe_logout(t: Lang, cause: LogoutCause) -> &'static str {
         LogoutCause::OtherDevice => t.logout_other_device(),
         LogoutCause::NewToken => t.logout_new_token(),
         LogoutCause::NoToken => t.logout_no_token(),
+        LogoutCause::ConnectionLimit => t.logout_connection_limit(),
         LogoutCause::Gateway => t.logout_gateway(),
         LogoutCause::Kicked | LogoutCause::Unspecified => t.logout_kicked(),
     }

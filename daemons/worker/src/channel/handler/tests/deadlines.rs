@@ -6,13 +6,13 @@ use crate::limits::{CHANNEL_RECEIVERS_IN_FLIGHT_MAX, DELIVERY_WINDOW_GROWTH_MS};
 const PAIR: TestChannel<'_> = ("u2@u1", ChannelType::PERSON);
 
 impl Fixture {
-    fn advance_ms(&mut self, duration_ms: u64) -> &mut Self {
+    pub(super) fn advance_ms(&mut self, duration_ms: u64) -> &mut Self {
         self.now.mono_ms += duration_ms;
         self.worker.tick(self.now, &mut self.out);
         self.flush()
     }
 
-    fn delivered_ids(&self) -> Vec<i64> {
+    pub(super) fn delivered_ids(&self) -> Vec<i64> {
         let mut ids: Vec<i64> = self.out.delivers.iter().map(|deliver| deliver.0).collect();
         ids.dedup();
         ids

@@ -54,10 +54,14 @@ impl CopyLimit {
         }
     }
 
-    /// Records that output arrives faster than the reactors write it.
+    /// Records that output arrives faster than the reactors write it. Users who have spent most of their budget then
+    /// have to pause, because even that rate may be too high for this machine.
     pub fn on_congestion(&self, now_ms: u64) {
-        if !self.users.lock().spent_until_us.is_empty() {
+        for spent_until_us in self.users.lock().spent_until_us.values_mut() {
             self.applies_until_ms.fetch_max(now_ms + COPY_LIMIT_HOLD_MS, Ordering::Relaxed);
+            if *spent_until_us > (now_ms + COPY_BURST_MS / 2) * 1_000 {
+                *spent_until_us = (*spent_until_us).max((now_ms + 2 * COPY_BURST_MS) * 1_000);
+            }
         }
     }
 
@@ -109,6 +113,17 @@ mod tests {
         }
         assert_eq!(admitted(&limit, "eve", 10 * COPY_UNIT_BYTES, 30), 1);
         assert_eq!(admitted(&limit, "eve", 100, 31 + COPY_LIMIT_HOLD_MS / 1_000), 1_000);
+    }
+
+    #[test]
+    fn further_congestion_pauses_only_a_user_who_is_at_the_limit() {
+        let limit = with_connections(2_001);
+        limit.on_congestion(0);
+        assert!(limit.admit("eve", 100, 999));
+        limit.on_congestion(1_000);
+        assert!(admitted(&limit, "eve", 100, 1) > 10);
+        limit.on_congestion(2_000);
+        assert_eq!([2, 3].map(|second| admitted(&limit, "eve", 100, second)), [0, 10]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use wk_types::Bucket;
 use wk_types::limits::BATCH_BYTES_MAX;
 
 use crate::inbox::Acks;
-use crate::item::{Kind, Kinds, send_accepted_ms};
+use crate::item::{Body as _, FrameOut, Kind, Kinds, send_accepted_ms};
 use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, put_gap, put_item};
 use crate::routes::BucketSet;
 
@@ -28,6 +28,10 @@ pub use window::Window;
 
 use pacing::Pacing;
 use poison::SUSPECT_GROUP_SIZE;
+
+/// A batch ends when its frames become this much output for clients. A gateway takes whole batches, and the SENDACKs of
+/// all its clients wait meanwhile. Unit: bytes.
+const BATCH_OUTPUT_BYTES_MAX: usize = 4 << 20;
 
 /// Position of an item on a link, from 1. One run of a sender never uses a position twice. 0: an item outside the
 /// outbox (of a preamble).
@@ -356,11 +360,13 @@ impl Outbox {
         let mut items = BytesMut::new();
         let mut gap_offset = None;
         let mut count: u32 = 0;
+        let mut output_bytes = 0;
         let mut position = first;
         while position < self.end_position()
             && position <= last_max
             && (count as usize) < items_max
             && items.len() < BATCH_BYTES_MAX
+            && output_bytes < BATCH_OUTPUT_BYTES_MAX
         {
             let was_sent = position <= self.highest_sent;
             let Some(entry) = self.entry(position) else { break };
@@ -373,6 +379,9 @@ impl Outbox {
                 put_item(&mut items, entry.kind as u8, entry.flags(was_sent), entry.bucket, &entry.body);
                 gap_offset = None;
                 count += 1;
+                if entry.kind == Kind::FrameOut {
+                    output_bytes += FrameOut::decode(&entry.body).map_or(0, |out| out.conns.len() * out.frame.len());
+                }
             }
             position += 1;
         }

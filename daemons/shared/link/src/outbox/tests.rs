@@ -51,6 +51,18 @@ fn only_settled_retention_outlasts_a_received_ack() {
 }
 
 #[test]
+fn frames_count_once_for_each_connection_in_the_size_of_a_batch() {
+    let mut outbox = Outbox::default();
+    let frame = FrameOut { conns: &[[0; 8]; 512], frame: &[0; BATCH_OUTPUT_BYTES_MAX / 1_024] };
+    for _ in 0..3 {
+        let body = crate::item::Encoder::default().encode(&frame);
+        let item = Outgoing { bucket: bucket(), kind: Kind::FrameOut, body, retain_until: RetainUntil::Received };
+        outbox.push(item, Completion::Token(1));
+    }
+    assert!(std::iter::from_fn(|| outbox.next_batch()).map(|batch| batch.count).eq([2, 1]));
+}
+
+#[test]
 fn new_receiver_gets_unsettled_items_in_order() {
     let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
     for n in 0..4 {

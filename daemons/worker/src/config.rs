@@ -70,6 +70,7 @@ pub fn retry_policy(config: &Config) -> RetryPolicy {
 
 #[cfg(test)]
 mod tests {
+    use wk_config::events::{MSG_OFFLINE, USER_ONLINE_STATUS};
     use wk_testkit::reload::assert_readers_declared;
     use wk_types::{Daemon, Pool};
 
@@ -100,7 +101,10 @@ mod tests {
 
     #[test]
     fn reload_reaches_every_key_that_is_read() {
-        let sections = |file: &Config| (file.webhook.clone(), (file.links.batches, file.links.batch_items));
+        let sections = |file: &Config| {
+            let subscribers = [MSG_OFFLINE, USER_ONLINE_STATUS].map(|event| file.webhook.subscribers(event));
+            (format!("{subscribers:?}"), (file.links.batches, file.links.batch_items))
+        };
         assert_readers_declared(Daemon::Worker(Pool::User), |file| {
             (user_rules(file), file.conversation.on, sections(file))
         });

@@ -75,7 +75,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("openraft", &["wk-raft", "wk-workspace-hack"]),
     ("rocksdb", &["wk-store"]),
     ("io-uring", &["wk-gateway"]),
-    ("axum", &["wk-api", "wk-business", "wk-manager", "wk-workspace-hack"]),
+    ("axum", &["wk-api", "wk-business", "wk-load", "wk-manager", "wk-workspace-hack"]),
 ];
 
 pub(crate) fn check(metadata: &Metadata) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@
 //! only while it may start an election. Heartbeats have their own timer, which fires together with those of the other
 //! groups, so that they share one write to each node. A node with very many groups lets them take turns.
 //!
-//! A group that has just replicated to all followers skips some heartbeats. In a channel group, an append that only
+//! A group that has just replicated to all followers skips some heartbeats. In shard groups, an append that only
 //! announces a commit waits briefly, and is dropped if another append follows. A read barrier releases it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -5,6 +5,7 @@
 //!
 //! A single success does not reset the timers. A restart does not count as a stall.
 
+mod commit_progress;
 mod fault_time;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,19 +21,18 @@ use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::slow_sync_time;
 use crate::limits::{
-    COMMIT_INTERVAL_MAX, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
-    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+    NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
+use commit_progress::CommitProgress;
 use fault_time::{FaultTime, NodeFaults};
 
 /// Runs on every node, so that a new leader of the node group need not start its timers again.
 #[derive(Debug, Default)]
 pub struct HealthMonitor {
     previous_round: Option<Instant>,
-    /// For each group: the applied index at its leader, and when that last grew or reached the end of the log.
-    applied: BTreeMap<GroupId, (u64, Instant)>,
+    progress: BTreeMap<GroupId, CommitProgress>,
     /// For each shard: how long it has not worked, and the last reason.
     pauses: BTreeMap<u16, (FaultTime, Option<Outage>)>,
     /// For each shard: how long it has had no quorum.
@@ -107,11 +107,7 @@ impl HealthMonitor {
         let is_slot_group = group.0 % 2 == 1;
         let mut others = seen.members.list().iter().map(|member| member.id).filter(|_| is_slot_group);
         let Some((applied, last)) = indexes_at(preferred).or_else(|| others.find_map(indexes_at)) else { return false };
-        let (previous, progress_at) = self.applied.entry(group).or_insert((applied, seen.now));
-        if std::mem::replace(previous, applied) < applied || applied >= last {
-            *progress_at = seen.now;
-        }
-        seen.now - *progress_at <= COMMIT_INTERVAL_MAX
+        self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied)).update(seen.now, applied, last)
     }
 
     /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.

@@ -109,7 +109,7 @@ impl Simulator {
 
     /// Checks the status of each healthy node that is up. Other nodes may not see that a shard works.
     fn check_status(&mut self) {
-        // The rule assumes a healthy majority of the node group. If that needs a slow disk, leases come and go.
+        // The rule assumes a healthy majority of the node group. If that needs a slow disk, its commits come and go.
         if self.active_faults.iter().any(|fault| matches!(fault, Fault::SlowDisk(..)))
             && self.covered_services().is_empty()
         {

@@ -3,8 +3,8 @@
 //! - followers refuse votes, and leaders accept writes, only within the lease;
 //! - a leader without a quorum stays the leader, and keeps sending heartbeats;
 //! - a transfer stops writes and heartbeats, and is never cancelled;
-//! - responses wait for the disk, and late responses to heartbeats and vote requests do not count;
-//! - voters change by joint consensus.
+//! - responses wait for the disk, except those to heartbeats, and late responses to vote requests do not count;
+//! - voters change by joint consensus, once the leader has committed an entry.
 
 mod election;
 mod membership;
@@ -129,7 +129,7 @@ impl Replica {
 
     /// Loses the role, and the entries that are not on disk.
     pub(crate) fn stop(&mut self, now: Time) {
-        self.truncate(self.log.partition_point(|(_, durable_at)| *durable_at <= now).max(self.committed));
+        self.truncate(self.durable_len(now).max(self.committed));
         self.state = State::Follower;
         self.leader.take_if(|leader| *leader == self.id);
     }
@@ -239,6 +239,10 @@ impl Replica {
 
     fn last_log_id(&self) -> LogId {
         self.log_id(self.log.len())
+    }
+
+    fn durable_len(&self, now: Time) -> usize {
+        self.log.partition_point(|(_, durable_at)| *durable_at <= now)
     }
 
     fn push(&mut self, io: &mut Io<'_>, entry: Entry) {

@@ -49,7 +49,7 @@ impl Replica {
 
     /// Returns the index of the first entry of the change. `None`: it is refused.
     pub(crate) fn change_membership(&mut self, io: &mut Io<'_>, step: MembershipStep) -> Option<usize> {
-        if self.membership_index() > self.committed {
+        if self.membership_index() > self.committed || self.log_id(self.committed).0 != self.term {
             return None;
         }
         let mut next = Membership::clone(self.membership());

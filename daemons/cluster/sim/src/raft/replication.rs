@@ -4,10 +4,7 @@ use wk_cluster_state::group::NODE_GROUP;
 use wk_types::NodeId;
 
 use super::{Entry, Io, LEASE, LogId, Message, Payload, Replica, State};
-use crate::simulator::{MS, Time};
-
-/// Default of `raft.electionMin`.
-const HEARTBEAT_TIMEOUT: Time = 750 * MS;
+use crate::simulator::Time;
 
 /// A node as its leader knows it.
 #[derive(Debug)]
@@ -33,7 +30,6 @@ pub(crate) struct AppendResponse {
     /// The last matching index, or the index after which the leader has to continue.
     result: Result<usize, usize>,
     sent_at: Time,
-    is_heartbeat: bool,
 }
 
 impl Replica {
@@ -51,7 +47,7 @@ impl Replica {
                 progress.entry(*id).or_insert(Progress { matched: 0, sent: index - 1, acked_at: None });
             }
         }
-        let response = AppendResponse { term: self.term, result: Ok(index), sent_at: io.now, is_heartbeat: false };
+        let response = AppendResponse { term: self.term, result: Ok(index), sent_at: io.now };
         self.send_when_durable(io, self.id, Message::AppendResponse(response));
         self.replicate(io);
         index
@@ -85,8 +81,13 @@ impl Replica {
         let (sent_at, is_heartbeat) = (append.sent_at, append.entries.is_empty());
         self.observe_term(io, append.term);
         let result = if append.term == self.term { self.follow(io, from, append) } else { Err(self.committed) };
-        let response = AppendResponse { term: self.term, result, sent_at, is_heartbeat };
-        self.send_when_durable(io, from, Message::AppendResponse(response));
+        let response = |result| Message::AppendResponse(AppendResponse { term: self.term, result, sent_at });
+        if is_heartbeat {
+            let on_disk = result.map(|matched| matched.min(self.durable_len(io.now)));
+            self.send(io, from, response(on_disk));
+        } else {
+            self.send_when_durable(io, from, response(result));
+        }
     }
 
     fn follow(&mut self, io: &mut Io<'_>, leader: NodeId, append: Append) -> Result<usize, usize> {
@@ -114,9 +115,7 @@ impl Replica {
         let Some(progress) = progress.get_mut(&from).filter(|_| response.term == self.term) else { return };
         match response.result {
             Ok(matched) => {
-                if !response.is_heartbeat || io.now <= response.sent_at + HEARTBEAT_TIMEOUT {
-                    progress.acked_at = progress.acked_at.max(Some(response.sent_at));
-                }
+                progress.acked_at = progress.acked_at.max(Some(response.sent_at));
                 progress.matched = progress.matched.max(matched);
                 self.commit(io, matched);
             }

@@ -1,11 +1,10 @@
 # `docker compose up` builds and runs it; docs/start/install.md says more.
 
 # Manifests, and empty programs in the place of ours: all that the dependencies need, so that their layer lasts until one of them changes.
-# The histogram is itself one of openraft's dependencies.
 FROM debian:bookworm-slim AS manifests
 COPY . /src
 RUN find /src -type f ! -name Cargo.toml ! -name Cargo.lock \
-    ! -path /src/scripts/rocksdb ! -path /src/scripts/prerequisites ! -path '/src/.cargo/*' ! -path '*/histogram/*' \
+    ! -path /src/scripts/rocksdb ! -path /src/scripts/prerequisites ! -path '/src/.cargo/*' \
     \( -name '*.rs' -exec sh -c 'echo "fn main() { }" > "$1"' - {} \; -o -delete \)
 
 FROM rust:1-slim-bookworm AS build

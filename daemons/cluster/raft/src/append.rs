@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::{StreamExt, stream};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use crate::group::{Group, Inner};
 use crate::network::{Frames, NetworkError, Replies};
@@ -113,7 +113,7 @@ struct PendingStream {
 
 impl PendingStream {
     /// Checks the first response of a stream, which shows whether this node lacks entries that it had confirmed.
-    async fn check_first_response(&self, result: &StreamAppendResult<TypeConfig>) -> Result<(), NetworkError> {
+    async fn check_first_response(&self, result: &AppendResult<TypeConfig>) -> Result<(), NetworkError> {
         let (Some(inner), Some(first)) = (self.inner.upgrade(), self.first.get()) else {
             return Err(NetworkError::Refused);
         };
@@ -124,7 +124,7 @@ impl PendingStream {
             (Ok(_), _) => {
                 log.update_lost_entries(first.leader_commit.filter(|id| id.leader_id.term == first.term)).await
             }
-            (Err(StreamAppendError::Conflict(_)), Some(confirmed)) if first.is_empty => {
+            (Err(AppendError::Conflict { .. }), Some(confirmed)) if first.is_empty => {
                 if !log.has_lost_entries() {
                     tracing::error!(
                         group = id.0,
@@ -135,7 +135,7 @@ impl PendingStream {
                 }
                 log.record_lost_entries(first.leader_commit.max(Some(confirmed)).unwrap_or(confirmed)).await
             }
-            (Err(StreamAppendError::Conflict(_)), _) if progress.verified_term.load(Relaxed) != first.term => {
+            (Err(AppendError::Conflict { .. }), _) if progress.verified_term.load(Relaxed) != first.term => {
                 return Err(NetworkError::Refused);
             }
             (Err(_), _) => return Ok(()),

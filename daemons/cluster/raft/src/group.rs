@@ -169,7 +169,7 @@ impl Group {
         }
         self.inner.raft.initialize(nodes).await.map_err(|error| match error {
             RaftError::APIError(InitializeError::NotAllowed(_)) => GroupError::AlreadyInitialized,
-            RaftError::APIError(InitializeError::NotInMembers(_)) => GroupError::InvalidMembers,
+            RaftError::APIError(_) => GroupError::InvalidMembers,
             RaftError::Fatal(_) => GroupError::Fatal,
         })?;
         if members.iter().all(|node| *node == self.inner.node) { self.lead_as_sole_member().await } else { Ok(()) }
@@ -414,7 +414,7 @@ impl Group {
             purged: self.inner.log.purged(),
             voters: membership.voter_ids().filter_map(from_raw_node_id).collect(),
             is_joint: membership.get_joint_config().len() > 1,
-            learners: membership.learner_ids().filter_map(from_raw_node_id).collect(),
+            learners: membership.non_write_voter_ids().filter_map(from_raw_node_id).collect(),
             in_flight: self.inner.in_flight.count(),
             followers: self.followers(&metrics),
         }
@@ -505,7 +505,7 @@ impl Group {
     /// Stops the group. Proposals in flight are answered, perhaps with an unknown outcome. The rows of the group stay.
     pub async fn shutdown(&self) {
         self.inner.closed.store(true, Ordering::Relaxed);
-        if let Err(error) = self.inner.raft.shutdown().await {
+        if let Err(error) = self.inner.raft.try_shutdown().await {
             tracing::warn!(group = self.inner.id.0, err = %error, "group did not stop cleanly");
         }
         // The task of the state machine may still be applying committed entries. It must end before the group is opened

@@ -501,8 +501,8 @@ fn unreadable_state(group: GroupId, error: &dyn Error) -> OpenError {
 fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
     let config = Config {
         cluster_name: "wukongim".into(),
-        // openraft uses this as the timeout of a heartbeat, so it gets the largest valid value. `group::timers` sends
-        // the heartbeats.
+        // openraft reports a heartbeat as late after this time, so it gets the largest valid value. `group::timers`
+        // sends the heartbeats.
         heartbeat_interval: millis(options.election_timeout_min).saturating_sub(1),
         election_timeout_min: millis(options.election_timeout_min),
         election_timeout_max: millis(options.election_timeout_max),
@@ -512,13 +512,13 @@ fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
         // Snapshots and purges are only triggered by [`Groups::flush_and_purge`].
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // A restarted leader must be elected again, so that it learns which entries are committed before it serves.
+        // A restarted leader would campaign at once, even with a log that has lost entries.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         // A follower may come back with an older disk. The leader then sends the missing entries again.
         allow_log_reversion: Some(true),
         // See `group::timers`.
-        enable_tick: false,
+        enable_elect: false,
         enable_heartbeat: false,
         ..Config::default()
     };

@@ -67,8 +67,11 @@ pub trait Network: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
     /// Sends a stream of append frames. Responses must come in the order of the frames. Dropping the replies ends the
-    /// stream. `idle_timeout`: time limit for each response.
-    fn append(&self, target: NodeId, group: GroupId, frames: Frames, idle_timeout: Duration) -> Replies;
+    /// stream.
+    ///
+    /// Raft sets no time limit, because a sync on a busy disk may take long, and it sends no further heartbeat while
+    /// one is unanswered. So the transport must answer every frame, and fail the stream if the other node is lost.
+    fn append(&self, target: NodeId, group: GroupId, frames: Frames) -> Replies;
 
     /// Sends the snapshot of a group, and returns the frame of the response. The transport may limit the speed. If too
     /// many snapshots are in progress, the call should soon fail with [`NetworkError::Unreachable`]. Raft then retries
@@ -103,7 +106,7 @@ impl Network for NoNetwork {
         Box::pin(std::future::ready(Err(NetworkError::Unreachable)))
     }
 
-    fn append(&self, _: NodeId, _: GroupId, _: Frames, _: Duration) -> Replies {
+    fn append(&self, _: NodeId, _: GroupId, _: Frames) -> Replies {
         Box::pin(futures_util::stream::iter([Err(NetworkError::Unreachable)]))
     }
 

@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
@@ -27,7 +27,7 @@ use crate::network::{Network, NetworkError, RpcKind};
 use crate::types::{TypeConfig, Vote, from_raw_node_id};
 use crate::{commit_notice, snapshot};
 
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendReply = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Maximum number of entries in one append frame. A frame with more is damaged.
 const ENTRIES_MAX: u32 = 1 << 20;
@@ -117,8 +117,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -128,16 +128,16 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
             let input = commit_notice::coalesce(input, &self.factory.progress.urgent_index);
             let mut frames = Box::pin(input.map(|request| append_request_encode(&request)).peekable());
             let replies = once(async move {
-                // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame.
-                // Without the wait, an unreachable node would be called in a tight loop.
+                // Wait for the first frame before connecting. So an idle group does not retry an unreachable node, and
+                // builds up no backoff that would delay its next entry.
                 frames.as_mut().peek().await;
-                network.append(target, group, frames, option.soft_ttl())
+                network.append(target, group, frames)
             });
             let results = replies.flatten().map(|reply| {
                 let reply = reply.map_err(rpc_error)?;
                 append_reply_decode(reply).ok_or(NetworkError::Refused).map_err(rpc_error)
             });
-            let results: BoxStream<'s, AppendResult> = Box::pin(results);
+            let results: BoxStream<'s, AppendReply> = Box::pin(results);
             Ok(results)
         })
     }
@@ -192,13 +192,20 @@ fn vote_request_encode(rpc: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = codec::new_record(64);
     codec::put_vote(&mut out, &rpc.vote);
     codec::put_log_id(&mut out, rpc.last_log_id.as_ref());
-    out.put_u8(u8::from(rpc.leadership_transfer));
+    out.put_u8(u8::from(rpc.leadership_transfer_from.is_some()));
     out.freeze()
 }
 
-fn vote_request_decode(mut reader: Reader) -> Option<VoteRequest<TypeConfig>> {
-    let mut request = VoteRequest::new(reader.vote()?, reader.log_id()?);
-    request.leadership_transfer = reader.flag()?;
+/// The frame of a leadership transfer does not name the leader that has ordered it. That is the leader of the term
+/// before the candidate's, and a term has only one. So it is taken from `local_vote`. openraft ignores a lease only if
+/// the result equals its own vote, which keeps a late transfer from ending the lease of another term.
+fn vote_request_decode(mut reader: Reader, local_vote: Option<Vote>) -> Option<VoteRequest<TypeConfig>> {
+    let mut request = VoteRequest::<TypeConfig>::new(reader.vote()?, reader.log_id()?);
+    if reader.flag()? {
+        let previous_term = request.vote.leader_id.term.checked_sub(1)?;
+        let leader = local_vote.unwrap_or(request.vote).leader_id.voted_for;
+        request.leadership_transfer_from = Some(Vote::new_committed(previous_term, leader));
+    }
     reader.finish(request)
 }
 
@@ -247,18 +254,19 @@ const REPLY_APPENDED: u8 = 0;
 const REPLY_CONFLICT: u8 = 1;
 const REPLY_HIGHER_VOTE: u8 = 2;
 
-pub(crate) fn append_reply_encode(result: &StreamAppendResult<TypeConfig>) -> Bytes {
+pub(crate) fn append_reply_encode(result: &AppendResult<TypeConfig>) -> Bytes {
     let mut out = codec::new_record(32);
     match result {
         Ok(last) => {
             out.put_u8(REPLY_APPENDED);
             codec::put_log_id(&mut out, last.as_ref());
         }
-        Err(StreamAppendError::Conflict(log_id)) => {
+        // The frame has no field for the hint. Without it, the leader finds the last common entry by bisection.
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
             out.put_u8(REPLY_CONFLICT);
             codec::put_log_id(&mut out, Some(log_id));
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(REPLY_HIGHER_VOTE);
             codec::put_vote(&mut out, vote);
         }
@@ -266,13 +274,13 @@ pub(crate) fn append_reply_encode(result: &StreamAppendResult<TypeConfig>) -> By
     out.freeze()
 }
 
-fn append_reply_decode(frame: Bytes) -> Option<StreamAppendResult<TypeConfig>> {
+fn append_reply_decode(frame: Bytes) -> Option<AppendResult<TypeConfig>> {
     let mut reader = Reader::new(frame);
     reader.check_version()?;
     let result = match reader.u8()? {
         REPLY_APPENDED => Ok(reader.log_id()?),
-        REPLY_CONFLICT => Err(StreamAppendError::Conflict(reader.log_id()??)),
-        REPLY_HIGHER_VOTE => Err(StreamAppendError::HigherVote(reader.vote()?)),
+        REPLY_CONFLICT => Err(AppendError::Conflict { log_id: reader.log_id()??, hint: None }),
+        REPLY_HIGHER_VOTE => Err(AppendError::HigherVote(reader.vote()?)),
         _ => return None,
     };
     reader.finish(result)
@@ -326,7 +334,8 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
         }
         RpcKind::PreVote => {
             let request = check_vote_request(reader, group)?;
-            if request.leadership_transfer {
+            // openraft makes this exception to a lease only for the real vote.
+            if group.is_current_leader(request.vote.leader_id.voted_for) {
                 return Ok(vote_reply_encode(&group.pre_vote_response(&request)));
             }
             Ok(vote_reply_encode(&raft.pre_vote(request).await.map_err(|_| NetworkError::Refused)?))
@@ -343,9 +352,10 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
 /// vote for others. The promise does not apply if that leader transfers its leadership, or is itself the candidate
 /// after a restart.
 fn check_vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<TypeConfig>, NetworkError> {
-    let mut request = vote_request_decode(reader).ok_or(NetworkError::Refused)?;
-    request.leadership_transfer |= group.is_current_leader(request.vote.leader_id.voted_for);
-    let is_free_to_vote = request.leadership_transfer || group.can_vote();
+    let request = vote_request_decode(reader, group.inner.log.vote()).ok_or(NetworkError::Refused)?;
+    let is_free_to_vote = request.leadership_transfer_from.is_some()
+        || group.is_current_leader(request.vote.leader_id.voted_for)
+        || group.can_vote();
     if is_free_to_vote && group.can_vote_for(request.last_log_id.as_ref()) {
         Ok(request)
     } else {

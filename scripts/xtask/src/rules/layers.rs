@@ -44,7 +44,6 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-lifecycle", Layer::Framework),
     ("wk-link", Layer::Framework),
     ("wk-token", Layer::Framework),
-    ("base2histogram", Layer::ClusterLib(0)),
     ("wk-cluster-table-host", Layer::ClusterLib(0)),
     ("wk-store", Layer::ClusterLib(0)),
     ("wk-raft", Layer::ClusterLib(1)),

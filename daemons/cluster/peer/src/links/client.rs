@@ -204,9 +204,8 @@ impl Network for PeerNetwork {
         Box::pin(async move { tokio::time::timeout(timeout, request).await.unwrap_or(Err(NetworkError::Lost)) })
     }
 
-    /// Ignores `_idle_timeout`, because a sync on a busy disk may take longer. If the other node is lost, the
-    /// connection ends, which also ends the stream.
-    fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle_timeout: Duration) -> Replies {
+    /// If the other node is lost, the connection ends, which fails the stream.
+    fn append(&self, target: NodeId, group: GroupId, frames: Frames) -> Replies {
         match self.client(target) {
             Err(error) => Box::pin(futures_util::stream::iter([Err(error)])),
             Ok(client) => {

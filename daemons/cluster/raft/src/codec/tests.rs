@@ -8,7 +8,7 @@ fn membership() -> Membership {
     Membership::new_with_defaults(vec![BTreeSet::from([1])], [1, 2])
 }
 
-fn entry(payload: openraft::EntryPayload<Command, u64, ()>) -> RawEntry {
+fn entry(payload: openraft::EntryPayload<Command, Membership>) -> RawEntry {
     RawEntry { log_id: log_id(3, 7), payload }
 }
 

@@ -43,7 +43,7 @@ impl Group {
             term: log_id.leader_id.term,
             index: log_id.index,
             voters: membership.voter_ids().filter_map(from_raw_node_id).collect(),
-            learners: membership.learner_ids().filter_map(from_raw_node_id).collect(),
+            learners: membership.non_write_voter_ids().filter_map(from_raw_node_id).collect(),
         })
     }
 
@@ -80,7 +80,7 @@ impl Group {
 
     /// Removes a node that does not vote.
     pub async fn remove_learner(&self, node: NodeId) -> Result<(), GroupError> {
-        let change = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([to_raw_node_id(node)]));
+        let change = openraft::impls::ChangeMembers::RemoveNodes(BTreeSet::from([to_raw_node_id(node)]));
         self.inner
             .raft
             .change_membership(change, false)
@@ -195,9 +195,9 @@ impl Group {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_)) => {
                 GroupError::NotLeader { leader_hint: self.leader() }
             }
-            RaftError::APIError(ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_))) => {
-                GroupError::ChangeInProgress
-            }
+            RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+            )) => GroupError::ChangeInProgress,
             RaftError::APIError(_) => GroupError::InvalidMembers,
         }
     }

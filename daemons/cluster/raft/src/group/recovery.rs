@@ -48,7 +48,7 @@ impl Group {
         let (Some(lost_voter), Some(last), Some(vote)) = (lost_voter, log.last(), log.vote()) else { return Ok(()) };
         let local_id = to_raw_node_id(*node);
         let voters = old.voter_ids().filter(remains).chain([local_id]).collect();
-        let members = Membership::new_with_defaults(vec![voters], old.learner_ids().filter(remains));
+        let members = Membership::new_with_defaults(vec![voters], old.non_write_voter_ids().filter(remains));
         // With the id added, two nodes that do this at once still cannot write different entries in one term.
         let term = (vote.leader_id.term / TERM_GAP + 2) * TERM_GAP + local_id * 1_000;
         let payloads = [EntryPayload::Membership(members)].into_iter();
@@ -62,7 +62,7 @@ impl Group {
             entries: entries.collect(),
             leader_commit: None,
         };
-        if !raft.append_entries(request).await.map_err(|_| GroupError::Fatal)?.is_success() {
+        if raft.append_entries(request).await.map_err(|_| GroupError::Fatal)?.is_err() {
             return Err(GroupError::ChangeInProgress);
         }
         raft.trigger().elect(false).await.map_err(|_| GroupError::Fatal)

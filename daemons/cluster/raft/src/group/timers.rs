@@ -1,8 +1,8 @@
 //! Heartbeats and the election timer of a group.
 //!
-//! openraft drives both with a tick that wakes every replica five times in each heartbeat interval. Here the tick runs
-//! only while it may start an election. Heartbeats have their own timer, which fires together with those of the other
-//! groups, so that they share one write to each node. A node with very many groups lets them take turns.
+//! openraft's election timer is off at the start, and [`Timers`] decides when it runs. Its heartbeat timer is always
+//! off. Ours fires together with those of the other groups, so that they share one write to each node. A node with very
+//! many groups lets them take turns.
 //!
 //! A group that has just replicated to all followers skips some heartbeats. In shard groups, an append that only
 //! announces a commit waits briefly, and is dropped if another append follows. A read barrier releases it.
@@ -56,7 +56,7 @@ impl Group {
                 self.inner
                     .raft
                     .runtime_config()
-                    .tick(timers.has_peers && timers.auto_election && !timers.is_catching_up);
+                    .elect(timers.has_peers && timers.auto_election && !timers.is_catching_up);
             }
             is_modified
         });

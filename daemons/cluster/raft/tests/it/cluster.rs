@@ -255,6 +255,31 @@ fn idle_leader_sends_heartbeats_without_the_election_timer() {
     });
 }
 
+/// The failover controller decides who campaigns, so raft must not do that on its own.
+#[test]
+fn silence_starts_no_election_without_the_election_timer() {
+    block_on(async {
+        let cluster = cluster(3).await;
+        cluster.groups[0].initialize(&[1, 2, 3].map(NodeId)).await.unwrap();
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
+        cluster.groups.iter().for_each(|group| group.set_auto_election(false));
+        POLL.assert("replication", async || cluster.groups.iter().all(Group::has_applied_current_term)).await;
+        cluster.groups[leader].shutdown().await;
+        let term = cluster.groups[leader].status().term;
+        let others = [(leader + 1) % 3, (leader + 2) % 3];
+
+        // The timer would fire after one lease and one election timeout.
+        tokio::time::sleep(3 * options().election_timeout_max).await;
+        assert_eq!(others.map(|index| cluster.groups[index].status().term), [term; 2]);
+
+        cluster.groups.iter().for_each(|group| group.set_auto_election(true));
+        propose_on_any(&cluster, &others, b"two").await;
+        for node in cluster.nodes {
+            node.close().await;
+        }
+    });
+}
+
 /// Followers of a silent leader wait before they vote for another one. If this leader has restarted, it may ask them
 /// for votes at once.
 #[test]

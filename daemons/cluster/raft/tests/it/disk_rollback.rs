@@ -344,3 +344,29 @@ fn node_without_log_is_not_intact_until_leader_repairs_it() {
         harness.close().await;
     });
 }
+
+/// The lost entries may have added other voters. An only voter needs no timeout to elect itself, so the election timer
+/// must be off from the start.
+#[test]
+fn only_known_voter_starts_no_election_after_losing_entries() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Node::open_single(dir.path());
+        let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
+        group.initialize(&[NodeId(1)]).await.unwrap();
+        node.flush().await;
+        let term = group.status().term;
+        let disk = copy_as_if_killed(dir.path()).unwrap();
+        node.close().await;
+        let log = RaftDb::open(&disk.path().join("raft"), &Options::default()).unwrap();
+        wk_raft::record_log_loss(&log, &[GROUP]).unwrap();
+        drop(log);
+
+        let node = Node::open_single(disk.path());
+        let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
+        tokio::time::sleep(RaftOptions::default().election_timeout_max).await;
+        assert_eq!(group.voters(), [NodeId(1)]);
+        assert_eq!(group.status().term, term);
+        node.close().await;
+    });
+}

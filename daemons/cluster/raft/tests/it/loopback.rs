@@ -67,7 +67,7 @@ impl Network for Loopback {
         })
     }
 
-    fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle_timeout: Duration) -> Replies {
+    fn append(&self, target: NodeId, group: GroupId, frames: Frames) -> Replies {
         let frames = (self.interceptor)(target, frames);
         match self.find(target) {
             Some(node) => node.serve_append(group, frames),

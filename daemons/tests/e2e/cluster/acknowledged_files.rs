@@ -43,7 +43,9 @@ async fn check_damage_is_repaired(nodes: [&Node; 3]) -> anyhow::Result<()> {
         }
         damage_all(nodes[damaged], fault)?;
         wait_contents(nodes[damaged], &good).await?;
-        ensure!(read_contents(nodes[2]) == good, "the damage has spread");
+        let copies = read_contents(nodes[2]);
+        let changed = good.keys().find(|name| copies.get(*name) != good.get(*name));
+        ensure!(copies == good, "{fault:?} on node {damaged} has spread to {changed:?}");
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
+use wk_files::{Checksum, Inspection, State};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_server;
 
@@ -101,7 +102,17 @@ impl FileSender {
             return Ok(true);
         }
         let path = self.files.folder.join(name);
-        let is_damaged = matches!(wk_files::inspect(&path)?.state, wk_files::State::Damaged(_));
+        let Inspection { content, checksum, state: verdict } = wk_files::inspect(&path)?;
+        // The checksum of an audit log may not cover its last lines, so it can still match after a truncation. The size
+        // alone proves nothing, because a deliberate replacement may reuse the inode.
+        let has_shrunk = self.peer_files.get(name).zip(state).is_some_and(|(previous, state)| {
+            (previous.node, previous.inode) == (state.node, state.inode) && state.bytes < previous.bytes
+        });
+        let is_damaged = match verdict {
+            State::Damaged(_) => true,
+            State::Verified => has_shrunk && checksum != content.as_deref().map(Checksum::for_content),
+            State::Unverified => false,
+        };
         let inode = path.metadata().ok().map(|metadata| file_state(self.files.node, &metadata).inode);
         Ok(!is_damaged && inode == state.map(|state| state.inode))
     }

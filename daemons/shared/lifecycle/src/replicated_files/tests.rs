@@ -167,6 +167,30 @@ async fn follower_replicates_files_across_failover() {
 }
 
 #[tokio::test]
+async fn truncated_audit_log_is_not_replicated_although_its_checksum_matches() {
+    let first = FakeServingNode::start(1001, &[]);
+    let path = first.data.path().join("api/ledger");
+    wk_files::replace(&path, "{1}\n").unwrap();
+    let mut audit_log = OpenOptions::new().append(true).open(&path).unwrap();
+    audit_log.write_all(b"{2}\n{3}\n").unwrap();
+    let follower_dir = tempfile::tempdir().unwrap();
+    let (_table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
+    let follower = replicated_files(1002, follower_dir.path()).follow(NodeTableWatch::from_channel(table_rx)).unwrap();
+    let replica = |name| read_file(follower_dir.path(), name).unwrap_or_default();
+    Poller::DEFAULT.assert("the audit log", async || replica("ledger") == "{1}\n{2}\n{3}\n").await;
+
+    audit_log.set_len(6).unwrap();
+    write_file(first.data.path(), "marker", "larger files are sent later");
+    Poller::DEFAULT.assert("the next round", async || !replica("marker").is_empty()).await;
+    assert_eq!(replica("ledger"), "{1}\n{2}\n{3}\n");
+
+    wk_files::replace(&path, "{4}\n").unwrap();
+    Poller::DEFAULT.assert("a deliberate replacement", async || replica("ledger") == "{4}\n").await;
+    follower.stop().await;
+    first.server.abort();
+}
+
+#[tokio::test]
 async fn delete_extraneous_removes_local_only_files() {
     let first = FakeServingNode::start(1001, &[("a.json", r#"["set"]"#)]);
     let follower_dir = tempfile::tempdir().unwrap();

@@ -15,7 +15,7 @@ use crate::os::cgroup::{CgroupMode, Cgroups, read_words};
 const CGROUP2_MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// Memory of the raft groups of one shard. Source: `docs/reference/performance.md`, "Many shards". Unit: bytes.
-const SHARD_BYTES: u64 = 2560 << 10;
+const SHARD_BYTES: u64 = 512 << 10;
 
 /// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
 pub(super) fn check_nofile_limit(config: &Config, run_as: &RunAs) -> Option<Finding> {
@@ -125,9 +125,9 @@ mod tests {
 
     #[test]
     fn minimum_memory_grows_with_the_shards() {
-        let found = check_memory(2 << 30, 1024);
+        let found = check_memory(768 << 20, 1024);
         assert_eq!(found.level, crate::check::Level::Warning);
-        assert_eq!(found.text, "2048 MiB; a node with 1024 shards needs at least 3032 MiB");
+        assert_eq!(found.text, "768 MiB; a node with 1024 shards needs at least 1016 MiB");
     }
 
     #[test]

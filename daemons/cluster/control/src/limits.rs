@@ -42,7 +42,7 @@ pub const SLOW_DISK_FACTOR: u32 = 4;
 pub const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A link with a high latency counts as faulty if it needs this many times as long as the links of a majority.
 pub const SLOW_LINK_FACTOR: u32 = 2;
-/// A group with waiting entries counts as committing for this time after it has applied one.
+/// A group with waiting entries counts as committing for this time after it has applied one, unless that was late.
 pub const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A shard is reported when it has stored nothing for this time. A failover or a move takes less.
 pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);

@@ -23,7 +23,7 @@
 //! - the log is purged only up to entries that the data database has flushed, and that every reachable node has
 //!   (`purge`);
 //! - a group whose next entry needs damaged rows *stalls*: it keeps its log and its vote, but applies nothing more;
-//! - a group with one voter has no timer ticks, no heartbeats and no election timeout.
+//! - a group with one member has no heartbeats and no election timeout.
 //!
 //! Not part of this crate: the transport (the caller passes a [`Network`]), hibernation of idle groups, and retries of
 //! proposals.

@@ -4,7 +4,7 @@
 //! - a leader without a quorum stays the leader, and keeps sending heartbeats;
 //! - a transfer stops writes and heartbeats, and is never cancelled;
 //! - responses wait for the disk, except those to heartbeats, and late responses to vote requests do not count;
-//! - voters change by joint consensus, once the leader has committed an entry.
+//! - voters change by joint consensus, once the leader has committed an entry of its term.
 
 mod election;
 mod membership;

@@ -163,8 +163,10 @@ impl UserWorker {
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
         self.rate_limiter.remove_idle(now.mono_ms);
         self.lookups.requeue_failed(|context| context.version = self.row_cache.version(&context.uid));
-        let expired: Vec<Box<str>> =
+        let mut expired: Vec<Box<str>> =
             self.queues.iter().filter(|(_, queue)| has_expired_send(queue, now)).map(|(uid, _)| uid.clone()).collect();
+        // Decisions must not depend on the order of a hash map.
+        expired.sort_unstable();
         for uid in expired {
             if let Some(queue) = self.queues.remove(&*uid) {
                 self.run_queue(&uid, queue, now, output);

@@ -15,6 +15,8 @@ enum Layer {
     ClusterLib(u8),
     ApiLib,
     Program,
+    /// Runs the code of several programs in one process.
+    Simulation,
     Testkit,
     Tool,
     Xtask,
@@ -62,6 +64,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-worker", Layer::Program),
     ("wk-plugin-host", Layer::Program),
     ("wk-assistant", Layer::Program),
+    ("wk-send-sim", Layer::Simulation),
     ("wk-testkit", Layer::Testkit),
     ("wk-load", Layer::Tool),
     ("wk-node-tests", Layer::Tool),
@@ -122,7 +125,7 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
         Layer::ClusterLib(_) if dependent == "wk-cluster-state" => {
             to < from && !["wk-config", "wk-lifecycle", "wk-rpc"].contains(&target)
         }
-        Layer::ClusterLib(_) => to < from,
+        Layer::ClusterLib(_) | Layer::Simulation => to < from,
         // Pages and import use the backends. All use the business logic.
         Layer::ApiLib => {
             let is_below = target == "wk-business" || (target == "wk-backends" && dependent != "wk-business");

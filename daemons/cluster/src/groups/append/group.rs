@@ -14,7 +14,6 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, ChannelResult, TRACK_SENDERS_VERSION};
 use wk_link::codec::Reader;
-use wk_proto::cluster::v1 as pb;
 use wk_raft::{AppliedProposal, Group, ProposeError};
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 
@@ -284,25 +283,13 @@ impl ChannelGroup {
     }
 
     fn complete_channel(&self, pending: &PendingAppend, channel_index: usize, result: ChannelResult, log_index: u64) {
-        match result {
-            ChannelResult::Refused(refusal) => pending.refuse(channel_index, &refusal),
-            ChannelResult::Stored { timestamp_s, messages } => {
-                let duplicates = messages.iter().filter(|message| message.duplicate).count();
-                self.metrics.duplicates.inc_by(duplicates as u64);
-                let stored_count = messages.iter().filter(|message| !message.duplicate && message.seq != 0).count();
-                self.metrics.messages_stored.inc_by(stored_count as u64);
-                let appended = pb::ChannelAppended {
-                    error: None,
-                    message_ids: messages.iter().map(|message| message.message_id).collect(),
-                    message_seqs: messages.iter().map(|message| message.seq).collect(),
-                    duplicates: messages.iter().map(|message| message.duplicate).collect(),
-                    group: u32::from(self.placement.shard),
-                    index: log_index,
-                    timestamp: timestamp_s,
-                };
-                pending.complete(channel_index, appended);
-            }
+        if let ChannelResult::Stored { messages, .. } = &result {
+            let stored = messages.iter().filter(|message| message.seq != 0);
+            let duplicates = stored.clone().filter(|message| message.duplicate).count();
+            self.metrics.duplicates.inc_by(duplicates as u64);
+            self.metrics.messages_stored.inc_by((stored.count() - duplicates) as u64);
         }
+        pending.complete(channel_index, result.to_proto(self.placement.shard, log_index));
     }
 }
 

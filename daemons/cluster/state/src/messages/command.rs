@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{Body, DecodeError, Reader, put_text};
 use wk_link::impl_body;
-use wk_proto::cluster::v1::{Code, ImportReply, MessageChange};
+use wk_proto::cluster::v1::{ChannelAppended, Code, ImportReply, MessageChange};
 
 use super::rows::{ChannelRow, seq_u32};
 use crate::error::Refusal;
@@ -536,6 +536,22 @@ impl ChannelResult {
                 out.put_i32_le(refusal.code.into());
                 put_text(out, &refusal.detail);
             }
+        }
+    }
+
+    /// Converts the result of the entry at `index` in the log of `shard`.
+    pub fn to_proto(&self, shard: u16, index: u64) -> ChannelAppended {
+        match self {
+            Self::Refused(refusal) => ChannelAppended { error: Some(refusal.to_proto()), ..ChannelAppended::default() },
+            Self::Stored { timestamp_s, messages } => ChannelAppended {
+                error: None,
+                message_ids: messages.iter().map(|message| message.message_id).collect(),
+                message_seqs: messages.iter().map(|message| message.seq).collect(),
+                duplicates: messages.iter().map(|message| message.duplicate).collect(),
+                group: shard.into(),
+                index,
+                timestamp: *timestamp_s,
+            },
         }
     }
 

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use wk_base::clock::millis;
 use wk_config::OnSendTimeout;
 use wk_link::item::{self, Body, Encoder, Receipt};
-use wk_link::sender::{PoisonedItem, Ticket};
-use wk_link::{Kind, RetainUntil};
+use wk_link::sender::PoisonedItem;
+use wk_link::{Attempt, Kind, RetainUntil};
 use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
@@ -19,7 +19,7 @@ use wk_wire::crypto::SessionKeys;
 use wk_wire::encode::RecvSealer;
 
 use crate::config::Settings;
-use crate::inflight::{InFlightEntry, InFlightSends};
+use crate::inflight::InFlightSends;
 use crate::limits::CLOSED_LOOP_GAP_MS_MAX;
 use crate::messages::{
     CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage,
@@ -157,6 +157,8 @@ impl Hub {
                 Ok(_) => {}
                 Err(err) => Damaged::LinkItem.report("SENDACK", err),
             },
+            WorkerMessage::SendRefused(ack) if self.in_flight.contains(ack.message_id) => self.on_sendack(&ack),
+            WorkerMessage::SendRefused(_) => {}
             WorkerMessage::ItemReceived(token) => self.on_item_received(token),
             WorkerMessage::SendSettled(id) => self.in_flight.mark_settled(id),
         }
@@ -230,6 +232,7 @@ impl Hub {
     /// Gives up SENDs that no worker has answered in time. Reason 15 means that a message is not stored. So if it may
     /// be stored, the connection is closed instead, and the client repeats the SEND with the same `client_msg_no`.
     pub fn expire(&mut self, now_ms: u64) {
+        self.write_held_sendacks(now_ms);
         while let Some((id, overdue)) = self.in_flight.expire(now_ms.saturating_sub(self.outcome_wait_ms())) {
             self.metrics.sends_expired.inc();
             if self.settings.on_send_timeout == OnSendTimeout::Refuse || overdue.flags.no_persist() {
@@ -238,12 +241,14 @@ impl Hub {
             } else {
                 self.close(overdue.location.conn, CloseReason::SendTimeout);
             }
+            self.write_held_sendacks(now_ms);
         }
     }
 
     /// Next time when [`Hub::expire`] has something to do. Unit: monotonic ms.
     pub fn next_due_ms(&self) -> Option<u64> {
-        Some(self.in_flight.next_due_ms()? + self.outcome_wait_ms())
+        let expiry_ms = self.in_flight.next_due_ms()? + self.outcome_wait_ms();
+        Some(self.in_flight.next_release_ms().map_or(expiry_ms, |release_ms| release_ms.min(expiry_ms)))
     }
 
     /// Time for which a SEND may stay unanswered after its deadline.
@@ -319,21 +324,24 @@ impl Hub {
         });
         let bucket = login.bucket;
         self.sessions.insert(login.location.conn, Session::from_login(&mut login));
-        self.send_to_user_worker(bucket, Kind::Connect, body, 0);
+        self.send_to_user_worker(bucket, Kind::Connect, body);
     }
 
     fn on_send(&mut self, send: SendEvent) {
         trace::record(Step::Accepted, send.message_id);
-        let follows_sendack = |session: &Session| send.accepted_ms <= session.last_sendack_ms + CLOSED_LOOP_GAP_MS_MAX;
-        self.has_urgent_send =
-            self.has_urgent_send || self.sessions.get(&send.pending.location.conn).is_some_and(follows_sendack);
+        let last_sendack_ms =
+            self.sessions.get(&send.pending.location.conn).and_then(|session| session.last_sendack_ms);
+        self.has_urgent_send |= last_sendack_ms.is_some_and(|at_ms| send.accepted_ms <= at_ms + CLOSED_LOOP_GAP_MS_MAX);
+        // SDKs repeat their unanswered SENDs right after the CONNACK, without waiting for a response.
+        let attempt = if last_sendack_ms.is_none() { Attempt::PossibleRetry } else { Attempt::First };
+        let body = send.pending.body.clone();
         let token = send.message_id.cast_unsigned();
-        let ticket = self.send_to_user_worker(send.bucket, Kind::Send, send.pending.body.clone(), token);
-        self.in_flight.insert(
-            send.message_id,
-            InFlightEntry { pending: send.pending, ticket, responded: false },
-            send.accepted_ms,
-        );
+        let ticket = self
+            .uplink
+            .as_ref()
+            .and_then(|uplink| uplink.send_to_user_worker(send.bucket, Kind::Send, body, attempt, token));
+        self.needs_flush = true;
+        self.in_flight.insert(send.message_id, send.pending, ticket, send.accepted_ms);
     }
 
     fn on_closed(&mut self, conn: ConnId) {
@@ -352,7 +360,7 @@ impl Hub {
             return;
         }
         let body = self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
-        self.send_to_user_worker(session.bucket, Kind::Closed, body, 0);
+        self.send_to_user_worker(session.bucket, Kind::Closed, body);
     }
 
     /// Sends the collected RECVACKs, with one item for each push worker. A bucket without a known owner gets an item
@@ -372,11 +380,11 @@ impl Hub {
         self.pending_recvacks = receipts;
     }
 
-    fn send_to_user_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) -> Option<Ticket> {
+    fn send_to_user_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes) {
         self.needs_flush = true;
-        self.uplink
-            .as_ref()
-            .and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, RetainUntil::Settled, token))
+        if let Some(uplink) = &self.uplink {
+            uplink.send_to_user_worker(bucket, kind, body, Attempt::First, 0);
+        }
     }
 
     fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::{SmallVec, smallvec};
 use wk_link::Kind;
+use wk_link::RefusedItem;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::PoisonedItem;
 use wk_telemetry::Damaged;
@@ -163,6 +164,12 @@ impl Hubs {
     pub fn on_sends_settled(&self, tokens: &[u64]) {
         let ids = tokens.iter().map(|token| token.cast_signed());
         self.dispatch(ids.map(|id| (self.router.route_send(id), WorkerMessage::SendSettled(id))));
+    }
+
+    /// Handles the SENDs that a user worker has settled with a refusal.
+    pub fn on_sends_refused(&self, items: &[RefusedItem]) {
+        let acks = items.iter().map(|item| item.refusal.to_sendack(item.token.cast_signed()));
+        self.dispatch(acks.map(|ack| (self.router.route_send(ack.message_id), WorkerMessage::SendRefused(ack))));
     }
 
     /// Refuses an item that is in quarantine because two workers crashed on it.

@@ -304,6 +304,8 @@ pub enum WorkerMessage {
     ItemReceived(u64),
     /// The user worker has finished (settled) this SEND.
     SendSettled(MessageId),
+    /// The user worker has settled a SEND with this refusal.
+    SendRefused(wk_link::item::Sendack),
 }
 
 impl WorkerMessage {
@@ -312,7 +314,7 @@ impl WorkerMessage {
         match self {
             Self::Item(_, _, body) | Self::UnroutedSendack(body) => body.len(),
             Self::Frame(frame, conns) => frame.len() * conns.len(),
-            Self::ItemReceived(_) | Self::SendSettled(_) => 0,
+            Self::ItemReceived(_) | Self::SendSettled(_) | Self::SendRefused(_) => 0,
         }
     }
 

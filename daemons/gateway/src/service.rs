@@ -311,9 +311,11 @@ impl Gateway {
         let on_poison = Arc::new(move |item| hubs.on_poison(&item));
         let (tasks, stop) = (self.context.tasks(), self.stop_links.clone());
         let quarantine = Quarantine::new(&self.context.config().data_path(), self.context.instance());
+        let hubs = Arc::clone(&self.hubs);
         let hooks = LinkHooks {
             preamble: Some(Arc::new(session_snapshot)),
             on_done,
+            on_refused: Some(Arc::new(move |items| hubs.on_sends_refused(&items))),
             on_lost: None,
             quarantine: Some(quarantine),
             on_poison,

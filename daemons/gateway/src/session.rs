@@ -63,7 +63,7 @@ pub struct Session {
     /// Time of the login. Unit: monotonic ms.
     pub login_ms: u64,
     /// Time of the last SENDACK; 0: there was none. Unit: monotonic ms.
-    pub last_sendack_ms: u64,
+    pub last_sendack_ms: Option<u64>,
     /// Data channels to which the connection has subscribed.
     pub subscribed_channels: Option<Box<HashSet<Box<str>>>>,
 }
@@ -88,7 +88,7 @@ impl Session {
             aes_iv: [0; 16],
             has_valid_token: false,
             login_ms: 0,
-            last_sendack_ms: 0,
+            last_sendack_ms: None,
             subscribed_channels: None,
         }
     }
@@ -220,7 +220,7 @@ impl Session {
             aes_iv: aes_iv.as_ref().try_into().ok()?,
             has_valid_token,
             login_ms,
-            last_sendack_ms: 0,
+            last_sendack_ms: None,
             subscribed_channels: (!channels.is_empty()).then(|| Box::new(channels)),
         })
     }

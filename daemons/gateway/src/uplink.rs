@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use wk_link::sender::Ticket;
-use wk_link::{Kind, LinkSet, ResponseValidity, RetainUntil};
+use wk_link::{Attempt, Kind, LinkSet, Outgoing, ResponseValidity, RetainUntil};
 use wk_types::{Bucket, ProcessAddr};
 
 /// Sends items (messages on a link) to the workers, from any thread. Implemented by [`Links`], and by mocks in tests.
@@ -14,7 +14,7 @@ pub trait Uplink: Send + Sync {
         bucket: Bucket,
         kind: Kind,
         body: Bytes,
-        retain_until: RetainUntil,
+        attempt: Attempt,
         token: u64,
     ) -> Option<Ticket>;
     /// Sends an item to the push worker that owns the bucket.
@@ -51,14 +51,14 @@ impl Uplink for Links {
         bucket: Bucket,
         kind: Kind,
         body: Bytes,
-        retain_until: RetainUntil,
+        attempt: Attempt,
         token: u64,
     ) -> Option<Ticket> {
-        self.user.push_buffered(bucket, kind, body, retain_until, token)
+        self.user.push_buffered(Outgoing { bucket, kind, body, retain_until: RetainUntil::Settled }, attempt, token)
     }
 
     fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, retain_until: RetainUntil, token: u64) {
-        self.push.push_buffered(bucket, kind, body, retain_until, token);
+        self.push.push_buffered(Outgoing { bucket, kind, body, retain_until }, Attempt::First, token);
     }
 
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {

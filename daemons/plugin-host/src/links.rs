@@ -128,6 +128,7 @@ impl WorkerLinks {
             let hooks = LinkHooks {
                 preamble: Some(preamble),
                 on_done: Arc::new(move |tokens| done_responder.on_done(tokens)),
+                on_refused: None,
                 on_lost: None,
                 quarantine: None,
                 on_poison: Arc::new(move |item| poison_responder.on_done(&[item.token])),

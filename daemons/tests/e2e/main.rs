@@ -36,6 +36,7 @@ mod pipeline_settings;
 mod plugins;
 mod prometheus;
 mod reexec;
+mod refusals;
 mod repeated_requests;
 mod retention;
 mod roll_connections;

@@ -1,10 +1,12 @@
 //! A backend decides about each message before it is sent, and a plugin gets each stored message, while the processes
-//! between them die.
+//! between them die. A [`muted_sender`] checks the refusals.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+use futures_util::FutureExt as _;
 use wk_testkit::load::plan::{LoadPlan, Rng};
 use wk_testkit::moderator::FakeModerator;
 use wk_testkit::node::Node;
@@ -12,6 +14,7 @@ use wk_testkit::plugin::PluginProcess;
 use wk_testkit::poll::Poller;
 
 use crate::faults::{Fault, inject_fault};
+use crate::muted_sender;
 use crate::scenarios::ScenarioRun;
 
 /// (channel, sequence) of a message.
@@ -28,17 +31,20 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     // The plugin gets all messages from here on.
     let before = stored_keys(&storm.node, &storm.recorder.plan).await?;
     let mut rng = Rng::new(run.seed);
-    let faults = ["plugin-host@0", "api@0", "worker.channel@0", "cluster@0", "worker.push@0"].map(Fault::Kill);
-    let (mut recoveries, mut failure) = (Vec::new(), None);
-    for fault in run.pick_faults(&faults, &mut rng) {
-        match inject_fault(&storm, fault, &mut rng).await {
-            Ok(recovery) => recoveries.push(recovery),
-            Err(err) => {
-                failure = Some(err);
-                break;
-            }
+    let faults =
+        ["plugin-host@0", "api@0", "worker.channel@0", "worker.user@0", "cluster@0", "worker.push@0"].map(Fault::Kill);
+    let mut recoveries = Vec::new();
+    let is_done = AtomicBool::new(false);
+    let inject_faults = async {
+        for fault in run.pick_faults(&faults, &mut rng) {
+            recoveries.push(inject_fault(&storm, fault, &mut rng).await?);
         }
-    }
+        anyhow::Ok(())
+    };
+    let inject_faults = inject_faults.inspect(|_| is_done.store(true, Ordering::Relaxed));
+    muted_sender::create_group(&storm.node).await?;
+    let (injected, sent) = tokio::join!(inject_faults, muted_sender::run(&storm.node, run.seed, &is_done));
+    let failure = injected.and(sent).err();
     ensure!(*moderator.watch_message_count().borrow() > 0, "the backend was never asked");
     let node = run.finish_and_check(storm, &recoveries, failure).await?;
     let stored = stored_keys(&node, &LoadPlan::new(run.seed)).await?;

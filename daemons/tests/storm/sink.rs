@@ -9,8 +9,8 @@ use wk_testkit::load::recorder::Recorder;
 use wk_testkit::load::records::{HistoryEntry, WebhookRecord};
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::model_workload;
 use crate::poison::POISON_UID_PREFIX;
+use crate::{model_workload, muted_sender};
 
 /// Sender of the messages that show whether a shard works. They are not recorded.
 pub(crate) const PROBE_UID: &str = "probe";
@@ -45,7 +45,9 @@ fn parse_webhooks(name: &str, body: &Value) -> Vec<WebhookRecord> {
     };
     let is_planned = |m: &&Value| {
         m["from_uid"].as_str().is_some_and(|uid| {
-            uid != PROBE_UID && !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX)
+            ![PROBE_UID, muted_sender::UID].contains(&uid)
+                && !uid.starts_with(POISON_UID_PREFIX)
+                && !uid.starts_with(model_workload::ID_PREFIX)
         })
     };
     body.as_array().map(|messages| messages.iter().filter(is_planned).map(parse).collect()).unwrap_or_default()

@@ -9,7 +9,8 @@
 //! Invariants
 //! - Messages of a channel are appended in the order in which they came. A channel has one append in flight. An append
 //!   with an unknown outcome is repeated unchanged before anything later.
-//! - SENDACKs of a channel leave in the order of its SENDs. Stored and unstored messages share one distribution queue.
+//! - A message of which another copy can exist is refused only by the log (`refusals`).
+//! - Stored and unstored messages share one distribution queue.
 //! - A bucket's cursor never passes a journal entry with an unsettled Deliver (an item for a push worker). It also
 //!   never passes an index that an append in flight may still get.
 //! - The cursor of a bucket is stored before the first append of the bucket. So the next owner finds every acknowledged
@@ -32,6 +33,7 @@ pub mod handler;
 pub mod hooks;
 pub mod member_change;
 mod move_deadline;
+mod outcome;
 pub mod output;
 mod ownership;
 pub mod permissions;

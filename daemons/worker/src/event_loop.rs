@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
 use wk_link::sender::{LostItem, PoisonedItem};
-use wk_link::{Delivery, Kind, PeerEvent};
+use wk_link::{Delivery, Kind, PeerEvent, RefusedItem};
 use wk_rpc::{EpochAcker, NodeTableWatch, Table};
 use wk_telemetry::IntCounter;
 
@@ -48,6 +48,8 @@ pub trait PoolHandler: Send + 'static {
     fn on_item(&mut self, sender: SenderInfo, item: Delivery, now: Now);
     /// Handles tokens of outgoing items that are settled.
     fn on_settled(&mut self, tokens: &[u64]);
+    /// Handles an outgoing item that was settled with a refusal. [`PoolHandler::on_settled`] follows.
+    fn on_refused(&mut self, _item: &RefusedItem) {}
     /// Handles outgoing items whose receiver is permanently gone.
     fn on_lost(&mut self, lost_items: Vec<LostItem>) {
         self.on_settled(&lost_items.iter().map(|item| item.token).collect::<Vec<_>>());
@@ -166,7 +168,7 @@ impl<P: PoolHandler> EventLoop<P> {
                 let sender = self.pool.peers().register(&peer);
                 self.items_total.inc_by(u64::try_from(items.len()).unwrap_or(0));
                 for item in items {
-                    self.pool.peers().begin_item(SettleToken::new(sender.id, item.position), item.replay);
+                    self.pool.peers().begin_item(SettleToken::new(sender.id, item.position), item.attempt.is_replay());
                     self.pool.on_item(sender, item, now);
                 }
                 self.pool.peers().end_item();
@@ -179,6 +181,7 @@ impl<P: PoolHandler> EventLoop<P> {
             Event::Peer(_, PeerEvent::Disconnected) => self.pool.save_now(),
             Event::Peer(..) => {}
             Event::Settled(tokens) => self.pool.on_settled(&tokens),
+            Event::Refused(items) => items.iter().for_each(|item| self.pool.on_refused(item)),
             Event::Lost(items) => self.pool.on_lost(items),
             Event::Poisoned(item) => {
                 self.poisoned_total.inc();

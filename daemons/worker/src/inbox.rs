@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use wk_link::sender::{LostItem, PoisonedItem};
-use wk_link::{Delivery, Handler, Peer, PeerEvent};
+use wk_link::{Delivery, Handler, Peer, PeerEvent, RefusedItem};
 
 /// Event for a pool. `C` is the type of its control calls.
 #[derive(Debug)]
@@ -17,6 +17,8 @@ pub enum Event<C> {
     Peer(Peer, PeerEvent),
     /// Tokens of outgoing items that are settled.
     Settled(Vec<u64>),
+    /// Outgoing items that were settled with a refusal.
+    Refused(Vec<RefusedItem>),
     /// Outgoing items whose receiver is permanently gone.
     Lost(Vec<LostItem>),
     /// An outgoing item that two receivers were handling when they crashed.

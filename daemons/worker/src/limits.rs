@@ -14,20 +14,22 @@ pub const PARKED_ITEMS_MAX: usize = 65_536;
 /// Outdated entries allowed in the file of reported connections ([`crate::user::online_file`]). It is rewritten when it
 /// has more changes than this number plus twice the open connections.
 pub const ONLINE_FILE_STALE_MAX: usize = 4_096;
-/// A replayed SEND that is passed on without checks is made older by this time, so that it has expired by the clock of
-/// every node. Unit: ms.
-pub const EXPIRED_SEND_MARGIN_MS: u64 = 1_000;
-/// A replayed SEND expires this much earlier than its original. Time in transit between nodes does not count towards
-/// its age, so it could otherwise be stored after the original was refused. Unit: ms.
-pub const REPLAY_MARGIN_MS: u64 = 500;
-/// Refused SENDs that a channel worker remembers, so that it refuses their replays too. The oldest is dropped first.
-pub const RECENT_REFUSALS_MAX: usize = 65_536;
+/// Time that the log gets to answer about a SEND whose deadline has passed. Unit: ms.
+pub const LOG_GRACE_MS: u64 = 1_000;
+/// Deadline of a repeated SEND that waits for a takeover, or for the append of its earlier attempt. It is refused
+/// before the gateway would close its connection, so that clients do not reconnect in a loop. Unit: ms.
+pub const RETRY_DEADLINE_MS: u64 = 25_000;
+const _: () = assert!(RETRY_DEADLINE_MS < wk_types::limits::SEND_OUTCOME_DEADLINE.as_secs() * 1_000);
+/// Refusals that a channel keeps until its log can record them. Further ones get no response.
+pub const UNRECORDED_REFUSALS_MAX: usize = 128;
 /// Refused logins that a user worker remembers.
 pub const REFUSED_LOGINS_MAX: usize = 1024;
 /// Sessions ended by the server that a user worker remembers. The crash of a gateway ends thousands at once.
 pub const LOGOUTS_MAX: usize = 16_384;
 /// Queries in one lookup request. More go into the next request.
 pub const LOOKUP_QUERIES_MAX: usize = 4096;
+/// A lookup request ends when it has this size, because queries can contain payloads. Unit: bytes.
+pub const LOOKUP_BYTES_MAX: usize = 1 << 20;
 /// Commands in one change of metadata. More go into the next change.
 pub const PROPOSE_COMMANDS_MAX: usize = 2048;
 /// Delay before pending conversation changes are retried.

@@ -1,9 +1,12 @@
 //! Batched queries to the cluster. The queries from one round of the event loop are sent in one request. Failed queries
 //! are retried.
 
+use prost::Message as _;
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{MessageId, MessageSeq};
+
+use crate::limits::LOOKUP_BYTES_MAX;
 
 /// Whether a message that may be a duplicate is already stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +48,14 @@ impl<C> Lookups<C> {
         if self.queued.is_empty() {
             return None;
         }
-        let rest = self.queued.split_off(self.queued.len().min(max));
+        let mut bytes = 0;
+        let fitting = self.queued.iter().take(max).take_while(|(_, query)| {
+            let fits = bytes < LOOKUP_BYTES_MAX;
+            bytes += query.encoded_len();
+            fits
+        });
+        let count = fitting.count();
+        let rest = self.queued.split_off(count);
         let queued = std::mem::replace(&mut self.queued, rest);
         let queries = queued.iter().map(|(_, query)| query.clone()).collect();
         Some((self.in_flight.insert(queued), queries))
@@ -69,6 +79,11 @@ impl<C> Lookups<C> {
     /// Keeps a query for a retry.
     pub fn retry_later(&mut self, context: C, query: pb::Query) {
         self.to_retry.push((context, query));
+    }
+
+    /// Drops the failed queries whose responses are no longer needed.
+    pub fn retain_failed(&mut self, is_needed: impl Fn(&C) -> bool) {
+        self.to_retry.retain(|(context, _)| is_needed(context));
     }
 
     /// Queues failed queries for the next request. `refresh` may update the `C` of each query first.

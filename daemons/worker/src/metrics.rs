@@ -54,10 +54,8 @@ impl UserMetrics {
             ),
             kicks: registry
                 .counter("wk_worker_user_kicks_total", "Connections kicked by another login or by a backend."),
-            refused_sends: registry.counter(
-                "wk_worker_user_refused_sends_total",
-                "SENDs refused before the worker of their channel saw them.",
-            ),
+            refused_sends: registry
+                .counter("wk_worker_user_refused_sends_total", "SENDs that have failed a check of the user worker."),
             rate_limited: registry.counter(
                 "wk_worker_user_floods_total",
                 "SENDs refused because their user exceeded limits.messagesPerSecond.",

@@ -2,7 +2,7 @@
 //! its items are settled.
 
 use hashbrown::{HashMap, HashSet};
-use wk_link::{CrashRecord, Peer};
+use wk_link::{CrashRecord, Peer, Refusal};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use crate::types::{PEER_ID_MAX, PeerId, SenderInfo, SettleToken};
@@ -96,12 +96,16 @@ impl Peers {
         }
     }
 
-    /// Settles an item in a way that rules out a replay after a restart, because the next process might decide
-    /// differently.
-    pub fn settle_no_replay(&mut self, settle_token: SettleToken) {
+    /// Settles a message with a refusal.
+    pub fn refuse(&mut self, settle_token: SettleToken, refusal: Refusal) {
         if let Some(peer) = self.finish_item(settle_token) {
-            peer.settle_urgently(settle_token.position());
+            peer.refuse(settle_token.position(), refusal);
         }
+    }
+
+    /// UNTIL 0.7: true if the sender of an item has version 0.5, which reads a refusal only from a SENDACK.
+    pub fn needs_sendack(&self, settle_token: SettleToken) -> bool {
+        self.peers.get(&settle_token.peer().0).is_some_and(|peer| !peer.reads_refusals())
     }
 
     /// Address of the process that sent an item. `None`: it is gone.

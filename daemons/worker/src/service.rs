@@ -199,11 +199,19 @@ impl WorkerContext {
             config.outbox_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
         let done_inbox = Arc::clone(inbox);
+        let refused_inbox = Arc::clone(inbox);
         let poison_inbox = Arc::clone(inbox);
         let on_done: OnDone = Arc::new(move |tokens| done_inbox.push_settled(tokens));
         let on_poison: OnPoison = Arc::new(move |item| poison_inbox.push(Event::Poisoned(item)));
         let quarantine = Some(Quarantine::new(&self.config.data_path(), instance));
-        let hooks = LinkHooks { preamble: None, on_done, on_lost: Some(on_lost), quarantine, on_poison };
+        let hooks = LinkHooks {
+            preamble: None,
+            on_done,
+            on_refused: Some(Arc::new(move |items| refused_inbox.push(Event::Refused(items)))),
+            on_lost: Some(on_lost),
+            quarantine,
+            on_poison,
+        };
         LinkSet::start(config, self.table.clone(), hooks, &self.tasks, self.stop_links.clone())
     }
 

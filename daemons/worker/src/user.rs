@@ -2,7 +2,7 @@
 //! cluster stores a user's info as a channel with the uid as its id and type 1.
 //!
 //! Modules: [`executor`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence.
-//! `connect`, [`login`], [`kick`], [`rate_limit`], [`send`] and [`lookup`] each make one kind of decision.
+//! `connect`, [`login`], [`kick`], [`rate_limit`], [`send`], [`forward`] and [`lookup`] each make one kind of decision.
 //! [`refused_logins`] and [`logouts`] are for operators. [`online_reporter`] tells backends which users went online or
 //! offline. With [`online_file`] and [`recovery`], that also works when this worker and a gateway crash together.
 //!
@@ -16,6 +16,7 @@ pub mod cache;
 mod connect;
 mod counters;
 pub mod executor;
+pub mod forward;
 pub mod handler;
 pub mod kick;
 pub mod login;

@@ -98,7 +98,7 @@ impl Components {
         let request_limits = RequestLimits::default();
         let pending_sends = PendingSends::default();
         let hook_responder = HookResponder::default();
-        let links = open_links(context, &hook_responder, &tasks, &background_stop);
+        let links = open_links(context, &hook_responder, pending_sends.clone(), &tasks, &background_stop);
         let pending_events = PendingEvents::new(context.incarnation());
         let (notices, notice_queues) = notices::open(&config.webhook);
         let responder = Responder { links: links.clone(), hook_responder };
@@ -283,6 +283,7 @@ fn open_imports(context: &Context, api: &Api, cluster: &ClusterDataClient) -> Im
 fn open_links(
     context: &Context,
     hook_responder: &HookResponder,
+    pending_sends: PendingSends,
     tasks: &TaskTracker,
     background_stop: &CancellationToken,
 ) -> LinkSet {
@@ -298,6 +299,7 @@ fn open_links(
     let hooks = LinkHooks {
         preamble: None,
         on_done: Arc::new(move |tokens| done_responder.on_done(tokens)),
+        on_refused: Some(Arc::new(move |items| items.iter().for_each(|item| pending_sends.refuse(item)))),
         on_lost: None,
         quarantine: Some(quarantine),
         on_poison: Arc::new(handle_poison),

@@ -56,6 +56,7 @@ fn open_api_links(worker: InstanceName, dir: &Path) -> LinkSet {
     let hooks = LinkHooks {
         preamble: None,
         on_done: Arc::new(|_| {}),
+        on_refused: None,
         on_lost: None,
         quarantine: None,
         on_poison: Arc::new(|item| unreachable!("{item:?}")),

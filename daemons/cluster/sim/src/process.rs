@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use wk_link::Attempt;
 use wk_link::inbox::{AckUrgency, Acks, Inbox};
 use wk_link::item::Kind;
 use wk_link::item_header::put_item;
@@ -145,9 +146,11 @@ impl ProcessIo {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
         let links = self.links.get_mut(&target)?;
         match links.routes.active_owner(bucket) {
-            Some(owner) => Some((owner, links.senders.get_mut(&owner)?.outbox.push_routed(item, completion, false))),
+            Some(owner) => {
+                Some((owner, links.senders.get_mut(&owner)?.outbox.push_routed(item, completion, Attempt::First)))
+            }
             None => {
-                links.routes.push_waiting(bucket, (item, completion, false));
+                links.routes.push_waiting(bucket, (item, completion, Attempt::First));
                 None
             }
         }
@@ -212,15 +215,15 @@ impl ProcessIo {
             if *target == Daemon::Gateway {
                 continue;
             }
-            for (owner, (item, completion, is_replay)) in links.routes.apply_table(table, *target) {
+            for (owner, (item, completion, attempt)) in links.routes.apply_table(table, *target) {
                 if let Some(sender) = links.senders.get_mut(&owner) {
-                    sender.outbox.push_routed(item, completion, is_replay);
+                    sender.outbox.push_routed(item, completion, attempt);
                 }
             }
-            for (item, completion, is_replay) in std::mem::take(&mut links.replays) {
+            for (item, completion, attempt) in std::mem::take(&mut links.replays) {
                 match links.routes.active_owner(item.bucket).and_then(|owner| links.senders.get_mut(&owner)) {
-                    Some(sender) => _ = sender.outbox.push_routed(item, completion, is_replay),
-                    None => links.replays.push((item, completion, is_replay)),
+                    Some(sender) => _ = sender.outbox.push_routed(item, completion, attempt),
+                    None => links.replays.push((item, completion, attempt)),
                 }
             }
         }

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::limits::QUERIES_PER_LOOKUP_MAX;
+use wk_cluster_state::messages::stored_query::query_stored;
 use wk_cluster_state::messages::{channel_heads, read as channel_read};
 use wk_cluster_state::metadata::{dead_letters, read as shard_read, spool};
 use wk_cluster_state::query::{self, AgeCache};
@@ -91,10 +92,7 @@ fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, Refusal>
         Kind::Conversation(key) => {
             Ok(pb::QueryResult { conversation: shard_read::conversation(db, key)?, ..pb::QueryResult::default() })
         }
-        Kind::Stored(key) => {
-            let (message_id, seq) = channel_read::find_stored(db, key)?;
-            Ok(pb::QueryResult { number: seq, message_id, ..pb::QueryResult::default() })
-        }
+        Kind::Stored(key) => query_stored(db, key),
     }
 }
 

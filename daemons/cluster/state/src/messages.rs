@@ -19,6 +19,7 @@ pub mod restore_gap;
 pub mod rows;
 pub mod senders;
 pub mod state_machine;
+pub mod stored_query;
 pub mod tombstones;
 mod unread;
 mod writer;

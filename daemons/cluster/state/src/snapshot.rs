@@ -45,6 +45,7 @@ impl GroupKind {
             SysKind::JournalHeads,
             SysKind::RemovedSeqMax,
             SysKind::Restores,
+            SysKind::RefusedIdMax,
         ] {
             let key = keys::sys(kind, placement.group);
             ranges.push((Cf::Sys, key.to_vec(), keys::prefix_end(&key)));

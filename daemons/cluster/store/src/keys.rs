@@ -74,6 +74,8 @@ pub enum SysKind {
     Restores = 9,
     /// Table of named locks (group 0).
     Locks = 10,
+    /// Highest message id that a channel group has refused.
+    RefusedIdMax = 11,
 }
 
 impl SysKind {
@@ -85,6 +87,7 @@ impl SysKind {
             Self::JournalHeads,
             Self::RemovedSeqMax,
             Self::Restores,
+            Self::RefusedIdMax,
         ];
         group_kinds
             .into_iter()
@@ -100,6 +103,7 @@ const IDX_SENDER_SEQ: u8 = 4;
 const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
 const IDX_SILENT_RUN: u8 = 7;
+const IDX_REFUSAL: u8 = 8;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -220,6 +224,13 @@ pub fn idx_silent_run(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 
     key
 }
 
+/// Key of the row with the highest refused id among the messages that hash to `slot`.
+pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
+    let mut key = [0; 5];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_REFUSAL).u16(slot);
+    key
+}
+
 /// Prefixes of all index rows of a channel, except those by message id.
 pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 5] {
     [IDX_CLIENT_MSG_NO, IDX_SENDER_SEQ, IDX_TOMBSTONE, IDX_EDITED, IDX_SILENT_RUN].map(|kind| {
@@ -301,7 +312,7 @@ pub enum IdxKey {
     },
 }
 
-/// Decodes an `idx` key.
+/// Decodes the `idx` key of a row that belongs to a channel.
 pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
     let mut key = Reader(key);
     let bucket = key.bucket()?;

@@ -184,6 +184,7 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!(client.lookup(Kind::LastSeq(group_channel("g1"))).await.number, 4);
     assert_eq!(client.lookup(Kind::LastSeq(group_channel("nobody"))).await.number, 0);
     let key = |id: i64, from: &str, msg_no: &str, channel: &str| pb::StoredKey {
+        check_order: false,
         channel: Some(group_channel(channel)),
         message_id: id,
         from_uid: from.into(),

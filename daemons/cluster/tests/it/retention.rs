@@ -84,7 +84,14 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
         let from_uid = "u0".into();
         let client_msg_no = "no3".into();
         let payload = payload.map(<[u8]>::to_vec);
-        Kind::Stored(pb::StoredKey { channel: Some(group_channel("g")), message_id, from_uid, client_msg_no, payload })
+        Kind::Stored(pb::StoredKey {
+            check_order: false,
+            channel: Some(group_channel("g")),
+            message_id,
+            from_uid,
+            client_msg_no,
+            payload,
+        })
     };
     for (payload, id, expected_id) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
         assert_eq!(client.lookup(stored_query(payload, id)).await.message_id, expected_id);

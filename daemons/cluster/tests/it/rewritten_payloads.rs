@@ -53,6 +53,7 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
         let client_msg_no = "n1".into();
         let payload = Some(payload.to_vec());
         Kind::Stored(pb::StoredKey {
+            check_order: false,
             channel: Some(group_channel("g1")),
             message_id: 9,
             from_uid,

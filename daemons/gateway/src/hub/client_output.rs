@@ -50,7 +50,7 @@ impl Hub {
         let session = self.sessions.get(&connack.conn).filter(|session| session.is_authenticated());
         if let Some(session) = session.filter(|_| validity != ResponseValidity::Valid) {
             let (bucket, body) = (session.bucket, self.encoder.encode(&session.to_item()));
-            self.send_to_user_worker(bucket, Kind::SessionUp, body, 0);
+            self.send_to_user_worker(bucket, Kind::SessionUp, body);
         }
     }
 
@@ -118,25 +118,31 @@ impl Hub {
     }
 
     pub(super) fn on_sendack(&mut self, ack: &item::Sendack) {
-        match self.in_flight.on_sendack(ack.message_id) {
-            AckOutcome::First(pending, ticket) => {
-                if let (Some(ticket), Some(uplink)) = (ticket, &self.uplink) {
-                    uplink.settle_user_item(ticket);
-                }
-                trace::record_response(Step::Responded, ack.message_id, ack.reason);
-                if !ack.reason.is_success() {
-                    trace::record_refusal(ack.message_id, || refusal_details(&pending.body, ack.reason));
-                }
-                self.write_sendack(pending, ack.stored_id, ack.message_seq, ack.reason);
-            }
-            AckOutcome::Late(ticket) => {
-                self.metrics.late_sendacks.inc();
-                if let (Some(ticket), Some(uplink)) = (ticket, &self.uplink) {
-                    uplink.settle_user_item(ticket);
-                }
-            }
-            AckOutcome::Unknown => self.metrics.late_sendacks.inc(),
+        let (outcome, ticket) = self.in_flight.on_sendack(ack);
+        if let (Some(ticket), Some(uplink)) = (ticket, &self.uplink) {
+            uplink.settle_user_item(ticket);
         }
+        match outcome {
+            AckOutcome::Respond(pending) => self.respond_to_send(pending, ack),
+            AckOutcome::Held => {}
+            AckOutcome::Late => self.metrics.late_sendacks.inc(),
+        }
+        self.write_held_sendacks(self.now_ms);
+    }
+
+    /// Writes the responses that no longer wait for an earlier one.
+    pub(super) fn write_held_sendacks(&mut self, now_ms: u64) {
+        while let Some((pending, ack)) = self.in_flight.release_held(now_ms) {
+            self.respond_to_send(pending, &ack);
+        }
+    }
+
+    fn respond_to_send(&mut self, pending: PendingSend, ack: &item::Sendack) {
+        trace::record_response(Step::Responded, ack.message_id, ack.reason);
+        if !ack.reason.is_success() {
+            trace::record_refusal(ack.message_id, || refusal_details(&pending.body, ack.reason));
+        }
+        self.write_sendack(pending, ack.stored_id, ack.message_seq, ack.reason);
     }
 
     pub(super) fn on_recv_out(&mut self, recv: &item::RecvOut<'_>, body: &Bytes) {
@@ -185,6 +191,7 @@ impl Hub {
         if let Some(overdue) = self.in_flight.mark_responded(id) {
             trace::record_response(Step::Responded, id, Reason::SYSTEM_ERROR);
             self.write_sendack(overdue, id, 0, Reason::SYSTEM_ERROR);
+            self.write_held_sendacks(self.now_ms);
         }
     }
 
@@ -207,7 +214,7 @@ impl Hub {
             // Admission control counts the SEND as in flight until this command.
             return self.commands.push(Command::Sendack(location, Bytes::new(), size_bytes, accepted_us));
         };
-        session.last_sendack_ms = self.now_ms;
+        session.last_sendack_ms = Some(self.now_ms);
         let decode_msg_no = || item::Send::decode(&body).map_or("", |send| send.client_msg_no);
         let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };

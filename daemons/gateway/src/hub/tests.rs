@@ -30,7 +30,14 @@ struct UplinkState {
 }
 
 impl Uplink for FakeUplink {
-    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) -> Option<Ticket> {
+    fn send_to_user_worker(
+        &self,
+        _: Bucket,
+        kind: Kind,
+        body: Bytes,
+        _: wk_link::Attempt,
+        token: u64,
+    ) -> Option<Ticket> {
         let mut inner = self.0.lock();
         inner.user_items.push((kind, body, token));
         Some(Ticket { raw_addr: 0, position: inner.user_items.len() as u64 })

@@ -22,7 +22,7 @@ struct FakeUplink {
 }
 
 impl Uplink for FakeUplink {
-    fn send_to_user_worker(&self, _: Bucket, _: Kind, _: Bytes, _: RetainUntil, _: u64) -> Option<Ticket> {
+    fn send_to_user_worker(&self, _: Bucket, _: Kind, _: Bytes, _: wk_link::Attempt, _: u64) -> Option<Ticket> {
         self.item_count.fetch_add(1, Ordering::Relaxed);
         None
     }

@@ -182,7 +182,14 @@ fn json_ping_loop(addr: SocketAddr, stop: &AtomicBool, count: &AtomicU32) {
 struct FakeWorkers(Arc<Mutex<VecDeque<(Kind, Bytes, u64)>>>, Thread);
 
 impl Uplink for FakeWorkers {
-    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) -> Option<Ticket> {
+    fn send_to_user_worker(
+        &self,
+        _: Bucket,
+        kind: Kind,
+        body: Bytes,
+        _: wk_link::Attempt,
+        token: u64,
+    ) -> Option<Ticket> {
         self.0.lock().push_back((kind, body, token));
         None
     }

@@ -9,8 +9,9 @@ use wk_types::Bucket;
 
 use crate::codec::{DecodeError, Reader};
 use crate::item::Kind;
-use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, KIND_GAP};
+use crate::item_header::{Attempt, FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, KIND_GAP};
 use crate::outbox::Position;
+use crate::refusal::Refusal;
 
 /// An item as it was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +20,8 @@ pub struct Delivery {
     pub position: Position,
     /// Kind of the item.
     pub kind: Kind,
-    /// True when a receiver may have seen the item before.
-    pub replay: bool,
+    /// Whether the item may have been handled before.
+    pub attempt: Attempt,
     /// Bucket of the item.
     pub bucket: Bucket,
     /// Encoded body.
@@ -64,7 +65,7 @@ const SKIP_MAX: u64 = 1 << 24;
 const FAILED_MAX: usize = 1 << 17;
 
 /// Acknowledgements for the sender, sent together as one *ack*.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acks {
     /// Highest received position.
     pub received: Position,
@@ -72,6 +73,8 @@ pub struct Acks {
     pub settled: Vec<(Position, u64)>,
     /// Settled positions whose items failed.
     pub failed: Vec<Position>,
+    /// Settled positions whose items were refused.
+    pub refused: Vec<(Position, Refusal)>,
 }
 
 /// State for one run of a sender, kept across its streams.
@@ -88,8 +91,8 @@ pub struct Inbox {
     unacked: Vec<(Position, u64)>,
     /// Number of positions in `unacked`.
     unacked_count: u64,
-    /// Failed positions in the order of their failures. The sender may not know about them yet.
-    failed: VecDeque<Position>,
+    /// Failed and refused positions, in the order of their settlement. The sender may not know about them yet.
+    failed: VecDeque<(Position, Option<Refusal>)>,
     /// Number of positions at the end of `failed` that are new since the last ack.
     unacked_failed: usize,
     /// True when `received` has changed since the last ack.
@@ -125,7 +128,7 @@ impl Inbox {
             self.base = first;
         }
         let first = first.max(1);
-        self.failed.retain(|position| *position >= first);
+        self.failed.retain(|(position, _)| *position >= first);
         self.unacked_failed = self.failed.len();
         let settled = self.base.min(self.received + 1).saturating_sub(first);
         if settled > 0 {
@@ -204,6 +207,15 @@ impl Inbox {
 
     /// Like [`Inbox::settle`], but acknowledges the item as failed.
     pub fn fail(&mut self, position: Position) -> bool {
+        self.mark_failed(position, None)
+    }
+
+    /// Like [`Inbox::settle_urgently`], but acknowledges the item as refused.
+    pub fn refuse(&mut self, position: Position, refusal: Refusal) -> bool {
+        self.mark_failed(position, Some(refusal))
+    }
+
+    fn mark_failed(&mut self, position: Position, refusal: Option<Refusal>) -> bool {
         let old_urgency = self.ack_urgency();
         if !self.mark_done(position) {
             return false;
@@ -211,7 +223,8 @@ impl Inbox {
         if self.failed.len() == FAILED_MAX {
             self.failed.pop_front();
         }
-        self.failed.push_back(position);
+        self.failed.push_back((position, refusal));
+        self.ack_now |= refusal.is_some();
         self.unacked_failed = (self.unacked_failed + 1).min(FAILED_MAX);
         self.ack_urgency() > old_urgency
     }
@@ -255,8 +268,10 @@ impl Inbox {
         self.ack_now = false;
         self.unacked_count = 0;
         let unacked = std::mem::take(&mut self.unacked_failed);
-        let failed = self.failed.iter().skip(self.failed.len() - unacked).copied().collect();
-        Some(Acks { received: self.received, settled: std::mem::take(&mut self.unacked), failed })
+        let unacked = self.failed.range(self.failed.len() - unacked..);
+        let refused = unacked.clone().filter_map(|(position, refusal)| Some((*position, (*refusal)?))).collect();
+        let failed = unacked.filter(|(_, refusal)| refusal.is_none()).map(|(position, _)| *position).collect();
+        Some(Acks { received: self.received, settled: std::mem::take(&mut self.unacked), failed, refused })
     }
 
     /// Returns the state for a handover at a reexec. Pending acks are left out, because [`Inbox::on_hello`] rebuilds
@@ -285,7 +300,8 @@ impl Inbox {
             received: *received,
             first: *base,
             item_states: codes,
-            failed: failed.iter().copied().collect(),
+            // Only a gateway hands its state over, and it refuses no items.
+            failed: failed.iter().map(|(position, _)| *position).collect(),
             ..Default::default()
         }
     }
@@ -306,7 +322,7 @@ impl Inbox {
             base: state.first,
             unsettled_count: states.iter().filter(|state| **state != PositionState::Done).count() as u64,
             states,
-            failed: state.failed.iter().copied().collect(),
+            failed: state.failed.iter().map(|position| (*position, None)).collect(),
             has_preamble: true,
             ..Self::default()
         })
@@ -330,7 +346,7 @@ fn decode(first: Position, items: &Bytes) -> Result<(Vec<(Delivery, u8)>, Positi
         if kind != KIND_GAP {
             let kind = Kind::from_u8(kind).ok_or(DecodeError::OutOfRange("kind"))?;
             let bucket = Bucket::from_index(bucket).ok_or(DecodeError::OutOfRange("bucket"))?;
-            decoded.push((Delivery { position, kind, replay: flags & FLAG_REPLAY != 0, bucket, body }, flags));
+            decoded.push((Delivery { position, kind, attempt: Attempt::from_flags(flags), bucket, body }, flags));
         }
         if first != 0 {
             position = position.checked_add(step).ok_or(DecodeError::OutOfRange("position"))?;

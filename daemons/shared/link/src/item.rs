@@ -24,7 +24,7 @@ pub use frame::{FrameOut, Receipt};
 pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
     ApiSendack, Audience, ChannelSend, ChannelSendWithDevice, Deliver, PersonRulesChanged, Receivers, RecvOut, Recvack,
-    Send, Sendack,
+    RefusedSend, Send, Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
 
@@ -122,6 +122,8 @@ kinds! {
     Receipts = 35,
     /// [`MessagesDeleted`], api → channel.
     MessagesDeleted = 36,
+    /// [`RefusedSend`], user → channel.
+    RefusedSend = 37,
 }
 
 /// Set of kinds that a peer understands.

@@ -6,13 +6,49 @@ use wk_types::Bucket;
 /// Size of an item's header in a batch: length, kind, flags, bucket, gap. Unit: bytes.
 const ITEM_HEADER_BYTES: usize = 4 + 1 + 1 + 2 + 2;
 /// Flag: a receiver may have seen this item before.
-pub(crate) const FLAG_REPLAY: u8 = 1;
+const FLAG_REPLAY: u8 = 1;
 /// Flag: the sender is waiting for the item to be received, so the receiver acknowledges that at once.
 pub(crate) const FLAG_ACK_ON_RECEIVE: u8 = 2;
 /// Flag: the sender is waiting for the item to be settled, so the receiver acknowledges that at once.
 pub(crate) const FLAG_ACK_ON_SETTLE: u8 = 4;
+/// Flag: see [`Attempt::PossibleRetry`].
+const FLAG_POSSIBLE_RETRY: u8 = 8;
 /// Kind number of a gap: a header without an item, which skips the number of positions in its `gap` field.
 pub(crate) const KIND_GAP: u8 = 0;
+
+/// Whether an item may have been handled before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attempt {
+    /// This is the only copy.
+    First,
+    /// This is the only copy of a SEND, but its client may have sent the same message on an earlier connection.
+    PossibleRetry,
+    /// A receiver may have seen this item before.
+    Replay,
+}
+
+impl Attempt {
+    /// True for [`Attempt::Replay`].
+    pub fn is_replay(self) -> bool {
+        self == Self::Replay
+    }
+
+    pub(crate) fn to_flags(self) -> u8 {
+        match self {
+            Self::First => 0,
+            Self::PossibleRetry => FLAG_POSSIBLE_RETRY,
+            Self::Replay => FLAG_REPLAY,
+        }
+    }
+
+    pub(crate) fn from_flags(flags: u8) -> Self {
+        match flags & (FLAG_REPLAY | FLAG_POSSIBLE_RETRY) {
+            0 => Self::First,
+            FLAG_POSSIBLE_RETRY => Self::PossibleRetry,
+            _ => Self::Replay,
+        }
+    }
+}
 
 /// Appends one item frame: `u32` body length, kind, flags, bucket, `u16` gap (0), body.
 pub fn put_item(out: &mut BytesMut, kind: u8, flags: u8, bucket: Bucket, body: &[u8]) {

@@ -6,6 +6,7 @@
 //!   of the receiver.
 //! - After the death of a receiver, its next run gets all unsettled items again, in the original order and before new
 //!   ones.
+//! - An item whose [`Refusal`] has reached the sender is never sent again.
 //!
 //! Parts
 //! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without
@@ -42,15 +43,18 @@ pub mod outbox;
 pub mod quarantine;
 pub mod receiver;
 pub mod record;
+mod refusal;
 pub mod routes;
 pub mod sender;
 
 pub use codec::DecodeError;
 pub use crash_record::{CrashRecord, PreviousExit};
 pub use item::{Kind, Kinds};
+pub use item_header::Attempt;
 pub use outbox::{Outgoing, Position, RetainUntil};
 pub use quarantine::Quarantine;
 pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
+pub use refusal::{Refusal, RefusedItem};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};
 

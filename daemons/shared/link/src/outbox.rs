@@ -15,7 +15,8 @@ use wk_types::limits::BATCH_BYTES_MAX;
 
 use crate::inbox::Acks;
 use crate::item::{Body as _, FrameOut, Kind, Kinds, send_accepted_ms};
-use crate::item_header::{FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, FLAG_REPLAY, put_gap, put_item};
+use crate::item_header::{Attempt, FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, put_gap, put_item};
+use crate::refusal::RefusedItem;
 use crate::routes::BucketSet;
 
 mod handover;
@@ -92,6 +93,13 @@ pub enum Completion {
     Waiter(tokio::sync::oneshot::Sender<()>),
 }
 
+impl Completion {
+    /// The token; 0: there is none.
+    pub fn token(&self) -> u64 {
+        if let Self::Token(token) = self { *token } else { 0 }
+    }
+}
+
 #[derive(Debug)]
 struct Entry {
     kind: Kind,
@@ -102,8 +110,8 @@ struct Entry {
     done: bool,
     /// True for an item for the owner of the bucket, false for an item for this slot only.
     routed: bool,
-    /// A previous owner of the bucket may have seen the item.
-    is_replay: bool,
+    /// Applies until the item is sent on this link. After that, it is a replay.
+    attempt: Attempt,
     body: Bytes,
     completion: Completion,
 }
@@ -117,7 +125,7 @@ impl Entry {
             crash_count: 0,
             done: false,
             routed: false,
-            is_replay: false,
+            attempt: Attempt::First,
             body,
             completion,
         }
@@ -132,7 +140,7 @@ impl Entry {
             (true, RetainUntil::Settled) => FLAG_ACK_ON_SETTLE,
             (true, _) => FLAG_ACK_ON_RECEIVE,
         };
-        wait_flag | if was_sent || self.is_replay { FLAG_REPLAY } else { 0 }
+        wait_flag | if was_sent { Attempt::Replay } else { self.attempt }.to_flags()
     }
 }
 
@@ -206,9 +214,9 @@ impl Outbox {
         self.append(Entry::new(item, completion))
     }
 
-    /// Appends an item for the owner of its bucket. `is_replay`: a previous owner may have seen the item.
-    pub fn push_routed(&mut self, item: Outgoing, completion: Completion, is_replay: bool) -> Position {
-        self.append(Entry { routed: true, is_replay, ..Entry::new(item, completion) })
+    /// Appends an item for the owner of its bucket.
+    pub fn push_routed(&mut self, item: Outgoing, completion: Completion, attempt: Attempt) -> Position {
+        self.append(Entry { routed: true, attempt, ..Entry::new(item, completion) })
     }
 
     fn append(&mut self, entry: Entry) -> Position {
@@ -220,14 +228,13 @@ impl Outbox {
     }
 
     /// Removes the routed items (those for the owner of a bucket) in order, because the receiver will not return.
-    /// The flag of each item is true if a receiver may have seen it.
-    pub fn take_routed(&mut self) -> Vec<(Outgoing, Completion, bool)> {
+    pub fn take_routed(&mut self) -> Vec<(Outgoing, Completion, Attempt)> {
         let mut routed = Vec::new();
         for position in self.base..self.end_position() {
             let was_sent = position <= self.highest_sent;
             let Some(entry) = self.entry(position).filter(|e| !e.done && e.routed) else { continue };
-            let is_replay = was_sent || entry.is_replay;
-            routed.extend(self.take(position).map(|(item, completion)| (item, completion, is_replay)));
+            let attempt = if was_sent { Attempt::Replay } else { entry.attempt };
+            routed.extend(self.take(position).map(|(item, completion)| (item, completion, attempt)));
         }
         self.pop_done();
         routed
@@ -259,7 +266,7 @@ impl Outbox {
     pub fn take_unsent_messages(&mut self, accepted_until_ms: u64) -> Vec<(Outgoing, Completion)> {
         let mut removed = Vec::new();
         for position in self.base.max(self.highest_sent + 1)..self.end_position() {
-            let entry = self.entry(position).filter(|entry| !entry.is_replay);
+            let entry = self.entry(position).filter(|entry| !entry.attempt.is_replay());
             match entry.and_then(|entry| send_accepted_ms(entry.kind, &entry.body)) {
                 Some(accepted_ms) if accepted_ms > accepted_until_ms => break,
                 Some(_) => removed.extend(self.take(position)),
@@ -410,8 +417,13 @@ impl Outbox {
     }
 
     /// Applies an ack of the receiver. `done` gets the notifications for the owner. For an item that failed, the
-    /// channel of its waiter is dropped.
-    pub fn on_acks(&mut self, acks: &Acks, done: &mut Vec<Completion>) {
+    /// channel of its waiter is dropped. Returns the refused items, which are done too.
+    pub fn on_acks(&mut self, acks: &Acks, done: &mut Vec<Completion>) -> Vec<RefusedItem> {
+        let to_refused = |&(position, refusal)| {
+            let entry = self.entry(position).filter(|entry| !entry.done)?;
+            Some(RefusedItem { body: entry.body.clone(), token: entry.completion.token(), refusal })
+        };
+        let refused = acks.refused.iter().filter_map(to_refused).collect();
         for &position in &acks.failed {
             if let Some(entry) = self.entry(position)
                 && matches!(entry.completion, Completion::Waiter(_))
@@ -436,6 +448,7 @@ impl Outbox {
         }
         self.pop_done();
         self.check_invariants();
+        refused
     }
 
     /// Settles an item that the owner knows to be done. Returns true if it was not done before.

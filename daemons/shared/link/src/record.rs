@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1::MessageChange;
+use wk_types::hash::hash_payload;
 use wk_types::{ChannelType, ConnId, MessageId, MessageSeq};
 
 use crate::codec::{Body, DecodeError, Reader, put_blob, put_framed, put_text};
@@ -244,8 +245,6 @@ impl<'a> StoredMessage<'a> {
 /// Encodes a message whose payload a hook has changed. `original_hash` is the [`hash_payload`] of the original payload,
 /// which is needed to recognise a duplicate. The hash is appended to the message, and requires feature level 3
 /// (`docs/internals/storage.md` §6).
-///
-/// [`hash_payload`]: wk_types::hash::hash_payload
 pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u64>) -> Bytes {
     let mut out = BytesMut::with_capacity(message.encoded_len() + ORIGINAL_HASH_BYTES);
     message.encode(&mut out);
@@ -260,6 +259,24 @@ pub const ORIGINAL_HASH_BYTES: usize = 8;
 /// read.
 pub fn original_payload_hash(message: &Message<'_>, encoded: &[u8]) -> Option<u64> {
     encoded.get(message.encoded_len()..)?.first_chunk().map(|original_hash| u64::from_le_bytes(*original_hash))
+}
+
+/// Size of the trailer of a proposed refusal: the hash of the payload, and a zero byte. Unit: bytes.
+const REFUSAL_TRAILER_BYTES: usize = ORIGINAL_HASH_BYTES + 1;
+
+/// Encodes the proposal to refuse a message, which takes its place in a [`ChannelBatch`]. It has only the fields that
+/// identify the message. `encoded` are the bytes from which `message` was read. Requires feature level 10.
+pub fn encode_refusal(message: &Message<'_>, encoded: &[u8]) -> Bytes {
+    let mut out = BytesMut::new();
+    Message { topic: "", stream_no: "", payload: &[], ..*message }.encode(&mut out);
+    out.put_u64_le(original_payload_hash(message, encoded).unwrap_or_else(|| hash_payload(message.payload)));
+    out.put_u8(0);
+    out.freeze()
+}
+
+/// True for the output of [`encode_refusal`].
+pub fn is_refusal(message: &Message<'_>, encoded: &[u8]) -> bool {
+    encoded.len() == message.encoded_len() + REFUSAL_TRAILER_BYTES
 }
 
 /// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this

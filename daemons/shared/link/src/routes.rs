@@ -11,6 +11,7 @@
 use wk_rpc::Table;
 use wk_types::{BUCKETS, Bucket, Daemon, ProcessAddr};
 
+use crate::item_header::Attempt;
 use crate::outbox::{Completion, Outbox, Outgoing};
 
 /// A set of buckets.
@@ -52,8 +53,8 @@ pub enum ResponseValidity {
     Stale,
 }
 
-/// An item that waits for an owner. The flag is true when a previous owner may have seen it.
-pub type WaitingItem = (Outgoing, Completion, bool);
+/// An item that waits for an owner.
+pub type WaitingItem = (Outgoing, Completion, Attempt);
 
 impl Routes<WaitingItem> {
     /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer

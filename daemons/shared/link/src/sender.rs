@@ -16,8 +16,10 @@ use wk_rpc::{NodeTableWatch, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 
 use crate::item::{Kind, Kinds};
+use crate::item_header::Attempt;
 use crate::outbox::{Completion, Outbox, Outgoing, Position, RetainUntil, Window};
 use crate::quarantine::Quarantine;
+use crate::refusal::RefusedItem;
 use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
 mod dial;
@@ -50,6 +52,8 @@ pub trait Preamble: Send + Sync {
 pub type OnDone = Arc<dyn Fn(&[u64]) + Send + Sync>;
 /// Callback for items that will never be done.
 pub type OnLost = Arc<dyn Fn(Vec<LostItem>) + Send + Sync>;
+/// Callback for items that their receiver has refused.
+pub type OnRefused = Arc<dyn Fn(Vec<RefusedItem>) + Send + Sync>;
 /// Callback for items that have crashed a receiver twice.
 pub type OnPoison = Arc<dyn Fn(PoisonedItem) + Send + Sync>;
 
@@ -60,6 +64,8 @@ pub struct LinkHooks {
     pub preamble: Option<Arc<dyn Preamble>>,
     /// Called for items that are done.
     pub on_done: OnDone,
+    /// Called for refused items, before they are reported as done.
+    pub on_refused: Option<OnRefused>,
     /// Called for items that will never be done: they were meant for one receiver that will not return, or it does not
     /// support their kind. Without this callback, [`LinkHooks::on_done`] is called for them.
     pub on_lost: Option<OnLost>,
@@ -261,28 +267,21 @@ impl LinkSet {
         token: u64,
     ) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, false, Link::push_routed)
+        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, Attempt::First, Link::push_routed)
     }
 
-    /// Like [`LinkSet::push`], for an item that is kept until it is settled, and that an earlier run of this process
-    /// may have sent.
-    pub fn push_replay(&self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
+    /// Like [`LinkSet::push`], for an item that passes on a received one, whose `attempt` it inherits. It is kept until
+    /// it is settled.
+    pub fn forward(&self, bucket: Bucket, kind: Kind, body: Bytes, attempt: Attempt, token: u64) {
         let item = Outgoing { bucket, kind, body, retain_until: RetainUntil::Settled };
-        self.push_to_owner(item, Completion::Token(token), true, Link::push_routed);
+        self.push_to_owner(item, Completion::Token(token), attempt, Link::push_routed);
     }
 
     /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes
     /// the runtime only once for many items.
-    pub fn push_buffered(
-        &self,
-        bucket: Bucket,
-        kind: Kind,
-        body: Bytes,
-        retain_until: RetainUntil,
-        token: u64,
-    ) -> Option<Ticket> {
+    pub fn push_buffered(&self, item: Outgoing, attempt: Attempt, token: u64) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
-        self.push_to_owner(Outgoing { bucket, kind, body, retain_until }, completion, false, Link::buffer_routed)
+        self.push_to_owner(item, completion, attempt, Link::buffer_routed)
     }
 
     /// Sends the items of [`LinkSet::push_buffered`].
@@ -300,7 +299,7 @@ impl LinkSet {
     /// item can never be done.
     pub fn push_to_owner_acked(&self, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        self.push_to_owner(item, Completion::Waiter(sender), false, Link::push_routed);
+        self.push_to_owner(item, Completion::Waiter(sender), Attempt::First, Link::push_routed);
         receiver
     }
 
@@ -308,22 +307,22 @@ impl LinkSet {
         &self,
         item: Outgoing,
         completion: Completion,
-        is_replay: bool,
-        push_fn: fn(&Link, Outgoing, Completion, bool) -> Ticket,
+        attempt: Attempt,
+        push_fn: fn(&Link, Outgoing, Completion, Attempt) -> Ticket,
     ) -> Option<Ticket> {
         let bucket = item.bucket;
         {
             let routing = self.shared.routing.read();
             if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-                return Some(push_fn(link, item, completion, is_replay));
+                return Some(push_fn(link, item, completion, attempt));
             }
         }
         let mut routing = self.shared.routing.write();
         // The bucket may have been opened between the two locks.
         if let Some(link) = routing.routes.active_owner(bucket).and_then(|owner| routing.links.get(&owner)) {
-            return Some(push_fn(link, item, completion, is_replay));
+            return Some(push_fn(link, item, completion, attempt));
         }
-        routing.routes.push_waiting(bucket, (item, completion, is_replay));
+        routing.routes.push_waiting(bucket, (item, completion, attempt));
         None
     }
 
@@ -474,15 +473,15 @@ impl Link {
         items.into_iter().map(move |(item, completion)| (addr, item, completion))
     }
 
-    fn push_routed(&self, item: Outgoing, completion: Completion, is_replay: bool) -> Ticket {
-        let ticket = self.buffer_routed(item, completion, is_replay);
+    fn push_routed(&self, item: Outgoing, completion: Completion, attempt: Attempt) -> Ticket {
+        let ticket = self.buffer_routed(item, completion, attempt);
         self.wake.notify_one();
         ticket
     }
 
     /// Adds an item without waking the sending task.
-    fn buffer_routed(&self, item: Outgoing, completion: Completion, is_replay: bool) -> Ticket {
-        Ticket { raw_addr: self.addr.to_raw(), position: self.outbox.lock().push_routed(item, completion, is_replay) }
+    fn buffer_routed(&self, item: Outgoing, completion: Completion, attempt: Attempt) -> Ticket {
+        Ticket { raw_addr: self.addr.to_raw(), position: self.outbox.lock().push_routed(item, completion, attempt) }
     }
 }
 

@@ -48,6 +48,11 @@ pub fn node_of(id: MessageId) -> NodeId {
     NodeId(u16::try_from(id >> NODE_SHIFT & 0x3ff).unwrap_or(0))
 }
 
+/// Whether two ids belong to the same lane of the same node. Then the higher one was created later.
+pub fn is_same_lane(id: MessageId, other: MessageId) -> bool {
+    node_of(id) == node_of(other) && (id ^ other) & lane_bits(LANES - 1) == 0
+}
+
 /// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the
 /// range that ids can represent.
 pub fn first_id(time_ms: i64, node: NodeId, lane: usize) -> MessageId {

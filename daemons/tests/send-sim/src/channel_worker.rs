@@ -6,10 +6,10 @@ use bytes::Bytes;
 use wk_link::item::{self, HookDecision};
 use wk_link::routes::BucketSet;
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Kind, RetainUntil};
+use wk_link::{Attempt, Delivery, Kind, Refusal, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1 as node;
-use wk_types::{Bucket, ConnId, Daemon, Pool, ProcessAddr, Reason};
+use wk_types::{Bucket, ConnId, Daemon, MessageId, Pool, ProcessAddr, Reason};
 use wk_worker::channel::handler::{ChannelWorker, Output, Rules};
 use wk_worker::channel::hooks::{BeforeSendConfig, Hook};
 use wk_worker::conversations::cluster::MemberHistory;
@@ -43,6 +43,7 @@ impl ChannelProcess {
         let before_send = settings.has_hook.then(|| BeforeSendConfig { timeout_ms: 2_000, ..Default::default() });
         let mut worker = ChannelWorker::new(Rules { before_send, ..Rules::default() });
         let mut links = Links::new(pid, Daemon::Worker(Pool::Channel), slot);
+        worker.set_log_records_refusals(!settings.has_old_log);
         worker.set_system_uids(Vec::new());
         worker.on_table(&PUSH_POOL, ProcessAddr::local(slot), &mut SimOutput { links: &mut links, network });
         Self { worker, links, settings, gateways: [0; 2] }
@@ -58,6 +59,11 @@ impl Process for ChannelProcess {
         match packet {
             Packet::Table(table) => {
                 let buckets = buckets();
+                // The real links stop accepting a former user worker soon after a failover. Here only a channel worker
+                // that starts later does, so that late items are more frequent.
+                if self.gateways == [0; 2] {
+                    output.links.sender_slot_min = table.user_worker.slot;
+                }
                 self.gateways = table.gateways;
                 self.worker.set_stopped(BucketSet::from_fn(|_| table.is_shard_stopped));
                 self.worker
@@ -76,8 +82,13 @@ impl Process for ChannelProcess {
                 let decision =
                     if is_allowed { HookDecision::Allow } else { HookDecision::Refuse(Reason::NOT_ALLOW_SEND) };
                 let body = output.links.encode(&item::Verdict { worker_incarnation: 0, request_id, decision });
-                let item =
-                    Delivery { position: 0, kind: Kind::Verdict, replay: false, bucket: Bucket::default(), body };
+                let item = Delivery {
+                    position: 0,
+                    kind: Kind::Verdict,
+                    attempt: Attempt::First,
+                    bucket: Bucket::default(),
+                    body,
+                };
                 self.worker.on_item(API, item, now, output);
             }
             Packet::MembersLoaded(channel_index, epoch) => {
@@ -105,7 +116,7 @@ impl Process for ChannelProcess {
                 LinkEvent::Done(token) => {
                     SettleToken::from_raw(token).into_iter().for_each(|token| output.settle(token))
                 }
-                LinkEvent::NewReceiver(_) => {}
+                LinkEvent::Refused(_) | LinkEvent::NewReceiver(_) => {}
             }
         }
         self.worker.flush(now, output);
@@ -130,11 +141,12 @@ impl Output for SimOutput<'_> {
         }
     }
 
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, _: pb::Code, token: SettleToken) {
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, token: SettleToken) {
         self.links.send_to_gateway(conn, Kind::Sendack, ack, token.to_raw());
-        if !ack.reason.is_success() {
-            self.links.settle(token);
-        }
+    }
+
+    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: Refusal, token: SettleToken) {
+        self.links.inbox(token).refuse(token.position(), refusal);
     }
 
     fn send_deliver(&mut self, _: ProcessAddr, _: Bucket, _: &item::Deliver<'_>, _: RetainUntil, token: u64) {

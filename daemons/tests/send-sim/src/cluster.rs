@@ -9,6 +9,7 @@ use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::command::{CHAT_STATE_VERSION, ChannelResult, begin_append};
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
+use wk_cluster_state::messages::stored_query::query_stored;
 use wk_cluster_state::messages::{ChannelStateMachine, read};
 use wk_link::codec::Reader;
 use wk_link::record::StoredMessage;
@@ -139,7 +140,7 @@ impl<'a> Cluster<'a> {
             Kind::Stored(_) if matches!(self.state, LogState::NoLeader | LogState::Stopped) => {
                 result.error = Some(pb::Error { code: Code::NoLeader.into(), ..Default::default() });
             }
-            Kind::Stored(key) => (result.message_id, result.number) = read::find_stored(&self.log.db, key).unwrap(),
+            Kind::Stored(key) => result = query_stored(&self.log.db, key).unwrap(),
             Kind::Row(key) if key.table() == pb::Table::ChannelInfo => {
                 let row = pb::ChannelInfoRow { send_ban: self.muted.contains(&key.id), ..Default::default() };
                 result.value = Some(row.encode_to_vec());

@@ -15,7 +15,7 @@ use wk_gateway::uplink::Uplink;
 use wk_link::item_header::put_item;
 use wk_link::outbox::Batch;
 use wk_link::sender::Ticket;
-use wk_link::{Kind, ResponseValidity, RetainUntil, item};
+use wk_link::{Attempt, Kind, ResponseValidity, RetainUntil, item};
 use wk_types::message_ids::first_id;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, MessageId, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::jsonrpc::{Dialect, Id};
@@ -174,6 +174,9 @@ impl Process for Gateway {
                     self.uplink.links.lock().settle(SettleToken::new(sender.id, item.position));
                     WorkerMessage::Item(sender.addr, item.kind, item.body)
                 }
+                LinkEvent::Refused(item) => {
+                    WorkerMessage::SendRefused(item.refusal.to_sendack(item.token.cast_signed()))
+                }
                 LinkEvent::Done(token) => WorkerMessage::SendSettled(token.cast_signed()),
                 LinkEvent::NewReceiver(pid) => {
                     self.send_preamble(pid, network);
@@ -196,8 +199,8 @@ impl Process for Gateway {
 }
 
 impl Uplink for SimUplink {
-    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, _: RetainUntil, token: u64) -> Option<Ticket> {
-        Some(self.links.lock().send_to_owner(kind, body, token, false))
+    fn send_to_user_worker(&self, _: Bucket, kind: Kind, body: Bytes, attempt: Attempt, token: u64) -> Option<Ticket> {
+        Some(self.links.lock().send_to_owner(kind, body, token, attempt))
     }
 
     fn send_to_push_worker(&self, _: Bucket, _: Kind, _: Bytes, _: RetainUntil, token: u64) {

@@ -7,7 +7,7 @@ use wk_link::inbox::{Acks, Inbox};
 use wk_link::item::{Body, Encoder, to_local_clock};
 use wk_link::outbox::{Batch, Completion, Outbox, Restart};
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Kind, Outgoing, Position, RetainUntil};
+use wk_link::{Attempt, Delivery, Kind, Outgoing, Position, RefusedItem, RetainUntil};
 use wk_types::{Bucket, ConnId, Daemon, ProcessAddr};
 use wk_worker::types::{PeerId, SenderInfo, SettleToken};
 
@@ -42,6 +42,7 @@ pub(crate) enum LinkPacket {
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     Item(SenderInfo, Delivery),
+    Refused(RefusedItem),
     Done(u64),
     /// A new receiver is connected, which needs its preamble.
     NewReceiver(Pid),
@@ -80,6 +81,8 @@ pub(crate) struct Links {
     to_owner: Sender,
     to_gateways: BTreeMap<Pid, Sender>,
     receivers: BTreeMap<Pid, Receiver>,
+    /// Senders in lower slots have left the node table. Their items are ignored.
+    pub(crate) sender_slot_min: u16,
     encoder: Encoder,
     pub(crate) events: Vec<LinkEvent>,
 }
@@ -93,6 +96,7 @@ impl Links {
             to_owner: Sender::default(),
             to_gateways: BTreeMap::new(),
             receivers: BTreeMap::new(),
+            sender_slot_min: 0,
             encoder: Encoder::default(),
             events: Vec::new(),
         }
@@ -104,8 +108,8 @@ impl Links {
 
     pub(crate) fn set_owner(&mut self, owner: Instance) {
         if std::mem::replace(&mut self.owner_slot, owner.slot) != owner.slot {
-            for (item, completion, is_replay) in std::mem::take(&mut self.to_owner).outbox.take_routed() {
-                self.to_owner.outbox.push_routed(item, completion, is_replay);
+            for (item, completion, attempt) in std::mem::take(&mut self.to_owner).outbox.take_routed() {
+                self.to_owner.outbox.push_routed(item, completion, attempt);
             }
         }
         if std::mem::replace(&mut self.to_owner.receiver, owner.pid) != owner.pid {
@@ -117,7 +121,7 @@ impl Links {
     pub(crate) fn drop_dead_gateways(&mut self, live: [Pid; 2]) {
         let is_dead = |pid: &Pid| !live.contains(pid) && live.iter().any(|other| other > pid);
         for (_, sender) in self.to_gateways.iter_mut().filter(|(pid, _)| is_dead(pid)) {
-            self.events.extend(sender.outbox.clear().iter().map(|(_, completion)| LinkEvent::Done(token(completion))));
+            self.events.extend(sender.outbox.clear().iter().map(|(_, completion)| LinkEvent::Done(completion.token())));
         }
     }
 
@@ -125,9 +129,9 @@ impl Links {
         self.encoder.encode(body)
     }
 
-    pub(crate) fn send_to_owner(&mut self, kind: Kind, body: Bytes, token: u64, is_replay: bool) -> Ticket {
+    pub(crate) fn send_to_owner(&mut self, kind: Kind, body: Bytes, token: u64, attempt: Attempt) -> Ticket {
         let item = Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Settled };
-        let position = self.to_owner.outbox.push_routed(item, Completion::Token(token), is_replay);
+        let position = self.to_owner.outbox.push_routed(item, Completion::Token(token), attempt);
         Ticket { raw_addr: self.owner_slot, position }
     }
 
@@ -147,7 +151,7 @@ impl Links {
 
     pub(crate) fn take_expired_sends(&mut self, now_ms: u64) -> Vec<(Outgoing, u64)> {
         let expired = self.to_owner.outbox.take_unsent_messages(now_ms - SEND_DEADLINE_MS);
-        expired.into_iter().map(|(item, completion)| (item, token(&completion))).collect()
+        expired.into_iter().map(|(item, completion)| (item, completion.token())).collect()
     }
 
     pub(crate) fn settle(&mut self, token: SettleToken) {
@@ -186,6 +190,9 @@ impl Links {
             }
             LinkPacket::Batch { batch, sent_ms } => {
                 let receiver = self.receivers.get_mut(&from).unwrap();
+                if receiver.sender.addr.slot() < self.sender_slot_min {
+                    return;
+                }
                 // Half of the links are between nodes. There, the time in transit does not count for deadlines.
                 let transit_ms = if (from + self.pid).is_multiple_of(2) { network.now_ms - sent_ms } else { 0 };
                 for mut item in receiver.inbox.on_batch(batch.first, &batch.items, batch.wants_ack).unwrap() {
@@ -196,8 +203,8 @@ impl Links {
             LinkPacket::Acks { stream, acks } => {
                 let Some(sender) = senders.find(|sender| is_current(sender, stream)) else { return };
                 let mut done = Vec::new();
-                sender.outbox.on_acks(&acks, &mut done);
-                self.events.extend(done.iter().map(|completion| LinkEvent::Done(token(completion))));
+                self.events.extend(sender.outbox.on_acks(&acks, &mut done).into_iter().map(LinkEvent::Refused));
+                self.events.extend(done.iter().map(|completion| LinkEvent::Done(completion.token())));
             }
             LinkPacket::Reset => senders.for_each(|sender| sender.state = StreamState::Closed),
         }
@@ -228,8 +235,4 @@ impl Links {
             }
         }
     }
-}
-
-fn token(completion: &Completion) -> u64 {
-    if let Completion::Token(token) = completion { *token } else { 0 }
 }

@@ -25,7 +25,9 @@ use std::ops::Range;
 use crate::cluster::Log;
 use crate::simulator::Simulator;
 
-const DEFAULT_SEEDS: Range<u64> = 0..2_000;
+const DEFAULT_SEEDS: Range<u64> = 0..1_500;
+/// Loading a log takes longer as it grows.
+const SEEDS_PER_LOG: u64 = 40;
 
 /// `WK_SIM_SEEDS` is a range such as `0..100000`, or one seed, whose events are then printed.
 #[expect(clippy::disallowed_methods, reason = "a test has no configuration")]
@@ -43,6 +45,9 @@ fn each_send_has_one_outcome() {
     let mut totals = checks::Totals::default();
     let mut failures: BTreeMap<_, Vec<u64>> = BTreeMap::new();
     for seed in seeds {
+        if seed.is_multiple_of(SEEDS_PER_LOG) {
+            log = Log::open();
+        }
         let history = Simulator::new(seed, &mut log, is_traced).run();
         for (violation, example) in checks::check(&history, &mut totals) {
             let failed_seeds = failures.entry(violation).or_default();

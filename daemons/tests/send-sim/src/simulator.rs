@@ -22,6 +22,8 @@ const RECOVERY_MS_MAX: u64 = 45_000;
 pub(crate) struct Settings {
     pub(crate) seed: u64,
     pub(crate) has_hook: bool,
+    /// The cluster is below feature level 10. It keeps its channel worker, because only that knows the refusals.
+    pub(crate) has_old_log: bool,
     /// Rate limit of each user; 0: none.
     messages_per_second: u32,
 }
@@ -46,8 +48,12 @@ pub(crate) struct Simulator<'a> {
 impl<'a> Simulator<'a> {
     pub(crate) fn new(seed: u64, log: &'a mut Log, is_traced: bool) -> Self {
         let mut network = Network::new(seed);
-        let settings =
-            Settings { seed, has_hook: network.chance(50), messages_per_second: network.choose(&[0, 0, 0, 2]) };
+        let settings = Settings {
+            seed,
+            has_hook: network.chance(50),
+            has_old_log: seed % 10 == 9,
+            messages_per_second: network.choose(&[0, 0, 0, 2]),
+        };
         Self {
             settings,
             is_traced,
@@ -144,6 +150,7 @@ impl<'a> Simulator<'a> {
         let duration_ms = planned.period_ms.end - planned.period_ms.start;
         let pids = [self.current_pids(), vec![CLUSTER]].concat();
         match planned.fault {
+            Fault::Crash(Pool::Channel) | Fault::Failover(Pool::Channel) if self.settings.has_old_log => {}
             Fault::Crash(pool) => {
                 let Some(pid) = self.instance(pool).pid.take() else { return };
                 self.processes.remove(&pid);

@@ -1,11 +1,12 @@
 //! A user worker: the real handler, with a model of its event loop.
 
-use wk_link::{Kind, item};
+use wk_link::{Attempt, Kind, Refusal, item};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1 as node;
-use wk_types::{Bucket, ConnId, Daemon, Pool};
+use wk_types::{Bucket, ConnId, Daemon, MessageId, Pool};
 use wk_worker::types::{Now, SettleToken};
 use wk_worker::user::cache::Session;
+use wk_worker::user::forward::return_refusal;
 use wk_worker::user::handler::{Output, PresenceChange, UserWorker};
 use wk_worker::user::login::Rules;
 
@@ -58,7 +59,7 @@ impl Process for UserProcess {
         let output = &mut SimOutput { links: &mut self.links, network };
         self.worker.tick(now, output);
         for (item, token) in output.links.take_expired_sends(now.mono_ms) {
-            self.worker.refuse_forwarded(&item.body, SettleToken::from_raw(token), output);
+            self.worker.refuse_forwarded(item.kind, &item.body, token, output);
         }
         self.links.drop_dead_gateways(self.gateways);
     }
@@ -69,6 +70,7 @@ impl Process for UserProcess {
         for event in std::mem::take(&mut output.links.events) {
             match event {
                 LinkEvent::Item(sender, item) => self.worker.on_item(sender, item, now, output),
+                LinkEvent::Refused(item) => return_refusal(&item.body, item.token, item.refusal, output),
                 LinkEvent::Done(token) => {
                     SettleToken::from_raw(token).into_iter().for_each(|token| output.settle(token))
                 }
@@ -103,10 +105,19 @@ impl Output for SimOutput<'_> {
         send: &item::ChannelSend<'_>,
         _: Option<item::Device<'_>>,
         token: SettleToken,
-        is_replay: bool,
+        attempt: Attempt,
     ) {
         let body = self.links.encode(send);
-        self.links.send_to_owner(Kind::ChannelSend, body, token.to_raw(), is_replay);
+        self.links.send_to_owner(Kind::ChannelSend, body, token.to_raw(), attempt);
+    }
+
+    fn forward_refusal(&mut self, _: Bucket, refused: &item::RefusedSend<'_>, token: SettleToken, attempt: Attempt) {
+        let body = self.links.encode(refused);
+        self.links.send_to_owner(Kind::RefusedSend, body, token.to_raw(), attempt);
+    }
+
+    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: Refusal, token: SettleToken) {
+        self.links.inbox(token).refuse(token.position(), refusal);
     }
 
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {

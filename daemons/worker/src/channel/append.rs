@@ -3,22 +3,22 @@
 //! No timer delays a batch. Waiting messages are sent as soon as fewer than [`APPENDS_IN_FLIGHT`] requests are in
 //! flight; those that come meanwhile form the next request.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use slab::Slab;
 use wk_base::clock::millis;
-use wk_link::item;
-use wk_link::record::ChannelBatch;
+use wk_link::Refusal;
+use wk_link::record::{ChannelBatch, encode_refusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_types::Reason;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::buckets::Buckets;
 use super::distribute::LogPosition;
 use super::handler::{ChannelWorker, Output, Rules};
-use super::state::{Channel, DecidedMessage, IncomingMessage, PendingAppend, Verdict};
+use super::state::{Channel, DecidedMessage, PendingAppend, Verdict};
 use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, LEADER_RETRY_DELAY};
 use crate::types::Now;
 
@@ -76,8 +76,9 @@ impl AppendQueue {
 
 impl ChannelWorker {
     /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front
-    /// has to be stored.
+    /// needs one.
     pub(super) fn advance_queue(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
+        let log_records_refusals = self.log_records_refusals();
         loop {
             let Some(channel) = self.channels.get_mut(channel_index) else { return };
             if channel.append.is_some() {
@@ -85,7 +86,9 @@ impl ChannelWorker {
             }
             match channel.append_queue.front().map(|entry| entry.verdict) {
                 None => return,
-                Some(Verdict::Store) => return self.appends.enqueue(channel_index, channel),
+                Some(verdict) if needs_append(verdict, log_records_refusals) => {
+                    return self.appends.enqueue(channel_index, channel);
+                }
                 Some(_) => {}
             }
             let Some(decided) = channel.append_queue.pop_front() else { return };
@@ -101,31 +104,18 @@ impl ChannelWorker {
         now: Now,
         output: &mut impl Output,
     ) {
-        let DecidedMessage { incoming, verdict } = decided;
-        if let Some(channel) = self.channels.get_mut(channel_index) {
-            self.refusals.record(channel, &incoming, verdict, now);
-        }
+        let DecidedMessage { mut incoming, verdict } = decided;
         match verdict {
-            Verdict::Refuse(reason) => {
-                self.counts.refused += 1;
-                respond(&incoming, reason, (incoming.message_id, 0), output);
-            }
-            Verdict::StoreFailed(code) => {
-                self.counts.refused += 1;
-                // The api takes every reason except `SYSTEM_ERROR` as a refusal by the rules, not as an error.
-                let is_refused = code == Code::Importing && !incoming.conn.is_none();
-                let reason = if is_refused { Reason::NOT_ALLOW_SEND } else { Reason::SYSTEM_ERROR };
-                respond_with_code(&incoming, reason, code, (incoming.message_id, 0), output);
-            }
+            Verdict::ProposeRefusal(pending) => self.confirm_by_lookup(channel_index, incoming, pending, output),
             Verdict::Duplicate(id, seq) => {
                 self.counts.duplicates += 1;
                 // Do not distribute it again: this process did so when it stored the message, or when it read the
                 // journal after its start.
-                respond(&incoming, Reason::SUCCESS, (id, seq), output);
+                incoming.acknowledge(id, seq, output);
             }
             Verdict::DistributeOnly => self.enqueue_unstored(channel_index, incoming, now),
-            // INVARIANT: never called with this verdict.
-            Verdict::Store => self.counts.malformed += 1,
+            // INVARIANT: never called with these verdicts.
+            Verdict::Store | Verdict::Refuse(_) => self.counts.malformed += 1,
         }
     }
 
@@ -133,13 +123,15 @@ impl ChannelWorker {
     /// for distribution. It is queued again when it distributes some.
     pub(super) fn start_appends(&mut self, output: &mut impl Output) {
         if self.distribution.has_capacity() {
+            let log_records_refusals = self.log_records_refusals();
             let prepare = |channel_index| {
                 let channel = self.channels.get_mut(channel_index)?;
                 channel.in_append_queue = false;
-                let can_start = channel.append_queue.front().is_some_and(|front| front.verdict == Verdict::Store)
-                    && self.distribution.has_capacity_for(channel);
+                let can_start =
+                    channel.append_queue.front().is_some_and(|front| needs_append(front.verdict, log_records_refusals))
+                        && self.distribution.has_capacity_for(channel);
                 (channel.append.is_some() || can_start)
-                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules))?
+                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules, log_records_refusals))?
             };
             self.counts.appends += self.appends.send(prepare, output);
         }
@@ -200,32 +192,34 @@ impl ChannelWorker {
         let mut new_count = 0_u32;
         let mut retried_count = 0_u32;
         for decided in append.entries {
-            if decided.verdict != Verdict::Store {
+            if !decided.verdict.is_appended() {
                 self.apply_verdict(channel_index, decided, now, output);
                 continue;
             }
-            let incoming = decided.incoming;
+            let mut incoming = decided.incoming;
             let id = appended.message_ids.get(position).copied().unwrap_or_default();
             let seq = appended.message_seqs.get(position).copied().unwrap_or_default();
             let stored_at = LogPosition { seq, timestamp_s: appended.timestamp, journal_index: appended.index };
             let is_duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
             position += 1;
-            if seq == 0 {
-                self.apply_verdict(
-                    channel_index,
-                    DecidedMessage { incoming, verdict: Verdict::StoreFailed(Code::Importing) },
-                    now,
-                    output,
-                );
+            let proposed =
+                if let Verdict::ProposeRefusal(pending) = decided.verdict { Some(pending.refusal) } else { None };
+            if seq == 0 && is_duplicate {
+                incoming.send_refusal(proposed.unwrap_or(Refusal::SYSTEM_ERROR), &mut self.counts, output);
                 continue;
             }
-            respond(&incoming, Reason::SUCCESS, (id, seq), output);
+            if seq == 0 {
+                let verdict = incoming.verdict_for_error(Code::Importing);
+                self.enqueue_decided(channel_index, DecidedMessage { incoming, verdict }, now, output);
+                continue;
+            }
+            incoming.acknowledge(id, seq, output);
             if is_duplicate {
                 self.counts.duplicates += 1;
                 // An earlier attempt of this append stored it and the reply was lost, so it still has to be
                 // distributed. Messages that were stored before a restart of this worker were distributed from the
                 // journal.
-                if id != incoming.message_id || !retried {
+                if id != incoming.message_id || !retried || proposed.is_some() {
                     continue;
                 }
                 // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor
@@ -262,8 +256,10 @@ impl ChannelWorker {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let Some(append) = &mut channel.append else { return };
         if code == Code::UnknownOutcome {
-            append.outcome_unknown = true;
-            append.entries.iter_mut().for_each(|entry| entry.incoming.may_be_stored |= entry.verdict == Verdict::Store);
+            for entry in append.entries.iter_mut().filter(|entry| entry.verdict == Verdict::Store) {
+                append.outcome_unknown = true;
+                entry.incoming.outcome.on_unknown_append();
+            }
         }
         if should_retry {
             self.counts.append_retries += 1;
@@ -274,14 +270,18 @@ impl ChannelWorker {
             self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), channel_index));
             return;
         }
-        let Some(append) = channel.give_up_append() else { return };
-        self.release_cursor_floor(channel_index, append.cursor_floor);
-        for mut decided in append.entries {
-            if decided.verdict == Verdict::Store {
-                decided.verdict = Verdict::StoreFailed(code);
+        let Some(mut append) = channel.append.take() else { return };
+        for DecidedMessage { incoming, verdict } in &mut append.entries {
+            match verdict {
+                Verdict::Store => *verdict = incoming.verdict_for_error(code),
+                Verdict::ProposeRefusal(pending) => pending.deadline_ms = now.mono_ms,
+                _ => {}
             }
-            self.apply_verdict(channel_index, decided, now, output);
         }
+        for decided in append.entries.into_iter().chain(std::mem::take(&mut channel.append_queue)) {
+            self.enqueue_decided(channel_index, decided, now, output);
+        }
+        self.release_cursor_floor(channel_index, append.cursor_floor);
     }
 
     pub(super) fn release_cursor_floor(&mut self, channel_index: usize, cursor_floor: u64) {
@@ -310,7 +310,7 @@ impl ChannelWorker {
         }
     }
 
-    /// Puts the messages of an append back into the queue. None of them may have been stored.
+    /// Puts the messages of an append back into the queue.
     pub(super) fn cancel_append(&mut self, channel_index: usize) {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let Some(append) = channel.append.take() else { return };
@@ -319,58 +319,55 @@ impl ChannelWorker {
     }
 }
 
-/// Responds to the client or api that sent a message, unless it has a response already.
-fn respond(incoming: &IncomingMessage, reason: Reason, id_and_seq: (i64, u64), output: &mut impl Output) {
-    respond_with_code(incoming, reason, Code::Unspecified, id_and_seq, output);
+/// Whether a message with this verdict goes into a batch.
+fn needs_append(verdict: Verdict, log_records_refusals: bool) -> bool {
+    verdict == Verdict::Store || (log_records_refusals && verdict.is_appended())
 }
 
-/// Like [`respond`], with the error of the cluster. Reason 15 tells a client that its message is not stored. If that is
-/// uncertain, the client gets no response, and its gateway closes the connection in the end.
-pub(super) fn respond_with_code(
-    incoming: &IncomingMessage,
-    reason: Reason,
-    code: Code,
-    id_and_seq: (i64, u64),
-    output: &mut impl Output,
-) {
-    if reason == Reason::SYSTEM_ERROR && incoming.may_be_stored && incoming.wants_ack() {
-        output.settle(incoming.settle_token);
-    } else if !incoming.responded {
-        let ack = item::Sendack {
-            message_id: incoming.message_id,
-            stored_id: id_and_seq.0,
-            message_seq: id_and_seq.1,
-            reason,
-        };
-        output.send_sendack(incoming.conn, &ack, code, incoming.settle_token);
+/// Bytes of a message in a batch.
+fn encode_entry(DecidedMessage { incoming, verdict }: &DecidedMessage) -> Cow<'_, [u8]> {
+    match verdict {
+        Verdict::Store => Cow::Borrowed(&incoming.message),
+        _ => incoming
+            .decode_message()
+            .map_or_else(Vec::new, |message| encode_refusal(&message, &incoming.message).into())
+            .into(),
     }
 }
 
 /// Returns the encoded batch of a channel's append and the number of its messages. Repeats an unfinished append, or
 /// gathers a new one from the queue.
-fn prepare_batch(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
+fn prepare_batch(
+    channel: &mut Channel,
+    buckets: &mut Buckets,
+    rules: &Rules,
+    log_records_refusals: bool,
+) -> Option<(Bytes, usize)> {
     if !buckets.is_open(channel.bucket) || buckets.is_stopped(channel.bucket) {
         // The channel is queued again when that changes.
         return None;
     }
     let append = match channel.append.take() {
         Some(append) => append,
-        None => build_batch(buckets.cursor_tracker(channel.bucket).begin_append(), channel, rules),
+        None => {
+            build_batch(buckets.cursor_tracker(channel.bucket).begin_append(), channel, rules, log_records_refusals)
+        }
     };
     let append = channel.append.insert(PendingAppend { attempts: append.attempts + 1, in_flight: true, ..append });
     Some((append.encoded_batch.clone(), append.message_count))
 }
 
 /// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no
-/// append are included, so that all responses stay in order.
-fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> PendingAppend {
+/// append are included, so that they stay in order.
+fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules, log_records_refusals: bool) -> PendingAppend {
     let mut entries = Vec::new();
     let mut message_count = 0;
     let mut bytes = 0;
     while let Some(next) = channel.append_queue.front() {
-        if next.verdict == Verdict::Store {
+        if next.verdict.is_appended() {
             let len = next.incoming.message.len();
-            if message_count > 0 && (message_count >= rules.batch_messages_max || bytes + len > rules.batch_bytes_max) {
+            let is_full = message_count >= rules.batch_messages_max || bytes + len > rules.batch_bytes_max;
+            if (message_count > 0 && is_full) || !needs_append(next.verdict, log_records_refusals) {
                 break;
             }
             message_count += 1;
@@ -380,17 +377,14 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Pendi
         entries.push(next);
     }
     let mut encoded_batch = BytesMut::with_capacity(bytes + message_count * 12 + channel.key.id.len() + 16);
-    let to_store: Vec<&[u8]> =
-        entries.iter().filter(|entry| entry.verdict == Verdict::Store).map(|entry| &*entry.incoming.message).collect();
-    let senders = entries
-        .iter()
-        .filter(|entry| entry.verdict == Verdict::Store)
-        .map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
+    let appended = entries.iter().filter(|entry| entry.verdict.is_appended());
+    let messages: Vec<_> = appended.clone().map(encode_entry).collect();
+    let senders = appended.map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
     ChannelBatch::encode_with_senders(
         &mut encoded_batch,
         &channel.key.id,
         channel.key.kind,
-        to_store.into_iter(),
+        messages.iter().map(|message| &**message),
         senders,
     );
     PendingAppend {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use wk_link::item::{DatasourceOutcome, DatasourceRequest, DatasourceResponse};
 use wk_link::sender::Ticket;
+use wk_types::ChannelType;
 use wk_types::channel::strip_cmd_suffix;
-use wk_types::{ChannelType, Reason};
 
 use super::handler::{ChannelWorker, Output};
 use super::hooks::Hook;
@@ -61,10 +61,10 @@ impl ChannelWorker {
     /// message in the queue, where `Some(None)` means that the message waits.
     pub(super) fn datasource_verdict(&mut self, index: usize, now: Now) -> Option<Option<Verdict>> {
         let front = self.channels.get(index)?.incoming.front()?;
-        if front.lookup_error.is_some() || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
+        if front.early_refusal.is_some() || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
             return None;
         }
-        let refusal = Some(Verdict::Refuse(Reason::SYSTEM_ERROR));
+        let refusal = Some(Verdict::SYSTEM_ERROR);
         let is_expired = front.is_expired(now);
         match self.refresh_datasource_state(index, now) {
             DatasourceState::Loaded(_) => None,

@@ -461,7 +461,7 @@ impl ChannelWorker {
         message.item_to_settle.into_iter().for_each(|settle_token| output.settle(settle_token));
         if let Some((DeferredAck { settle_token, message_id }, conn)) = message.deferred_ack {
             let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SUCCESS };
-            output.send_sendack(conn, &ack, pb::Code::Unspecified, settle_token);
+            output.send_sendack(conn, &ack, settle_token);
         }
     }
 

@@ -280,6 +280,7 @@ impl PoolHandler for ChannelPool {
         self.worker.set_creates_conversations(feature_level >= features::LEVEL_CONVERSATIONS);
         self.worker.set_stores_payload_hash(feature_level >= features::LEVEL_RETENTION);
         self.worker.set_completes_streams(feature_level >= features::LEVEL_EDITS);
+        self.worker.set_log_records_refusals(feature_level >= features::LEVEL_CHAT_STATE);
         self.flush_streams(now);
         self.worker.unblock_all(now, &mut self.links);
         self.worker.flush(now, &mut self.links);

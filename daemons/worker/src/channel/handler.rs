@@ -9,10 +9,10 @@ use hashbrown::HashSet;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Kind, RetainUntil};
+use wk_link::{Delivery, Kind, Refusal, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::{Bucket, ChannelKey, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
+use wk_types::{Bucket, ChannelKey, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr, Reason};
 
 use super::append::AppendQueue;
 use super::buckets::Buckets;
@@ -21,10 +21,11 @@ use super::datasource::DatasourceRequests;
 use super::distribute::Distribution;
 use super::hooks::{BeforeSendConfig, Hook, Hooks};
 use super::move_deadline::BucketMove;
+use super::outcome::SendState;
 use super::permissions::QueryContext;
-use super::refusals::RecentRefusals;
+use super::refusals::Refusals;
 use super::registry::ChannelRegistry;
-use super::state::{DecidedMessage, IncomingMessage, OutgoingMessage, Verdict};
+use super::state::{DecidedMessage, EarlyRefusal, IncomingMessage, OutgoingMessage, Verdict};
 use super::throttle::ThrottleDecision;
 use crate::conversations::rules::ConversationMode;
 use crate::fault::InjectedBug;
@@ -45,8 +46,10 @@ pub trait Output {
     /// Settles an item that cannot be read. Its sender must not take it for a success.
     fn fail(&mut self, settle_token: SettleToken);
     /// Sends a response to the gateway of the connection. Without a connection, it goes to the api that sent the
-    /// message. The item of `settle_token` is settled with it. `code`: error of the cluster, for the api.
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken);
+    /// message. The item of `settle_token` is settled with it.
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken);
+    /// Settles the item of a message with a refusal.
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken);
     /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `retain_until`
     /// names.
     fn send_deliver(
@@ -199,7 +202,7 @@ pub struct ChannelWorker {
     /// System accounts; `None`: not read yet.
     pub(super) system_uids: Option<HashSet<Box<str>>>,
     pub(super) appends: AppendQueue,
-    pub(super) refusals: RecentRefusals,
+    pub(super) refusals: Refusals,
     pub(super) distribution: Distribution,
     pub(super) lookups: Lookups<QueryContext>,
     /// Channels whose members could not be read. The next tick tries again.
@@ -243,26 +246,12 @@ impl ChannelWorker {
     pub fn on_item(&mut self, sender: SenderInfo, delivery: Delivery, now: Now, output: &mut impl Output) {
         let settle_token = SettleToken::new(sender.id, delivery.position);
         match delivery.kind {
-            Kind::ChannelSend => match item::ChannelSend::decode_with_message(&delivery.body) {
-                Ok((item, message, device)) => {
-                    output.trace_received(item.message.message_id);
-                    let index = self.channels.get_or_insert(item.channel_id, item.channel_type, now.mono_ms);
-                    let is_replay = self
-                        .channels
-                        .get_mut(index)
-                        .is_some_and(|channel| channel.record_arrival(item.message.message_id, delivery.replay));
-                    let mut incoming =
-                        IncomingMessage::new(settle_token, &item, delivery.body.slice_ref(message), is_replay);
-                    if self.hooks.is_enabled() {
-                        self.init_hook_state(&mut incoming, &item, device);
-                    }
-                    self.accept_message(index, incoming, &item);
-                }
-                Err(err) => {
+            Kind::ChannelSend | Kind::RefusedSend => {
+                if let Err(err) = self.accept_message(settle_token, &delivery, now, output) {
                     Damaged::LinkItem.report("message to store", err);
                     self.fail_malformed(settle_token, output);
                 }
-            },
+            }
             Kind::Pulled | Kind::Verdict | Kind::SendHook => {
                 let decoded = match delivery.kind {
                     Kind::Pulled => item::DatasourceResponse::decode(&delivery.body)
@@ -319,8 +308,29 @@ impl ChannelWorker {
         output.fail(settle_token);
     }
 
-    fn accept_message(&mut self, index: usize, incoming: IncomingMessage, send: &item::ChannelSend<'_>) {
-        self.counts.received += 1;
+    fn accept_message(
+        &mut self,
+        settle_token: SettleToken,
+        delivery: &Delivery,
+        now: Now,
+        output: &mut impl Output,
+    ) -> Result<(), DecodeError> {
+        let (send, message, trailer) = item::ChannelSend::decode_with_message(&delivery.body)?;
+        let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
+        let mut incoming =
+            IncomingMessage::new(settle_token, &send, delivery.body.slice_ref(message), delivery.attempt);
+        if delivery.kind == Kind::RefusedSend {
+            incoming.early_refusal = Some(EarlyRefusal::UserWorker(Reason::decode(trailer)?));
+        } else if incoming.outcome.state() == SendState::Contested
+            && incoming.wants_ack()
+            && self.channels.get(index).is_some_and(|channel| channel.has_later_send(&incoming))
+        {
+            incoming.early_refusal = Some(EarlyRefusal::Overtaken);
+        } else if self.hooks.is_enabled() {
+            self.init_hook_state(&mut incoming, &send, trailer);
+        }
+        output.trace_received(incoming.message_id);
+        self.counts.received += u64::from(!incoming.is_refused_by_user_worker());
         // Until the bucket is open, an append of its previous owner may still be on its way.
         let can_query = |bucket| self.buckets.is_open(bucket) && !self.buckets.is_stopped(bucket);
         if incoming.dedup == DedupState::Pending
@@ -331,10 +341,12 @@ impl ChannelWorker {
         if let Some(channel) = self.channels.mark_dirty(index) {
             channel.incoming.push_back(incoming);
         }
+        Ok(())
     }
 
     /// Processes all channels that changed since the last flush.
     pub fn flush(&mut self, now: Now, output: &mut impl Output) {
+        self.resume_refusals(now, output);
         while let Some(dirty) = self.channels.take_dirty() {
             for index in dirty {
                 if let Some(channel) = self.channels.get_mut(index) {
@@ -375,23 +387,22 @@ impl ChannelWorker {
                 Some(ThrottleDecision::Pass) => self.next_verdict(index, now),
                 Some(ThrottleDecision::Refuse) => {
                     self.counts.throttled += 1;
-                    Some(Verdict::StoreFailed(pb::Code::Overloaded))
+                    Some(Verdict::Refuse(Refusal::for_error(pb::Code::Overloaded)))
                 }
                 Some(ThrottleDecision::Wait) | None => None,
             };
             let Some(verdict) = verdict else { break };
             let Some(channel) = self.channels.get_mut(index) else { break };
             let Some(incoming) = channel.incoming.pop_front() else { break };
-            let verdict = self.refusals.resolve(&incoming, verdict);
-            self.refusals.record(channel, &incoming, verdict, now);
-            if matches!(verdict, Verdict::Store | Verdict::DistributeOnly) {
+            if verdict.is_allowed() {
                 channel.throttle.on_accepted();
+                channel.propose_unrecorded_refusals(now);
             }
-            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
+            self.enqueue_decided(index, DecidedMessage { incoming, verdict }, now, output);
         }
         output.end_item();
         if self.hooks.is_enabled() {
-            self.let_api_messages_overtake(index);
+            self.let_api_messages_overtake(index, now, output);
         }
         self.advance_queue(index, now, output);
     }
@@ -409,7 +420,7 @@ impl ChannelWorker {
         self.expire_datasource_requests(now, output);
         self.retry_appends(now, output);
         self.expire_queued(now, output);
-        self.refusals.expire(now);
+        self.expire_refusal_lookups(now);
         // The delivery window of a channel grows with time.
         for index in self.channels.busy_where(|channel| !channel.outgoing.is_empty()) {
             self.channels.mark_dirty(index);
@@ -428,7 +439,7 @@ impl ChannelWorker {
 
     /// Number of messages that are accepted and not distributed. A graceful stop waits for them.
     pub fn in_flight(&self) -> usize {
-        self.channels.message_count() + self.sizes().delivering
+        self.channels.message_count() + self.refusals.len() + self.sizes().delivering
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use wk_link::Refusal;
 use wk_link::item::{Body as _, ChannelSend, Device, HookDecision, HookRequest, Verdict as HookVerdict};
 use wk_link::record::encode_with_original_hash;
 use wk_link::sender::Ticket;
@@ -208,11 +209,7 @@ fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
         let progress = earlier.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
         return EarlierAttempt::Found(progress, payload_of(earlier));
     }
-    let decided = channel.append.iter().flat_map(|append| &append.entries).chain(&channel.append_queue);
-    let stored = decided
-        .filter(|entry| entry.verdict == Verdict::Store)
-        .map(|entry| &entry.incoming)
-        .find(|earlier| earlier.is_duplicated_by(candidate));
+    let stored = channel.storing().find(|earlier| earlier.is_duplicated_by(candidate));
     stored.map_or(EarlierAttempt::None, |earlier| EarlierAttempt::Found(HookProgress::Allowed, payload_of(earlier)))
 }
 
@@ -310,7 +307,7 @@ impl ChannelWorker {
         let front = channel.incoming.front()?;
         match self.hooks.progress(front, channel.key.kind) {
             HookProgress::Allowed => Some(front.verdict_if_allowed()),
-            HookProgress::Refused(reason) => Some(Verdict::Refuse(reason)),
+            HookProgress::Refused(reason) => Some(Verdict::Refuse(Refusal::new(reason))),
             HookProgress::Next(_) | HookProgress::Pending(_) => {
                 self.queue_hook_requests(index);
                 None
@@ -321,7 +318,7 @@ impl ChannelWorker {
     /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a
     /// message before it responds, and would otherwise deadlock. The overtaking messages stay in order among
     /// themselves.
-    pub(super) fn let_api_messages_overtake(&mut self, index: usize) {
+    pub(super) fn let_api_messages_overtake(&mut self, index: usize, now: Now, output: &mut impl Output) {
         let Some(channel) = self.channels.get(index) else { return };
         let is_waiting =
             |front: &IncomingMessage| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
@@ -331,7 +328,7 @@ impl ChannelWorker {
         while let Some((position, verdict)) = self.first_api_message(index) {
             let Some(channel) = self.channels.get_mut(index) else { return };
             let Some(incoming) = channel.incoming.remove(position) else { return };
-            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
+            self.enqueue_decided(index, DecidedMessage { incoming, verdict }, now, output);
         }
     }
 
@@ -345,13 +342,13 @@ impl ChannelWorker {
             .enumerate()
             .find(|(_, incoming)| incoming.conn.is_none())?;
         let is_new =
-            first.lookup_error.is_none() && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
+            first.early_refusal.is_none() && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
         if !is_new || self.check_permission(channel, first) != Some(Ok(Reason::SUCCESS)) {
             return None;
         }
         match self.hooks.progress(first, channel.key.kind) {
             HookProgress::Allowed => Some((position, first.verdict_if_allowed())),
-            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(reason))),
+            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(Refusal::new(reason)))),
             HookProgress::Next(_) | HookProgress::Pending(_) => None,
         }
     }
@@ -365,7 +362,8 @@ impl ChannelWorker {
             if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) {
                 continue;
             }
-            if incoming.lookup_error.is_some() || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..))
+            if incoming.early_refusal.is_some()
+                || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..))
             {
                 continue;
             }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use wk_link::item::{self, Encoder};
 use wk_link::sender::Ticket;
-use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
+use wk_link::{Kind, LinkSet, Outgoing, Refusal, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
-use wk_types::{Bucket, ConnId, MessageId, ProcessAddr, Reason};
+use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
 
 use super::calls::Call;
 use super::handler::Output;
@@ -52,6 +52,17 @@ impl Links {
         self.encoder.encode(item)
     }
 
+    fn push_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
+        let retain_until = RetainUntil::Received;
+        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until };
+        if !conn.is_none() {
+            self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), settle_token.to_raw());
+        } else if let Some(api) = self.peers.sender_addr(settle_token) {
+            let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
+            self.apis.push_to(api, outgoing(body), settle_token.to_raw());
+        }
+    }
+
     fn hook_links(&mut self, hook: Hook) -> &LinkSet {
         match hook {
             Hook::Backend => &self.apis,
@@ -82,26 +93,20 @@ impl Output for Links {
         self.peers.fail(settle_token);
     }
 
-    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
+    fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken) {
         trace::record_response(Step::Decided, ack.message_id, ack.reason);
-        let is_refused = ack.reason != Reason::SUCCESS;
-        // The item of an api can be replayed until it has confirmed the response, so it confirms a refusal at once.
-        let retain_until = if is_refused && conn.is_none() { RetainUntil::Confirmed } else { RetainUntil::Received };
-        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until };
-        if conn.is_none() {
-            if let Some(api) = self.peers.sender_addr(settle_token) {
-                let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
-                self.apis.push_to(api, outgoing(body), settle_token.to_raw());
-            }
-            return;
+        self.push_sendack(conn, ack, pb::Code::Unspecified, settle_token);
+    }
+
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+        trace::record_response(Step::Decided, message_id, refusal.reason);
+        let needs_sendack = self.peers.needs_sendack(settle_token);
+        if needs_sendack {
+            self.push_sendack(conn, &refusal.to_sendack(message_id), refusal.code, settle_token);
         }
-        // A refused message must not be replayed: after a restart, this worker could store it, although the client was
-        // told that it was refused. So send the response first, and then settle the item in a way that rules out a
-        // replay.
-        let token = if is_refused { 0 } else { settle_token.to_raw() };
-        self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), token);
-        if is_refused {
-            self.peers.settle_no_replay(settle_token);
+        // UNTIL 0.7: an api of 0.5 must have the SENDACK before its item is settled.
+        if !(needs_sendack && conn.is_none()) {
+            self.peers.refuse(settle_token, refusal);
         }
     }
 

@@ -7,7 +7,7 @@
 
 use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;
-use wk_types::{Bucket, Daemon, Pool, ProcessAddr, Reason};
+use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
 use super::handler::{ChannelWorker, Output};
 use super::state::{Channel, Verdict};
@@ -97,21 +97,18 @@ impl ChannelWorker {
             return;
         }
         // Refuse the waiting messages: no other worker will respond to them.
-        let append = channel.give_up_append();
-        let cursor_floor = append.as_ref().map(|append| append.cursor_floor);
-        let queued: Vec<_> = append
-            .into_iter()
-            .flat_map(|append| append.entries)
-            .chain(std::mem::take(&mut channel.append_queue))
-            .collect();
-        if let Some(cursor_floor) = cursor_floor {
-            self.release_cursor_floor(index, cursor_floor);
-        }
-        for mut decided in queued {
-            if decided.verdict == Verdict::Store {
-                decided.verdict = Verdict::Refuse(Reason::SYSTEM_ERROR);
+        self.cancel_append(index);
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        for mut decided in std::mem::take(&mut channel.append_queue) {
+            match decided.verdict {
+                Verdict::Store => decided.verdict = Verdict::SYSTEM_ERROR,
+                Verdict::DistributeOnly | Verdict::Duplicate(..) => {
+                    self.apply_verdict(index, decided, now, output);
+                    continue;
+                }
+                Verdict::Refuse(_) | Verdict::ProposeRefusal(_) => {}
             }
-            self.apply_verdict(index, decided, now, output);
+            self.enqueue_decided(index, decided, now, output);
         }
     }
 

@@ -1,18 +1,20 @@
 //! Decides whether a message may be sent (its *verdict*). The data for this decision, such as bans and membership, is
 //! cached. Missing data is queried from the cluster.
 
+use wk_link::Refusal;
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::Damaged;
 use wk_types::channel::{SYSTEM_UID, addressee, person_peer, strip_cmd_suffix};
 use wk_types::permission::{self, ChannelFlags, MissingData, PermissionData, PermissionQuery};
-use wk_types::{Bucket, ChannelType, Reason};
+use wk_types::{Bucket, ChannelKey, ChannelType, Reason};
 
 use prost::Message as _;
 
 use super::conversation_setup;
 use super::handler::{ChannelWorker, Output};
-use super::state::{Channel, IncomingMessage, SenderPermissions, Verdict};
+use super::outcome::SendState;
+use super::state::{Channel, EarlyRefusal, IncomingMessage, SenderPermissions, Verdict};
 use crate::limits::{LOOKUP_QUERIES_MAX, SENDERS_PER_CHANNEL_MAX};
 use crate::lookups::DedupState;
 use crate::types::Now;
@@ -43,6 +45,8 @@ pub(super) enum Kind {
     Permission(MissingData, Box<str>),
     /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
     Dedup(i64, bool),
+    /// Whether a message that is about to be refused is stored. Has the id of the lookup.
+    Refusal(u64),
     /// Conversation of a user whose uid is part of the channel id.
     Conversation(Box<str>),
 }
@@ -59,26 +63,25 @@ impl ChannelWorker {
         self.channels.get_mut(index)?.permissions.expire_ban(now.unix_ms);
         let channel = self.channels.get(index)?;
         let front = channel.incoming.front()?;
-        if let Some(code) = front.lookup_error {
-            return Some(Verdict::StoreFailed(code));
+        if let Some(early) = front.early_refusal {
+            return Some(Verdict::Refuse(early.to_refusal()));
         }
         match front.dedup {
-            DedupState::Pending if front.is_dedup_expired(now) => return Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
             DedupState::Pending => return None,
             DedupState::Stored(id, seq) => return Some(Verdict::Duplicate(id, seq)),
             DedupState::NotNeeded | DedupState::NotStored => {}
         }
         match self.check_permission(channel, front) {
-            Some(Ok(Reason::SUCCESS)) if front.is_expired(now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Ok(Reason::SUCCESS)) if front.is_expired(now) => Some(Verdict::SYSTEM_ERROR),
             Some(Ok(Reason::SUCCESS)) if self.hooks.is_enabled() => self.hooks_verdict(index),
             Some(Ok(Reason::SUCCESS)) => Some(front.verdict_if_allowed()),
-            Some(Ok(reason)) => Some(Verdict::Refuse(reason)),
+            Some(Ok(reason)) => Some(Verdict::Refuse(Refusal::new(reason))),
             // Unreadable message: refuse it, and count a bug of the sending daemon.
             None => {
                 self.counts.malformed += 1;
-                Some(Verdict::Refuse(Reason::SYSTEM_ERROR))
+                Some(Verdict::SYSTEM_ERROR)
             }
-            Some(Err(_)) if front.is_expired(now) => Some(Verdict::Refuse(Reason::SYSTEM_ERROR)),
+            Some(Err(_)) if front.is_expired(now) => Some(Verdict::SYSTEM_ERROR),
             Some(Err(_)) => {
                 self.prefetch_permissions(index);
                 None
@@ -214,15 +217,8 @@ impl ChannelWorker {
     pub(super) fn query_duplicate(&mut self, index: usize, incoming: &IncomingMessage, message: &Message<'_>) {
         let Some(channel) = self.channels.get_mut(index) else { return };
         let by_payload = incoming.hook_state.is_some() && !message.client_msg_no.is_empty();
-        let key = pb::StoredKey {
-            channel: Some(channel_ref(&channel.key.id, channel.key.kind)),
-            message_id: incoming.message_id,
-            from_uid: message.from_uid.to_owned(),
-            client_msg_no: message.client_msg_no.to_owned(),
-            payload: by_payload.then(|| message.payload.to_vec()),
-        };
         channel.pending_queries += 1;
-        let query = pb::Query { kind: Some(pb::query::Kind::Stored(key)) };
+        let query = stored_query(&channel.key, incoming, message, by_payload);
         self.lookups.enqueue(QueryContext::new(index, Kind::Dedup(incoming.message_id, by_payload)), query);
     }
 
@@ -256,6 +252,8 @@ impl ChannelWorker {
         for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
+            } else if let Kind::Refusal(lookup_id) = context.kind {
+                self.refusals.on_lookup_result(lookup_id, response);
             } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
                 apply_response(channel, &context, &response);
             }
@@ -264,6 +262,8 @@ impl ChannelWorker {
 
     /// Retries failed queries.
     pub(super) fn retry_lookups(&mut self) {
+        self.lookups
+            .retain_failed(|context| !matches!(context.kind, Kind::Refusal(id) if !self.refusals.is_waiting_for(id)));
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
             if let (Kind::Permission(missing_item, uid), Some(channel)) =
@@ -297,9 +297,12 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Qu
             {
                 // Without a response, assume that it is not stored: the append finds a stored message by itself.
                 incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
-                incoming.may_be_stored &= response.is_none();
+                if answer.overtaken {
+                    incoming.early_refusal.get_or_insert(EarlyRefusal::Overtaken);
+                }
             }
         }
+        Kind::Refusal(_) => {}
         Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
         Kind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
@@ -364,9 +367,27 @@ fn refuse_waiting(channel: &mut Channel, uid: &str, code: pb::Code) {
     channel.permissions.senders.remove(uid);
     for incoming in &mut channel.incoming {
         if incoming.decode_message().is_some_and(|message| message.from_uid == uid) {
-            incoming.lookup_error = Some(code);
+            incoming.early_refusal.get_or_insert(EarlyRefusal::LookupFailed(code));
         }
     }
+}
+
+/// Query whether a message is stored. With `by_payload`, it also finds earlier attempts.
+pub(super) fn stored_query(
+    channel: &ChannelKey,
+    incoming: &IncomingMessage,
+    message: &Message<'_>,
+    by_payload: bool,
+) -> pb::Query {
+    let key = pb::StoredKey {
+        channel: Some(channel_ref(&channel.id, channel.kind)),
+        message_id: incoming.message_id,
+        from_uid: message.from_uid.to_owned(),
+        client_msg_no: message.client_msg_no.to_owned(),
+        payload: by_payload.then(|| message.payload.to_vec()),
+        check_order: incoming.wants_ack() && incoming.outcome.state() == SendState::Contested,
+    };
+    pb::Query { kind: Some(pb::query::Kind::Stored(key)) }
 }
 
 fn channel_ref(id: &str, channel_type: ChannelType) -> pb::ChannelRef {

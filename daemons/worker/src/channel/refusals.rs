@@ -1,66 +1,247 @@
-//! Applies the refusal of a SEND to its other copies.
+//! Carries out refusals, so that a refused message is not stored (`docs/internals/delivery.md` §9).
 //!
-//! After a failover, the original and its replay can both arrive, through different user workers. The client gets the
-//! first response. If that is a refusal, the other copy must not be stored, even if the cause has passed by then.
+//! | [`SendState`] | Before the refusal | If the log cannot be asked |
+//! |---|---|---|
+//! | `SoleCopy` | a lookup for an earlier attempt, except after a system error | refused |
+//! | `PossibleRetry` | a lookup, and then the refusal is proposed to the log | refused |
+//! | `Contested`, `Released` | the refusal is proposed to the log | no response; proposed again later |
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
-use hashbrown::HashMap;
 use wk_base::clock::millis;
-use wk_types::MessageId;
-use wk_types::limits::SEND_DEADLINE;
+use wk_link::Refusal;
+use wk_link::item::Sendack;
+use wk_proto::cluster::v1::{self as pb, Code};
+use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
+use wk_types::{MessageId, MessageSeq, Reason};
 
-use super::state::{Channel, IncomingMessage, Verdict};
-use crate::limits::RECENT_REFUSALS_MAX;
+use super::handler::{ChannelWorker, Counts, Output};
+use super::outcome::SendState;
+use super::permissions::{Kind, QueryContext, stored_query};
+use super::state::{Channel, DecidedMessage, IncomingMessage, PendingRefusal, Verdict};
+use crate::limits::{LOG_GRACE_MS, RETRY_DEADLINE_MS, UNRECORDED_REFUSALS_MAX};
+use crate::lookups::DedupState;
 use crate::types::Now;
 
-/// Refusals of the last [`SEND_DEADLINE`]. A copy that arrives later has expired.
+mod compat;
+
+/// Refusals that wait for a lookup. They do not hold up their channels.
 #[derive(Debug, Default)]
-pub(super) struct RecentRefusals {
-    verdicts: HashMap<MessageId, Verdict>,
-    /// Time at which each refusal is removed, in ascending order. Unit: monotonic ms.
-    expiries: VecDeque<(u64, MessageId)>,
+pub(super) struct Refusals {
+    lookups: BTreeMap<u64, RefusalLookup>,
+    last_lookup_id: u64,
+    /// Results for the next flush.
+    results: Vec<(u64, pb::QueryResult)>,
+    recent: Option<compat::RecentRefusals>,
 }
 
-impl RecentRefusals {
-    /// Returns the refusal of another copy of the message, if there is one, and otherwise `verdict`.
-    pub(super) fn resolve(&self, message: &IncomingMessage, verdict: Verdict) -> Verdict {
-        match verdict {
-            Verdict::Store | Verdict::DistributeOnly if message.replay => {
-                self.verdicts.get(&message.message_id).copied().unwrap_or(verdict)
+#[derive(Debug)]
+struct RefusalLookup {
+    channel_index: usize,
+    message: IncomingMessage,
+    pending: PendingRefusal,
+    next: AfterLookup,
+}
+
+/// Next step if the message is not stored.
+#[derive(Debug, Clone, Copy)]
+enum AfterLookup {
+    Refuse,
+    Propose,
+}
+
+impl Refusals {
+    pub(super) fn len(&self) -> usize {
+        self.lookups.len()
+    }
+
+    pub(super) fn is_waiting_for(&self, lookup_id: u64) -> bool {
+        self.lookups.contains_key(&lookup_id)
+    }
+
+    pub(super) fn on_lookup_result(&mut self, lookup_id: u64, result: pb::QueryResult) {
+        self.results.push((lookup_id, result));
+    }
+}
+
+impl IncomingMessage {
+    pub(super) fn acknowledge(&mut self, stored_id: MessageId, message_seq: MessageSeq, output: &mut impl Output) {
+        if self.outcome.finish() != SendState::Finished {
+            let ack = Sendack { message_id: self.message_id, stored_id, message_seq, reason: Reason::SUCCESS };
+            output.send_sendack(self.conn, &ack, self.settle_token);
+        }
+    }
+
+    /// Sends a refusal that is final.
+    pub(super) fn send_refusal(&mut self, refusal: Refusal, counts: &mut Counts, output: &mut impl Output) {
+        match self.outcome.finish() {
+            SendState::Finished => return,
+            SendState::Released => {
+                output.send_sendack(self.conn, &refusal.to_sendack(self.message_id), self.settle_token)
             }
-            _ => verdict,
+            _ => output.refuse(self.conn, self.message_id, refusal, self.settle_token),
+        }
+        counts.refused += u64::from(!self.is_refused_by_user_worker());
+    }
+
+    /// Finishes a message about which the log cannot be asked. A client that gets no response is disconnected by its
+    /// gateway in the end, and repeats the SEND.
+    pub(super) fn refuse_without_log(&mut self, refusal: Refusal, counts: &mut Counts, output: &mut impl Output) {
+        if self.outcome.state() < SendState::Contested {
+            self.send_refusal(refusal, counts, output);
+        } else if !self.wants_ack() {
+            self.send_refusal(Refusal::for_error(Code::UnknownOutcome), counts, output);
+        } else if self.outcome.finish() == SendState::Contested {
+            output.settle(self.settle_token);
+        }
+    }
+}
+
+impl Channel {
+    /// Call this before a message is queued to be stored. Otherwise a late copy of an earlier one could follow it.
+    pub(super) fn propose_unrecorded_refusals(&mut self, now: Now) {
+        let deadline_ms = now.mono_ms + millis(SEND_DEADLINE);
+        for (incoming, refusal) in std::mem::take(&mut self.unrecorded_refusals) {
+            let verdict = Verdict::ProposeRefusal(PendingRefusal { refusal, deadline_ms });
+            self.append_queue.push_back(DecidedMessage { incoming, verdict });
+        }
+    }
+}
+
+impl ChannelWorker {
+    /// Adds a message to the queue for appends, or begins its refusal.
+    pub(super) fn enqueue_decided(
+        &mut self,
+        index: usize,
+        decided: DecidedMessage,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        let DecidedMessage { incoming, verdict } = decided;
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        match self.refusals.recent.as_ref().map_or(verdict, |recent| recent.resolve(&incoming, verdict)) {
+            Verdict::Refuse(refusal) => self.begin_refusal(index, incoming, refusal, now, output),
+            Verdict::ProposeRefusal(pending) if pending.is_overdue(now) || self.buckets.is_stopped(channel.bucket) => {
+                self.on_log_unavailable(index, incoming, pending.refusal, output);
+            }
+            verdict => channel.append_queue.push_back(DecidedMessage { incoming, verdict }),
         }
     }
 
-    /// Records a verdict if it is a refusal for a client, and applies it to the copies that wait for an append.
-    pub(super) fn record(&mut self, channel: &mut Channel, message: &IncomingMessage, verdict: Verdict, now: Now) {
-        let id = message.message_id;
-        let is_refusal = matches!(verdict, Verdict::Refuse(_) | Verdict::StoreFailed(_));
-        if !is_refusal || !message.wants_ack() || message.may_be_stored || self.verdicts.contains_key(&id) {
-            return;
+    fn begin_refusal(
+        &mut self,
+        index: usize,
+        mut message: IncomingMessage,
+        refusal: Refusal,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        if let DedupState::Stored(id, seq) = message.dedup {
+            self.counts.duplicates += 1;
+            return message.acknowledge(id, seq, output);
         }
-        if self.expiries.len() == RECENT_REFUSALS_MAX {
-            self.remove_oldest();
+        let Some(channel) = self.channels.get_mut(index) else { return };
+        let refusal = message.early_refusal.map_or(refusal, |early| early.to_refusal());
+        if let Some(recent) = &mut self.refusals.recent {
+            recent.record(&message, refusal);
         }
-        self.verdicts.insert(id, verdict);
-        self.expiries.push_back((now.mono_ms.saturating_add(millis(SEND_DEADLINE)), id));
-        if id <= channel.last_replayed_id {
-            for copy in channel.append_queue.iter_mut().filter(|queued| queued.incoming.message_id == id) {
-                copy.verdict = self.resolve(&copy.incoming, copy.verdict);
+        if message.no_persist() || self.buckets.is_stopped(channel.bucket) {
+            return self.on_log_unavailable(index, message, refusal, output);
+        }
+        // A lookup could miss an append that has not ended, be it this worker's or its predecessor's.
+        let follows_own_attempt =
+            message.outcome.state() < SendState::Contested && channel.is_storing(message.identity);
+        let can_look_up = !follows_own_attempt && self.buckets.is_open(channel.bucket);
+        if follows_own_attempt {
+            message.outcome.on_earlier_attempt();
+        }
+        let accepted_ms = message.accepted_ms;
+        let pending_for = |duration_ms: u64| {
+            let deadline_ms = accepted_ms.saturating_add(duration_ms).max(now.mono_ms + LOG_GRACE_MS);
+            PendingRefusal { refusal, deadline_ms }
+        };
+        let mut propose = |incoming, duration_ms| {
+            let verdict = Verdict::ProposeRefusal(pending_for(duration_ms));
+            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
+        };
+        let pending = pending_for(millis(SEND_DEADLINE));
+        match message.outcome.state() {
+            SendState::SoleCopy if refusal.reason == Reason::SYSTEM_ERROR || !message.has_msg_no() => {
+                message.send_refusal(refusal, &mut self.counts, output);
+            }
+            SendState::SoleCopy => self.look_up_refused(index, message, pending, AfterLookup::Refuse),
+            SendState::PossibleRetry if can_look_up => {
+                self.look_up_refused(index, message, pending, AfterLookup::Propose)
+            }
+            SendState::PossibleRetry => propose(message, RETRY_DEADLINE_MS),
+            SendState::Contested | SendState::Released => propose(message, millis(SEND_OUTCOME_DEADLINE)),
+            SendState::Finished => {}
+        }
+    }
+
+    fn on_log_unavailable(
+        &mut self,
+        index: usize,
+        mut message: IncomingMessage,
+        refusal: Refusal,
+        output: &mut impl Output,
+    ) {
+        let needs_log = message.wants_ack() && message.outcome.state() >= SendState::Contested;
+        match self.channels.get_mut(index) {
+            Some(channel) if needs_log && channel.unrecorded_refusals.len() < UNRECORDED_REFUSALS_MAX => {
+                message.release(output);
+                channel.unrecorded_refusals.push((message, refusal));
+            }
+            _ => message.refuse_without_log(refusal, &mut self.counts, output),
+        }
+    }
+
+    fn look_up_refused(
+        &mut self,
+        channel_index: usize,
+        message: IncomingMessage,
+        pending: PendingRefusal,
+        next: AfterLookup,
+    ) {
+        let Some(channel) = self.channels.get_mut(channel_index) else { return };
+        channel.pending_queries += 1;
+        self.refusals.last_lookup_id += 1;
+        let lookup_id = self.refusals.last_lookup_id;
+        if let Some(decoded) = message.decode_message() {
+            let context = QueryContext::new(channel_index, Kind::Refusal(lookup_id));
+            self.lookups.enqueue(context, stored_query(&channel.key, &message, &decoded, true));
+        }
+        self.refusals.lookups.insert(lookup_id, RefusalLookup { channel_index, message, pending, next });
+    }
+
+    /// Continues with the refusals whose lookups have ended.
+    pub(super) fn resume_refusals(&mut self, now: Now, output: &mut impl Output) {
+        for (lookup_id, result) in std::mem::take(&mut self.refusals.results) {
+            let Some(lookup) = self.refusals.lookups.remove(&lookup_id) else { continue };
+            let RefusalLookup { channel_index, mut message, pending, next } = lookup;
+            let Some(channel) = self.channels.mark_dirty(channel_index) else { continue };
+            channel.pending_queries -= 1;
+            match next {
+                _ if result.error.is_some() => message.refuse_without_log(pending.refusal, &mut self.counts, output),
+                _ if result.number != 0 => {
+                    self.counts.duplicates += 1;
+                    message.acknowledge(result.message_id, result.number, output);
+                }
+                AfterLookup::Refuse => message.send_refusal(pending.refusal, &mut self.counts, output),
+                AfterLookup::Propose => {
+                    let decided = DecidedMessage { incoming: message, verdict: Verdict::ProposeRefusal(pending) };
+                    self.enqueue_decided(channel_index, decided, now, output);
+                }
             }
         }
     }
 
-    pub(super) fn expire(&mut self, now: Now) {
-        while self.expiries.front().is_some_and(|(expiry_ms, _)| *expiry_ms <= now.mono_ms) {
-            self.remove_oldest();
-        }
-    }
-
-    fn remove_oldest(&mut self) {
-        if let Some((_, id)) = self.expiries.pop_front() {
-            self.verdicts.remove(&id);
-        }
+    /// Lets the lookups of overdue refusals fail.
+    pub(super) fn expire_refusal_lookups(&mut self, now: Now) {
+        let Refusals { lookups, results, .. } = &mut self.refusals;
+        let timeout = || pb::QueryResult { error: Some(pb::Error::default()), ..pb::QueryResult::default() };
+        results.extend(
+            lookups.iter().filter(|(_, lookup)| lookup.pending.is_overdue(now)).map(|(id, _)| (*id, timeout())),
+        );
     }
 }

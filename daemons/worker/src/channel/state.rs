@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use wk_link::Kind;
 use wk_link::item::{Audience, ChannelSend};
 use wk_link::record::Message;
+use wk_link::{Attempt, Kind, Refusal};
 use wk_proto::cluster::v1::Code;
+use wk_types::hash::{hash_payload, mix};
 use wk_types::permission::{ChannelFlags, MissingData};
 use wk_types::{Bucket, ChannelKey, ConnId, MessageId, MessageSeq, Reason};
 use wk_wire::Flags;
@@ -17,6 +18,7 @@ use super::conversation_setup::ConversationState;
 use super::datasource::DatasourceState;
 use super::delivery_window::DeliveryWindow;
 use super::hooks::HookState;
+use super::outcome::{Outcome, SendState};
 use super::receiver_tag::ReceiverTag;
 use super::throttle::{Throttle, ThrottleDecision};
 use crate::lookups::DedupState;
@@ -36,18 +38,12 @@ pub struct IncomingMessage {
     pub accepted_ms: u64,
     /// Sent through the HTTP API, so no client waits for a SENDACK.
     pub from_api: bool,
-    /// Another copy of the message may exist: the item is a replay, or its replay may have overtaken it.
-    pub replay: bool,
+    pub(super) outcome: Outcome,
+    /// Hash that all attempts of the message share: of sender and `client_msg_no`, or else of the id.
+    pub identity: u64,
     /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
     pub dedup: DedupState,
-    /// The data for the permission check cannot be read, so the message is refused.
-    pub lookup_error: Option<Code>,
-    /// An earlier process or attempt may have stored the message, so its client must not get reason 15.
-    pub may_be_stored: bool,
-    /// The item was settled without a response, because its deadline passed while an append was in flight.
-    pub released: bool,
-    /// The api was told already that the outcome is unknown.
-    pub responded: bool,
+    pub early_refusal: Option<EarlyRefusal>,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
     pub sender_channel_id: Box<str>,
     /// Receivers that replace the members of the channel. Only for messages that are not stored.
@@ -62,19 +58,21 @@ pub struct IncomingMessage {
 
 impl IncomingMessage {
     /// Message of an item. `message` has its encoded bytes.
-    pub fn new(settle_token: SettleToken, send: &ChannelSend<'_>, message: Bytes, replay: bool) -> Self {
+    pub fn new(settle_token: SettleToken, send: &ChannelSend<'_>, message: Bytes, attempt: Attempt) -> Self {
         let is_persistent = !Flags::from_byte(send.message.flags).no_persist();
+        let attempt = if is_persistent { attempt } else { Attempt::First };
         Self {
             settle_token,
             conn: send.conn,
             accepted_ms: send.accepted_ms,
             from_api: send.system_device,
-            replay,
-            dedup: if replay && is_persistent { DedupState::Pending } else { DedupState::NotNeeded },
-            lookup_error: None,
-            may_be_stored: replay && is_persistent,
-            released: false,
-            responded: false,
+            outcome: Outcome::new(attempt),
+            identity: match send.message.client_msg_no {
+                "" => send.message.message_id.cast_unsigned(),
+                msg_no => hash_payload(msg_no.as_bytes()) ^ mix(hash_payload(send.message.from_uid.as_bytes())),
+            },
+            dedup: if attempt.is_replay() { DedupState::Pending } else { DedupState::NotNeeded },
+            early_refusal: None,
             sender_channel_id: send.sender_channel_id.into(),
             receivers: (!is_persistent && !send.receivers.is_empty())
                 .then(|| send.receivers.iter().map(Into::into).collect()),
@@ -95,6 +93,22 @@ impl IncomingMessage {
         Flags::from_byte(self.flags).no_persist()
     }
 
+    pub fn has_msg_no(&self) -> bool {
+        self.decode_message().is_some_and(|message| !message.client_msg_no.is_empty())
+    }
+
+    /// Such a message counts in the metrics of that worker.
+    pub fn is_refused_by_user_worker(&self) -> bool {
+        matches!(self.early_refusal, Some(EarlyRefusal::UserWorker(_)))
+    }
+
+    /// Verdict if the cluster fails with this error.
+    pub fn verdict_for_error(&self, code: Code) -> Verdict {
+        // The api takes every reason except `SYSTEM_ERROR` as a refusal by the rules, not as an error.
+        let is_rule = code == Code::Importing && !self.conn.is_none();
+        Verdict::Refuse(if is_rule { Refusal::new(Reason::NOT_ALLOW_SEND) } else { Refusal::for_error(code) })
+    }
+
     /// Verdict if the sender is allowed to write.
     pub fn verdict_if_allowed(&self) -> Verdict {
         if self.no_persist() { Verdict::DistributeOnly } else { Verdict::Store }
@@ -106,6 +120,40 @@ impl IncomingMessage {
     }
 }
 
+/// Cause of a refusal that needs neither the permission check nor a hook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EarlyRefusal {
+    UserWorker(Reason),
+    /// The data for the permission check cannot be read.
+    LookupFailed(Code),
+    /// A later SEND of the connection is ahead of this replay, whose first refusal was lost.
+    Overtaken,
+}
+
+impl EarlyRefusal {
+    pub fn to_refusal(self) -> Refusal {
+        match self {
+            Self::UserWorker(reason) => Refusal::new(reason),
+            Self::LookupFailed(code) => Refusal::for_error(code),
+            Self::Overtaken => Refusal::SYSTEM_ERROR,
+        }
+    }
+}
+
+/// Refusal that waits for the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PendingRefusal {
+    pub refusal: Refusal,
+    /// From this time on, the log counts as unavailable. Unit: monotonic ms.
+    pub deadline_ms: u64,
+}
+
+impl PendingRefusal {
+    pub fn is_overdue(&self, now: Now) -> bool {
+        self.deadline_ms <= now.mono_ms
+    }
+}
+
 /// Decision about a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -113,12 +161,25 @@ pub enum Verdict {
     Store,
     /// Distribute it without storing it.
     DistributeOnly,
-    /// Refuse it for this reason.
-    Refuse(Reason),
-    /// The cluster did not store it, or did not return the rows for its checks, with this error.
-    StoreFailed(Code),
+    /// Refuse it, unless it turns out to be stored. A queued message never has this verdict.
+    Refuse(Refusal),
+    /// Append the refusal to the log, which responds with the first outcome that it has.
+    ProposeRefusal(PendingRefusal),
     /// It is already stored, under this id and sequence.
     Duplicate(MessageId, MessageSeq),
+}
+
+impl Verdict {
+    pub const SYSTEM_ERROR: Self = Self::Refuse(Refusal::SYSTEM_ERROR);
+
+    pub fn is_allowed(self) -> bool {
+        matches!(self, Self::Store | Self::DistributeOnly)
+    }
+
+    /// True if the message is part of a batch for the log.
+    pub fn is_appended(self) -> bool {
+        matches!(self, Self::Store | Self::ProposeRefusal(_))
+    }
 }
 
 /// Message with its verdict.
@@ -131,8 +192,7 @@ pub struct DecidedMessage {
 /// Append of a channel that is in flight or waits for a retry.
 #[derive(Debug)]
 pub struct PendingAppend {
-    /// Entries taken from the queue, in order. The batch contains those to store; the others are answered together with
-    /// them.
+    /// Entries taken from the queue, in order. Those that need no append are answered together with the others.
     pub entries: Vec<DecidedMessage>,
     /// Encoded batch of this channel in the request. Retries send it unchanged.
     pub encoded_batch: Bytes,
@@ -285,6 +345,8 @@ pub struct Channel {
     pub incoming: VecDeque<IncomingMessage>,
     /// Messages with a verdict that wait to be appended or answered, in order.
     pub append_queue: VecDeque<DecidedMessage>,
+    /// Released messages whose refusals the log could not record. The next message to store retries them.
+    pub unrecorded_refusals: Vec<(IncomingMessage, Refusal)>,
     /// Append that is in flight or waits for a retry. A channel has at most one.
     pub append: Option<PendingAppend>,
     /// Messages that wait for their distribution, in order.
@@ -318,8 +380,6 @@ pub struct Channel {
     pub in_busy_list: bool,
     /// The channel is in the queue for appends.
     pub in_append_queue: bool,
-    /// Highest id of a replayed message; 0: none.
-    pub last_replayed_id: MessageId,
     /// Distribution of this channel is paused.
     pub blocked: bool,
 }
@@ -333,6 +393,7 @@ impl Channel {
             bucket,
             incoming: VecDeque::new(),
             append_queue: VecDeque::new(),
+            unrecorded_refusals: Vec::new(),
             append: None,
             outgoing: VecDeque::new(),
             outgoing_bytes: 0,
@@ -351,7 +412,6 @@ impl Channel {
             dirty: false,
             in_busy_list: false,
             in_append_queue: false,
-            last_replayed_id: 0,
             blocked: false,
         }
     }
@@ -383,11 +443,26 @@ impl Channel {
         self.member_updates = VecDeque::new();
     }
 
+    /// Messages that are being appended, or wait for their append.
+    pub(super) fn storing(&self) -> impl Iterator<Item = &IncomingMessage> {
+        let decided = self.append.iter().flat_map(|append| &append.entries).chain(&self.append_queue);
+        decided.filter(|entry| entry.verdict == Verdict::Store).map(|entry| &entry.incoming)
+    }
+
+    pub(super) fn is_storing(&self, identity: u64) -> bool {
+        self.storing().any(|message| message.identity == identity)
+    }
+
+    /// Whether a later SEND of the same connection has arrived before this one.
+    pub(super) fn has_later_send(&self, send: &IncomingMessage) -> bool {
+        self.storing().chain(&self.incoming).any(|other| other.conn == send.conn && other.message_id > send.message_id)
+    }
+
     /// Decides whether the first incoming message may get a verdict.
     pub(super) fn throttle_decision(&self, now: Now) -> ThrottleDecision {
         match self.incoming.front() {
-            // Another copy of a replay may be stored, so it must not be refused here.
-            Some(front) if !front.replay => {
+            // A replay has passed the throttle before.
+            Some(front) if front.outcome.state() != SendState::Contested => {
                 self.throttle.decide(now.mono_ms.saturating_sub(front.accepted_ms), self.incoming.len())
             }
             _ => ThrottleDecision::Pass,

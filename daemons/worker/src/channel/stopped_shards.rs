@@ -3,11 +3,14 @@
 //!
 //! Workers and readers of the journal open shard by shard, and the planner does not move a stopped shard.
 
+use std::collections::VecDeque;
+use std::mem::take;
+
+use wk_link::Refusal;
 use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;
-use wk_types::{Bucket, Reason};
+use wk_types::Bucket;
 
-use super::append::respond_with_code;
 use super::conversation_setup::{ConversationState, user_ids};
 use super::handler::{ChannelWorker, Output};
 use super::state::{Channel, DecidedMessage, Verdict};
@@ -32,20 +35,15 @@ impl ChannelWorker {
             self.abandon_append(index, output);
         }
         let Some(channel) = self.channels.get_mut(index) else { return true };
-        // A replayed message may have been stored by the previous owner.
-        channel.append_queue.extend(channel.incoming.drain(..).map(|incoming| {
-            let code = if incoming.replay { Code::UnknownOutcome } else { Code::NoLeader };
-            DecidedMessage { incoming, verdict: Verdict::StoreFailed(code) }
-        }));
-        if is_stopped {
-            for mut decided in std::mem::take(&mut channel.append_queue) {
-                if matches!(decided.verdict, Verdict::Store | Verdict::DistributeOnly) {
-                    decided.verdict = Verdict::StoreFailed(Code::NoLeader);
-                }
-                // An earlier copy of a replay may be in the append.
-                decided.incoming.may_be_stored |= decided.incoming.replay && !decided.incoming.no_persist();
-                self.apply_verdict(index, decided, now, output);
+        let refusal = Verdict::Refuse(Refusal::for_error(Code::NoLeader));
+        let undecided =
+            take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, verdict: refusal });
+        let queued = if is_stopped { take(&mut channel.append_queue) } else { VecDeque::new() };
+        for mut decided in queued.into_iter().chain(undecided) {
+            if decided.verdict.is_allowed() {
+                decided.verdict = refusal;
             }
+            self.enqueue_decided(index, decided, now, output);
         }
         self.advance_queue(index, now, output);
         true
@@ -58,18 +56,16 @@ impl ChannelWorker {
         if !append.in_flight && !append.outcome_unknown {
             return self.cancel_append(index);
         }
-        for DecidedMessage { incoming, .. } in &mut append.entries {
-            if incoming.wants_ack() {
-                incoming.release(output);
-            } else {
-                respond_with_code(
-                    incoming,
-                    Reason::SYSTEM_ERROR,
-                    Code::UnknownOutcome,
-                    (incoming.message_id, 0),
-                    output,
-                );
-                incoming.responded = true;
+        for DecidedMessage { incoming, verdict } in &mut append.entries {
+            match *verdict {
+                Verdict::ProposeRefusal(pending) => {
+                    incoming.refuse_without_log(pending.refusal, &mut self.counts, output)
+                }
+                _ if !incoming.wants_ack() => {
+                    incoming.send_refusal(Refusal::for_error(Code::UnknownOutcome), &mut self.counts, output);
+                }
+                _ if append.outcome_unknown => _ = incoming.release(output),
+                _ => {}
             }
         }
     }

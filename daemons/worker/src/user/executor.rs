@@ -7,14 +7,15 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use wk_link::routes::BucketSet;
-use wk_link::sender::PoisonedItem;
-use wk_link::{Delivery, Kind};
+use wk_link::sender::{LostItem, PoisonedItem};
+use wk_link::{Delivery, Kind, RefusedItem};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{LoginsReply, LoginsRequest, OnlineConn};
 use wk_rpc::{ClusterDataClient, Table};
-use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName};
+use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName, Reason};
 
 use super::counters::update_metrics;
+use super::forward::{forwarded_reason, return_refusal};
 use super::handler::UserWorker;
 use super::kick;
 use super::online_file::FileWrite;
@@ -24,12 +25,11 @@ use super::output::Links;
 use crate::changes::tracker::ChangeTracker;
 use crate::clock::now;
 use crate::event_loop::{PendingCalls, PoolHandler};
-use crate::limits::LOOKUP_QUERIES_MAX;
 use crate::metrics::UserMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
 use crate::state::PoolState;
-use crate::types::{Now, SenderInfo, SettleToken};
+use crate::types::{Now, SenderInfo};
 
 /// Control calls.
 #[derive(Debug)]
@@ -115,11 +115,26 @@ impl PoolHandler for UserPool {
         self.links.on_settled(tokens);
     }
 
+    fn on_refused(&mut self, item: &RefusedItem) {
+        return_refusal(&item.body, item.token, item.refusal, &mut self.links);
+    }
+
+    /// UNTIL 0.7: a channel worker of 0.5 does not accept [`Kind::RefusedSend`]. An expired SEND then gets no response,
+    /// because it may be a replay.
+    fn on_lost(&mut self, lost_items: Vec<LostItem>) {
+        for item in lost_items {
+            if forwarded_reason(item.kind, &item.body).is_some_and(|reason| reason != Reason::SYSTEM_ERROR) {
+                self.worker.refuse_forwarded(item.kind, &item.body, item.token, &mut self.links);
+            }
+            self.on_settled(&[item.token]);
+        }
+    }
+
     fn on_poisoned(&mut self, item: &PoisonedItem) {
         if item.kind == Kind::Online {
             return self.links.on_settled(&[item.token]);
         }
-        self.worker.refuse_forwarded(&item.body, SettleToken::from_raw(item.token), &mut self.links);
+        self.worker.refuse_forwarded(item.kind, &item.body, item.token, &mut self.links);
     }
 
     /// Ignores callers that have given up.
@@ -168,8 +183,8 @@ impl PoolHandler for UserPool {
 
     fn on_tick(&mut self, now: Now) {
         self.worker.tick(now, &mut self.links);
-        for (body, token) in self.links.channel_workers.take_expired_sends(now.mono_ms) {
-            self.worker.refuse_forwarded(&body, SettleToken::from_raw(token), &mut self.links);
+        for (item, token) in self.links.channel_workers.take_expired_sends(now.mono_ms) {
+            self.worker.refuse_forwarded(item.kind, &item.body, token, &mut self.links);
         }
         if let Some(reporter) = &mut self.links.reporter {
             reporter.tick(now);
@@ -193,7 +208,7 @@ impl PoolHandler for UserPool {
         for (request_id, queries) in self.links.lookups.drain(..) {
             self.metrics.lookups.inc();
             let cluster = self.cluster.clone();
-            calls.push(Box::pin(async move { Reply::Lookup(request_id, lookup(&cluster, &queries).await) }));
+            calls.push(Box::pin(async move { Reply::Lookup(request_id, lookup(&cluster, queries).await) }));
         }
     }
 
@@ -253,12 +268,8 @@ async fn run_write(file_write: FileWrite) -> io::Result<()> {
     tokio::task::spawn_blocking(|| file_write.run()).await.map_err(io::Error::other).flatten()
 }
 
-/// Responses to all queries; `None`: a request has failed, and all are retried.
-async fn lookup(cluster: &ClusterDataClient, queries: &[pb::Query]) -> Option<Vec<pb::QueryResult>> {
-    let mut responses = Vec::with_capacity(queries.len());
-    for chunk in queries.chunks(LOOKUP_QUERIES_MAX) {
-        let result = cluster.lookup_partial(chunk.to_vec()).await;
-        responses.extend(result.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok()?);
-    }
-    Some(responses)
+/// Responses to all queries; `None`: the request has failed, and is retried.
+async fn lookup(cluster: &ClusterDataClient, queries: Vec<pb::Query>) -> Option<Vec<pb::QueryResult>> {
+    let result = cluster.lookup_partial(queries).await;
+    result.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok()
 }

@@ -6,29 +6,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
-use wk_base::clock::millis;
 use wk_link::item::{self, Body as _};
-use wk_link::record::Message;
 use wk_link::routes::BucketSet;
-use wk_link::{Delivery, Kind};
+use wk_link::{Attempt, Delivery, Kind, Refusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::limits::SEND_DEADLINE;
-use wk_types::visitors::can_write;
-use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, Incarnation, MessageId, MessageSeq, Reason};
-use wk_wire::Flags;
+use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, Incarnation, MessageId, Reason};
 
-use super::cache::{Presence, Restrictions, RowCache, RowKind, Session, parse_session};
+use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
 use super::login::Rules;
 use super::logouts::LogoutLog;
 use super::lookup::QueryContext;
 use super::rate_limit::RateLimiter;
 use super::recovery::Recovery;
 use super::refused_logins::RefusedLogins;
-use super::send;
 use crate::gateways::{GatewayTracker, SessionFilter};
-use crate::limits::EXPIRED_SEND_MARGIN_MS;
 use crate::lookups::{DedupState, Lookups};
 use crate::types::{Now, SenderInfo, SettleToken};
 
@@ -58,8 +51,20 @@ pub trait Output {
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
-        is_replay: bool,
+        attempt: Attempt,
     );
+    /// Asks the owner of the channel to refuse a message, unless it is stored.
+    fn forward_refusal(
+        &mut self,
+        bucket: Bucket,
+        refused: &item::RefusedSend<'_>,
+        settle_token: SettleToken,
+        attempt: Attempt,
+    );
+    /// Settles a SEND with a refusal.
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken);
+    /// Records that this worker has refused a message.
+    fn trace_refused(&mut self, _message_id: MessageId, _reason: Reason) {}
     /// Sends queries to the cluster in one request. The responses come back with `request_id`.
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
 }
@@ -114,8 +119,7 @@ pub(super) struct WorkItem {
     pub(super) kind: Kind,
     pub(super) body: Bytes,
     pub(super) dedup: DedupState,
-    /// The item was sent before, so it may have been handled before a restart.
-    pub(super) replay: bool,
+    pub(super) attempt: Attempt,
 }
 
 /// Decoded item of one uid.
@@ -171,12 +175,12 @@ pub struct UserWorker {
     /// of its own gateway.
     pub(super) parked: VecDeque<WorkItem>,
     pub(super) lookups: Lookups<QueryContext>,
-    plaintext: Vec<u8>,
+    pub(super) plaintext: Vec<u8>,
     pub(super) rate_limiter: RateLimiter,
     pub(super) refused_logins: RefusedLogins,
     pub(super) logouts: LogoutLog,
     /// Plugin host whose plugins want to see messages, and the devices of their senders.
-    send_hook_host: Option<Incarnation>,
+    pub(super) send_hook_host: Option<Incarnation>,
     /// Buckets of shards without a quorum.
     pub(super) stopped: BucketSet,
     /// State of the clocks at the last lookup.
@@ -326,7 +330,7 @@ impl UserWorker {
                         kind: delivery.kind,
                         body: delivery.body,
                         dedup: DedupState::NotNeeded,
-                        replay: delivery.replay,
+                        attempt: delivery.attempt,
                     },
                     now,
                     output,
@@ -355,7 +359,7 @@ impl UserWorker {
         }
         // Query once: an item that was parked has its response already.
         if let DecodedItem::Send(send) = &decoded_item
-            && may_be_stored(&work_item, send)
+            && work_item.send_attempt(send).is_replay()
             && work_item.dedup == DedupState::NotNeeded
         {
             work_item.dedup = DedupState::Pending;
@@ -413,7 +417,7 @@ impl UserWorker {
             DecodedItem::Send(send) => self.handle_send(work_item, send, now, output),
             DecodedItem::Closed(c) => {
                 let removed = self.presence.remove(c.conn);
-                let was_maybe_reported = work_item.replay || self.recovery.is_inherited(c.uid, now);
+                let was_maybe_reported = work_item.attempt.is_replay() || self.recovery.is_inherited(c.uid, now);
                 let from_recovery = || {
                     self.recovery
                         .should_report_close(c.conn, was_maybe_reported)
@@ -437,131 +441,6 @@ impl UserWorker {
     pub fn invalidate_all(&mut self) {
         self.row_cache.clear();
     }
-
-    fn handle_send(
-        &mut self,
-        work_item: &WorkItem,
-        send: &item::Send<'_>,
-        now: Now,
-        output: &mut impl Output,
-    ) -> HandleOutcome {
-        let is_expired = now.mono_ms >= send.accepted_ms.saturating_add(millis(SEND_DEADLINE));
-        match work_item.dedup {
-            DedupState::Pending if !is_expired => return HandleOutcome::Wait,
-            DedupState::Stored(id, seq) => {
-                respond_sendack(send, Reason::SUCCESS, (id, seq), work_item.settle_token, output);
-                return HandleOutcome::Done;
-            }
-            DedupState::Pending | DedupState::NotNeeded | DedupState::NotStored => {}
-        }
-        let Some(session) = self.presence.get(send.conn) else {
-            if self.gateways.has_snapshot(work_item.sender.addr) {
-                return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
-            }
-            self.park(work_item, output);
-            return HandleOutcome::Done;
-        };
-        // The previous user worker may have passed this SEND on, so only the channel worker knows its outcome. That
-        // worker stores no expired message, so the restrictions of the user are not needed for one.
-        let may_be_stored = may_be_stored(work_item, send);
-        if is_expired && !may_be_stored {
-            return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
-        }
-        let restrictions = self.row_cache.restrictions(send.uid, now.unix_ms);
-        let Some(restrictions) = restrictions.or(is_expired.then(Restrictions::default)) else {
-            return HandleOutcome::NeedsRow(RowKind::Restrictions);
-        };
-        // Replayed messages were counted when they first came.
-        if self.rate_limiter.is_enabled()
-            && !work_item.replay
-            && !self.rate_limiter.try_acquire(send.uid, send.accepted_ms)
-        {
-            self.counts.rate_limited += 1;
-            return self.refuse_send(work_item, send, Reason::RATE_LIMIT, output);
-        }
-        if !session.has_valid_token
-            && self.rules.visitors.is_visitor(send.uid)
-            && !can_write(send.uid, send.channel_type, send.channel_id)
-        {
-            return self.refuse_send(work_item, send, Reason::NOT_ALLOW_SEND, output);
-        }
-        let checked = send::check_and_decrypt(send, session.keys.as_ref(), restrictions, &mut self.plaintext);
-        if let Err(reason) = checked {
-            return self.refuse_send(work_item, send, reason, output);
-        }
-        let (channel_id, sender_channel_id) = send::channel_ids(send);
-        let bucket = Bucket::for_key(wk_types::channel::strip_cmd_suffix(&channel_id));
-        self.counts.sends += 1;
-        self.counts.send_bytes += u64::try_from(self.plaintext.len()).unwrap_or(0);
-        let message = Message {
-            message_id: send.message_id,
-            flags: send.flags,
-            setting: send.setting,
-            expire: send.expire,
-            // JSON clients send no `client_seq`. Use 1 for them, because 0 marks messages of the HTTP API.
-            client_seq: send.client_seq.max(1),
-            from_uid: send.uid,
-            client_msg_no: send.client_msg_no,
-            topic: send.topic,
-            stream_no: send.stream_no,
-            payload: &self.plaintext,
-        };
-        let forward = item::ChannelSend {
-            conn: send.conn,
-            accepted_ms: send.accepted_ms.saturating_sub(if is_expired { EXPIRED_SEND_MARGIN_MS } else { 0 }),
-            system_device: false,
-            channel_type: send.channel_type,
-            channel_id: &channel_id,
-            sender_channel_id,
-            receivers: item::Receivers::NONE,
-            message,
-        };
-        let device = || item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id };
-        let device = self.send_hook_host.is_some().then(device);
-        output.forward_to_channel(bucket, &forward, device, work_item.settle_token, may_be_stored);
-        HandleOutcome::Done
-    }
-
-    pub(super) fn refuse_send(
-        &mut self,
-        work_item: &WorkItem,
-        send: &item::Send<'_>,
-        reason: Reason,
-        output: &mut impl Output,
-    ) -> HandleOutcome {
-        self.counts.refused_sends += 1;
-        if reason == Reason::SYSTEM_ERROR && may_be_stored(work_item, send) {
-            // Reason 15 would tell the client that the message is not stored.
-            output.settle(work_item.settle_token);
-        } else {
-            respond_sendack(send, reason, (send.message_id, 0), work_item.settle_token, output);
-        }
-        HandleOutcome::Done
-    }
-
-    /// Refuses a SEND that was taken back from the link: it has crashed two channel workers, or reached none in time.
-    pub fn refuse_forwarded(&mut self, body: &[u8], settle_token: Option<SettleToken>, output: &mut impl Output) {
-        let (Ok(send), Some(settle_token)) = (item::ChannelSend::decode(body), settle_token) else { return };
-        self.counts.refused_sends += 1;
-        let message_id = send.message.message_id;
-        let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SYSTEM_ERROR };
-        output.send_sendack(send.conn, &ack, settle_token);
-    }
-}
-
-fn may_be_stored(work_item: &WorkItem, send: &item::Send<'_>) -> bool {
-    work_item.replay && !Flags::from_byte(send.flags).no_persist()
-}
-
-fn respond_sendack(
-    send: &item::Send<'_>,
-    reason: Reason,
-    stored: (MessageId, MessageSeq),
-    settle_token: SettleToken,
-    output: &mut impl Output,
-) {
-    let ack = item::Sendack { message_id: send.message_id, stored_id: stored.0, message_seq: stored.1, reason };
-    output.send_sendack(send.conn, &ack, settle_token);
 }
 
 #[cfg(test)]

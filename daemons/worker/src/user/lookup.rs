@@ -12,6 +12,7 @@ use wk_types::{Bucket, Reason};
 use super::cache::{RowKind, row_query};
 use super::handler::{DecodedItem, Output, UserQueue, UserWorker, WorkItem};
 use super::send;
+use crate::limits::LOOKUP_QUERIES_MAX;
 use crate::lookups::DedupState;
 use crate::types::{Now, SettleToken};
 
@@ -38,6 +39,7 @@ impl UserWorker {
     pub(super) fn query_duplicate(&mut self, send: &item::Send<'_>, settle_token: SettleToken) {
         let (channel_id, _) = send::channel_ids(send);
         let key = pb::StoredKey {
+            check_order: false,
             channel: Some(pb::ChannelRef { id: channel_id.into_owned(), r#type: u32::from(send.channel_type.0) }),
             message_id: send.message_id,
             from_uid: send.uid.to_owned(),
@@ -49,9 +51,9 @@ impl UserWorker {
             .enqueue(QueryContext { uid: send.uid.into(), kind: QueryKind::Dedup(settle_token), version: 0 }, query);
     }
 
-    /// Sends all collected queries in one request.
+    /// Sends all collected queries.
     pub fn flush(&mut self, output: &mut impl Output) {
-        if let Some((request_id, queries)) = self.lookups.next_request(usize::MAX) {
+        while let Some((request_id, queries)) = self.lookups.next_request(LOOKUP_QUERIES_MAX) {
             output.send_lookup(request_id, queries);
         }
     }

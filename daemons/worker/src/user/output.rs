@@ -2,10 +2,10 @@
 
 use hashbrown::HashMap;
 use wk_link::item::{self, Body, Encoder};
-use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
+use wk_link::{Attempt, Kind, LinkSet, Outgoing, Refusal, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
-use wk_types::{Bucket, ConnId, Reason};
+use wk_types::{Bucket, ConnId, MessageId, Reason};
 
 use super::cache::Session;
 use super::handler::{Output, PresenceChange};
@@ -17,7 +17,7 @@ use crate::types::{Now, SettleToken};
 
 #[derive(Debug)]
 pub struct Links {
-    /// To the gateways: CONNACKs, kicks, SENDACKs of refused messages.
+    /// To the gateways: CONNACKs, kicks, SENDACKs of replayed messages.
     pub gateways: LinkSet,
     /// To the channel workers.
     pub channel_workers: LinkSet,
@@ -140,7 +140,7 @@ impl Output for Links {
         send: &item::ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
-        is_replay: bool,
+        attempt: Attempt,
     ) {
         trace::record_response(Step::Checked, send.message.message_id, Reason::SUCCESS);
         self.peers.resume_item(settle_token);
@@ -149,12 +149,30 @@ impl Output for Links {
             Some(device) => self.encoder.encode(&item::ChannelSendWithDevice { send: *send, device }),
             None => self.encoder.encode(send),
         };
-        if is_replay {
-            self.channel_workers.push_replay(bucket, Kind::ChannelSend, body, settle_token.to_raw());
-        } else {
-            self.channel_workers.push(bucket, Kind::ChannelSend, body, RetainUntil::Settled, settle_token.to_raw());
-        }
+        self.channel_workers.forward(bucket, Kind::ChannelSend, body, attempt, settle_token.to_raw());
         self.peers.end_item();
+    }
+
+    fn forward_refusal(
+        &mut self,
+        bucket: Bucket,
+        refused: &item::RefusedSend<'_>,
+        settle_token: SettleToken,
+        attempt: Attempt,
+    ) {
+        let body = self.encoder.encode(refused);
+        self.channel_workers.forward(bucket, Kind::RefusedSend, body, attempt, settle_token.to_raw());
+    }
+
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+        if self.peers.needs_sendack(settle_token) {
+            self.send_to_gateway(conn, Kind::Sendack, &refusal.to_sendack(message_id), 0);
+        }
+        self.peers.refuse(settle_token, refusal);
+    }
+
+    fn trace_refused(&mut self, message_id: MessageId, reason: Reason) {
+        trace::record_response(Step::Checked, message_id, reason);
     }
 
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {

@@ -20,8 +20,8 @@ impl UserWorker {
     /// Keeps an item until sessions are known. Above [`PARKED_ITEMS_MAX`], the item is refused.
     pub(super) fn park(&mut self, work_item: &WorkItem, output: &mut impl Output) {
         if self.parked.len() < PARKED_ITEMS_MAX {
-            let WorkItem { settle_token, sender, kind, ref body, dedup, replay } = *work_item;
-            self.parked.push_back(WorkItem { settle_token, sender, kind, body: body.clone(), dedup, replay });
+            let WorkItem { settle_token, sender, kind, ref body, dedup, attempt } = *work_item;
+            self.parked.push_back(WorkItem { settle_token, sender, kind, body: body.clone(), dedup, attempt });
             return;
         }
         match DecodedItem::decode(work_item.kind, &work_item.body) {

@@ -6,23 +6,17 @@ use wk_types::{ChannelType, Reason};
 use wk_wire::crypto::SessionKeys;
 use wk_wire::{Flags, SendRef, Setting};
 
-use super::cache::Restrictions;
-
 /// Checks a SEND and writes its plaintext to `plaintext`.
 ///
 /// # Errors
-/// Reason 25 for a muted sender, 11 for a user of the chat demo who writes to a channel outside the demo session, 16
-/// for an illegal channel id, 9 for a payload that cannot be decrypted.
+/// Reason 11 for a user of the chat demo who writes to a channel outside the demo session, 16 for an illegal channel
+/// id, 9 for a payload that cannot be decrypted.
 pub fn check_and_decrypt(
     send: &item::Send<'_>,
     keys: Option<&SessionKeys>,
-    restrictions: Restrictions,
     plaintext: &mut Vec<u8>,
 ) -> Result<(), Reason> {
     plaintext.clear();
-    if restrictions.send_ban {
-        return Err(Reason::SEND_BAN);
-    }
     // Users of the demo may not use other channel types, because such channels would outlive the session.
     let outlives_demo = !matches!(send.channel_type, ChannelType::PERSON | ChannelType::GROUP)
         && wk_types::demo::parse_session(send.uid).is_some();
@@ -95,35 +89,24 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn checks_mute_then_channel_id_then_payload() {
+    fn checks_channel_id_then_payload() {
         let mut plaintext = Vec::new();
-        let muted = Restrictions { send_ban: true, ..Restrictions::default() };
-        assert_eq!(check_and_decrypt(&sample_send("a@b", b"x"), None, muted, &mut plaintext), Err(Reason::SEND_BAN));
         assert_eq!(
-            check_and_decrypt(&sample_send("a@b", b"x"), Some(&keys()), Restrictions::default(), &mut plaintext),
+            check_and_decrypt(&sample_send("a@b", b"x"), Some(&keys()), &mut plaintext),
             Err(Reason::CHANNEL_ID_ERROR)
         );
         assert_eq!(
-            check_and_decrypt(&sample_send("u2", b"x"), Some(&keys()), Restrictions::default(), &mut plaintext),
+            check_and_decrypt(&sample_send("u2", b"x"), Some(&keys()), &mut plaintext),
             Err(Reason::PAYLOAD_DECODE_ERROR)
         );
-        assert_eq!(check_and_decrypt(&sample_send("u2", b"x"), None, Restrictions::default(), &mut plaintext), Ok(()));
+        assert_eq!(check_and_decrypt(&sample_send("u2", b"x"), None, &mut plaintext), Ok(()));
         assert_eq!(plaintext, b"x");
         let visitor = |to| item::Send { uid: "demo-ann-0123456789ab", ..sample_send(to, b"x") };
-        assert_eq!(
-            check_and_decrypt(&visitor("u2"), None, Restrictions::default(), &mut plaintext),
-            Err(Reason::NOT_ALLOW_SEND)
-        );
-        assert_eq!(
-            check_and_decrypt(&visitor("demo-ben-0123456789ab"), None, Restrictions::default(), &mut plaintext),
-            Ok(())
-        );
+        assert_eq!(check_and_decrypt(&visitor("u2"), None, &mut plaintext), Err(Reason::NOT_ALLOW_SEND));
+        assert_eq!(check_and_decrypt(&visitor("demo-ben-0123456789ab"), None, &mut plaintext), Ok(()));
         let service_send =
             item::Send { channel_type: ChannelType::CUSTOMER_SERVICE, ..visitor("demo-team-0123456789ab") };
-        assert_eq!(
-            check_and_decrypt(&service_send, None, Restrictions::default(), &mut plaintext),
-            Err(Reason::NOT_ALLOW_SEND)
-        );
+        assert_eq!(check_and_decrypt(&service_send, None, &mut plaintext), Err(Reason::NOT_ALLOW_SEND));
     }
 
     #[test]
@@ -135,11 +118,11 @@ pub(crate) mod tests {
         let mut send = sample_send("u2", &ciphertext);
         let key = keys.send_key(&to_send_ref(&send));
         send.msg_key = key.as_str();
-        assert_eq!(check_and_decrypt(&send, Some(&keys), Restrictions::default(), &mut plaintext), Ok(()));
+        assert_eq!(check_and_decrypt(&send, Some(&keys), &mut plaintext), Ok(()));
         assert_eq!(plaintext, b"hello");
         let mut unencrypted = sample_send("u2", b"clear");
         unencrypted.setting = 0x10;
-        assert_eq!(check_and_decrypt(&unencrypted, Some(&keys), Restrictions::default(), &mut plaintext), Ok(()));
+        assert_eq!(check_and_decrypt(&unencrypted, Some(&keys), &mut plaintext), Ok(()));
         assert_eq!(plaintext, b"clear");
     }
 

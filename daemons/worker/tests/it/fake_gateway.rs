@@ -124,6 +124,7 @@ impl FakeGateway {
             let hooks = LinkHooks {
                 preamble,
                 on_done: Arc::new(|_| {}),
+                on_refused: None,
                 on_lost: None,
                 quarantine: None,
                 on_poison: Arc::new(|poisoned| unreachable!("{poisoned:?}")),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use wk_link::item::ApiSendack;
+use wk_link::RefusedItem;
+use wk_link::item::{ApiSendack, Body as _, ChannelSend};
 use wk_types::MessageId;
 
 type Waiters = Arc<Mutex<HashMap<MessageId, oneshot::Sender<ApiSendack>>>>;
@@ -23,6 +24,16 @@ impl PendingSends {
         let (tx, rx) = oneshot::channel();
         self.waiters.lock().insert(message_id, tx);
         AckWaiter { message_id, rx, waiters: Arc::clone(&self.waiters) }
+    }
+
+    /// Delivers the refusal with which a channel worker has settled a message.
+    pub fn refuse(&self, item: &RefusedItem) {
+        if let Ok(send) = ChannelSend::decode(&item.body) {
+            self.complete(ApiSendack {
+                ack: item.refusal.to_sendack(send.message.message_id),
+                code: item.refusal.code,
+            });
+        }
     }
 
     /// Delivers a response. It is dropped if no request waits for it any more.

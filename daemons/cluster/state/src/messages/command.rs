@@ -500,9 +500,9 @@ pub fn refusal_response(refusal: Refusal) -> Bytes {
 pub struct StoredAt {
     /// Id under which the message is stored.
     pub message_id: i64,
-    /// Sequence number of the message.
+    /// Sequence number of the message. 0: it is not stored.
     pub seq: u64,
-    /// The message was already stored before.
+    /// The log has the message already, or, if `seq` is 0, its refusal.
     pub duplicate: bool,
 }
 
@@ -511,8 +511,8 @@ impl_body!(StoredAt: message_id, seq, duplicate);
 /// Result of one channel's frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChannelResult {
-    /// All messages of the frame are stored. Exception: in a channel that an import has claimed, new messages are not
-    /// stored, and have the sequence number 0.
+    /// All messages of the frame are stored. Exceptions have the sequence number 0: refused messages, and new messages
+    /// in a channel that an import has claimed.
     Stored {
         /// Time at which the batch was stored. Unit: s since 1970.
         timestamp_s: i64,

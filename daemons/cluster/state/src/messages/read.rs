@@ -1,19 +1,18 @@
 //! Reads of the message log. All calls block: short ones may run anywhere, range reads belong on a reader thread.
 
 use bytes::{Bytes, BytesMut};
-use wk_link::record::{Message, StoredMessage, decode_row, original_payload_hash};
+use wk_link::record::{StoredMessage, decode_row};
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{self, ClientMsgHash, SysKind, hash_payload};
+use wk_store::keys::{self, SysKind};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError};
 use wk_types::Bucket;
 
 use super::changes::ChangeRow;
 use super::restore_gap::RestoreHistory;
-use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, decode_location, decode_seq, len_u32};
-use super::tombstones::deleted_message_id;
+use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, len_u32};
 use super::writer::check_channel_id;
 use crate::error::Refusal;
-use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, SAME_MSG_NO_ROWS_MAX};
+use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// Bucket and row of a channel. `None`: the channel has no messages.
 ///
@@ -40,64 +39,6 @@ pub(crate) fn row_key(channel: &pb::ChannelRef) -> Result<(Bucket, Vec<u8>), Ref
 /// The type is above 255.
 pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, Refusal> {
     u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))
-}
-
-/// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a
-/// `client_msg_no` searches by message id. A query with a `client_msg_no` and a payload ignores the id, because the
-/// message may be stored under the id of an earlier attempt.
-pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal> {
-    let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
-    let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok((0, 0)) };
-    if query.client_msg_no.is_empty() {
-        let location = db
-            .get(Cf::Idx, keys::idx_message_id(bucket, query.message_id))?
-            .map(|value| decode_location(&value))
-            .transpose()?;
-        let in_channel =
-            location.filter(|(channel_number, seq)| *channel_number == row.channel_number && *seq >= row.first_seq);
-        return Ok(in_channel.map_or((0, 0), |(_, seq)| (query.message_id, seq)));
-    }
-    let channel_number = ChannelNumber(row.channel_number);
-    let mut seqs = Vec::new();
-    if let Some(payload) = &query.payload {
-        let hash = ClientMsgHash::for_message(&query.from_uid, &query.client_msg_no, payload);
-        let value = db.get(Cf::Idx, keys::idx_client_msg_no(bucket, channel_number, hash))?;
-        seqs.extend(value.map(|value| decode_seq(&value)).transpose()?);
-    } else {
-        let prefix = keys::idx_client_msg_no_prefix(
-            bucket,
-            channel_number,
-            ClientMsgHash::hash_msg_no(&query.from_uid, &query.client_msg_no),
-        );
-        for (_, value) in
-            db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_ROWS_MAX)?
-        {
-            seqs.push(decode_seq(&value)?);
-        }
-    }
-    for seq in seqs.into_iter().filter(|seq| *seq >= row.first_seq) {
-        // Only the id and the index rows of a deleted message remain. If the query has a payload, the index lookup
-        // above has already matched its hash.
-        if let Some(message_id) = deleted_message_id(db, bucket, &row, seq)? {
-            if query.payload.is_some() || message_id == query.message_id {
-                return Ok((message_id, seq));
-            }
-            continue;
-        }
-        let Some(value) = db.get(Cf::Msg, keys::msg(bucket, channel_number, seq))? else { continue };
-        let malformed = StoreError::Malformed { what: "message row" };
-        let decoded = decode_row(&value).ok().and_then(|(_, bytes)| Some((Message::decode(bytes).ok()?, bytes)));
-        let Some((message, bytes)) = decoded else { return Err(malformed.into()) };
-        let is_match = match &query.payload {
-            Some(payload) => original_payload_hash(&message, bytes)
-                .map_or(*message.payload == **payload, |sent_hash| sent_hash == hash_payload(payload)),
-            None => message.message_id == query.message_id,
-        };
-        if is_match && message.from_uid == query.from_uid && message.client_msg_no == query.client_msg_no {
-            return Ok((message.message_id, seq));
-        }
-    }
-    Ok((0, 0))
 }
 
 /// Messages of a channel, in ascending order. Ends early when the response gets too large.

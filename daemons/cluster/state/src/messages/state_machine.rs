@@ -61,6 +61,8 @@ struct State {
     stored_channel_number: u64,
     /// Largest sequence number of all removed channels. New temporary channels begin after it.
     removed_seq_max: u64,
+    /// Highest message id that was refused.
+    refused_id_max: MessageId,
     restores: RestoreHistory,
     cursors: Cursors,
     /// Newest message id that was stored since the rows were read. 0: none.
@@ -111,21 +113,18 @@ impl ChannelStateMachine {
             return Ok(state);
         }
         let group = self.placement.group;
-        let next_channel_number = match self.db.get(Cf::Sys, keys::sys(SysKind::NextChannelNumber, group))? {
-            Some(value) => decode_number(&value)?,
-            None => FIRST_CHANNEL_NUMBER,
+        let read_number = |kind, default| {
+            self.db.get(Cf::Sys, keys::sys(kind, group))?.map_or(Ok(default), |value| decode_number(&value))
         };
-        let removed_seq_max = self
-            .db
-            .get(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group))?
-            .map_or(Ok(0), |value| decode_number(&value))?;
+        let next_channel_number = read_number(SysKind::NextChannelNumber, FIRST_CHANNEL_NUMBER)?;
         let (restores, cursors) = (RestoreHistory::load(&self.db, group)?, Cursors::load(&self.db, group)?);
         self.journal_head.send_replace(cursors.newest_index());
         self.newest_id.queue_scan(self.placement);
         Ok(State {
             next_channel_number,
             stored_channel_number: next_channel_number,
-            removed_seq_max,
+            removed_seq_max: read_number(SysKind::RemovedSeqMax, 0)?,
+            refused_id_max: read_number(SysKind::RefusedIdMax, 0)?.cast_signed(),
             restores,
             cursors,
             newest_id: 0,
@@ -255,6 +254,7 @@ impl ChannelStateMachine {
         track_senders: bool,
         frames: &[u8],
     ) -> Result<Bytes, StoreError> {
+        let previous_refused_id = state.refused_id_max;
         let mut writer = self.writer(state, entry, now_ms, track_senders);
         let (checked_frames, is_complete) = writer.decode_frames(frames);
         writer.prefetch(&checked_frames)?;
@@ -268,6 +268,10 @@ impl ChannelStateMachine {
         if !is_complete {
             // Frames after a broken one have no result: the response ends here.
             ChannelResult::Refused(Refusal::rejected("frame is broken")).encode(&mut response);
+        }
+        if state.refused_id_max > previous_refused_id {
+            let key = keys::sys(SysKind::RefusedIdMax, self.placement.group);
+            self.batch.put(Cf::Sys, key, encode_number(state.refused_id_max.cast_unsigned()));
         }
         for item in &journal_items {
             state.cursors.record_write(item.bucket, entry.index);
@@ -292,6 +296,7 @@ impl ChannelStateMachine {
             cache: &mut self.cache,
             next_channel_number: &mut state.next_channel_number,
             newest_id: &mut state.newest_id,
+            refused_id_max: &mut state.refused_id_max,
             removed_seq_max: state.removed_seq_max,
             restores: &state.restores,
             shard_and_count: (self.placement.shard, self.placement.shard_count),

@@ -2,6 +2,7 @@
 
 mod edit;
 mod import;
+mod refusals;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +10,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use wk_link::codec::Reader;
-use wk_link::record::{ChannelBatch, Message, ORIGINAL_HASH_BYTES, decode_row, encode_row, original_payload_hash};
+use wk_link::record::{
+    ChannelBatch, Message, ORIGINAL_HASH_BYTES, decode_row, encode_row, is_refusal, original_payload_hash,
+};
 use wk_store::keys::{ClientMsgHash, IDX_CLIENT_MSG_NO_BYTES, hash_payload};
 use wk_store::{Batch, Cf, ChannelNumber, DataDb, ListKind, StoreError, keys};
 use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID};
@@ -68,6 +71,8 @@ pub(super) struct BatchOverlay {
     /// (channel number, `client_msg_no`) → stored sequence, or `None` if there is none. Read in advance by
     /// [`MessageWriter::prefetch`].
     prefetched: HashMap<(u64, ClientMsgHash), Option<u64>>,
+    /// Key of a slot of refusals → its id.
+    refused_ids: HashMap<[u8; 5], MessageId>,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
 }
@@ -79,6 +84,7 @@ impl BatchOverlay {
         self.messages.clear();
         self.tombstones.clear();
         self.prefetched.clear();
+        self.refused_ids.clear();
         self.change_row = None;
     }
 
@@ -168,6 +174,8 @@ pub(super) struct MessageWriter<'a> {
     pub(super) next_channel_number: &'a mut u64,
     /// Newest message id that was stored.
     pub(super) newest_id: &'a mut MessageId,
+    /// Highest message id that was refused.
+    pub(super) refused_id_max: &'a mut MessageId,
     /// New temporary channels begin after this sequence number, see [`super::remove`].
     pub(super) removed_seq_max: u64,
     /// Restores of the group, see [`super::restore_gap`].
@@ -287,8 +295,9 @@ impl MessageWriter<'_> {
                 stored.push(original);
                 continue;
             }
-            if row.claimed_by_import {
-                stored.push(StoredAt { message_id: message.message_id, seq: 0, duplicate: false });
+            let is_refused = self.apply_refusal(bucket, decoded, hash)?;
+            if is_refused || row.claimed_by_import {
+                stored.push(StoredAt { message_id: message.message_id, seq: 0, duplicate: is_refused });
                 continue;
             }
             if sender_conns.is_empty() {
@@ -314,7 +323,7 @@ impl MessageWriter<'_> {
             }
             sender_conns.push(conn.0);
         }
-        if row.claimed_by_import && stored.iter().all(|message| message.seq == 0) {
+        if row.claimed_by_import && stored.iter().all(|message| message.seq == 0 && !message.duplicate) {
             return Ok((ChannelResult::Refused(Refusal::importing()), None));
         }
         let result = ChannelResult::Stored { timestamp_s, messages: stored };
@@ -541,18 +550,28 @@ pub fn check_messages<'f>(frame: &ChannelBatch<'f>) -> Result<Vec<DecodedMessage
     }
     let mut messages = Vec::with_capacity(usize::from(frame.count));
     for bytes in frame.messages() {
-        messages.push(check_message(bytes.map_err(|_| Refusal::rejected("batch ends inside a message"))?)?);
+        messages.push(check_message_or_refusal(bytes.map_err(|_| Refusal::rejected("batch ends inside a message"))?)?);
     }
     Ok(messages)
 }
 
 fn check_message(bytes: &[u8]) -> Result<DecodedMessage<'_>, Refusal> {
+    let (message, _) = check_message_or_refusal(bytes)?;
+    if is_refusal(&message, bytes) {
+        Err(Refusal::rejected("message has trailing bytes"))
+    } else {
+        Ok((message, bytes))
+    }
+}
+
+fn check_message_or_refusal(bytes: &[u8]) -> Result<DecodedMessage<'_>, Refusal> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(Refusal::too_large("message is too large"));
     }
     let mut reader = Reader::new(bytes);
     let message = Message::read(&mut reader).map_err(|_| Refusal::rejected("message is broken"))?;
-    if message.message_id <= 0 || !matches!(reader.rest().len(), 0 | ORIGINAL_HASH_BYTES) {
+    let has_known_trailer = matches!(reader.rest().len(), 0 | ORIGINAL_HASH_BYTES) || is_refusal(&message, bytes);
+    if message.message_id <= 0 || !has_known_trailer {
         return Err(Refusal::rejected("message has no id, or has trailing bytes"));
     }
     Ok((message, bytes))

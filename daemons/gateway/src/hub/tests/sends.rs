@@ -68,3 +68,47 @@ fn expired_send_gets_reason_15_if_configured_and_late_sendack_settles() {
     assert!(fixture.take_commands().is_empty());
     assert_eq!(fixture.uplink.0.lock().settled, [2]);
 }
+
+impl Fixture {
+    fn refuse(&mut self, message_id: i64) {
+        self.hub
+            .on_worker_message(WorkerMessage::SendRefused(wk_link::Refusal::new(Reason::BAN).to_sendack(message_id)));
+    }
+
+    fn take_sendack_ids(&mut self) -> Vec<i64> {
+        let mut ids = Vec::new();
+        for command in self.take_commands() {
+            let Command::Sendack(_, frame, ..) = command else { panic!("not a sendack") };
+            check_frame(&frame, Version::V6, |frame| {
+                let ServerFrame::Sendack(ack) = frame else { panic!("not a sendack") };
+                ids.push(ack.message_id);
+            });
+        }
+        ids
+    }
+}
+
+#[test]
+fn responses_of_a_channel_are_written_in_the_order_of_its_sends() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(6, false);
+    (1..=3).for_each(|id| fixture.send(id, None));
+    fixture.sendack(3);
+    fixture.refuse(2);
+    assert!(fixture.take_sendack_ids().is_empty());
+    fixture.sendack(1);
+    assert_eq!(fixture.take_sendack_ids(), [101, 2, 103]);
+}
+
+#[test]
+fn response_waits_for_an_earlier_one_only_until_its_deadline() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(6, false);
+    (1..=3).for_each(|id| fixture.send(id, None));
+    fixture.refuse(2);
+    assert!(fixture.take_sendack_ids().is_empty());
+    assert_eq!(fixture.hub.next_due_ms(), Some(6_000));
+    fixture.hub.expire(6_000);
+    fixture.sendack(3);
+    assert_eq!(fixture.take_sendack_ids(), [2, 103]);
+}

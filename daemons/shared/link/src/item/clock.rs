@@ -7,16 +7,16 @@ use super::Kind;
 /// Offset of the monotonic time in a body, for kinds that have one: the time of acceptance or login, or a deadline.
 const fn time_offset(kind: Kind) -> Option<usize> {
     match kind {
-        Kind::Connect | Kind::ChannelSend | Kind::Ask => Some(8),
+        Kind::Connect | Kind::ChannelSend | Kind::RefusedSend | Kind::Ask => Some(8),
         Kind::Send | Kind::Event => Some(16),
         Kind::SessionUp => Some(44),
         _ => None,
     }
 }
 
-/// Returns the time at which a message was accepted. `None`: the item is no [`Kind::Send`] or [`Kind::ChannelSend`].
+/// Returns the time at which a message was accepted. `None`: the item is no message.
 pub fn send_accepted_ms(kind: Kind, body: &[u8]) -> Option<u64> {
-    let offset = time_offset(kind).filter(|_| matches!(kind, Kind::Send | Kind::ChannelSend))?;
+    let offset = time_offset(kind).filter(|_| matches!(kind, Kind::Send | Kind::ChannelSend | Kind::RefusedSend))?;
     body.get(offset..)?.first_chunk().map(|field| u64::from_le_bytes(*field))
 }
 

@@ -116,7 +116,7 @@ impl_body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, chan
 
 impl<'a> ChannelSend<'a> {
     /// Reads the body. Also returns the bytes of the message, as [`Message::encode`] wrote them, and the bytes after
-    /// it: a [`Device`], or nothing.
+    /// it: a [`Device`], the reason of a [`RefusedSend`], or nothing.
     ///
     /// # Errors
     /// The bytes are not a valid body.
@@ -139,6 +139,17 @@ pub struct ChannelSendWithDevice<'a> {
 }
 
 impl_body!(ChannelSendWithDevice<'a>: send, device);
+
+/// A message that the user worker wants to refuse. Only its channel can tell whether it is stored already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RefusedSend<'a> {
+    /// The message.
+    pub send: ChannelSend<'a>,
+    /// Response if it is not stored.
+    pub reason: Reason,
+}
+
+impl_body!(RefusedSend<'a>: send, reason);
 
 /// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user
 /// are invalid.

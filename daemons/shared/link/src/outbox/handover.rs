@@ -8,6 +8,7 @@ use wk_types::Bucket;
 
 use super::{Completion, Entry, Outbox, Pacing, RetainUntil, Window};
 use crate::item::Kind;
+use crate::item_header::Attempt;
 
 impl Outbox {
     /// Returns the state with all unfinished items. The state of the current stream and the waiting tasks are not
@@ -78,7 +79,7 @@ impl Outbox {
 
 impl Entry {
     fn pack(&self) -> pb::ItemState {
-        let Self { kind, bucket, retain_until, crash_count, done, routed, is_replay, body, completion } = self;
+        let Self { kind, bucket, retain_until, crash_count, done, routed, attempt, body, completion } = self;
         pb::ItemState {
             kind: u32::from(*kind as u8),
             bucket: bucket.index().into(),
@@ -90,9 +91,10 @@ impl Entry {
             receiver_crashes: (*crash_count).into(),
             done: *done,
             routed: *routed,
-            seen: *is_replay,
+            seen: attempt.is_replay(),
+            possible_retry: *attempt == Attempt::PossibleRetry,
             body: body.clone(),
-            token: if let Completion::Token(token) = completion { *token } else { 0 },
+            token: completion.token(),
         }
     }
 
@@ -104,7 +106,8 @@ impl Entry {
             receiver_crashes: crash_count,
             done,
             routed,
-            seen: is_replay,
+            seen,
+            possible_retry,
             body,
             token,
         } = state;
@@ -120,7 +123,11 @@ impl Entry {
             crash_count: u8::try_from(crash_count).unwrap_or(u8::MAX),
             done,
             routed,
-            is_replay,
+            attempt: match (seen, possible_retry) {
+                (true, _) => Attempt::Replay,
+                (false, true) => Attempt::PossibleRetry,
+                (false, false) => Attempt::First,
+            },
             body,
             completion: if token == 0 { Completion::Ignore } else { Completion::Token(token) },
         })

@@ -79,7 +79,7 @@ fn new_receiver_gets_unsettled_items_in_order() {
     let batch = outbox.next_batch().expect("everything");
     let items = second.on_batch(batch.first, &batch.items, batch.wants_ack).expect("own bytes");
     assert_eq!(
-        items.iter().map(|i| (i.body[0], i.replay)).collect::<Vec<_>>(),
+        items.iter().map(|i| (i.body[0], i.attempt.is_replay())).collect::<Vec<_>>(),
         [(0, true), (2, true), (3, true), (4, false)]
     );
 }
@@ -397,28 +397,28 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
         retain_until: RetainUntil::Settled,
     };
     for n in 0..2 {
-        outbox.push_routed(item(n), Completion::Token(u64::from(n) + 1), false);
+        outbox.push_routed(item(n), Completion::Token(u64::from(n) + 1), Attempt::First);
     }
     push(&mut outbox, 2, RetainUntil::Settled);
     assert_eq!(pump(&mut outbox, &mut inbox), [0, 1, 2]);
     inbox.settle(1);
     let acks = inbox.take_acks().expect("something to say");
     outbox.on_acks(&acks, &mut Vec::new());
-    outbox.push_routed(item(3), Completion::Ignore, false);
+    outbox.push_routed(item(3), Completion::Ignore, Attempt::First);
     let routed: Vec<_> = outbox.take_routed();
     assert_eq!(
-        routed.iter().map(|(item, _, is_replay)| (item.body[0], *is_replay)).collect::<Vec<_>>(),
+        routed.iter().map(|(item, _, attempt)| (item.body[0], attempt.is_replay())).collect::<Vec<_>>(),
         [(1, true), (3, false)]
     );
     assert_eq!((outbox.unsettled_count(), outbox.clear().len()), (1, 1), "what was meant for this slot alone is left");
     // The next owner gets the replay flag on items that the old owner may have handled.
     let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
-    for (item, completion, is_replay) in routed {
-        outbox.push_routed(item, completion, is_replay);
+    for (item, completion, attempt) in routed {
+        outbox.push_routed(item, completion, attempt);
     }
     let batch = outbox.next_batch().expect("both");
     let items = inbox.on_batch(batch.first, &batch.items, batch.wants_ack).expect("own bytes");
-    assert_eq!(items.iter().map(|i| (i.body[0], i.replay)).collect::<Vec<_>>(), [(1, true), (3, false)]);
+    assert_eq!(items.iter().map(|i| (i.body[0], i.attempt.is_replay())).collect::<Vec<_>>(), [(1, true), (3, false)]);
 }
 
 #[test]

@@ -74,7 +74,7 @@ mod tests {
             while outbox.first_position() < end {
                 // Two batches are in flight.
                 while outbox.next_batch().is_some() {}
-                outbox.on_acks(&Acks { received: end - 1, settled: Vec::new(), failed: Vec::new() }, &mut Vec::new());
+                outbox.on_acks(&Acks { received: end - 1, ..Acks::default() }, &mut Vec::new());
             }
             lags_s.extend(detector.tick(&outbox).map(|time| time.as_secs()));
         }

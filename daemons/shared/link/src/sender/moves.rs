@@ -33,9 +33,9 @@ impl Shared {
                 lost.extend(link.with_addr(routes.reclaim_from(&mut outbox)));
             }
         }
-        for (owner, (item, completion, is_replay)) in routes.apply_table(&table, target) {
+        for (owner, (item, completion, attempt)) in routes.apply_table(&table, target) {
             if let Some(link) = links.get(&owner) {
-                link.push_routed(item, completion, is_replay);
+                link.push_routed(item, completion, attempt);
             }
         }
         self.update_common_kinds(&routing);

@@ -20,6 +20,7 @@ use crate::inbox::Acks;
 use crate::item::Kinds;
 use crate::item_header::put_item;
 use crate::outbox::{Batch, Completion, PoisonedEntry, Position, Restart};
+use crate::refusal::Refusal;
 
 /// Interval of the checks for stalled links.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -92,6 +93,7 @@ async fn run_stream(
         receiver_incarnation: row.incarnation,
         first_position: link.outbox.lock().first_position(),
         node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
+        reads_refusals: shared.hooks.on_refused.is_some(),
     };
     let OpenStream { tx, mut reader, welcome } = dial::open(&row.link_socket, hello).await?;
     let previous = *link.last_receiver.lock();
@@ -185,8 +187,12 @@ fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
         })
         .collect();
     let mut done = Vec::new();
-    let acks = Acks { received: acks.received, settled, failed: acks.failed };
-    link.outbox.lock().on_acks(&acks, &mut done);
+    let refused = acks.refused.iter().map(|refused| (refused.position, Refusal::from_proto(refused))).collect();
+    let acks = Acks { received: acks.received, settled, failed: acks.failed, refused };
+    let refused = link.outbox.lock().on_acks(&acks, &mut done);
+    if let Some(on_refused) = shared.hooks.on_refused.as_ref().filter(|_| !refused.is_empty()) {
+        on_refused(refused);
+    }
     shared.notify_done(done);
 }
 
@@ -204,7 +210,7 @@ fn drop_unsupported(shared: &Shared, link: &Link, supported: Kinds) {
 fn spawn_quarantine(shared: &Arc<Shared>, link: &Link, item: PoisonedEntry) {
     tracing::error!(receiver = %shared.receiver_name(link), addr = %link.addr, kind = ?item.kind,
         "item refused: it crashes its receiver");
-    let token = if let Completion::Token(token) = item.completion { token } else { 0 };
+    let token = item.completion.token();
     let poisoned_item =
         PoisonedItem { slot: link.addr.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
     let hooks = shared.hooks.clone();

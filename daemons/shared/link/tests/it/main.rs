@@ -197,6 +197,7 @@ impl TestSender {
                     on_done_changed.notify_one();
                 }),
                 quarantine: Some(Quarantine::new(dir.path(), instance)),
+                on_refused: None,
                 on_lost: None,
                 on_poison: Arc::new(move |item| {
                     assert_eq!(std::fs::read_to_string(&file).expect("it is kept first").lines().count(), 1);
@@ -264,7 +265,7 @@ async fn restarted_receiver_gets_preamble_then_replays_then_new_items() {
     for count in 3..=5 {
         second.handler.wait_for_items(count).await;
         let (peer, item) = second.handler.items.lock()[count - 1].clone();
-        assert!(item.replay || item.body[0] == 4, "4 may have been sent into the dying stream");
+        assert!(item.attempt.is_replay() || item.body[0] == 4, "4 may have been sent into the dying stream");
         peer.settle(item.position);
     }
     assert_eq!(second.handler.bodies(), [b'<', b'>', 1, 3, 4]);
@@ -360,7 +361,18 @@ async fn buffered_pushes_from_another_thread_flush_in_order() {
         let push = move || {
             for n in 0..10 {
                 let body = Bytes::copy_from_slice(&[round * 10 + n]);
-                links.push_buffered(bucket(), Kind::Send, body, RetainUntil::Received, 0).expect("its owner is known");
+                links
+                    .push_buffered(
+                        wk_link::Outgoing {
+                            bucket: bucket(),
+                            kind: Kind::Send,
+                            body,
+                            retain_until: RetainUntil::Received,
+                        },
+                        wk_link::Attempt::First,
+                        0,
+                    )
+                    .expect("its owner is known");
             }
             links.flush();
         };
@@ -397,7 +409,10 @@ async fn close_delivers_final_acks_to_the_sender() {
         }
         receiver.handler.wait_for_items(102).await;
         let all = receiver.handler.items.lock().clone();
-        assert!(all.iter().skip(2).all(|(_, item)| !item.replay), "the life before had settled everything of its own");
+        assert!(
+            all.iter().skip(2).all(|(_, item)| !item.attempt.is_replay()),
+            "the life before had settled everything of its own"
+        );
         for (peer, item) in all {
             peer.settle(item.position);
         }

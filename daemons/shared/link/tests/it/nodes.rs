@@ -128,7 +128,8 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
     sender.table.send_replace(Arc::new(table(1, 3, 1, &[(1, &local)])));
     local.handler.wait_for_items(5).await;
     assert_eq!(local.handler.bodies(), [b'<', b'>', 1, 2, 3]);
-    let replays: Vec<bool> = local.handler.items.lock().iter().skip(2).map(|(_, item)| item.replay).collect();
+    let replays: Vec<bool> =
+        local.handler.items.lock().iter().skip(2).map(|(_, item)| item.attempt.is_replay()).collect();
     assert_eq!(replays, [true, true, false]);
 }
 

@@ -38,7 +38,12 @@ async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
                 }
                 let Some(acks) = inbox.take_acks() else { continue };
                 let settled = acks.settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
-                pb::down::Message::Report(pb::Report { received: acks.received, settled, failed: acks.failed })
+                pb::down::Message::Report(pb::Report {
+                    received: acks.received,
+                    settled,
+                    failed: acks.failed,
+                    refused: Vec::new(),
+                })
             }
         };
         raw_link.write(&pb::Down { message: Some(response) }).await;

@@ -1,11 +1,12 @@
 use std::collections::{BTreeMap, HashSet as StdHashSet};
 
 use prost::Message as _;
+use wk_link::Attempt;
 use wk_link::codec::Reader;
 use wk_link::item::{
     Audience, ChannelSend, Deliver, Encoder, EventOut, HookDecision, PersonRulesChanged, Receivers, Sendack,
 };
-use wk_link::record::{ChannelBatch, Message};
+use wk_link::record::{ChannelBatch, Message, is_refusal};
 use wk_proto::cluster::v1::Code;
 use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
 
@@ -26,6 +27,7 @@ mod invariants;
 mod message_flow;
 mod ownership;
 mod receiver_tags;
+mod recent_refusals;
 mod refusals;
 mod replay;
 
@@ -82,8 +84,11 @@ impl Output for FakeOutput {
     fn fail(&mut self, settle_token: SettleToken) {
         self.failed.push(settle_token.position());
     }
-    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, code: Code, settle_token: SettleToken) {
-        self.error_codes.extend((conn.is_none() && code != Code::Unspecified).then_some(code));
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+        self.error_codes.extend((conn.is_none() && refusal.code != Code::Unspecified).then_some(refusal.code));
+        self.send_sendack(conn, &refusal.to_sendack(message_id), settle_token);
+    }
+    fn send_sendack(&mut self, conn: ConnId, ack: &Sendack, settle_token: SettleToken) {
         match ack.reason {
             _ if !conn.is_none() => self.acks.push((ack.message_id, ack.stored_id, ack.message_seq, ack.reason)),
             Reason::SYSTEM_ERROR => self.failed.push(settle_token.position()),
@@ -162,6 +167,7 @@ struct FakeCluster {
     /// "deny g1 u1", "member g1 u1", "allow g1 u1", "ban g1", "ban g1 for 1 s".
     rows: StdHashSet<String>,
     messages: Vec<(String, i64, Vec<u8>)>,
+    refused_ids: Vec<i64>,
     journal_index: u64,
     /// Kinds of each conversation, by user and channel.
     conversations: BTreeMap<(String, String), i32>,
@@ -232,12 +238,14 @@ impl FakeCluster {
             for bytes in batch.messages() {
                 let message = Message::decode(bytes.expect("own bytes")).expect("own bytes");
                 let existing_seq = self.seq_of(batch.channel_id, message.message_id);
-                if existing_seq.is_none() {
+                self.refused_ids.extend(is_refusal(&message, bytes.expect("own bytes")).then_some(message.message_id));
+                let is_new = existing_seq.is_none() && !self.refused_ids.contains(&message.message_id);
+                if is_new {
                     self.messages.push((batch.channel_id.to_owned(), message.message_id, message.payload.to_vec()));
                 }
                 appended.message_ids.push(message.message_id);
-                appended.message_seqs.push(self.seq_of(batch.channel_id, message.message_id).expect("just stored"));
-                appended.duplicates.push(existing_seq.is_some());
+                appended.message_seqs.push(self.seq_of(batch.channel_id, message.message_id).unwrap_or(0));
+                appended.duplicates.push(!is_new);
             }
             channels.push(appended);
         }
@@ -288,8 +296,14 @@ impl Fixture {
     fn send_with(&mut self, id: i64, target: TestChannel<'_>, from: &str, flags: u8, replay: bool) -> &mut Self {
         self.link_position += 1;
         let body = self.encode_send(id, target, from, |send| send.message.flags = flags);
-        let delivery =
-            Delivery { position: self.link_position, kind: Kind::ChannelSend, replay, bucket: Bucket::default(), body };
+        let attempt = if replay { Attempt::Replay } else { Attempt::First };
+        let delivery = Delivery {
+            position: self.link_position,
+            kind: Kind::ChannelSend,
+            attempt,
+            bucket: Bucket::default(),
+            body,
+        };
         self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
         self
     }
@@ -307,7 +321,7 @@ impl Fixture {
         let delivery = Delivery {
             position: self.link_position,
             kind: Kind::ChannelSend,
-            replay: false,
+            attempt: Attempt::First,
             bucket: Bucket::default(),
             body,
         };

@@ -156,8 +156,14 @@ async fn find_message(
     }
     // Search by `client_msg_no`, because the index by id contains only messages without one.
     let pb::StreamRow { channel, from_uid, message_id, .. } = row;
-    let key =
-        pb::StoredKey { channel, message_id, from_uid, client_msg_no: stream.client_msg_no.clone(), payload: None };
+    let key = pb::StoredKey {
+        check_order: false,
+        channel,
+        message_id,
+        from_uid,
+        client_msg_no: stream.client_msg_no.clone(),
+        payload: None,
+    };
     let seq = lookup(cluster, Kind::Stored(key)).await?.number;
     Ok((seq > 0).then_some((message_id, seq)))
 }

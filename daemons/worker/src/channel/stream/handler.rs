@@ -160,7 +160,13 @@ impl Streams {
         };
         if let Some(stream) = self.active_streams.get_mut(index) {
             stream.push(
-                EventItem { settle_token, api, replay: delivery.replay, responded: false, body: delivery.body.clone() },
+                EventItem {
+                    settle_token,
+                    api,
+                    replay: delivery.attempt.is_replay(),
+                    responded: false,
+                    body: delivery.body.clone(),
+                },
                 now.mono_ms,
             );
         }

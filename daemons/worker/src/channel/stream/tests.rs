@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use prost::Message as _;
+use wk_link::Attempt;
 use wk_link::item::{Encoder, Event, EventDone, EventOut, EventRefusal};
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
@@ -207,7 +208,13 @@ impl Fixture {
             addr: ProcessAddr::local(0),
             incarnation: self.api_incarnation,
         };
-        let item = Delivery { position, kind: Kind::Event, replay, bucket: Bucket::default(), body };
+        let item = Delivery {
+            position,
+            kind: Kind::Event,
+            attempt: if replay { Attempt::Replay } else { Attempt::First },
+            bucket: Bucket::default(),
+            body,
+        };
         self.streams.on_item(api, &item, self.now, &mut self.out);
         self.flush();
     }

@@ -104,7 +104,7 @@ fn conn(slot: u16, counter: u64) -> ConnId {
 }
 
 fn item(kind: Kind, position: u64, body: Bytes) -> Delivery {
-    Delivery { position, kind, replay: false, bucket: Bucket::default(), body }
+    Delivery { position, kind, attempt: wk_link::Attempt::First, bucket: Bucket::default(), body }
 }
 
 fn session(conn: ConnId, uid: &str) -> Bytes {

@@ -4,6 +4,7 @@ use prost::Message as _;
 use wk_link::item::{ChannelSend, ConnClosed, Connack, Connect, Encoder, Kick, Send, Sendack};
 use wk_proto::worker::v1::LogoutCause;
 use wk_types::{ChannelType, ConnId, DeviceLevel, NodeId, ProcessAddr};
+use wk_wire::Flags;
 
 use super::super::send::tests::sample_send;
 use super::*;
@@ -17,6 +18,7 @@ enum Action {
     Kick(ConnId, bool, u32),
     Sendack(ConnId, Reason, i64, u64),
     Forward(String, Vec<u8>, u64),
+    ForwardRefusal(Reason, i64, Attempt),
 }
 
 #[derive(Default)]
@@ -65,9 +67,9 @@ impl Output for FakeOutput {
         send: &ChannelSend<'_>,
         device: Option<item::Device<'_>>,
         settle_token: SettleToken,
-        is_replay: bool,
+        attempt: Attempt,
     ) {
-        self.replays.extend(is_replay.then_some(send.accepted_ms));
+        self.replays.extend(attempt.is_replay().then_some(send.accepted_ms));
         self.devices.extend(device.map(|device| device.id.to_owned()));
         self.client_seqs.push(send.message.client_seq);
         assert_eq!(bucket, Bucket::for_key(wk_types::channel::strip_cmd_suffix(send.channel_id)));
@@ -76,6 +78,12 @@ impl Output for FakeOutput {
             send.message.payload.to_vec(),
             settle_token.position(),
         ));
+    }
+    fn forward_refusal(&mut self, _: Bucket, refused: &item::RefusedSend<'_>, _: SettleToken, attempt: Attempt) {
+        self.actions.push(Action::ForwardRefusal(refused.reason, refused.send.message.message_id, attempt));
+    }
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+        self.send_sendack(conn, &refusal.to_sendack(message_id), settle_token);
     }
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {
         self.lookups.push((request_id, queries));
@@ -173,7 +181,8 @@ impl Fixture {
 
     fn deliver(&mut self, kind: Kind, body: Bytes, replay: bool) {
         self.position += 1;
-        let delivery = Delivery { position: self.position, kind, replay, bucket: Bucket::default(), body };
+        let attempt = if replay { Attempt::Replay } else { Attempt::First };
+        let delivery = Delivery { position: self.position, kind, attempt, bucket: Bucket::default(), body };
         self.worker.on_item(gateway(1), delivery, NOW, &mut self.out);
         self.worker.flush(&mut self.out);
     }
@@ -181,7 +190,8 @@ impl Fixture {
     /// Delivers a new item at another time of the wall clock. Unit: ms since 1970.
     fn deliver_at(&mut self, kind: Kind, body: Bytes, unix_ms: i64) {
         self.position += 1;
-        let delivery = Delivery { position: self.position, kind, replay: false, bucket: Bucket::default(), body };
+        let delivery =
+            Delivery { position: self.position, kind, attempt: Attempt::First, bucket: Bucket::default(), body };
         self.worker.on_item(gateway(1), delivery, Now { unix_ms, ..NOW }, &mut self.out);
         self.worker.flush(&mut self.out);
     }
@@ -340,14 +350,14 @@ fn refuses_muted_unknown_and_expired_sends() {
     fixture.out.respond(&mut fixture.worker, muted, (0, 0));
     fixture.out.take_actions();
     fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"x"), false);
-    assert_eq!(fixture.out.take_actions(), [Action::Sendack(conn_id(1), Reason::SEND_BAN, 1, 0)]);
+    assert_eq!(fixture.out.take_actions(), [Action::ForwardRefusal(Reason::SEND_BAN, 1, Attempt::First)]);
     fixture.deliver(Kind::Send, send_body(conn_id(9), 2, b"x"), false);
     assert_eq!(fixture.out.take_actions(), [Action::Sendack(conn_id(9), Reason::SYSTEM_ERROR, 2, 0)]);
     let late = Now { mono_ms: 5_000, unix_ms: 0 };
     let body = send_body(conn_id(1), 3, b"x");
     fixture.worker.on_item(
         gateway(1),
-        Delivery { position: 9, kind: Kind::Send, replay: false, bucket: Bucket::default(), body },
+        Delivery { position: 9, kind: Kind::Send, attempt: Attempt::First, bucket: Bucket::default(), body },
         late,
         &mut fixture.out,
     );
@@ -376,7 +386,7 @@ fn ban_and_mute_expiry_follows_wall_clock() {
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(2), Reason::SUCCESS, 2)]);
     for (unix_ms, is_muted) in [(6_999, true), (7_000, false), (6_500, true)] {
         fixture.deliver_at(Kind::Send, send_body(conn_id(2), unix_ms, b"x"), unix_ms);
-        let refused = matches!(fixture.out.take_actions()[..], [Action::Sendack(_, Reason::SEND_BAN, ..)]);
+        let refused = matches!(fixture.out.take_actions()[..], [Action::ForwardRefusal(Reason::SEND_BAN, ..)]);
         assert_eq!(refused, is_muted, "at {unix_ms}");
     }
 }
@@ -398,6 +408,7 @@ fn replayed_send_is_checked_for_duplicate() {
     fixture.deliver(Kind::Send, send_body(conn_id(1), 3, b"three"), true);
     fixture.out.respond(&mut fixture.worker, |_| None, (0, 0));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"three".to_vec(), 4)]);
+    assert_eq!(fixture.out.replays.len(), 1);
     // Another message has the same client message number. Only the append can tell whether it is a duplicate, because
     // it sees the payload.
     fixture.deliver(Kind::Send, send_body(conn_id(1), 4, b"four"), true);
@@ -416,9 +427,11 @@ fn expired_replay_is_left_to_the_channel_worker_and_a_new_send_is_refused() {
     fixture.worker.tick(Now { mono_ms: 6_000, ..NOW }, &mut fixture.out);
     assert_eq!(
         fixture.out.take_actions(),
-        [Action::Forward("u2@u1".into(), b"one".to_vec(), 2), Action::Sendack(conn_id(1), Reason::SYSTEM_ERROR, 2, 0)]
+        [
+            Action::ForwardRefusal(Reason::SYSTEM_ERROR, 1, Attempt::Replay),
+            Action::Sendack(conn_id(1), Reason::SYSTEM_ERROR, 2, 0)
+        ]
     );
-    assert_eq!(fixture.out.replays.len(), 1);
 }
 
 #[test]
@@ -563,12 +576,12 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
         Encoder::default().encode(&Send { conn, uid: VISITOR, channel_type, ..sample_send(channel_id, b"x") })
     };
     let (service, person) = (ChannelType::CUSTOMER_SERVICE, ChannelType::PERSON);
-    let refused = |conn| Action::Sendack(conn, Reason::NOT_ALLOW_SEND, 7, 0);
+    let refused = || Action::ForwardRefusal(Reason::NOT_ALLOW_SEND, 7, Attempt::First);
     fixture.deliver(Kind::Send, send(conn_id(1), "v1___vstr|shop", service), false);
     assert_eq!(fixture.out.take_actions(), [Action::Forward("v1___vstr|shop".into(), b"x".to_vec(), 2)]);
     for (channel, kind) in [("ann", person), ("v2___vstr|shop", service)] {
         fixture.deliver(Kind::Send, send(conn_id(1), channel, kind), false);
-        assert_eq!(fixture.out.take_actions(), [refused(conn_id(1))], "{channel}");
+        assert_eq!(fixture.out.take_actions(), [refused()], "{channel}");
     }
     // A backend sets a token. From now on, the name alone is not enough on any device.
     fixture.worker.invalidate(VISITOR, &[DeviceFlag(0)]);
@@ -587,9 +600,5 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
         panic!("whoever shows a token is a user like others")
     };
     fixture.deliver(Kind::Send, send(conn_id(1), "ann", person), false);
-    assert_eq!(
-        fixture.out.take_actions(),
-        [refused(conn_id(1))],
-        "the older connection without a token stays restricted"
-    );
+    assert_eq!(fixture.out.take_actions(), [refused()], "the older connection without a token stays restricted");
 }

@@ -141,7 +141,7 @@ fn next_message_recreates_removed_conversation() {
     let delivery = Delivery {
         position: fixture.link_position,
         kind: Kind::PersonRulesChanged,
-        replay: false,
+        attempt: Attempt::First,
         bucket: Bucket::default(),
         body,
     };

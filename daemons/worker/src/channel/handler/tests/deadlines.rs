@@ -86,15 +86,6 @@ fn late_lookup_does_not_prove_that_an_abandoned_append_has_stored_nothing() {
 }
 
 #[test]
-fn replay_of_a_refused_send_is_not_stored_although_its_transit_made_it_look_younger() {
-    let mut fixture = Fixture::new(Rules::default());
-    fixture.send_with(1, PAIR, "u1", 0, false).flush().advance_ms(300);
-    fixture.send_with(1, PAIR, "u1", 0, true).flush().advance_ms(4_700);
-    assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
-    assert_eq!(fixture.run_until_idle().cluster.messages.len(), 0);
-}
-
-#[test]
 fn replay_whose_lookup_never_ends_gets_no_response() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.send_with(1, PAIR, "u1", 0, true).flush().advance_ms(29_000);

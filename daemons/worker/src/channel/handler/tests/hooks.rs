@@ -20,7 +20,8 @@ impl Fixture {
     pub(super) fn deliver_item<'a>(&mut self, kind: Kind, item: &impl item::Body<'a>) -> &mut Self {
         self.link_position += 1;
         let body = Encoder::default().encode(item);
-        let delivery = Delivery { position: self.link_position, kind, replay: false, bucket: Bucket::default(), body };
+        let delivery =
+            Delivery { position: self.link_position, kind, attempt: Attempt::First, bucket: Bucket::default(), body };
         self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
         assert_eq!(self.out.settled.last(), Some(&self.link_position));
         self
@@ -64,7 +65,7 @@ fn hook_requests_run_concurrently_and_order_is_kept() {
         .run_until_idle();
     assert_eq!(
         fixture.out.acks,
-        [success_ack(1, 1), (2, 2, 0, Reason::NOT_ALLOW_SEND), success_ack(3, 2), (4, 4, 0, Reason::SYSTEM_ERROR)]
+        [(2, 2, 0, Reason::NOT_ALLOW_SEND), (4, 4, 0, Reason::SYSTEM_ERROR), success_ack(1, 1), success_ack(3, 2)]
     );
     assert_eq!((fixture.stored_payloads(), fixture.out.settled_requests), (vec![&b"p"[..], b"new"], 4));
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [1, 3]);
@@ -180,7 +181,7 @@ fn plugins_run_after_backend_hook_and_get_device() {
     let delivery = Delivery {
         position: fixture.link_position,
         kind: Kind::ChannelSend,
-        replay: false,
+        attempt: Attempt::First,
         bucket: Bucket::default(),
         body,
     };

@@ -59,14 +59,13 @@ fn temporary_ban_expires() {
 }
 
 #[test]
-fn sendacks_keep_send_order() {
+fn refusal_does_not_wait_for_appends() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.cluster.rows.extend(["member g1 u1", "member g1 u2"].map(str::to_owned));
     fixture.send(1, "g1", GROUP, "u1").run_until_idle();
     fixture.out.acks.clear();
-    // The refused message between two stored ones is answered between them.
     fixture.send(2, "g1", GROUP, "u1").send(3, "g1", GROUP, "eve").send(4, "g1", GROUP, "u2").run_until_idle();
-    assert_eq!(fixture.out.acks, [success_ack(2, 2), (3, 3, 0, Reason::SUBSCRIBER_NOT_EXIST), success_ack(4, 3)]);
+    assert_eq!(fixture.out.acks, [(3, 3, 0, Reason::SUBSCRIBER_NOT_EXIST), success_ack(2, 2), success_ack(4, 3)]);
 }
 
 #[test]
@@ -87,8 +86,13 @@ fn rule_and_member_changes_apply_after_invalidation() {
     fixture.cluster.rows.extend(["member g1 u9", "deny u2 u1"].map(str::to_owned));
     fixture.worker.invalidate("g1", GROUP, &MemberChange::Unknown);
     let body = Encoder::default().encode(&PersonRulesChanged { uid: "u2" });
-    let delivery =
-        Delivery { position: 9, kind: Kind::PersonRulesChanged, replay: false, bucket: Bucket::default(), body };
+    let delivery = Delivery {
+        position: 9,
+        kind: Kind::PersonRulesChanged,
+        attempt: Attempt::First,
+        bucket: Bucket::default(),
+        body,
+    };
     fixture.worker.on_item(user_worker_sender(), delivery, NOW, &mut fixture.out);
     assert_eq!(fixture.out.settled.last(), Some(&9));
     fixture.out.delivers.clear();
@@ -151,7 +155,7 @@ fn edit_notice_follows_message_and_omits_id_in_large_channels() {
         };
         let body = Encoder::default().encode(&notice);
         let delivery =
-            Delivery { position: 99, kind: Kind::EditNotice, replay: false, bucket: Bucket::default(), body };
+            Delivery { position: 99, kind: Kind::EditNotice, attempt: Attempt::First, bucket: Bucket::default(), body };
         fixture.worker.on_item(user_worker_sender(), delivery, fixture.now, &mut fixture.out);
         fixture.run_until_idle();
         assert_eq!(

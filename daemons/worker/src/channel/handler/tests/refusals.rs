@@ -1,44 +1,68 @@
-//! A refusal applies to all copies of a SEND.
+//! The log is asked before a refusal. The simulation in `daemons/tests/send-sim` covers the races.
+
+use wk_link::routes::BucketSet;
 
 use super::*;
 
-const PAIR: TestChannel<'_> = ("u2@u1", ChannelType::PERSON);
+const NO_MEMBER: Ack = (1, 1, 0, Reason::SUBSCRIBER_NOT_EXIST);
 
-fn fixture_with_hook() -> Fixture {
-    let before_send = Some(BeforeSendConfig { channel_types: Vec::new(), timeout_ms: 2_000, allow_on_timeout: false });
-    Fixture::new(Rules { before_send, ..Rules::default() })
-}
-
-#[test]
-fn copy_that_arrives_after_a_refusal_is_refused_too() {
-    for (reason, is_replay_first) in [(Reason::SYSTEM_ERROR, false), (Reason::NOT_ALLOW_SEND, true)] {
-        let mut fixture = fixture_with_hook();
-        fixture.send_with(1, PAIR, "u1", 0, is_replay_first).run_until_idle();
-        fixture.respond_hook(1, HookDecision::Refuse(reason)).run_until_idle();
-        fixture.send_with(1, PAIR, "u1", 0, !is_replay_first).run_until_idle();
-        fixture.respond_hook(2, HookDecision::Allow).run_until_idle();
-        assert_eq!(fixture.out.acks, [(1, 1, 0, reason); 2]);
-        assert_eq!(fixture.cluster.messages, []);
+impl Fixture {
+    /// Sends a message to a group. Each call repeats the same `client_msg_no`.
+    fn send_attempt(&mut self, id: i64, attempt: Attempt) -> &mut Self {
+        self.link_position += 1;
+        let body = self.encode_send(id, ("g1", GROUP), "u1", |send| send.message.client_msg_no = "n1");
+        let bucket = Bucket::default();
+        let delivery = Delivery { position: self.link_position, kind: Kind::ChannelSend, attempt, bucket, body };
+        self.worker.on_item(user_worker_sender(), delivery, self.now, &mut self.out);
+        self.flush()
     }
 }
 
 #[test]
-fn replay_is_not_appended_while_the_refusal_of_its_original_waits_in_the_queue() {
-    let mut fixture = fixture_with_hook();
-    fixture.send_with(1, PAIR, "u1", 0, false).send_with(2, PAIR, "u1", 0, false).send_with(2, PAIR, "u1", 0, true);
-    fixture.run_until_idle().respond_hook(1, HookDecision::Allow);
-    fixture.respond_hook(2, HookDecision::Refuse(Reason::SYSTEM_ERROR)).respond_hook(3, HookDecision::Allow);
-    let refusal = (2, 2, 0, Reason::SYSTEM_ERROR);
-    assert_eq!(fixture.run_until_idle().out.acks, [success_ack(1, 1), refusal, refusal]);
+fn refusal_is_written_only_if_another_copy_can_exist() {
+    for (attempt, write_count) in [(Attempt::First, 0), (Attempt::PossibleRetry, 1), (Attempt::Replay, 1)] {
+        let mut fixture = Fixture::new(Rules::default());
+        assert_eq!(fixture.send_attempt(1, attempt).run_until_idle().out.acks, [NO_MEMBER]);
+        assert_eq!(fixture.cluster.journal_index, write_count, "{attempt:?}");
+        assert!(fixture.worker.channels.iter().all(|(_, channel)| channel.is_idle()));
+    }
 }
 
 #[test]
-fn queued_replay_is_refused_when_the_append_of_its_original_fails() {
+fn possible_retry_keeps_its_reason_on_a_full_disk() {
     let mut fixture = Fixture::new(Rules::default());
-    fixture.send_with(1, PAIR, "u1", 0, false).flush().respond_lookups();
-    fixture.send_with(1, PAIR, "u1", 0, true).flush().respond_lookups();
-    let (request_id, ..) = fixture.out.appends.remove(0);
+    let (request_id, ..) =
+        fixture.send_attempt(1, Attempt::PossibleRetry).respond_lookups().respond_lookups().out.appends.remove(0);
     fixture.worker.on_append_reply(request_id, Err(Code::DiskFull), fixture.now, &mut fixture.out);
-    assert_eq!(fixture.run_until_idle().out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR); 2]);
-    assert_eq!(fixture.cluster.messages, []);
+    assert_eq!(fixture.out.acks, [NO_MEMBER]);
+}
+
+#[test]
+fn possible_retry_is_refused_at_its_deadline_if_the_log_hangs() {
+    let mut fixture = Fixture::new(Rules::default());
+    assert_eq!(fixture.send_attempt(1, Attempt::PossibleRetry).respond_lookups().advance_ms(4_999).out.acks, []);
+    assert_eq!(fixture.advance_ms(1).out.acks, [NO_MEMBER]);
+    assert_eq!(fixture.run_until_idle().out.acks, [NO_MEMBER]);
+}
+
+#[test]
+fn repetition_waits_for_the_append_of_its_first_attempt_but_not_until_the_gateway_closes() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.cluster.rows.insert("member g1 u1".into());
+    fixture.send_attempt(1, Attempt::First).respond_lookups().send_attempt(2, Attempt::First);
+    assert_eq!(fixture.advance_ms(5_000).advance_ms(19_000).out.acks, []);
+    assert_eq!(fixture.advance_ms(1_000).out.acks, [(2, 2, 0, Reason::SYSTEM_ERROR)]);
+}
+
+#[test]
+fn stopped_shard_refuses_a_possible_retry_at_once_and_a_replay_when_it_is_back() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.cluster.rows.insert("member g1 u1".into());
+    fixture.worker.set_stopped(BucketSet::from_fn(|_| true));
+    fixture.send_attempt(1, Attempt::Replay).send_attempt(2, Attempt::PossibleRetry);
+    assert_eq!(fixture.out.acks, [(2, 2, 0, Reason::SYSTEM_ERROR)]);
+    assert_eq!(fixture.out.settled, [1]);
+    fixture.worker.set_stopped(BucketSet::default());
+    fixture.send(3, "g1", GROUP, "u1").run_until_idle();
+    assert_eq!(fixture.out.acks[1..], [(1, 1, 0, Reason::SYSTEM_ERROR), success_ack(3, 1)]);
 }

@@ -101,10 +101,12 @@ pub(super) fn trace_outcome(entries: &[TraceEntry]) -> TraceOutcome {
     let start_us = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
     let entries_of = |step| entries.iter().filter(move |entry| entry.step == step);
     let elapsed_us = |step| entries_of(step).map(|entry| entry.at_us - start_us).max();
+    // The log overrules the refusal of a worker if the message is stored.
+    let is_acknowledged = entries_of(Step::Answered).any(|entry| refusal(entry).is_none());
     TraceOutcome {
         is_traced: !entries.is_empty(),
         has_start: entries_of(Step::Accepted).next().is_some(),
-        refused: entries.iter().find_map(refusal),
+        refused: entries.iter().find_map(refusal).filter(|_| !is_acknowledged),
         responded_us: elapsed_us(Step::Answered),
         stored_us: elapsed_us(Step::Stored),
         received_us: elapsed_us(Step::Received),
@@ -256,6 +258,7 @@ pub(super) mod tests {
         assert_eq!(trace_outcome(&entries).refused, Some(Reason::SEND_BAN));
         let rows = trace_rows(Lang::English, &entries, "ann");
         assert_eq!((rows[1].class, rows[2].class), ("bad", "bad"));
+        assert_eq!(trace_outcome(&[entries[1], entry("gateway@0", Step::Answered, 950, 1)]).refused, None);
     }
 
     #[test]

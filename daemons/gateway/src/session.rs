@@ -62,7 +62,7 @@ pub struct Session {
     pub has_valid_token: bool,
     /// Time of the login. Unit: monotonic ms.
     pub login_ms: u64,
-    /// Time of the last SENDACK; 0: there was none. Unit: monotonic ms.
+    /// Time of the last SENDACK. Unit: monotonic ms.
     pub last_sendack_ms: Option<u64>,
     /// Data channels to which the connection has subscribed.
     pub subscribed_channels: Option<Box<HashSet<Box<str>>>>,

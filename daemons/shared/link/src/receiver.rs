@@ -437,50 +437,50 @@ async fn serve_stream(
         let urgency = peer.inner.inbox.lock().ack_urgency();
         let (ack_now, has_capacity) = (timer.is_due(urgency, closing.is_cancelled()), handler.has_capacity(peer));
         tokio::select! {
-                    // Check the end first, so that acks for a newer stream are not sent here.
-                    biased;
-                    () = stop.cancelled() => return Err(io::Error::other("replaced by a newer stream")),
-                    // Cancel safe: a permit, a message and a wake-up are taken completely or not at all.
-                    permit = outgoing.reserve(), if ack_now => {
-                        let permit = permit.map_err(|_| io::Error::other("the sender disconnected"))?;
-                        let acks = peer.inner.inbox.lock().take_acks();
-                        timer.on_ack_sent();
-                        if let Some(Acks { received, settled, failed, refused }) = acks {
-                            let settled = settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
-                            let refused = refused.into_iter().map(|(position, refusal)| refusal.to_proto(position)).collect();
-        let acks = pb::Report { received, settled, failed, refused };
-                            permit.send(pb::Down { message: Some(pb::down::Message::Report(acks)) });
-                        }
-                    }
-                    () = closing.cancelled(), if !ack_now => {
-                        // An item may have been settled since the last check, or a delayed ack may remain.
-                        if peer.inner.inbox.lock().ack_urgency() == AckUrgency::Idle {
-                            break;
-                        }
-                    }
-                    message = reader.message(), if has_capacity => match message?.and_then(|m| m.message) {
-                        Some(pb::up::Message::Batch(batch)) => {
-                            let items = peer.inner.inbox.lock().on_batch(batch.first, &batch.items, batch.report_now);
-                            let mut items = items.map_err(io::Error::other)?;
-                            if batch.clock_ms > 0 {
-                                let clock_offset_ms = batch.clock_ms.cast_signed().saturating_sub(monotonic_ms().cast_signed());
-                                items.iter_mut().for_each(|item| item.body =
-                                    to_local_clock(item.kind, take(&mut item.body), clock_offset_ms));
-                            }
-                            handler.deliver(peer, items);
-                        }
-                        Some(pb::up::Message::Ping(ping)) => {
-                            let pong = pb::down::Message::Pong(pb::Pong { nonce: ping.nonce });
-                            // A full queue contains acks, which also show the sender that this process is alive.
-                            drop(outgoing.try_send(pb::Down { message: Some(pong) }));
-                        }
-                        Some(pb::up::Message::Hello(_)) => return Err(io::Error::other("a second hello")),
-                        None => return Ok(()),
-                    },
-                    () = tokio::time::sleep(CAPACITY_POLL_INTERVAL), if !has_capacity => {}
-                    () = peer.inner.wake.notified() => {}
-                    () = timer.elapsed(), if urgency != AckUrgency::Idle && !ack_now => {}
+            // Check the end first, so that acks for a newer stream are not sent here.
+            biased;
+            () = stop.cancelled() => return Err(io::Error::other("replaced by a newer stream")),
+            // Cancel safe: a permit, a message and a wake-up are taken completely or not at all.
+            permit = outgoing.reserve(), if ack_now => {
+                let permit = permit.map_err(|_| io::Error::other("the sender disconnected"))?;
+                let acks = peer.inner.inbox.lock().take_acks();
+                timer.on_ack_sent();
+                if let Some(Acks { received, settled, failed, refused }) = acks {
+                    let settled = settled.into_iter().flat_map(|(first, count)| [first, count]).collect();
+                    let refused = refused.into_iter().map(|(position, refusal)| refusal.to_proto(position)).collect();
+                    let acks = pb::Report { received, settled, failed, refused };
+                    permit.send(pb::Down { message: Some(pb::down::Message::Report(acks)) });
                 }
+            }
+            () = closing.cancelled(), if !ack_now => {
+                // An item may have been settled since the last check, or a delayed ack may remain.
+                if peer.inner.inbox.lock().ack_urgency() == AckUrgency::Idle {
+                    break;
+                }
+            }
+            message = reader.message(), if has_capacity => match message?.and_then(|m| m.message) {
+                Some(pb::up::Message::Batch(batch)) => {
+                    let items = peer.inner.inbox.lock().on_batch(batch.first, &batch.items, batch.report_now);
+                    let mut items = items.map_err(io::Error::other)?;
+                    if batch.clock_ms > 0 {
+                        let clock_offset_ms = batch.clock_ms.cast_signed().saturating_sub(monotonic_ms().cast_signed());
+                        items.iter_mut().for_each(|item| item.body =
+                            to_local_clock(item.kind, take(&mut item.body), clock_offset_ms));
+                    }
+                    handler.deliver(peer, items);
+                }
+                Some(pb::up::Message::Ping(ping)) => {
+                    let pong = pb::down::Message::Pong(pb::Pong { nonce: ping.nonce });
+                    // A full queue contains acks, which also show the sender that this process is alive.
+                    drop(outgoing.try_send(pb::Down { message: Some(pong) }));
+                }
+                Some(pb::up::Message::Hello(_)) => return Err(io::Error::other("a second hello")),
+                None => return Ok(()),
+            },
+            () = tokio::time::sleep(CAPACITY_POLL_INTERVAL), if !has_capacity => {}
+            () = peer.inner.wake.notified() => {}
+            () = timer.elapsed(), if urgency != AckUrgency::Idle && !ack_now => {}
+        }
     }
     drop(outgoing);
     // Wait until the sender has read everything and closes its side. Items that still arrive are ignored; the sender

@@ -39,7 +39,7 @@ pub struct IncomingMessage {
     /// Sent through the HTTP API, so no client waits for a SENDACK.
     pub from_api: bool,
     pub(super) outcome: Outcome,
-    /// Hash that all attempts of the message share: of sender and `client_msg_no`, or else of the id.
+    /// Hash that all attempts of the message share: of channel, sender and `client_msg_no`, or else of the id.
     pub identity: u64,
     /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
     pub dedup: DedupState,
@@ -69,7 +69,9 @@ impl IncomingMessage {
             outcome: Outcome::new(attempt),
             identity: match send.message.client_msg_no {
                 "" => send.message.message_id.cast_unsigned(),
-                msg_no => hash_payload(msg_no.as_bytes()) ^ mix(hash_payload(send.message.from_uid.as_bytes())),
+                msg_no => [send.channel_id, send.message.from_uid, msg_no]
+                    .iter()
+                    .fold(send.channel_type.0.into(), |hash, part| mix(hash) ^ hash_payload(part.as_bytes())),
             },
             dedup: if attempt.is_replay() { DedupState::Pending } else { DedupState::NotNeeded },
             early_refusal: None,

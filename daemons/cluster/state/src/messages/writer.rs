@@ -295,7 +295,7 @@ impl MessageWriter<'_> {
                 stored.push(original);
                 continue;
             }
-            let is_refused = self.apply_refusal(bucket, decoded, hash)?;
+            let is_refused = self.apply_refusal(bucket, frame, decoded, hash)?;
             if is_refused || row.claimed_by_import {
                 stored.push(StoredAt { message_id: message.message_id, seq: 0, duplicate: is_refused });
                 continue;

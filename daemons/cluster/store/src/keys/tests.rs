@@ -38,6 +38,7 @@ fn encodes_the_golden_keys() {
 
 #[test]
 fn later_index_kinds_match_golden_keys() {
+    assert_eq!(idx_refusal(bucket(5), 0x0102), [0, 5, 8, 1, 2]);
     let sender_seq = idx_sender_seq(bucket(5), ChannelNumber(7), hash_uid("alice"));
     assert_eq!(hex(&sender_seq), include_str!("../../testdata/keys/v2/own.txt").trim());
     assert_eq!(

@@ -5,10 +5,10 @@
 //! to that id is stored through it. The table is bounded, so nothing has to expire. A collision can only refuse another
 //! message that is in flight at that moment, and that refusal is final too.
 
-use wk_link::record::is_refusal;
+use wk_link::record::{ChannelBatch, is_refusal};
 use wk_store::keys::{self, ClientMsgHash};
 use wk_store::{Cf, StoreError};
-use wk_types::hash::mix;
+use wk_types::hash::{hash_payload, mix};
 use wk_types::{Bucket, MessageId};
 
 use super::{DecodedMessage, MessageWriter};
@@ -20,17 +20,20 @@ impl MessageWriter<'_> {
     pub(super) fn apply_refusal(
         &mut self,
         bucket: Bucket,
+        frame: &ChannelBatch<'_>,
         (message, bytes): &DecodedMessage<'_>,
         hash: Option<ClientMsgHash>,
     ) -> Result<bool, StoreError> {
         let id = message.message_id;
-        let key = keys::idx_refusal(bucket, slot(id, hash));
+        let is_proposal = is_refusal(message, bytes);
         // Most messages are newer than every refusal, and need no read.
-        if id <= *self.refused_id_max && id <= self.refused_id(key)? {
-            return Ok(true);
-        }
-        if !is_refusal(message, bytes) {
+        if !is_proposal && id > *self.refused_id_max {
             return Ok(false);
+        }
+        let key = keys::idx_refusal(bucket, slot(frame, id, hash));
+        let was_refused = id <= self.refused_id(key)?;
+        if was_refused || !is_proposal {
+            return Ok(was_refused);
         }
         self.batch.put(Cf::Idx, key, id.to_be_bytes());
         self.overlay.refused_ids.insert(key, id);
@@ -48,8 +51,9 @@ impl MessageWriter<'_> {
 }
 
 /// All attempts of a message have the same slot. It is part of keys on disk, so it must never change.
-fn slot(id: MessageId, hash: Option<ClientMsgHash>) -> u16 {
+fn slot(frame: &ChannelBatch<'_>, id: MessageId, hash: Option<ClientMsgHash>) -> u16 {
     let identity = hash.map_or(id.cast_unsigned(), |hash| hash.msg_no_hash ^ hash.payload_hash);
-    let [low, high, ..] = mix(identity).to_le_bytes();
+    let channel = hash_payload(frame.channel_id.as_bytes()) ^ u64::from(frame.channel_type.0);
+    let [low, high, ..] = mix(mix(identity) ^ channel).to_le_bytes();
     u16::from_le_bytes([low, high])
 }

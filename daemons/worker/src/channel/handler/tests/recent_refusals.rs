@@ -57,3 +57,13 @@ fn replay_of_a_refused_send_is_not_stored_although_its_transit_made_it_look_youn
     assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
     assert_eq!(fixture.run_until_idle().cluster.messages.len(), 0);
 }
+
+#[test]
+fn refusal_does_not_affect_the_same_message_to_another_channel() {
+    let mut fixture = fixture_below_level_10(Rules::default());
+    for (id, channel) in [(2, ("g1", GROUP)), (1, PAIR)] {
+        fixture.send_modified(id, channel, "u1", |send| send.message.client_msg_no = "n1");
+        fixture.run_until_idle();
+    }
+    assert_eq!(fixture.out.acks, [(2, 2, 0, Reason::SUBSCRIBER_NOT_EXIST), success_ack(1, 1)]);
+}

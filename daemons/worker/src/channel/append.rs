@@ -347,6 +347,11 @@ fn prepare_batch(
         // The channel is queued again when that changes.
         return None;
     }
+    // A retry can become due after its append was cancelled or resumed. A second request would get a second reply,
+    // which would be taken for that of the next append.
+    if channel.append.as_ref().is_some_and(|append| append.in_flight) {
+        return None;
+    }
     let append = match channel.append.take() {
         Some(append) => append,
         None => {

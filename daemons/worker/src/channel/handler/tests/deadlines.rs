@@ -107,3 +107,15 @@ fn burst_in_a_large_group_waits_while_other_channels_are_delivered() {
     // Receivers that do not acknowledge slow the channel down, but do not stop it.
     assert_eq!(fixture.advance_ms(DELIVERY_WINDOW_GROWTH_MS).delivered_ids(), [3, 4, 5, 6]);
 }
+
+#[test]
+fn retry_of_a_cancelled_append_does_not_repeat_the_next_one() {
+    let mut fixture = Fixture::new(Rules::default());
+    let (request_id, ..) = fixture.send_with(1, PAIR, "u1", 0, false).flush().respond_lookups().out.appends.remove(0);
+    fixture.worker.on_append_reply(request_id, Err(Code::NoLeader), fixture.now, &mut fixture.out);
+    for is_stopped in [true, false] {
+        fixture.worker.set_stopped(wk_link::routes::BucketSet::from_fn(|_| is_stopped));
+        fixture.flush();
+    }
+    assert_eq!(fixture.send_with(2, PAIR, "u1", 0, false).flush().advance_ms(1_000).out.appends.len(), 1);
+}

@@ -40,7 +40,7 @@ pub(crate) async fn run(node: &Node, seed: u64, is_done: &AtomicBool) -> anyhow:
         }
         drop(api.post_ok(["/user/mute", "/user/unmute"][rng.below(2)], &json!({"uid": UID})).await);
         for (client_seq, number) in sent.into_iter().take(rng.below(BURST_LEN)) {
-            let Ok(ack) = client.wait_ack(client_seq).await else { break };
+            let ack = client.wait_ack(client_seq).await?;
             first_unanswered += 1;
             if ack.reason.is_success() {
                 acknowledged.insert(number);

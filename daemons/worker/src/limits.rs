@@ -20,6 +20,8 @@ pub const LOG_GRACE_MS: u64 = 1_000;
 /// before the gateway would close its connection, so that clients do not reconnect in a loop. Unit: ms.
 pub const RETRY_DEADLINE_MS: u64 = 25_000;
 const _: () = assert!(RETRY_DEADLINE_MS < wk_types::limits::SEND_OUTCOME_DEADLINE.as_secs() * 1_000);
+/// Proposed refusals in one append of a channel.
+pub const BATCH_REFUSALS_MAX: usize = 256;
 /// Refusals that a channel keeps until its log can record them. Further ones get no response.
 pub const UNRECORDED_REFUSALS_MAX: usize = 128;
 /// Refused logins that a user worker remembers.

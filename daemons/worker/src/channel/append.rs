@@ -19,7 +19,9 @@ use super::buckets::Buckets;
 use super::distribute::LogPosition;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Channel, DecidedMessage, PendingAppend, Verdict};
-use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, LEADER_RETRY_DELAY};
+use crate::limits::{
+    APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, BATCH_REFUSALS_MAX, LEADER_RETRY_DELAY,
+};
 use crate::types::Now;
 
 /// Channels that have messages to append.
@@ -367,15 +369,22 @@ fn prepare_batch(
 fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules, log_records_refusals: bool) -> PendingAppend {
     let mut entries = Vec::new();
     let mut message_count = 0;
+    let mut refusal_count = 0;
     let mut bytes = 0;
     while let Some(next) = channel.append_queue.front() {
         if next.verdict.is_appended() {
             let len = next.incoming.message.len();
-            let is_full = message_count >= rules.batch_messages_max || bytes + len > rules.batch_bytes_max;
-            if (message_count > 0 && is_full) || !needs_append(next.verdict, log_records_refusals) {
+            // Refusals have their own limit, so that expired replays do not take the place of new messages.
+            let is_refusal = next.verdict != Verdict::Store;
+            let is_full = match is_refusal {
+                true => refusal_count >= BATCH_REFUSALS_MAX || !log_records_refusals,
+                false => message_count - refusal_count >= rules.batch_messages_max,
+            };
+            if message_count > 0 && (is_full || bytes + len > rules.batch_bytes_max) {
                 break;
             }
             message_count += 1;
+            refusal_count += usize::from(is_refusal);
             bytes += len;
         }
         let Some(next) = channel.append_queue.pop_front() else { break };

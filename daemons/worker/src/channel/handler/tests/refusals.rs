@@ -66,3 +66,14 @@ fn stopped_shard_refuses_a_possible_retry_at_once_and_a_replay_when_it_is_back()
     fixture.send(3, "g1", GROUP, "u1").run_until_idle();
     assert_eq!(fixture.out.acks[1..], [(1, 1, 0, Reason::SYSTEM_ERROR), success_ack(3, 1)]);
 }
+
+#[test]
+fn refusals_do_not_count_against_the_size_of_a_batch() {
+    let mut fixture = Fixture::new(Rules { batch_messages_max: 1, ..Rules::default() });
+    fixture.cluster.rows.insert("member g1 u1".into());
+    for (id, sender) in [(1, "eve"), (2, "eve"), (3, "u1")] {
+        fixture.send_with(id, ("g1", GROUP), sender, 0, true);
+    }
+    assert_eq!(fixture.run_until_idle().out.acks.len(), 3);
+    assert_eq!(fixture.cluster.journal_index, 1);
+}

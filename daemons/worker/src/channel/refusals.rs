@@ -90,7 +90,9 @@ impl IncomingMessage {
         if self.outcome.state() < SendState::Contested {
             self.send_refusal(refusal, counts, output);
         } else if !self.wants_ack() {
-            self.send_refusal(Refusal::for_error(Code::UnknownOutcome), counts, output);
+            // The other codes would tell the api's caller that nothing was stored.
+            let code = if refusal.code == Code::Damaged { Code::Damaged } else { Code::UnknownOutcome };
+            self.send_refusal(Refusal::for_error(code), counts, output);
         } else if self.outcome.finish() == SendState::Contested {
             output.settle(self.settle_token);
         }

@@ -11,6 +11,7 @@ use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::limits::CONSUMER_NAME_BYTES_MAX;
 use wk_cluster_state::messages::command::{CursorChange, encode_cursors};
 use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
+use wk_cluster_state::messages::response::ChannelResult;
 use wk_cluster_state::messages::{command as channel_command, read as channel_read};
 use wk_cluster_state::metadata::conversation_sync::{find_changed, sync_conversations};
 use wk_cluster_state::metadata::read_receipts::ReadPositionCache;
@@ -416,8 +417,8 @@ impl Dispatcher {
                 if proposed.response.is_empty() {
                     return Ok((shard, proposed.index));
                 }
-                match channel_command::ChannelResult::read(&mut wk_link::codec::Reader::new(&proposed.response)) {
-                    Ok(channel_command::ChannelResult::Refused(refusal)) => Err(refusal),
+                match ChannelResult::read(&mut wk_link::codec::Reader::new(&proposed.response)) {
+                    Ok(ChannelResult::Refused(refusal)) => Err(refusal),
                     _ => Err(Refusal::unknown_outcome("answer of the state machine is broken")),
                 }
             });

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use wk_cluster_state::error::Refusal;
-use wk_cluster_state::messages::command::{Import, decode_imported, encode_import};
+use wk_cluster_state::messages::command::{Import, encode_import};
 use wk_cluster_state::messages::read::channel_type;
+use wk_cluster_state::messages::response::decode_imported;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_import};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;

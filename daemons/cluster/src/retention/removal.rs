@@ -11,11 +11,12 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX;
 use wk_cluster_state::messages::command::{
-    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_journaled_delete,
-    encode_remove_channel, encode_trims, with_removal_time,
+    Delete, DeletedRecords, RemoveChannel, encode_delete, encode_journaled_delete, encode_remove_channel, encode_trims,
+    with_removal_time,
 };
 use wk_cluster_state::messages::message_log::MessageLog;
 use wk_cluster_state::messages::read::{channel_type, read_channel};
+use wk_cluster_state::messages::response::decode_removed;
 use wk_cluster_state::metadata::command::{SlotCommand, check_propose, decode_response};
 use wk_cluster_state::query;
 use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_original_hash};

@@ -15,6 +15,7 @@ pub mod newest_id;
 pub mod read;
 pub mod reclaim;
 pub mod remove;
+pub mod response;
 pub mod restore_gap;
 pub mod rows;
 pub mod senders;

@@ -12,8 +12,9 @@ use wk_types::Bucket;
 
 use super::cache::ChannelCache;
 use super::changes::ChangeRow;
-use super::command::{Delete, DeletedRecords, RemoveChannel, Trim, removed_response};
+use super::command::{Delete, DeletedRecords, RemoveChannel, Trim};
 use super::message_log::MessageLog;
+use super::response::removed_response;
 use super::rows::{ChannelRow, Tombstone, seq_u32};
 use super::tombstones;
 use super::writer::{BatchOverlay, check_channel_id, load_channel, mark_list_changed};

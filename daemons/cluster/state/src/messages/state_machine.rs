@@ -11,11 +11,12 @@ use wk_types::{Bucket, MessageId};
 
 use super::cache::ChannelCache;
 use super::changes::LastChangeTime;
-use super::command::{self, ChannelResult, Command, CommandError, CursorChange, refusal_response};
+use super::command::{self, Command, CommandError, CursorChange};
 use super::cursors::Cursors;
 use super::newest_id::NewestIdTracker;
 use super::reclaim::Reclaimer;
 use super::remove::{MessageRemover, TrimmedChannel};
+use super::response::{ChannelResult, refusal_response};
 use super::restore_gap::RestoreHistory;
 use super::rows::{decode_number, encode_journal, encode_number};
 use super::writer::{BatchOverlay, MessageWriter};

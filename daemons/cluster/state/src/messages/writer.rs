@@ -19,7 +19,7 @@ use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID};
 use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
-use super::command::{ChannelResult, StoredAt};
+use super::response::{ChannelResult, StoredAt};
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
 use super::senders::LastSent;

@@ -9,9 +9,10 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use wk_cluster_state::messages::command::{
-    Delete, Edit, EditResult, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_trims,
+    Delete, Edit, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_trims,
 };
 use wk_cluster_state::messages::read::read_range;
+use wk_cluster_state::messages::response::EditResult;
 use wk_cluster_state::query::list_edited;
 use wk_link::record::{EditInfo, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;

@@ -13,9 +13,9 @@ use wk_cluster::retention::plan::TrimPlanner;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::channel_heads::read_recent;
 use wk_cluster_state::messages::command::{
-    ChannelResult, Delete, Import, StoredAt, TRACK_SENDERS_VERSION, Trim, begin_append, decode_imported, encode_delete,
-    encode_import, encode_trims,
+    Delete, Import, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_import, encode_trims,
 };
+use wk_cluster_state::messages::response::{ChannelResult, StoredAt, decode_imported};
 use wk_link::codec::Reader;
 use wk_link::record::{StoredMessage, encode_row};
 use wk_proto::cluster::v1 as pb;

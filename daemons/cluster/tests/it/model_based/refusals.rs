@@ -1,6 +1,7 @@
 //! The first of a message and its refusal in the log decides, on every replica.
 
-use wk_cluster_state::messages::command::{CHAT_STATE_VERSION, ChannelResult, StoredAt, begin_append};
+use wk_cluster_state::messages::command::{CHAT_STATE_VERSION, begin_append};
+use wk_cluster_state::messages::response::{ChannelResult, StoredAt};
 use wk_link::codec::Reader;
 use wk_link::record::{ChannelBatch, Message, encode_message, encode_refusal};
 use wk_types::ChannelType;

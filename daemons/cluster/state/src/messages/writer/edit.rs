@@ -13,7 +13,8 @@ use wk_types::Bucket;
 use super::{MessageWriter, check_message, load_channel};
 use crate::error::Refusal;
 use crate::messages::changes::ChangeRow;
-use crate::messages::command::{Edit, EditResult, StreamEnd, refusal_response};
+use crate::messages::command::{Edit, StreamEnd};
+use crate::messages::response::{EditResult, refusal_response};
 use crate::messages::rows::ChannelRow;
 use crate::messages::tombstones;
 

@@ -10,7 +10,8 @@ use wk_types::Bucket;
 use super::{DecodedMessage, MessageWriter, check_message, dedup_key, load_channel, mark_list_changed};
 use crate::error::Refusal;
 use crate::limits::MESSAGE_SEQ_MAX;
-use crate::messages::command::{Import, imported_response, refusal_response};
+use crate::messages::command::Import;
+use crate::messages::response::{imported_response, refusal_response};
 use crate::messages::rows::{ChannelRow, Tombstone, seq_u32};
 
 /// Message from another server.

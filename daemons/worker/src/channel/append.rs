@@ -19,9 +19,7 @@ use super::buckets::Buckets;
 use super::distribute::LogPosition;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Channel, DecidedMessage, PendingAppend, Verdict};
-use crate::limits::{
-    APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, BATCH_REFUSALS_MAX, LEADER_RETRY_DELAY,
-};
+use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT, LEADER_RETRY_DELAY};
 use crate::types::Now;
 
 /// Channels that have messages to append.
@@ -80,7 +78,7 @@ impl ChannelWorker {
     /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front
     /// needs one.
     pub(super) fn advance_queue(&mut self, channel_index: usize, now: Now, output: &mut impl Output) {
-        let log_records_refusals = self.log_records_refusals();
+        let refusals_max = self.batch_refusals_max();
         loop {
             let Some(channel) = self.channels.get_mut(channel_index) else { return };
             if channel.append.is_some() {
@@ -88,7 +86,7 @@ impl ChannelWorker {
             }
             match channel.append_queue.front().map(|entry| entry.verdict) {
                 None => return,
-                Some(verdict) if needs_append(verdict, log_records_refusals) => {
+                Some(verdict) if needs_append(verdict, refusals_max) => {
                     return self.appends.enqueue(channel_index, channel);
                 }
                 Some(_) => {}
@@ -125,15 +123,15 @@ impl ChannelWorker {
     /// for distribution. It is queued again when it distributes some.
     pub(super) fn start_appends(&mut self, output: &mut impl Output) {
         if self.distribution.has_capacity() {
-            let log_records_refusals = self.log_records_refusals();
+            let refusals_max = self.batch_refusals_max();
             let prepare = |channel_index| {
                 let channel = self.channels.get_mut(channel_index)?;
                 channel.in_append_queue = false;
                 let can_start =
-                    channel.append_queue.front().is_some_and(|front| needs_append(front.verdict, log_records_refusals))
+                    channel.append_queue.front().is_some_and(|front| needs_append(front.verdict, refusals_max))
                         && self.distribution.has_capacity_for(channel);
                 (channel.append.is_some() || can_start)
-                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules, log_records_refusals))?
+                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules, refusals_max))?
             };
             self.counts.appends += self.appends.send(prepare, output);
         }
@@ -322,8 +320,8 @@ impl ChannelWorker {
 }
 
 /// Whether a message with this verdict goes into a batch.
-fn needs_append(verdict: Verdict, log_records_refusals: bool) -> bool {
-    verdict == Verdict::Store || (log_records_refusals && verdict.is_appended())
+fn needs_append(verdict: Verdict, refusals_max: usize) -> bool {
+    verdict == Verdict::Store || (refusals_max > 0 && verdict.is_appended())
 }
 
 /// Bytes of a message in a batch.
@@ -343,7 +341,7 @@ fn prepare_batch(
     channel: &mut Channel,
     buckets: &mut Buckets,
     rules: &Rules,
-    log_records_refusals: bool,
+    refusals_max: usize,
 ) -> Option<(Bytes, usize)> {
     if !buckets.is_open(channel.bucket) || buckets.is_stopped(channel.bucket) {
         // The channel is queued again when that changes.
@@ -356,9 +354,7 @@ fn prepare_batch(
     }
     let append = match channel.append.take() {
         Some(append) => append,
-        None => {
-            build_batch(buckets.cursor_tracker(channel.bucket).begin_append(), channel, rules, log_records_refusals)
-        }
+        None => build_batch(buckets.cursor_tracker(channel.bucket).begin_append(), channel, rules, refusals_max),
     };
     let append = channel.append.insert(PendingAppend { attempts: append.attempts + 1, in_flight: true, ..append });
     Some((append.encoded_batch.clone(), append.message_count))
@@ -366,7 +362,7 @@ fn prepare_batch(
 
 /// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no
 /// append are included, so that they stay in order.
-fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules, log_records_refusals: bool) -> PendingAppend {
+fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules, refusals_max: usize) -> PendingAppend {
     let mut entries = Vec::new();
     let mut message_count = 0;
     let mut refusal_count = 0;
@@ -377,7 +373,7 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules, log_reco
             // Refusals have their own limit, so that expired replays do not take the place of new messages.
             let is_refusal = next.verdict != Verdict::Store;
             let is_full = match is_refusal {
-                true => refusal_count >= BATCH_REFUSALS_MAX || !log_records_refusals,
+                true => refusal_count >= refusals_max,
                 false => message_count - refusal_count >= rules.batch_messages_max,
             };
             if message_count > 0 && (is_full || bytes + len > rules.batch_bytes_max) {

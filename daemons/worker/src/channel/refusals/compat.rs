@@ -10,6 +10,7 @@ use wk_types::MessageId;
 use super::AfterLookup;
 use crate::channel::handler::{ChannelWorker, Output};
 use crate::channel::state::{IncomingMessage, PendingRefusal, Verdict};
+use crate::limits::BATCH_REFUSALS_MAX;
 
 /// The oldest refusal is dropped first.
 const REFUSALS_MAX: usize = 65_536;
@@ -50,8 +51,9 @@ impl ChannelWorker {
         }
     }
 
-    pub(in crate::channel) fn log_records_refusals(&self) -> bool {
-        self.refusals.recent.is_none()
+    /// Number of proposed refusals that one append may have.
+    pub(in crate::channel) fn batch_refusals_max(&self) -> usize {
+        if self.refusals.recent.is_some() { 0 } else { BATCH_REFUSALS_MAX }
     }
 
     /// Handles a proposed refusal when all appends before it have ended.

@@ -40,6 +40,7 @@ pub mod permissions;
 pub mod receiver_tag;
 mod refusals;
 pub mod registry;
+mod replays;
 pub mod state;
 mod stopped_shards;
 pub mod stream;

@@ -21,7 +21,6 @@ use super::datasource::DatasourceRequests;
 use super::distribute::Distribution;
 use super::hooks::{BeforeSendConfig, Hook, Hooks};
 use super::move_deadline::BucketMove;
-use super::outcome::SendState;
 use super::permissions::QueryContext;
 use super::refusals::Refusals;
 use super::registry::ChannelRegistry;
@@ -321,11 +320,6 @@ impl ChannelWorker {
             IncomingMessage::new(settle_token, &send, delivery.body.slice_ref(message), delivery.attempt);
         if delivery.kind == Kind::RefusedSend {
             incoming.early_refusal = Some(EarlyRefusal::UserWorker(Reason::decode(trailer)?));
-        } else if incoming.outcome.state() == SendState::Contested
-            && incoming.wants_ack()
-            && self.channels.get(index).is_some_and(|channel| channel.has_later_send(&incoming))
-        {
-            incoming.early_refusal = Some(EarlyRefusal::Overtaken);
         } else if self.hooks.is_enabled() {
             self.init_hook_state(&mut incoming, &send, trailer);
         }
@@ -339,6 +333,7 @@ impl ChannelWorker {
             self.query_duplicate(index, &incoming, &send.message);
         }
         if let Some(channel) = self.channels.mark_dirty(index) {
+            channel.has_new_replays |= incoming.needs_order_check();
             channel.incoming.push_back(incoming);
         }
         Ok(())
@@ -351,6 +346,7 @@ impl ChannelWorker {
             for index in dirty {
                 if let Some(channel) = self.channels.get_mut(index) {
                     channel.dirty = false;
+                    channel.mark_overtaken_replays();
                 }
                 self.assign_verdicts(index, now, output);
                 self.distribute(index, now, output);

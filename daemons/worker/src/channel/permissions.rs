@@ -13,7 +13,7 @@ use prost::Message as _;
 
 use super::conversation_setup;
 use super::handler::{ChannelWorker, Output};
-use super::outcome::SendState;
+use super::replays::DedupResult;
 use super::state::{Channel, EarlyRefusal, IncomingMessage, SenderPermissions, Verdict};
 use crate::limits::{LOOKUP_QUERIES_MAX, SENDERS_PER_CHANNEL_MAX};
 use crate::lookups::DedupState;
@@ -249,6 +249,7 @@ impl ChannelWorker {
 
     /// Handles the responses to a lookup; `None`: the whole lookup failed, and the next tick retries it.
     pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::QueryResult>>) {
+        let mut dedup_results = Vec::new();
         for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
@@ -256,6 +257,15 @@ impl ChannelWorker {
                 self.refusals.on_lookup_result(lookup_id, response);
             } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
                 apply_response(channel, &context, &response);
+                if let Kind::Dedup(id, by_payload) = context.kind {
+                    dedup_results.push(DedupResult::new(context.channel_index, id, by_payload, &response));
+                }
+            }
+        }
+        dedup_results.sort_by_key(|result| (result.channel_index, result.message_id));
+        for results in dedup_results.chunk_by_mut(|a, b| a.channel_index == b.channel_index) {
+            if let Some(channel) = results.first().and_then(|first| self.channels.get_mut(first.channel_index)) {
+                channel.apply_dedup_results(results);
             }
         }
     }
@@ -286,23 +296,7 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Qu
     let response = answer.error.is_none().then_some(answer);
     channel.pending_queries = channel.pending_queries.saturating_sub(1);
     match &context.kind {
-        Kind::Dedup(id, by_payload) => {
-            let found = response
-                .filter(|stored| stored.number != 0 && (*by_payload || stored.message_id == *id))
-                .map(|stored| (stored.message_id, stored.number));
-            if let Some(incoming) = channel
-                .incoming
-                .iter_mut()
-                .find(|message| message.message_id == *id && message.dedup == DedupState::Pending)
-            {
-                // Without a response, assume that it is not stored: the append finds a stored message by itself.
-                incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
-                if answer.overtaken {
-                    incoming.early_refusal.get_or_insert(EarlyRefusal::Overtaken);
-                }
-            }
-        }
-        Kind::Refusal(_) => {}
+        Kind::Dedup(..) | Kind::Refusal(_) => {}
         Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
         Kind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
@@ -385,7 +379,7 @@ pub(super) fn stored_query(
         from_uid: message.from_uid.to_owned(),
         client_msg_no: message.client_msg_no.to_owned(),
         payload: by_payload.then(|| message.payload.to_vec()),
-        check_order: incoming.wants_ack() && incoming.outcome.state() == SendState::Contested,
+        check_order: incoming.needs_order_check(),
     };
     pb::Query { kind: Some(pb::query::Kind::Stored(key)) }
 }

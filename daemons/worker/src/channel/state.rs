@@ -345,6 +345,8 @@ pub struct Channel {
     pub bucket: Bucket,
     /// Messages without a verdict, in order.
     pub incoming: VecDeque<IncomingMessage>,
+    /// `incoming` has replays whose order is not checked yet.
+    pub has_new_replays: bool,
     /// Messages with a verdict that wait to be appended or answered, in order.
     pub append_queue: VecDeque<DecidedMessage>,
     /// Released messages whose refusals the log could not record. The next message to store retries them.
@@ -394,6 +396,7 @@ impl Channel {
             key,
             bucket,
             incoming: VecDeque::new(),
+            has_new_replays: false,
             append_queue: VecDeque::new(),
             unrecorded_refusals: Vec::new(),
             append: None,
@@ -453,11 +456,6 @@ impl Channel {
 
     pub(super) fn is_storing(&self, identity: u64) -> bool {
         self.storing().any(|message| message.identity == identity)
-    }
-
-    /// Whether a later SEND of the same connection has arrived before this one.
-    pub(super) fn has_later_send(&self, send: &IncomingMessage) -> bool {
-        self.storing().chain(&self.incoming).any(|other| other.conn == send.conn && other.message_id > send.message_id)
     }
 
     /// Decides whether the first incoming message may get a verdict.

@@ -77,3 +77,39 @@ fn refusals_do_not_count_against_the_size_of_a_batch() {
     assert_eq!(fixture.run_until_idle().out.acks.len(), 3);
     assert_eq!(fixture.cluster.journal_index, 1);
 }
+
+#[test]
+fn replay_behind_a_later_send_is_refused() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.cluster.rows.insert("member g1 u1".into());
+    fixture.send(2, "g1", GROUP, "u1").flush().respond_lookups();
+    for id in [1, 4, 3] {
+        fixture.send_with(id, ("g1", GROUP), "u1", 0, true);
+    }
+    let refused = |id| (id, id, 0, Reason::SYSTEM_ERROR);
+    assert_eq!(fixture.run_until_idle().out.acks, [success_ack(2, 1), refused(1), success_ack(4, 2), refused(3)]);
+}
+
+#[test]
+fn each_copy_of_a_replay_gets_the_result_of_its_lookup() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.cluster.rows.insert("member g1 u1".into());
+    fixture.send(1, "g1", GROUP, "u1").send(2, "g1", GROUP, "u1").run_until_idle().out.acks.clear();
+    for id in [1, 1, 2] {
+        fixture.send_with(id, ("g1", GROUP), "u1", 0, true);
+    }
+    assert_eq!(fixture.run_until_idle().out.acks, [success_ack(1, 1), success_ack(1, 1), success_ack(2, 2)]);
+}
+
+#[test]
+fn api_learns_of_damage_but_of_no_cause_that_implies_an_outcome() {
+    for (cause, reported) in [(Code::Damaged, Code::Damaged), (Code::DiskFull, Code::UnknownOutcome)] {
+        let mut fixture = Fixture::new(Rules::default());
+        fixture.cluster.rows.insert("member g1 api".into());
+        fixture.send_with(1, ("g1", GROUP), "api", 0, true).flush().respond_lookups().respond_lookups();
+        while let Some((request_id, ..)) = fixture.flush().out.appends.pop() {
+            fixture.worker.on_append_reply(request_id, Err(cause), fixture.now, &mut fixture.out);
+        }
+        assert_eq!(fixture.out.error_codes, [reported]);
+    }
+}

@@ -56,6 +56,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".wk.plugin.v1")
         // Sorted maps always encode to the same bytes, which tests compare.
         .btree_map(".wkplugin")
+        // These small maps are built for each state message, and hashing would cost more than sorting.
+        .btree_map(".wk.peer.v1.State.last_received")
+        .btree_map(".wk.peer.v1.State.ack_delays_ms")
+        .btree_map(".wk.peer.v1.State.round_trips_ms")
+        .btree_map(".wk.peer.v1.State.relayed_states")
         .bytes(".wk.cluster.v1.AppendRequest")
         .bytes(".wk.cluster.v1.ImportRequest")
         .bytes(".wk.cluster.v1.EditRequest")

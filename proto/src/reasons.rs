@@ -163,6 +163,13 @@ codes! {
             "该端口没有程序监听：请启动节点，并设置 cluster.token 或 cluster.initNodes 以开放端口";
         connect_no_route() = "there is no route to it: check the address and firewalls", "网络不可达：请检查地址和防火墙";
         cannot_reach(node, error) = "cannot reach node {node}: {error}", "无法连接节点 {node}：{error}";
+        inbound_tunnel_failed(node, error) = "gets no new connections from node {node}: {error}",
+            "无法接受来自节点 {node} 的新连接：{error}";
+        outbound_tunnel_failed(node, error) = "cannot open new connections to node {node}: {error}",
+            "无法与节点 {node} 建立新连接：{error}";
+        tunnel_refused() = "they are refused: check the firewalls", "连接被拒绝：请检查防火墙";
+        link_failed(sender, receiver) = "{sender} gets no answer from {receiver}: read the logs of both nodes",
+            "{sender} 收不到 {receiver} 的应答：请查看两个节点的日志";
         marked_down() = "is marked as down until all other nodes reach it",
             "已被标记为下线，直到其他所有节点都能与其通信";
         no_clients(sender) = "takes no clients, because node {sender} does not deliver to them",
@@ -276,6 +283,8 @@ codes! {
         // Why shards store nothing.
         outage_no_quorum(nodes) = "缺少节点 {nodes}，无法形成多数派";
         outage_home_down(nodes) = "节点 {nodes} 已下线，尚无其他节点接替";
+        outage_home_unreachable(nodes) = "本节点无法连接节点 {nodes}";
+        outage_no_connection(nodes) = "节点 {nodes} 的进程之间无法建立连接";
         outage_slow_network(nodes) = "节点 {nodes} 与其他节点之间的往返时延过长";
         outage_slow_disk(nodes) = "节点 {nodes} 的磁盘过慢";
         outage_no_commits(nodes) = "节点 {nodes} 未当选，或无法提交日志";

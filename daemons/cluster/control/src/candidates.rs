@@ -4,13 +4,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
+use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, SUSPECT_AFTER};
 use wk_cluster_state::cluster::members::{MemberChange, Members};
+use wk_cluster_state::group::NODE_GROUP;
 use wk_types::NodeId;
 
 use crate::defects::Defects;
+use crate::latency::slow_sync_time;
 use crate::limits::LEADERLESS_TIMEOUT;
-use crate::membership::can_lead_now;
+use crate::membership::{can_lead_now, is_caught_up};
 use crate::observation::Observation;
 
 /// The change that makes `node` the serving node. `graceful`: the proposer serves now, and hands its work over.
@@ -32,6 +34,35 @@ pub(crate) fn best_successor(
 pub(crate) fn can_take_over(seen: &Observation, id: NodeId) -> bool {
     let mut groups = seen.groups.iter().filter(|group| seen.leads_for_serving_node(group)).map(|group| &group.status);
     !seen.is_lost(id) && groups.all(|status| status.voters.contains(&id) && can_lead_now(status, id, seen.local_id))
+}
+
+/// Whether a node could serve in a mesh that leaves this one out. A drain or a wrong clock is better than stopped
+/// shards. Its link to this node may be slow, but the role must not come back because of another defect.
+pub(crate) fn can_serve_instead(seen: &Observation, defects: &BTreeMap<NodeId, Defects>, id: NodeId) -> bool {
+    let Some(node_group) = seen.group(NODE_GROUP).filter(|group| group.is_leader()) else { return false };
+    let serious_defects = |id| defects.get(&id).copied().map(Defects::serious);
+    (seen.is_serving() || seen.members.serving_node() == Some(id))
+        && !seen.is_lost(id)
+        && seen.peer(id).since_message.is_some_and(|age| age <= SUSPECT_AFTER)
+        && seen.members.voters().contains(&id)
+        && node_group.status.voters.contains(&id)
+        && is_caught_up(&node_group.status, id, seen.local_id)
+        && serious_defects(id) <= serious_defects(seen.local_id)
+        && !has_slower_disk(seen, id)
+}
+
+/// A slow disk is no defect while a quorum needs it, but better links do not make up for it.
+pub(crate) fn has_slower_disk(seen: &Observation, id: NodeId) -> bool {
+    let has_slow_syncs = |id| seen.state(id).is_some_and(|state| slow_sync_time(state).is_some());
+    has_slow_syncs(id) && !has_slow_syncs(seen.local_id)
+}
+
+/// Whether a node works with this one, and with all that this one works with.
+pub(crate) fn has_all_our_links(seen: &Observation, id: NodeId) -> bool {
+    let reports_fault = |from, to| seen.reports_link_fault(from, to) || seen.reports_tunnel_fault(from, to);
+    let has_fault = |one, other| reports_fault(one, other) || reports_fault(other, one);
+    let mut reached = seen.responsive_peers(seen.local_id).into_iter().chain([seen.local_id]);
+    reached.all(|other| !has_fault(id, other) || has_fault(seen.local_id, other))
 }
 
 /// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether

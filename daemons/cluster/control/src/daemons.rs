@@ -2,7 +2,7 @@
 
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
-use wk_types::{Daemon, InstanceName, Pool};
+use wk_types::{Daemon, Pool};
 
 /// Whether each pool has a worker that is ready, and does not stand by.
 pub(crate) fn has_working_workers(state: &State) -> bool {
@@ -37,7 +37,7 @@ fn runs(state: &State, daemon: Daemon) -> bool {
 
 /// A cluster daemon that runs alone needs no other daemons.
 fn has(table: &Table, daemon: Daemon, counts: impl Fn(&Instance) -> bool) -> bool {
-    let is_of_daemon = |row: &Instance| row.name.parse::<InstanceName>().is_ok_and(|name| name.daemon == daemon);
+    let is_of_daemon = |row: &Instance| row.name.strip_prefix(daemon.name()).is_some_and(|slot| slot.starts_with('@'));
     table.instances.is_empty() || table.instances.iter().any(|row| counts(row) && is_of_daemon(row))
 }
 

@@ -26,6 +26,13 @@ pub(crate) struct Defects {
     pub(crate) has_wrong_clock: bool,
 }
 
+impl Defects {
+    /// Only the defects that keep a node from working.
+    pub(crate) fn serious(self) -> Self {
+        Self { is_drained: false, has_wrong_clock: false, ..self }
+    }
+}
+
 /// Current defects of each member.
 pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
     let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());

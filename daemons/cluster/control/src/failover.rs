@@ -24,7 +24,7 @@ use wk_raft::GroupId;
 use wk_types::NodeId;
 
 use crate::action::{Action, Decision};
-use crate::candidates::{best_successor, can_take_over, set_serving};
+use crate::candidates::{best_successor, can_take_over, has_all_our_links, set_serving};
 use crate::defects::{Defects, defects};
 use crate::limits::{CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT};
 use crate::observation::Observation;
@@ -106,7 +106,9 @@ impl FailoverController {
             Defects { has_wrong_clock: true, .. } => "its clock differs from all others".to_owned(),
             _ => return None,
         };
-        let next = best_successor(seen, &round.defects, |id| can_take_over(seen, id))?;
+        // A node with fewer links may be outside the best mesh, and would hand the role back.
+        let is_worth_it = |id| round.defects_of(id).serious() < local_defects.serious() || has_all_our_links(seen, id);
+        let next = best_successor(seen, &round.defects, |id| can_take_over(seen, id) && is_worth_it(id))?;
         // A missing daemon may be restarting, so here it only cancels the same defect of the successor.
         let theirs = round.defects_of(next);
         let ours = Defects { lacks_daemons: current.lacks_daemons && theirs.lacks_daemons, ..local_defects };

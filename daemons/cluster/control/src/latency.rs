@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use wk_cluster_peer::round_trip::round_trip_limit;
 use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
@@ -29,6 +30,12 @@ pub(crate) fn is_disk_outlier<'a>(state: &State, all: impl Iterator<Item = &'a S
 /// Round-trip time from a node to `other`, if it has been too long for a while.
 pub fn high_latency(state: &State, other: NodeId) -> Option<Duration> {
     round_trip(state, other).filter(|_| state.high_latency.contains(&other.0.into()))
+}
+
+/// Whether `other` answers a node late or not at all. Unlike a fault, this need not have lasted.
+pub(crate) fn is_suspect_link(state: &State, other: NodeId, raft_lease: Duration) -> bool {
+    !state.responsive.contains(&other.0.into())
+        || round_trip(state, other).is_some_and(|time| time > round_trip_limit(raft_lease))
 }
 
 fn round_trip(state: &State, other: NodeId) -> Option<Duration> {

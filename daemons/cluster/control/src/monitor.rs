@@ -1,13 +1,15 @@
 //! Derives the [`Health`] of the cluster from the progress that its nodes report.
 //!
 //! A group *commits* while its leader has a valid lease, and applies entries if any are waiting. A shard works while
-//! both of its groups commit, its home leads the channel group, and the workers of its homes are ready.
+//! both of its groups commit, its home leads the channel group, and the workers of its homes are ready and connected
+//! to the other nodes that are up.
 //!
 //! A single success does not reset the timers. A restart does not count as a stall.
 
 mod commit_progress;
 mod fault_time;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -52,6 +54,7 @@ struct Round<'a> {
     seen: &'a Observation,
     voters: BTreeMap<GroupId, Vec<NodeId>>,
     nodes_with_workers: Vec<NodeId>,
+    link_outages: BTreeMap<NodeId, Outage>,
     /// Groups that do not commit, each with the node that should lead it.
     stopped_groups: BTreeMap<GroupId, NodeId>,
 }
@@ -59,15 +62,20 @@ struct Round<'a> {
 impl HealthMonitor {
     /// [`Observation::health`] is not used.
     pub fn step(&mut self, seen: &Observation) -> Health {
+        // No message passes a node that is down, so its own links say nothing about the shards.
+        let seen = &*if seen.members.is_down(seen.local_id) { seen.with_relayed_states() } else { Cow::Borrowed(seen) };
         // A stall of this process makes all other nodes seem silent, so it counts for little.
         let since_previous = self.previous_round.replace(seen.now).map_or(Duration::ZERO, |at| seen.now - at);
         let elapsed = since_previous.min(PROCESS_STALL_THRESHOLD);
         let voters = seen.group_voters();
-        let preferred_leaders = voters.keys().filter_map(|id| Some((*id, seen.members.preferred_leader(*id)?)));
-        let stopped_groups = preferred_leaders.filter(|(id, leader)| !self.commits(seen, *id, *leader)).collect();
+        let stopped_group = |(id, voters): (&GroupId, &Vec<NodeId>)| {
+            let leader = seen.members.preferred_leader(*id)?;
+            (!self.commits(seen, *id, voters, leader)).then_some((*id, leader))
+        };
+        let stopped_groups = voters.iter().filter_map(stopped_group).collect();
         let has_workers = |id: &NodeId| seen.state(*id).is_some_and(|state| has_working_workers(state));
         let nodes_with_workers = seen.peers.keys().copied().chain([seen.local_id]).filter(has_workers).collect();
-        let round = Round { seen, voters, nodes_with_workers, stopped_groups };
+        let round = Round { seen, voters, nodes_with_workers, link_outages: link_outages(seen), stopped_groups };
 
         let blamed = round.blamed_leaders();
         let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, |id| blamed.contains(&id));
@@ -101,24 +109,52 @@ impl HealthMonitor {
 
     /// Whether a group commits under its `preferred` leader. Any leader will do for a slot group, because its reads and
     /// writes are forwarded.
-    fn commits(&mut self, seen: &Observation, group: GroupId, preferred: NodeId) -> bool {
+    fn commits(&mut self, seen: &Observation, group: GroupId, voters: &[NodeId], preferred: NodeId) -> bool {
         let report_of = |id: NodeId| seen.state(id).filter(|_| seen.is_reachable(id) && !seen.members.is_down(id));
         let indexes_at = |id: NodeId| leader_indexes(report_of(id)?, group);
         let is_slot_group = group.0 % 2 == 1;
         let mut others = seen.members.list().iter().map(|member| member.id).filter(|_| is_slot_group);
         let Some((applied, last)) = indexes_at(preferred).or_else(|| others.find_map(indexes_at)) else { return false };
-        self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied)).update(seen.now, applied, last)
+        let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied));
+        // An idle moment is no recovery while the next entry would wait for the same disk.
+        progress.update(seen.now, applied, last)
+            && !(progress.was_just_late(seen.now) && needs_slow_follower(seen, voters, preferred))
     }
 
-    /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.
+    /// Hides short pauses, such as those of elections and moves. Three causes have had their own timeouts.
     fn debounce(&mut self, shard: u16, outage: Option<Outage>, elapsed: Duration) -> Option<Outage> {
         // A shard counts as stopped until it is first seen to work.
         let (pause, last_outage) = self.pauses.entry(shard).or_insert((FaultTime(OUTAGE_AFTER), None));
-        let is_certain = matches!(outage, Some(Outage { cause: OutageCause::NoQuorum | OutageCause::CannotStore, .. }));
+        let certain_causes = [OutageCause::NoQuorum, OutageCause::CannotStore, OutageCause::NoConnection];
+        let is_certain = outage.as_ref().is_some_and(|outage| certain_causes.contains(&outage.cause));
         let has_lasted = pause.advance(outage.is_some(), elapsed, OUTAGE_AFTER);
         *last_outage = outage.or(last_outage.take());
         last_outage.clone().filter(|_| has_lasted || is_certain)
     }
+}
+
+/// Whether a leader has no quorum without a follower whose disk is slow or stuck.
+fn needs_slow_follower(seen: &Observation, voters: &[NodeId], leader: NodeId) -> bool {
+    let has_fast_disk = |state: &State| slow_sync_time(state).is_none() && state.cannot_store.is_empty();
+    let is_fast = |id: NodeId| id == leader || seen.current_state(id).is_some_and(has_fast_disk);
+    voters.iter().filter(|id| is_fast(**id)).count() <= voters.len() / 2
+}
+
+/// Links that do not open between nodes that are up, by the end that is probably at fault: the one with more such
+/// links, or else the receiver.
+fn link_outages(seen: &Observation) -> BTreeMap<NodeId, Outage> {
+    let links_from = |id: NodeId| {
+        let faults = seen.tunnel_faults(id).filter(|(_, fault)| fault.stops_messages);
+        faults.map(move |(receiver, _)| [id, receiver])
+    };
+    let mut links: Vec<[NodeId; 2]> = seen.members.list().iter().flat_map(|member| links_from(member.id)).collect();
+    links.retain(|ends| ends.iter().all(|id| !seen.members.is_down(*id)));
+    let count = |id| links.iter().filter(|ends| ends.contains(&id)).count();
+    let outage = |&[sender, receiver]: &[NodeId; 2]| {
+        let suspect = if count(sender) > count(receiver) { sender } else { receiver };
+        (suspect, Outage { cause: OutageCause::NoConnection, nodes: vec![sender.min(receiver), sender.max(receiver)] })
+    };
+    links.iter().map(outage).collect()
 }
 
 /// The applied and the last index of a group, if a node leads it with a valid lease.
@@ -154,6 +190,7 @@ impl Round<'_> {
             .or_else(|| self.refuses_writes(leader).then(|| Outage::at(OutageCause::CannotStore, leader)))
             .or_else(|| stopped_group.map(|group| self.explain_stopped_group(group, leader)))
             .or_else(|| at_home(OutageCause::NoWorkers, &lacks_workers))
+            .or_else(|| homes.iter().find_map(|(home, _)| self.link_outages.get(home).cloned()))
             .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
     }
 
@@ -219,7 +256,10 @@ impl Round<'_> {
         };
         // A group without a quorum says nothing about the node that should lead it.
         let candidates = || self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none());
-        let suspects: BTreeSet<NodeId> = candidates().map(|(_, leader)| *leader).collect();
+        // Neither does one that waits for the disk of a follower.
+        let unexplained =
+            candidates().filter(|(group, leader)| !needs_slow_follower(seen, self.voters(**group), **leader));
+        let suspects: BTreeSet<NodeId> = unexplained.map(|(_, leader)| *leader).collect();
         let is_healthy = |id: &NodeId| is_running(*id) && !suspects.contains(id) && !self.has_slow_syncs(*id);
         let has_healthy_majority = |voters: &[NodeId]| {
             let healthy: Vec<NodeId> = voters.iter().copied().filter(is_healthy).collect();
@@ -228,6 +268,7 @@ impl Round<'_> {
         };
         let is_blamed = |(group, leader): &(GroupId, NodeId)| {
             is_running(*leader)
+                && suspects.contains(leader)
                 && (*group == NODE_GROUP || !seen.members.is_down(*leader))
                 && has_healthy_majority(self.voters(*group))
         };

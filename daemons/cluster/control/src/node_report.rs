@@ -20,15 +20,19 @@ pub fn is_lagging(applied: &[u64], reference: &[u64]) -> bool {
     applied.iter().zip(reference).any(|(index, reference)| *index > 0 && index + FOLLOWER_LAG_ENTRIES_MAX < *reference)
 }
 
-/// A member as this node sees it.
+/// A member as this node sees it. [`NodeReport`] explains the fields of the same names.
 #[derive(Debug, Default)]
 pub(crate) struct MemberState {
     /// Its last state. It is empty if the member has not sent one.
     pub(crate) state: Arc<State>,
     pub(crate) is_lost: bool,
+    pub(crate) is_relayed: bool,
+    pub(crate) can_serve: bool,
     pub(crate) defects: Defects,
     /// Nodes to which its link is silent or slow.
     pub(crate) faulty_links: Vec<NodeId>,
+    pub(crate) suspect_links: Vec<NodeId>,
+    pub(crate) faulty_tunnels: Vec<NodeId>,
     pub(crate) is_lagging: bool,
     pub(crate) has_other_settings: bool,
 }
@@ -54,6 +58,9 @@ impl NodeReporter {
         NodeReport {
             id: member.id,
             is_lost: seen.is_lost,
+            is_relayed: seen.is_relayed,
+            is_voter: members.voters().contains(&member.id),
+            can_serve: seen.can_serve,
             lacks_majority: defects.lacks_majority,
             is_stalled: defects.is_stalled,
             cannot_host: !runs_workers(state) || defects.cannot_store,
@@ -67,6 +74,8 @@ impl NodeReporter {
             zone: members.zones().get(member.id).into(),
             fitness: self.fitness(now, members, member, seen),
             faulty_links: seen.faulty_links.iter().copied().chain(backlogged_links).collect(),
+            suspect_links: seen.suspect_links.clone(),
+            faulty_tunnels: seen.faulty_tunnels.clone(),
         }
     }
 

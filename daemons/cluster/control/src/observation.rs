@@ -1,5 +1,6 @@
 //! Input of the controllers.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
-use wk_proto::peer::v1::State;
+use wk_proto::peer::v1::{State, TunnelFault};
 use wk_raft::{GroupId, Role, Status};
 use wk_types::NodeId;
 
@@ -109,8 +110,42 @@ impl Observation {
     }
 
     /// Last state of a node that is reachable.
-    fn current_state(&self, id: NodeId) -> Option<&State> {
+    pub(crate) fn current_state(&self, id: NodeId) -> Option<&State> {
         self.state(id).filter(|_| self.is_reachable(id)).map(Arc::as_ref)
+    }
+
+    /// State of a node as another one has just relayed it.
+    fn relayed_state(&self, id: NodeId) -> Option<&State> {
+        let relays =
+            self.peers.values().filter(|peer| peer.status.since_message.is_some_and(|age| age <= SUSPECT_AFTER));
+        relays
+            .filter_map(|peer| peer.status.last_state.as_ref())
+            .find_map(|state| state.relayed_states.get(&id.0.into()))
+    }
+
+    /// This observation, in which the nodes whose states are relayed count as reachable.
+    pub(crate) fn with_relayed_states(&self) -> Cow<'_, Self> {
+        let mut seen = Cow::Borrowed(self);
+        for id in self.peers.keys().copied().filter(|id| self.is_lost(*id) || !self.is_reachable(*id)) {
+            if let Some(state) = self.relayed_state(id).filter(|state| !state.starting) {
+                seen.to_mut().peers.entry(id).or_default().status = PeerStatus {
+                    last_state: Some(state.clone().into()),
+                    silence: Some(Duration::ZERO),
+                    ..PeerStatus::default()
+                };
+            }
+        }
+        seen
+    }
+
+    /// Faulty tunnels from a reachable node, each with the node to which it leads.
+    pub(crate) fn tunnel_faults(&self, id: NodeId) -> impl Iterator<Item = (NodeId, &TunnelFault)> {
+        let faults = self.current_state(id).into_iter().flat_map(|state| &state.tunnel_faults);
+        faults.filter_map(|fault| Some((NodeId::try_from(fault.node).ok()?, fault)))
+    }
+
+    pub(crate) fn reports_tunnel_fault(&self, id: NodeId, other: NodeId) -> bool {
+        self.tunnel_faults(id).any(|(target, _)| target == other)
     }
 
     /// Whether the disk of a node is much slower than most others. That does not count while a group that it leads

@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 
 use wk_cluster_state::cluster::members::{Member, MemberChange};
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
-use wk_node::planner::{ClusterView, NodeReport, Planner};
+use wk_node::planner::{ClusterView, NodeReport, Planner, best_mesh};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
 use crate::action::{Action, Decision};
+use crate::candidates::can_serve_instead;
 use crate::defects::defects;
+use crate::latency::is_suspect_link;
 use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE, STEP_DOWN_PAUSE};
 use crate::node_report::{MemberState, NodeReporter, is_lagging};
 use crate::observation::Observation;
@@ -88,7 +90,8 @@ impl PlacementController {
             self.step_down = StepDown::default();
             return None;
         }
-        if let Some(action) = self.step_down.check(seen, &nodes, self.planner.would_evict_local_node(map, &view)) {
+        let would_be_evicted = self.planner.would_evict_local_node(map, &view);
+        if let Some(action) = self.step_down.check(seen, &nodes, &best_mesh(map, &view), would_be_evicted) {
             self.paused_until = seen.now + STEP_DOWN_PAUSE;
             return Some(action);
         }
@@ -107,18 +110,27 @@ fn is_node_group_unavailable(seen: &Observation) -> bool {
 }
 
 /// State of each member, in the order of their list.
-fn member_states(seen: &Observation, serving_node: NodeId) -> Vec<MemberState> {
+fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState> {
+    let seen = &*direct.with_relayed_states();
     let defects = defects(seen);
     let settings = |id| seen.state(id).and_then(|state| state.table.as_ref()).map_or(&[][..], |table| &table.settings);
     let state_of = |Member { id, is_synced, .. }: &Member| {
         let state = seen.state(*id).cloned().unwrap_or_default();
         let is_start_overdue =
             state.starting && *is_synced && seen.peers.get(id).is_some_and(|peer| peer.known_for > RESTART_GRACE);
-        let others = seen.members.list().iter().map(|other| other.id);
+        // Only the leader chooses a mesh.
+        let members = if seen.leads_node_group() { seen.members.list() } else { &[] };
+        let others = || members.iter().map(|other| other.id).filter(|other| other != id);
+        let is_faulty =
+            |other: &NodeId| seen.reports_link_fault(*id, *other) || (*id == seen.local_id && direct.is_lost(*other));
         MemberState {
-            is_lost: seen.is_lost(*id) || seen.is_restart_overdue(*id) || is_start_overdue,
+            is_lost: direct.is_lost(*id) || direct.is_restart_overdue(*id) || is_start_overdue,
+            is_relayed: direct.is_lost(*id) && !seen.is_lost(*id),
+            can_serve: can_serve_instead(direct, &defects, *id),
             defects: defects.get(id).copied().unwrap_or_default(),
-            faulty_links: others.filter(|other| seen.reports_link_fault(*id, *other)).collect(),
+            faulty_links: others().filter(is_faulty).collect(),
+            suspect_links: others().filter(|other| is_suspect_link(&state, *other, seen.raft_lease)).collect(),
+            faulty_tunnels: others().filter(|other| seen.reports_tunnel_fault(*id, *other)).collect(),
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,

@@ -1,6 +1,7 @@
 //! Chooses the replicas from which a forced removal restarts the groups that have lost their quorum.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
 use wk_proto::peer::v1::{RecoveryReply, ReplicaPosition};
@@ -40,6 +41,14 @@ pub fn choose_survivors(replies: &[(NodeId, RecoveryReply)], shard_count: u16) -
     if lost_shards.is_empty() { Ok(survivors) } else { Err(lost_shards) }
 }
 
+/// Time since the last contact with a majority of a group's voters. `silences` has that time for each voter. `None`:
+/// there was no contact since this process started.
+pub fn quorum_silence(silences: impl Iterator<Item = Option<Duration>>) -> Option<Duration> {
+    let mut silences: Vec<_> = silences.collect();
+    silences.sort_by_key(|silence| silence.unwrap_or(Duration::MAX));
+    *silences.get(silences.len() / 2)?
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -53,6 +62,15 @@ mod tests {
         };
         let replies: Vec<_> = (1..).map(NodeId).zip(positions.iter().map(reply)).collect();
         choose_survivors(&replies, 1).map(|survivors| survivors.iter().map(|survivor| survivor.node.0).collect())
+    }
+
+    #[test]
+    fn period_at_risk_begins_with_the_loss_of_the_majority() {
+        let silence =
+            |seconds: [Option<u64>; 3]| quorum_silence(seconds.into_iter().map(|s| s.map(Duration::from_secs)));
+        assert_eq!(silence([Some(86_400), Some(0), Some(40)]), Some(Duration::from_secs(40)));
+        assert_eq!(silence([None, Some(0), Some(40)]), Some(Duration::from_secs(40)));
+        assert_eq!(silence([None, Some(0), None]), None);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use prost::Message;
 use ring::hmac;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use wk_config::ClusterTokens;
+use wk_proto::Reason;
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
@@ -56,6 +57,14 @@ pub enum HandshakeError {
     /// A message cannot be decoded.
     #[error("the other node sent a message that this version does not understand")]
     Malformed,
+}
+
+impl HandshakeError {
+    /// The error as a code with values, if it has one.
+    pub(crate) fn reason(&self) -> Option<&Reason> {
+        let Self::Io(err) = self else { return None };
+        err.get_ref()?.downcast_ref()
+    }
 }
 
 /// Agrees with the other side whether to encrypt the connection. The dialling side sends first.

@@ -4,7 +4,8 @@
 //! - [`join`]: joining a cluster;
 //! - [`links`]: the port, the connections, and the requests on them;
 //! - [`tracker`]: reachability of nodes; [`processes`]: their processes; [`shared_settings`]: differing settings;
-//! - [`round_trip`]: latency of a link; [`relay`]: members for a node that is cut off from the leader;
+//! - [`round_trip`]: latency of a link; [`tunnel_faults`]: tunnels that do not open; [`relay`]: members and states for
+//!   a node with faulty links;
 //! - [`handshake`]: accepts only nodes of this cluster; [`frame`]: frames as bytes;
 //! - [`tls`]: encryption; [`identity`]: the ids of this node and of its cluster.
 //!
@@ -35,6 +36,7 @@ pub mod round_trip;
 mod shared_settings;
 mod tls;
 pub mod tracker;
+mod tunnel_faults;
 
 pub use backup::BackupConn;
 pub use config::PeerConfig;
@@ -46,3 +48,4 @@ pub use links::{LinkSettings, PeerAddress, PeerHandler, PeerLinks};
 pub use processes::ProcessDirectory;
 pub use shared_settings::ReportedMismatches;
 pub use tracker::{PeerStatus, PeerTracker};
+pub use tunnel_faults::{TunnelFailure, TunnelStage};

@@ -62,6 +62,12 @@ pub const TUNNELS_MAX: usize = 4_096;
 /// Maximum number of handshakes in progress for the connections to one process of another node. Further connections
 /// wait.
 pub const TUNNEL_HANDSHAKES_MAX: usize = 16;
+/// Like [`PEER_TCP_USER_TIMEOUT`], at the dialling end of a tunnel. An idle tunnel is tested after half of this time.
+pub const TUNNEL_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval of the probes after a tunnel has failed to open.
+pub const TUNNEL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The tunnels to a node count as faulty for this time after the last failure. It is longer than any attempt.
+pub const TUNNEL_FAULT_TTL: Duration = Duration::from_secs(5);
 /// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
 pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum number of frames that wait for one connection. At this number their senders wait.

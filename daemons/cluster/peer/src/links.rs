@@ -1,8 +1,8 @@
 //! The port for other nodes, the connections to them, and the thread that runs them.
 //!
 //! - [`dialer`] and [`client`]: outgoing connections; [`acceptor`] and [`server`]: incoming ones;
-//! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`]: connections to
-//!   processes on other nodes;
+//! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`] and
+//!   [`tunnel_dialer`]: connections to processes on other nodes;
 //! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id;
 //! - [`probe`]: the cluster to which a configured node belongs.
 
@@ -16,6 +16,7 @@ pub(crate) mod probe;
 mod server;
 mod snapshot;
 pub mod tunnel;
+mod tunnel_dialer;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -44,7 +45,7 @@ use wk_raft::{Groups, Network};
 use wk_types::NodeId;
 
 use crate::handshake::{self, Handshake, HandshakeError};
-use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
+use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_TCP_USER_TIMEOUT, TUNNEL_TCP_USER_TIMEOUT, UNREACHABLE_AFTER};
 use crate::processes::ProcessDirectory;
 use crate::round_trip::round_trip_limit;
 use crate::tls::{ChannelBinding, PeerStream, TlsContext};
@@ -57,6 +58,7 @@ use duplicate_node::Incarnations;
 use forwarding::{ForwardServer, PeerCalls};
 use snapshot::SnapshotLimiter;
 use tunnel::{RemoteProcessId, Tunnels};
+use tunnel_dialer::TunnelDialer;
 
 /// Configuration of the connections to other nodes.
 #[derive(Debug, Clone)]
@@ -126,6 +128,7 @@ struct SharedLinkState {
     snapshot_limiter: SnapshotLimiter,
     processes: ProcessDirectory,
     tunnels: Tunnels,
+    tunnel_dialer: TunnelDialer,
     incarnations: Incarnations,
     forward_server: ForwardServer,
     cluster_state: OnceLock<ClusterState>,
@@ -179,6 +182,7 @@ impl PeerLinks {
             snapshot_limiter: SnapshotLimiter::default(),
             processes: ProcessDirectory::default(),
             tunnels: Tunnels::open()?,
+            tunnel_dialer: TunnelDialer::default(),
             incarnations,
             forward_server: ForwardServer::default(),
             cluster_state: OnceLock::new(),
@@ -603,9 +607,13 @@ fn set_socket_timeouts(socket: &TcpStream, purpose: Purpose) -> io::Result<()> {
     use rustix::net::sockopt;
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(socket, true)?;
-    sockopt::set_tcp_keepidle(socket, Duration::from_secs(5))?;
+    let (idle_time, user_timeout) = match purpose {
+        Purpose::Peer => (Duration::from_secs(5), PEER_TCP_USER_TIMEOUT),
+        Purpose::Tunnel => (TUNNEL_TCP_USER_TIMEOUT / 2, TUNNEL_TCP_USER_TIMEOUT),
+        _ => (Duration::from_secs(5), PEER_TCP_USER_TIMEOUT * 10),
+    };
+    sockopt::set_tcp_keepidle(socket, idle_time)?;
     sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
-    let user_timeout = if purpose == Purpose::Peer { PEER_TCP_USER_TIMEOUT } else { PEER_TCP_USER_TIMEOUT * 10 };
     sockopt::set_tcp_user_timeout(socket, u32::try_from(user_timeout.as_millis()).unwrap_or(u32::MAX))?;
     Ok(())
 }

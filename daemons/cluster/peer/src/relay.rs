@@ -1,8 +1,12 @@
-//! Tells a node that it is marked as down when it does not reach the leader of the node group. No I/O.
+//! Relays to a node what it misses because of faulty links. No I/O.
 //!
-//! That node cannot learn it from its log. It would stay fenced ([`crate::fence`]), and block every shard of which it
-//! has the longest log. So the nodes that reach it relay their members, which are committed.
+//! - **The members.** A node that does not reach the leader of the node group cannot learn from its log that it is
+//!   marked as down. It would stay fenced ([`crate::fence`]), and block every shard of which it has the longest log. So
+//!   the nodes that reach it relay their members, which are committed.
+//! - **The states of other nodes.** With them, the planner can tell that the cluster would work better without its own
+//!   node, and a node that is down can tell which shards work.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use wk_cluster_state::cluster::members::Members;
@@ -45,11 +49,46 @@ pub(crate) fn encode_if_needed<'a>(
     if is_needed { members.encode_row().into() } else { Vec::new() }
 }
 
+/// States that `receiver` lacks. Of the nodes that reach both ends of a faulty link, the one with the lowest id relays
+/// them, so no node gets more states than without the fault. `state_of`: the state of a `responsive` node.
+pub(crate) fn missing_states<'a>(
+    local_id: NodeId,
+    receiver: NodeId,
+    responsive: &[u32],
+    state_of: impl Fn(u32) -> Option<&'a State>,
+) -> BTreeMap<u32, State> {
+    let receiver = u32::from(receiver.0);
+    let Some(State { responsive: reached, .. }) = state_of(receiver) else { return BTreeMap::new() };
+    let relay_node = |state: &State| state.responsive.iter().copied().filter(|id| reached.contains(id)).min();
+    let relayed_state = |id: u32| {
+        let state = state_of(id).filter(|state| relay_node(state) == Some(local_id.0.into()))?;
+        Some((id, State { relayed_states: BTreeMap::new(), relayed_members: Vec::new(), ..state.clone() }))
+    };
+    responsive.iter().copied().filter(|id| *id != receiver && !reached.contains(id)).filter_map(relayed_state).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use wk_node::shard_map::MapChange;
 
     use super::*;
+
+    #[test]
+    fn missing_state_is_relayed_by_one_node_for_one_hop() {
+        // Nodes 1 and 4 do not reach each other.
+        let states = [vec![2, 3], vec![1, 3, 4], vec![1, 2, 4], vec![2, 3]].map(|responsive| State {
+            responsive,
+            relayed_states: [(9, State::default())].into(),
+            ..State::default()
+        });
+        let relayed = |from: u16, to: u16| {
+            let responsive = &states[usize::from(from) - 1].responsive;
+            missing_states(NodeId(from), NodeId(to), responsive, |id| states.get(id as usize - 1))
+        };
+        assert_eq!(relayed(2, 1), [(4, State { responsive: vec![2, 3], ..State::default() })].into());
+        assert!(relayed(3, 1).is_empty());
+        assert!(relayed(2, 3).is_empty());
+    }
 
     #[test]
     fn node_that_is_down_uses_relayed_members_until_its_log_has_caught_up() {

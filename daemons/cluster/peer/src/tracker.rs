@@ -18,6 +18,7 @@ use crate::limits::{FIRST_PEER_STATE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use crate::processes::is_gateway;
 use crate::relay::{self, MembersRelay};
 use crate::round_trip::{RoundTrip, round_trip_limit};
+use crate::tunnel_faults::{TunnelFailure, TunnelFaults};
 
 /// Number of sent messages whose send time is remembered. This covers several seconds in the largest cluster.
 const SENT_HISTORY_MAX: usize = 2_048;
@@ -41,6 +42,7 @@ struct PeerRecord {
     /// End of the previous cluster daemon on that node. Set until the new one knows the processes there.
     restart: Option<Restart>,
     round_trip: RoundTrip,
+    tunnels: TunnelFaults,
 }
 
 /// End of a previous cluster daemon on another node.
@@ -57,6 +59,14 @@ impl PeerRecord {
     /// confirmed, whichever is earlier.
     fn silent_since(&self) -> Instant {
         self.acked_at.map_or(self.received_at, |acked_at| acked_at.min(self.received_at))
+    }
+
+    /// Whether the node answers so fast that a tunnel to it should open.
+    fn should_accept_tunnels(&self, now: Instant, raft_lease: Duration) -> bool {
+        now.duration_since(self.silent_since()) <= UNREACHABLE_AFTER
+            && !self.last_state.starting
+            && self.last_state.back_within_ms == 0
+            && self.round_trip.estimate().is_none_or(|time| time <= round_trip_limit(raft_lease))
     }
 
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
@@ -159,10 +169,24 @@ impl PeerTracker {
             responsive: peers_where(&|peer| has_responded(peer, responsive_limit)),
             high_latency: peers_where(&|peer| peer.round_trip.is_high()),
             round_trips_ms: self.peers.iter().filter_map(round_trip).collect(),
+            tunnel_faults: self.peers.iter().flat_map(|(node, peer)| peer.tunnels.report(now, *node)).collect(),
             known_epoch: members.table_epoch(),
             relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
             ..state
         }
+    }
+
+    /// Adds the states that this node relays to `receiver` to its own, which must have its links.
+    pub fn add_relayed_states(&self, local_id: NodeId, receiver: NodeId, state: &mut pb::State) {
+        let state_of = |id: u32| self.last_state(NodeId::try_from(id).ok()?).filter(|_| state.responsive.contains(&id));
+        state.relayed_states = relay::missing_states(local_id, receiver, &state.responsive, state_of);
+    }
+
+    /// Returns whether the tunnels to the node count as faulty from now on, and did not before.
+    pub fn record_tunnel_failure(&mut self, now: Instant, node: NodeId, failure: TunnelFailure) -> bool {
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        peer.tunnels.set_responsive(now, peer.should_accept_tunnels(now, self.raft_lease));
+        peer.tunnels.record(now, failure)
     }
 
     /// Returns the members that this node has `applied`, unless other nodes have told it that it is marked as down
@@ -224,6 +248,9 @@ impl PeerTracker {
         // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
         let is_new_process = previous.is_some_and(|peer| peer.last_state.incarnation != message.incarnation);
         let acked_at = if is_new_process { Some(now) } else { acked_at.max(previous.and_then(|peer| peer.acked_at)) };
+        let was_responsive = previous.is_some_and(|peer| peer.should_accept_tunnels(now, self.raft_lease));
+        let mut tunnels = previous.map(|peer| peer.tunnels.clone()).unwrap_or_default();
+        tunnels.set_responsive(now, was_responsive && !is_new_process);
         let message = match previous {
             Some(PeerRecord { last_state: previous, .. }) if message.starting => merge_after_restart(previous, message),
             _ => message,
@@ -249,6 +276,7 @@ impl PeerTracker {
                 acked_at,
                 restart,
                 round_trip,
+                tunnels,
             },
         );
         // Silent nodes are updated too, because our own clock may have jumped since their last message.

@@ -4,7 +4,8 @@
 //! Which services have such a majority follows from the injected faults, not from what the nodes believe. Nodes that
 //! work must all reach each other, so the rule is about a *core*: a largest set of healthy nodes that all reach each
 //! other, and that has a majority of the node group. A shard counts if a healthy, connected majority of its voters has
-//! a node in the core. If there are several cores, that must hold for each.
+//! a node in the core. If there are several cores, that must hold for each. A core also needs its tunnels, but a
+//! majority of voters does not.
 //!
 //! Some link faults force a choice between shards. So the healthy nodes that the cluster keeps up take the place of the
 //! cores, if they all reach each other and cover at least as many shards.
@@ -143,7 +144,8 @@ impl Simulator {
     /// Services that have a healthy, connected majority.
     fn covered_services(&self) -> Vec<Service> {
         let sets = self.connected_sets();
-        let mut cores: Vec<&Vec<NodeId>> = sets.iter().filter(|set| self.is_majority(set, NODE_GROUP)).collect();
+        let meshes = || sets.iter().filter(|set| self.has_all_tunnels(set));
+        let mut cores: Vec<&Vec<NodeId>> = meshes().filter(|set| self.is_majority(set, NODE_GROUP)).collect();
         let Some(size) = cores.iter().map(|core| core.len()).max() else { return Vec::new() };
         cores.retain(|core| core.len() == size);
         let is_covered = |core: &[NodeId], service: &Service| {
@@ -158,11 +160,13 @@ impl Simulator {
         let is_up_set = |set: &&Vec<NodeId>| {
             self.healthy_nodes().filter(|id| !self.committed.members.is_down(*id)).eq(set.iter().copied())
         };
-        let chosen = sets
-            .iter()
-            .find(is_up_set)
-            .map(|up| services().filter(|service| is_covered(up, service)).collect::<Vec<_>>());
+        let chosen =
+            meshes().find(is_up_set).map(|up| services().filter(|service| is_covered(up, service)).collect::<Vec<_>>());
         chosen.filter(|chosen| chosen.len() >= common.len()).unwrap_or(common)
+    }
+
+    fn has_all_tunnels(&self, set: &[NodeId]) -> bool {
+        set.iter().all(|from| set.iter().all(|to| !self.has_fault(Fault::BrokenTunnels(*from, *to))))
     }
 
     fn healthy_nodes(&self) -> impl Iterator<Item = NodeId> {

@@ -2,6 +2,7 @@
 //! controllers, and carry out their actions.
 
 mod observation;
+mod tunnels;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -63,6 +64,8 @@ pub(crate) struct ClusterDaemon {
     incarnation: Incarnation,
     started_at: Time,
     tracker: PeerTracker,
+    /// Nodes whose tunnels are being probed, and when a process has last dialled each.
+    failed_dials: BTreeMap<NodeId, Time>,
     pub(crate) processes: ProcessDirectory,
     local_changes: watch::Receiver<()>,
     monitor: HealthMonitor,
@@ -88,6 +91,7 @@ impl Simulator {
             incarnation,
             started_at: now,
             tracker,
+            failed_dials: BTreeMap::new(),
             local_changes: processes.subscribe_local(),
             processes,
             monitor: HealthMonitor::default(),
@@ -210,7 +214,8 @@ impl Simulator {
         let (now, local_state) = (self.instant(), self.local_state(id));
         let state = self.daemon_mut(id).tracker.next_message(now, local_state);
         for other in self.other_nodes(id) {
-            let state = state.clone();
+            let mut state = state.clone();
+            self.daemon(id).tracker.add_relayed_states(id, other, &mut state);
             let receive = move |sim: &mut Self| {
                 let (now, unix_ms) = (sim.instant(), sim.unix_ms());
                 if sim.daemon_mut(other).tracker.record_message(now, other, unix_ms, id, state) {

@@ -66,6 +66,7 @@ impl Simulator {
                     );
                 }
             }
+            Fault::BrokenTunnels(from, to) => self.close_streams(from, to),
             // The next message of each group lets it apply its entries.
             Fault::StuckApply(_) => {}
             Fault::Drain(node) => self.run_command(&MemberChange::Drain { node, drained: is_active }),

@@ -18,18 +18,24 @@ struct Args {
     /// Number of runs, with consecutive seeds. A single run prints its events
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
+    /// Add an incident to each run in which tunnels fail while raft works
+    #[arg(long)]
+    tunnels: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seed, runs } = Args::parse();
+    let Args { seed, runs, tunnels } = Args::parse();
+    let scenario = if tunnels { Scenario::random_with_tunnel_faults } else { Scenario::random };
     let mut summary = Summary::default();
     if runs == 1 {
-        let scenario = Scenario::random(seed);
-        let outcome = run(&scenario);
+        let outcome = run(&scenario(seed));
         println!("{}", outcome.events.join("\n"));
         summary.add(seed, &outcome);
     } else {
-        run_seeds(seed..seed.saturating_add(runs), |seed, outcome| {
+        run_seeds(seed..seed.saturating_add(runs), scenario, |seed, outcome| {
+            if outcome.violation.is_some() {
+                eprintln!("seed {seed} has failed");
+            }
             summary.add(seed, &outcome);
             if summary.runs.is_multiple_of(PROGRESS_INTERVAL_RUNS) {
                 eprintln!("{} of {runs} runs, {} failed", summary.runs, summary.failures.len());

@@ -82,7 +82,7 @@ impl Simulator {
         let (id, shard) = (write.pid.node, write.bucket.index());
         let slot_replica = |id: NodeId| &self.nodes[&id].replicas[&slot_group_id(shard)];
         let confirms_reads =
-            |leader| self.has_tunnel(id, leader) && slot_replica(leader).lease_read_index(self.now).is_some();
+            |leader| self.can_call(id, leader) && slot_replica(leader).lease_read_index(self.now).is_some();
         // A message may have passed these reads long ago, so safety must not depend on them.
         let is_deposed = self.committed.map().channel_pool().nodes[usize::from(shard)] != id;
         if is_deposed || slot_replica(id).leader.is_some_and(confirms_reads) {

@@ -7,7 +7,7 @@ use wk_rpc::limits::RECONNECT_DELAY_MAX;
 use wk_types::NodeId;
 
 use crate::process::Pid;
-use crate::scenario::Protection;
+use crate::scenario::{Fault, Protection};
 use crate::simulator::{Event, MS, Simulator, Time, micros};
 
 #[derive(Default)]
@@ -100,8 +100,13 @@ impl Simulator {
         self.nodes[&one].members.is_down(other) || self.nodes[&other].members.is_down(one)
     }
 
-    /// Whether processes of two nodes can talk to each other.
-    pub(crate) fn has_tunnel(&self, one: NodeId, other: NodeId) -> bool {
+    /// Whether the processes of one node can connect to those of another.
+    pub(crate) fn has_tunnel(&self, from: NodeId, to: NodeId) -> bool {
+        self.can_call(from, to) && !self.has_fault(Fault::BrokenTunnels(from, to))
+    }
+
+    /// Whether the cluster daemons of two nodes answer each other's requests.
+    pub(crate) fn can_call(&self, one: NodeId, other: NodeId) -> bool {
         let is_open = || self.network.paths.get(&(one, other)).is_none_or(|path| !path.is_closed);
         one == other || (is_open() && !self.network.is_broken(one, other) && !self.is_either_down(one, other))
     }

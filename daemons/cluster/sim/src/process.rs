@@ -395,6 +395,7 @@ impl Simulator {
 
     /// Connects both ends.
     fn connect(&mut self, pid: Pid, addr: ProcessAddr, to: Pid) -> bool {
+        self.check_tunnel(pid.node, to.node);
         if !self.has_tunnel(pid.node, to.node) || self.process(to).is_none() {
             return false;
         }

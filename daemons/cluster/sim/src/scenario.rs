@@ -55,6 +55,8 @@ pub enum Fault {
     StuckApply(NodeId),
     /// Packets from the first node to the second are lost.
     BrokenLink(NodeId, NodeId),
+    /// The processes of the first node cannot connect to those of the second. Raft is not affected.
+    BrokenTunnels(NodeId, NodeId),
     /// A round trip between two nodes takes this time.
     SlowLink(NodeId, NodeId, Time),
     Drain(NodeId),
@@ -127,6 +129,17 @@ impl Scenario {
         scenario
     }
 
+    /// [`Self::random`] with one more incident, in which tunnels fail.
+    pub fn random_with_tunnel_faults(seed: u64) -> Self {
+        let scenario = Self::random(seed);
+        let mut rng = Rng(seed.reverse_bits());
+        let ids = scenario.node_ids();
+        let node = rng.choose(&ids).unwrap_or(NodeId(1));
+        let faults = random_links(&mut rng, &ids, node).into_iter().map(|(from, to)| Fault::BrokenTunnels(from, to));
+        let duration = rng.chance(30).then(|| rng.in_range(SECOND..20 * SECOND));
+        scenario.with(faults, rng.in_range(0..10 * SECOND), duration)
+    }
+
     pub(crate) fn node_ids(&self) -> Vec<NodeId> {
         (1..=self.nodes).map(NodeId).collect()
     }
@@ -142,7 +155,11 @@ impl Fault {
             | Self::AnnouncedRestart(id)
             | Self::StuckApply(id) => Some(id),
             Self::SlowDisk(id, sync_time) => (sync_time > HEALTHY_SYNC_TIME_MAX).then_some(id),
-            Self::BrokenLink(..) | Self::SlowLink(..) | Self::Drain(_) | Self::ChangeCopies => None,
+            Self::BrokenLink(..)
+            | Self::BrokenTunnels(..)
+            | Self::SlowLink(..)
+            | Self::Drain(_)
+            | Self::ChangeCopies => None,
         }
     }
 }

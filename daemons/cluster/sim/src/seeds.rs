@@ -30,7 +30,7 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (seed, violation) in &self.failures {
-            writeln!(f, "wk-cluster-sim --seed {seed}: {violation:?}")?;
+            writeln!(f, "--seed {seed}: {violation:?}")?;
         }
         writeln!(f, "runs: {}, with {} acknowledged messages", self.runs, self.acked_messages)?;
         writeln!(f, "with a lasting fault and a healthy majority: {}", self.checked_runs)?;
@@ -38,14 +38,15 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Runs the random scenario of each seed, on all processors. The outcomes arrive in any order.
-pub fn run_seeds(seeds: Range<u64>, mut on_outcome: impl FnMut(u64, Outcome)) {
+/// Runs the scenario of each seed, on all processors. The outcomes arrive in any order.
+pub fn run_seeds(seeds: Range<u64>, scenario: fn(u64) -> Scenario, mut on_outcome: impl FnMut(u64, Outcome)) {
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let (outcome_tx, outcome_rx) = sync_channel(threads);
     thread::scope(|scope| {
         for offset in 0..threads {
             let (mut seeds, outcome_tx) = (seeds.clone().skip(offset).step_by(threads), outcome_tx.clone());
-            scope.spawn(move || seeds.all(|seed| outcome_tx.send((seed, run_catching_panics(seed))).is_ok()));
+            let run_seed = move |seed| outcome_tx.send((seed, run_catching_panics(&scenario(seed)))).is_ok();
+            scope.spawn(move || seeds.all(run_seed));
         }
         drop(outcome_tx);
         outcome_rx.into_iter().for_each(|(seed, outcome)| on_outcome(seed, outcome));
@@ -53,7 +54,7 @@ pub fn run_seeds(seeds: Range<u64>, mut on_outcome: impl FnMut(u64, Outcome)) {
 }
 
 /// A failed assertion becomes a violation, so that its seed is reported.
-fn run_catching_panics(seed: u64) -> Outcome {
-    std::panic::catch_unwind(|| run(&Scenario::random(seed)))
+fn run_catching_panics(scenario: &Scenario) -> Outcome {
+    std::panic::catch_unwind(|| run(scenario))
         .unwrap_or_else(|_| Outcome { violation: Some(Violation::Panic), ..Outcome::default() })
 }

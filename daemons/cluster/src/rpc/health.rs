@@ -198,6 +198,9 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Reas
                 reasons::home_says(id, reason)
             }
         }
+        OutageCause::HomeDown if states.all(|node| !node.down) => {
+            reasons::outage_home_unreachable(format!("{names} is unreachable from this node"), ids)
+        }
         OutageCause::HomeDown => {
             reasons::outage_home_down(format!("{names} is down, and no other node has taken over"), ids)
         }
@@ -211,6 +214,9 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Reas
         }
         OutageCause::NoWorkers => reasons::outage_no_workers(format!("the workers of {names} are not ready"), ids),
         OutageCause::Moving => reasons::outage_moving(format!("the move from {names} does not finish"), ids),
+        OutageCause::NoConnection => {
+            reasons::outage_no_connection(format!("the processes of {names} cannot connect to each other"), ids)
+        }
         OutageCause::Unspecified => reasons::shards_unchecked(),
     }
 }

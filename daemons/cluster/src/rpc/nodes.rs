@@ -25,7 +25,7 @@ use wk_base::clock::until_next_tick;
 use wk_cluster_control::remote_processes::RemoteProcesses;
 use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
-use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus};
+use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus, TunnelFailure, TunnelStage};
 use wk_cluster_state::cluster::ClusterLayout;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members, removed_message};
 use wk_cluster_state::error::Refusal;
@@ -33,6 +33,7 @@ use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_proto::cluster::v1::nodes_server::Nodes;
 use wk_proto::cluster::v1::{self as pb, ClusterTable};
 use wk_proto::node::v1::Table;
+use wk_proto::reasons;
 use wk_raft::ProposeError;
 use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::NodeId;
@@ -381,5 +382,22 @@ impl Nodes for NodesService {
             );
         }
         Ok(Response::new(pb::BacklogReply {}))
+    }
+
+    async fn report_link_failure(
+        &self,
+        request: Request<pb::LinkFailureRequest>,
+    ) -> Result<Response<pb::LinkFailureReply>, tonic::Status> {
+        let pb::LinkFailureRequest { node, sender, receiver, failing_ms } = request.into_inner();
+        let node = find_member(&self.local.cluster_state.members(), node)?.id;
+        let failure = TunnelFailure {
+            stage: TunnelStage::Link,
+            duration: Duration::from_millis(failing_ms),
+            error: reasons::link_failed(sender, receiver),
+        };
+        if let Some(reconciler) = &self.reconciler {
+            reconciler.links().record_tunnel_failure(node, failure);
+        }
+        Ok(Response::new(pb::LinkFailureReply {}))
     }
 }

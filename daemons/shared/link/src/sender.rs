@@ -23,6 +23,7 @@ use crate::refusal::RefusedItem;
 use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
 mod dial;
+mod dial_failures;
 mod expiry;
 mod handover;
 mod lag;

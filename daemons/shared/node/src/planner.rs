@@ -17,7 +17,8 @@ use wk_types::{NodeId, Pool};
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
 use homes::Balancer;
-use mesh::{best_mesh, can_lead, has_link_fault, keeps_majorities};
+pub use mesh::{best_mesh, has_any_fault};
+use mesh::{can_lead, keeps_majorities};
 use replicas::ReplicaPlanner;
 
 mod homes;
@@ -36,7 +37,7 @@ pub const EVICT_AFTER: Duration = Duration::from_secs(5);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
 /// the planner notices that itself within this time.
-const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
+pub const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
 /// A planned move gets this many round trips on top of [`MOVE_TIMEOUT`]. Each of its first two steps needs two, and so
 /// do the messages in flight.
 const MOVE_ROUND_TRIPS: u32 = 6;
@@ -75,6 +76,12 @@ pub struct NodeReport {
     pub id: NodeId,
     /// The planner has not heard from it for too long.
     pub is_lost: bool,
+    /// Another node still hears it. So the rest of this report is current, even if it is lost.
+    pub is_relayed: bool,
+    /// It votes in the node group.
+    pub is_voter: bool,
+    /// The planner's node could hand the serving role to it now.
+    pub can_serve: bool,
     /// It does not reach a majority of the node group, so its daemons get no lease.
     pub lacks_majority: bool,
     /// A group that it should lead has not committed for too long, although the other voters could.
@@ -97,6 +104,10 @@ pub struct NodeReport {
     pub fitness: Fitness,
     /// Nodes that it does not hear, or to which its network is too slow.
     pub faulty_links: Vec<NodeId>,
+    /// Nodes that answer it late. These links may be about to count as faulty.
+    pub suspect_links: Vec<NodeId>,
+    /// Nodes whose processes it cannot connect to, although raft works.
+    pub faulty_tunnels: Vec<NodeId>,
 }
 
 /// The cluster as the leader of the node group sees it.
@@ -291,7 +302,9 @@ impl Planner {
         mesh: &[NodeId],
     ) -> Option<NodeId> {
         let others = || up.iter().filter(|node| node.id != view.local_node);
-        if let Some(lost) = others().find(|node| node.is_lost) {
+        // The next serving node reaches the nodes of its mesh, and will soon run the planner.
+        let has_handed_over = !mesh.contains(&view.local_node) && mesh.contains(&view.serving_node);
+        if let Some(lost) = others().find(|node| node.is_lost && !(has_handed_over && mesh.contains(&node.id))) {
             return Some(lost.id);
         }
         let isolated = others().find(|node| !mesh.contains(&node.id));
@@ -387,7 +400,7 @@ fn lacks_quorum(view: &ClusterView<'_>, voters: &[NodeId]) -> bool {
 
 /// Whether a node that is down can be marked as up. Its workers need not be ready: they wait for the other nodes.
 fn has_recovered(node: &NodeReport, up: &[&NodeReport]) -> bool {
-    !node.is_lost && node.has_restarted && !up.iter().any(|other| has_link_fault(node, other))
+    !node.is_lost && node.has_restarted && !up.iter().any(|other| has_any_fault(node, other))
 }
 
 /// Returns a home for each shard that is neither `failed` nor down: its preferred leader, or else the fittest voter

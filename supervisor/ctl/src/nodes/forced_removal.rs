@@ -77,7 +77,7 @@ fn join(numbers: &[u32], separator: &str) -> String {
     numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(separator)
 }
 
-fn node_names(ids: &[u32]) -> String {
+pub(super) fn node_names(ids: &[u32]) -> String {
     format!("node{} {}", if ids.len() > 1 { "s" } else { "" }, join(ids, " and "))
 }
 
@@ -90,19 +90,35 @@ fn describe_plan(ids: &[u32], plan: &ForceRemoveReply) -> String {
     if plan.shards.is_empty() {
         return format!("{removal} Every shard keeps its majority, so nothing is lost.");
     }
-    let mut table = plain_table(&["SHARD", "CONTINUES ON", "NEWEST MESSAGE THERE", "LOG ENTRIES KNOWN TO BE LOST"], 4);
-    for RestartedShard { shard, node, newest_message_ms, missing_entries } in &plan.shards {
-        let newest = u64::try_from(*newest_message_ms).ok().filter(|ms| *ms > 0);
-        let newest = newest.map(|ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)));
-        let newest = newest.map_or_else(|| "-".to_owned(), |time| time.to_string());
-        table.add_row(vec![shard.to_string(), format!("node {node}"), newest, missing_entries.to_string()]);
+    let mut table = plain_table(&["SHARD", "CONTINUES ON", "NEWEST MESSAGE THERE", "WRITES AT RISK"], 4);
+    for shard in &plan.shards {
+        let newest = format_time(shard.newest_message_ms).unwrap_or_else(|| "-".to_owned());
+        table.add_row(vec![shard.shard.to_string(), format!("node {}", shard.node), newest, describe_risk(shard)]);
     }
     format!(
         "{removal} These shards have no majority left, and continue from their most complete replica:\n\n{}\n\n\
-         Whatever was acknowledged in them and has not reached that replica is lost: messages, edits, tokens, bans and \
-         changes of members. Their channels skip at least 10,000 sequence numbers, and clients read their messages again.",
+         Whatever was acknowledged in them and has not reached that replica is lost: messages, edits, recalls, tokens, \
+         bans and changes of members. The amount is not known, because nodes that are only cut off keep acknowledging \
+         for several seconds. The channels of these shards skip at least 10,000 sequence numbers, and clients read \
+         their messages again.",
         table_to_string(&table)
     )
+}
+
+/// The period whose writes may be lost. A count alone would be a lower bound that looks like an estimate.
+fn describe_risk(shard: &RestartedShard) -> String {
+    let start = format_time(shard.last_contact_ms).unwrap_or_else(|| "the nodes were lost".to_owned());
+    match shard.missing_entries {
+        0 => format!("all since {start}"),
+        1 => format!("all since {start}, and 1 earlier log entry"),
+        count => format!("all since {start}, and {count} earlier log entries"),
+    }
+}
+
+/// `None`: the time is not set.
+fn format_time(unix_ms: i64) -> Option<String> {
+    let since_epoch = Duration::from_millis(u64::try_from(unix_ms).ok().filter(|ms| *ms > 0)?);
+    Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + since_epoch).to_string())
 }
 
 fn describe_result(ids: &[u32], done: &ForceRemoveReply) -> String {
@@ -117,9 +133,29 @@ fn describe_result(ids: &[u32], done: &ForceRemoveReply) -> String {
 
 fn to_json(ids: &[u32], done: &ForceRemoveReply) -> Value {
     let shard_json = |restarted: &RestartedShard| {
-        let RestartedShard { shard, node, newest_message_ms: newest_ms, missing_entries } = restarted;
-        json!({"shard": shard, "node": node, "newest_message_ms": newest_ms, "missing_entries": missing_entries})
+        json!({
+            "shard": restarted.shard,
+            "node": restarted.node,
+            "newest_message_ms": restarted.newest_message_ms,
+            "missing_entries": restarted.missing_entries,
+            "last_contact_ms": (restarted.last_contact_ms > 0).then_some(restarted.last_contact_ms),
+        })
     };
     let shards: Vec<Value> = done.shards.iter().map(shard_json).collect();
     json!({"removed": ids, "restarted_shards": shards, "unreachable": done.unreachable})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn risk_is_a_period_and_never_a_count_of_zero() {
+        let risk = |last_contact_ms, missing_entries| {
+            describe_risk(&RestartedShard { last_contact_ms, missing_entries, ..RestartedShard::default() })
+        };
+        assert_eq!(risk(1_800_000_000_999, 0), "all since 2027-01-15T08:00:00Z");
+        assert_eq!(risk(1_800_000_000_000, 7), "all since 2027-01-15T08:00:00Z, and 7 earlier log entries");
+        assert_eq!(risk(0, 0), "all since the nodes were lost");
+    }
 }

@@ -91,7 +91,8 @@ impl Round<'_> {
         let reaches = |id: NodeId, other: NodeId| id == other || seen.responsive_peers(id).contains(&other);
         let has_majority =
             |id| status.voters.iter().filter(|voter| reaches(id, **voter)).count() > status.voters.len() / 2;
-        let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && seen.is_lost(*id));
+        let has_faulty_link = |id| seen.is_lost(id) || seen.reports_link_fault(seen.local_id, id);
+        let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && has_faulty_link(*id));
         let replaces_down_leader =
             |id| group.id() != NODE_GROUP && seen.members.is_down(seen.local_id) && !seen.members.is_down(id);
         // A target that is not the preferred leader passes the group on.

@@ -13,11 +13,13 @@ pub(super) struct CommitProgress {
     progress_at: Instant,
     /// How long entries had waited when `applied` last grew.
     previous_wait: Duration,
+    /// See [`Self::was_just_late`].
+    late_until: Instant,
 }
 
 impl CommitProgress {
     pub(super) fn new(now: Instant, applied: u64) -> Self {
-        Self { applied, progress_at: now, previous_wait: Duration::ZERO }
+        Self { applied, progress_at: now, previous_wait: Duration::ZERO, late_until: now }
     }
 
     /// Takes the applied and the last index, and returns whether the group commits. A commit that was itself late is no
@@ -26,12 +28,20 @@ impl CommitProgress {
         if std::mem::replace(&mut self.applied, applied) < applied {
             self.previous_wait = now - self.progress_at;
             self.progress_at = now;
+            if self.previous_wait > OUTAGE_AFTER {
+                self.late_until = now + self.previous_wait;
+            }
         }
         if applied >= last {
             self.progress_at = now;
             return true;
         }
         now - self.progress_at <= COMMIT_INTERVAL_MAX && self.previous_wait <= OUTAGE_AFTER
+    }
+
+    /// Whether a commit was late, and less time has passed since then than it took.
+    pub(super) fn was_just_late(&self, now: Instant) -> bool {
+        now < self.late_until
     }
 }
 

@@ -1,5 +1,8 @@
+use std::sync::Arc;
+
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
-use wk_proto::peer::v1::Progress;
+use wk_node::shard_map::MapChange;
+use wk_proto::peer::v1::{Progress, TunnelFault};
 
 use super::*;
 
@@ -139,6 +142,34 @@ fn home_without_workers_stops_its_shards() {
     cluster.seen.state_mut(2).table = None;
     let outages = vec![None, outage(OutageCause::NoWorkers, 2), None];
     assert_eq!(cluster.run(10 * SECOND), Health { outages, ..Health::default() });
+}
+
+#[test]
+fn link_that_does_not_open_stops_the_shards_of_the_suspect_node() {
+    let mut cluster = Cluster::new();
+    let fault = |node, stops_messages| TunnelFault { node, error: None, stops_messages };
+    let between = |nodes: [u16; 2]| Some(Outage { cause: OutageCause::NoConnection, nodes: nodes.map(NodeId).into() });
+    cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, false)];
+    assert_eq!(cluster.run(10 * SECOND).outages, [None, None, None], "the open links still work");
+    cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, true)];
+    assert_eq!(cluster.run(Duration::ZERO).outages, [None, None, between([2, 3])]);
+    cluster.seen.state_mut(2).tunnel_faults = vec![fault(1, true), fault(3, true)];
+    assert_eq!(cluster.run(Duration::ZERO).outages, [None, between([2, 3]), None]);
+}
+
+#[test]
+fn node_that_is_down_judges_an_unreachable_home_by_its_relayed_state() {
+    let mut cluster = Cluster::new();
+    let relayed = cluster.seen.state_mut(2).clone();
+    cluster.seen.state_mut(3).relayed_states = [(2, relayed)].into();
+    cluster.seen.peer_mut(3).since_message = Some(Duration::ZERO);
+    cluster.seen.peer_mut(2).silence = Some(9 * SECOND);
+    assert_eq!(cluster.run(4 * SECOND).outages[1], outage(OutageCause::HomeDown, 2), "its own clients are affected");
+    let change = MapChange::Down { node: NodeId(1), successors: [3, 2, 3].map(NodeId).into() };
+    assert!(Arc::make_mut(&mut cluster.seen.members).change_map_for_test(change));
+    assert_eq!(cluster.run(2 * SECOND).outages[1], None);
+    cluster.seen.state_mut(3).relayed_states.clear();
+    assert_eq!(cluster.run(4 * SECOND).outages[1], outage(OutageCause::HomeDown, 2));
 }
 
 /// UNTIL 0.6: remove it.

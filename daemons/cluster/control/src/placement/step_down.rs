@@ -1,54 +1,98 @@
-//! Lets a half-broken serving node give up its role. The planner runs on that node and cannot evict it, and would blame
-//! the other end of each of its faulty links.
+//! Lets a half-broken serving node give up its role, because the planner runs on that node and cannot evict it.
 //!
 //! The successor must be better by what both nodes report, so the role does not come back, and a fault that all nodes
 //! share moves nothing.
 //!
-//! The role goes to a voter that ranks at least as high, in these cases:
+//! If the best mesh leaves this node out, the role goes to a voter inside it. Otherwise it goes to a voter that ranks
+//! at least as high, in these cases:
 //! - the planner would mark any other node in this state as down;
 //! - this node has had no api for some time, while the voter had one;
-//! - the voter has reached more nodes for some time. If it reaches two more, the role moves before any node is marked
-//!   as down.
+//! - the voter has reached more nodes for some time.
 
 use std::time::{Duration, Instant};
 
 use wk_cluster_peer::tracker::silence_timeout;
-use wk_node::planner::{Fitness, NodeReport};
+use wk_node::planner::{Fitness, LINK_FAULT_AFTER, NodeReport, has_any_fault};
+use wk_types::NodeId;
 
 use crate::action::Action;
-use crate::candidates::{best_successor, can_take_over, set_serving};
+use crate::candidates::{best_successor, can_take_over, has_slower_disk, set_serving};
 use crate::daemons::{is_booting, runs_api};
 use crate::defects::{Defects, defects};
-use crate::latency::slow_sync_time;
 use crate::limits::{FEWER_LINKS_TIMEOUT, NO_API_TIMEOUT, WORKERS_START_TIMEOUT};
 use crate::observation::Observation;
 
 #[derive(Debug, Default)]
 pub(super) struct StepDown {
+    outside_mesh_since: Option<Instant>,
     no_api_since: Option<Instant>,
     fewer_links_since: Option<Instant>,
 }
 
 impl StepDown {
     /// `would_be_evicted`: the planner would mark any other node in the state of this one as down.
-    pub(super) fn check(&mut self, seen: &Observation, nodes: &[NodeReport], would_be_evicted: bool) -> Option<Action> {
-        let (defects, previous) = (defects(seen), std::mem::take(self));
-        let next = best_successor(seen, &defects, |id| can_take_over(seen, id)).filter(|_| seen.is_serving())?;
+    pub(super) fn check(
+        &mut self,
+        seen: &Observation,
+        nodes: &[NodeReport],
+        mesh: &[NodeId],
+        would_be_evicted: bool,
+    ) -> Option<Action> {
+        let previous = std::mem::take(self);
+        if !seen.is_serving() {
+            return None;
+        }
+        let (next, reason) = self
+            .successor_in_mesh(&previous, seen, nodes, mesh)
+            .or_else(|| self.better_successor(&previous, seen, nodes, would_be_evicted))?;
+        Some(Action::StepDown(set_serving(&seen.members, next, true), reason))
+    }
+
+    fn successor_in_mesh(
+        &mut self,
+        previous: &Self,
+        seen: &Observation,
+        nodes: &[NodeReport],
+        mesh: &[NodeId],
+    ) -> Option<(NodeId, String)> {
+        if mesh.contains(&seen.local_id) {
+            return None;
+        }
+        let since = *self.outside_mesh_since.insert(previous.outside_mesh_since.unwrap_or(seen.now));
+        let local = nodes.iter().find(|node| node.id == seen.local_id)?;
+        let up = || nodes.iter().filter(|node| mesh.contains(&node.id) && !seen.members.is_down(node.id));
+        let delay = if up().any(|node| node.is_lost) {
+            // The planner is about to evict that node.
+            Duration::ZERO
+        } else if up().any(|node| has_any_fault(local, node)) {
+            LINK_FAULT_AFTER
+        } else {
+            // A node that returns may connect to this one last.
+            silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT)
+        };
+        let can_serve = |id| mesh.contains(&id) && nodes.iter().any(|node| node.id == id && node.can_serve);
+        let next = best_successor(seen, &defects(seen), can_serve).filter(|_| since + delay <= seen.now)?;
+        Some((next, "it has faulty connections to nodes that reach each other".to_owned()))
+    }
+
+    fn better_successor(
+        &mut self,
+        previous: &Self,
+        seen: &Observation,
+        nodes: &[NodeReport],
+        would_be_evicted: bool,
+    ) -> Option<(NodeId, String)> {
+        let defects = defects(seen);
+        let next = best_successor(seen, &defects, |id| can_take_over(seen, id))?;
         let (ours, theirs) = (defects.get(&seen.local_id)?, defects.get(&next)?);
         let [our_links, their_links] = [seen.local_id, next].map(|id| seen.responsive_peers(id).len());
         let lacks_api = theirs < ours && !runs_api(&seen.local_state);
         self.no_api_since = lacks_api.then(|| previous.no_api_since.unwrap_or(seen.now));
-        // A slow disk is no defect while a quorum needs it, but more links do not make up for it.
-        let has_slow_syncs = |id| seen.state(id).is_some_and(|state| slow_sync_time(state).is_some());
-        let is_slower = has_slow_syncs(next) && !has_slow_syncs(seen.local_id);
-        let extra_links = if is_slower { 0 } else { their_links.saturating_sub(our_links) };
-        self.fewer_links_since = (extra_links > 0).then(|| previous.fewer_links_since.unwrap_or(seen.now));
+        let has_fewer_links = our_links < their_links && !has_slower_disk(seen, next);
+        self.fewer_links_since = has_fewer_links.then(|| previous.fewer_links_since.unwrap_or(seen.now));
         let has_lasted =
             |since: Option<Instant>, timeout: Duration| since.is_some_and(|since| since + timeout <= seen.now);
         let api_timeout = if is_booting(&seen.local_state) { WORKERS_START_TIMEOUT } else { NO_API_TIMEOUT };
-        // With one faulty link, either end may go. With more, this node must not evict the others.
-        let mut up = seen.members.list().iter().map(|member| member.id).filter(|id| !seen.members.is_down(*id));
-        let is_about_to_evict = up.any(|id| seen.is_lost(id) || seen.reports_link_fault(seen.local_id, id));
         let is_working = |node: &NodeReport| node.has_applied_map && node.fitness < Fitness::CannotStore;
         let is_better = theirs < ours || nodes.iter().any(|node| node.id == next && is_working(node));
         // UNTIL 0.6: a node of 0.4 reports no links. It does not see a missing daemon as a defect, so if it has a
@@ -62,14 +106,12 @@ impl StepDown {
             "its processes do not work".to_owned()
         } else if has_lasted(self.no_api_since, api_timeout) {
             "its api does not run".to_owned()
-        } else if has_lasted(self.fewer_links_since, silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT))
-            || (is_about_to_evict && extra_links >= 2)
-        {
+        } else if has_lasted(self.fewer_links_since, silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT)) {
             format!("it reaches {our_links} of the other nodes, and node {next} reaches {their_links}")
         } else {
             return None;
         };
-        Some(Action::StepDown(set_serving(&seen.members, next, true), reason))
+        Some((next, reason))
     }
 }
 
@@ -78,7 +120,6 @@ mod tests {
     use std::sync::Arc;
 
     use wk_cluster_state::cluster::members::MemberChange;
-    use wk_types::NodeId;
 
     use super::*;
 
@@ -93,7 +134,7 @@ mod tests {
     fn late_node_does_not_hand_over_to_another_late_one() {
         let steps_down = |has_applied_map| {
             let nodes = [2, 3].map(|id| NodeReport { id: NodeId(id), has_applied_map, ..NodeReport::default() });
-            StepDown::default().check(&three_nodes(&[1]), &nodes, true).is_some()
+            StepDown::default().check(&three_nodes(&[1]), &nodes, &[NodeId(1)], true).is_some()
         };
         assert!(steps_down(true));
         assert!(!steps_down(false));
@@ -108,7 +149,7 @@ mod tests {
             for node in [2, 3].map(NodeId) {
                 Arc::make_mut(&mut seen.members).apply(MemberChange::Drain { node, drained });
             }
-            StepDown::default().check(&seen, &[], true).is_some()
+            StepDown::default().check(&seen, &[], &[NodeId(1)], true).is_some()
         };
         assert!(steps_down(&[1], true));
         assert!(steps_down(&[], false));

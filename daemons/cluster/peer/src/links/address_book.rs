@@ -133,7 +133,7 @@ pub(super) fn explain_unreachable(
     failures: Vec<(String, HandshakeError)>,
 ) -> Reason {
     let coded = match failures.as_slice() {
-        [(_, HandshakeError::Io(err))] => err.get_ref().and_then(|source| source.downcast_ref::<Reason>()).cloned(),
+        [(_, err)] => err.reason().cloned(),
         _ => None,
     };
     let is_replaced = failures.iter().any(|(_, err)| matches!(err, HandshakeError::WrongNode { .. }));

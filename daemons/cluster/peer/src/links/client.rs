@@ -137,7 +137,7 @@ pub(super) async fn run(
     tokio::select! {
         result = frame::write_loop(frame_rx, writer) => result,
         result = guard.client.read_responses(reader) => result,
-        () = send_state_loop(shared, &address, frame_tx) => Ok(()),
+        () = send_state_loop(shared, node, &address, frame_tx) => Ok(()),
     }
 }
 
@@ -161,12 +161,13 @@ impl Drop for ConnGuard<'_> {
 }
 
 /// Sends the state and the address of this node at regular intervals.
-async fn send_state_loop(shared: &SharedLinkState, address: &str, frame_tx: mpsc::Sender<Frame>) {
+async fn send_state_loop(shared: &SharedLinkState, node: NodeId, address: &str, frame_tx: mpsc::Sender<Frame>) {
     let mut changed_rx = shared.processes.subscribe_local();
     loop {
         // Read the state before taking the lock, because this looks at all groups and takes a while.
         let local_state = pb::State { address: address.to_owned(), ..shared.local_state() };
-        let state = shared.tracker.lock().next_message(Instant::now(), local_state);
+        let mut state = shared.tracker.lock().next_message(Instant::now(), local_state);
+        shared.tracker.lock().add_relayed_states(shared.settings.node, node, &mut state);
         let frame = Frame { kind: KIND_STATE, stream_id: 0, group: GroupId(0), body: state.encode_to_vec().into() };
         if frame_tx.send(frame).await.is_err() {
             return;

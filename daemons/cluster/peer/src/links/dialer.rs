@@ -57,8 +57,11 @@ async fn dial_loop(shared: Arc<SharedLinkState>, node: NodeId) {
             () = wait_for_address_change(&shared, node, &addresses, &mut book_rx) => continue,
         };
         match attempt {
-            Ok((address, conn)) => {
+            Ok((address, mut conn)) => {
                 backoff.reset();
+                if let Ok(resolved) = conn.socket().peer_addr() {
+                    shared.tunnel_dialer.set_address(node, resolved);
+                }
                 shared.address_book.send_if_modified(|address_book| address_book.record_success(node, &address));
                 if shared.tracker.lock().set_connect_error(node, None) {
                     tracing::info!(%node, address, "node is reachable again");

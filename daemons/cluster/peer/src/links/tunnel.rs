@@ -21,11 +21,10 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use wk_proto::peer::v1::Purpose;
 use wk_rpc::Socket;
 use wk_types::{InstanceName, NodeId};
 
-use super::SharedLinkState;
+use super::{SharedLinkState, tunnel_dialer};
 use crate::limits::{TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
 use crate::tls::PeerStream;
 
@@ -143,13 +142,12 @@ async fn accept_loop(
 
 /// Forwards one local connection to the other node.
 async fn forward_outbound(
-    shared: &SharedLinkState,
+    shared: &Arc<SharedLinkState>,
     (node, process): RemoteProcessId,
     local_conn: UnixStream,
     handshake_permit: OwnedSemaphorePermit,
 ) -> io::Result<(u64, u64)> {
-    let address = shared.address_of(node).ok_or(io::ErrorKind::HostUnreachable)?;
-    let conn = shared.connect_to_process(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
+    let conn = tunnel_dialer::open(shared, node, &process.to_string()).await;
     drop(handshake_permit);
     let (mut local_conn, mut conn) = (Socket::new(local_conn)?, conn.map_err(io::Error::other)?);
     copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await

@@ -19,6 +19,10 @@ fn broken_links(links: &[(u16, u16)]) -> impl Iterator<Item = Fault> {
     directions.map(|(from, to)| Fault::BrokenLink(NodeId(from), NodeId(to)))
 }
 
+fn broken_tunnels(links: &[(u16, u16)]) -> impl Iterator<Item = Fault> {
+    links.iter().map(|(from, to)| Fault::BrokenTunnels(NodeId(*from), NodeId(*to)))
+}
+
 /// Runs a scenario with three seeds, and so with different replicas and delays. No run may violate a guarantee.
 fn outcomes(scenario: &Scenario) -> [Outcome; 3] {
     [0, 1, 2].map(|seed| {
@@ -73,6 +77,25 @@ fn serving_node_without_two_links_is_the_only_one_evicted() {
 #[test]
 fn serving_node_that_loses_its_links_one_by_one_is_replaced() {
     assert_recovers(&lasting(5, broken_links(&[(1, 4)])).with(broken_links(&[(1, 5)]), 4 * SECOND, None), 7, 4);
+}
+
+#[test]
+fn drained_node_serves_if_the_best_mesh_has_no_other_voter() {
+    let drained = lasting(4, [2, 3].map(|id| Fault::Drain(NodeId(id))));
+    assert_recovers(&drained.with(broken_links(&[(1, 2), (1, 4)]), 4 * SECOND, None), 7, 2);
+}
+
+#[test]
+fn node_whose_tunnels_fail_is_the_only_one_evicted() {
+    assert_recovers(&lasting(3, broken_tunnels(&[(1, 3), (2, 3)])), 10, 1);
+    assert_recovers(&lasting(3, broken_tunnels(&[(3, 1), (3, 2)])), 10, 1);
+    assert_recovers(&lasting(3, broken_tunnels(&[(2, 1), (3, 1)])), 10, 2);
+}
+
+#[test]
+fn tunnel_fault_that_is_short_or_that_all_nodes_share_changes_no_roles() {
+    assert_recovers(&Scenario::new(0, 3).with(broken_tunnels(&[(1, 3), (2, 3)]), SECOND, Some(4 * SECOND)), 6, 0);
+    assert_recovers(&Scenario::new(0, 3).with(broken_tunnels(ALL_LINKS), SECOND, Some(20 * SECOND)), 25, 0);
 }
 
 #[test]
@@ -176,6 +199,12 @@ fn round_trips_of_300_ms_allow_failovers_and_drains() {
 fn node_with_long_round_trips_is_the_only_one_evicted() {
     assert_recovers(&lasting(3, slow_links(&[(1, 3), (2, 3)], 1_000)), 10, 1);
     assert_recovers(&lasting(3, slow_links(&[(1, 2), (1, 3)], 1_000)), 12, 2);
+}
+
+#[test]
+fn slow_links_that_are_reported_one_by_one_evict_only_their_common_node() {
+    let scenario = lasting(3, slow_links(&[(1, 3)], 600)).with(slow_links(&[(1, 2)], 600), 3 * SECOND, None);
+    assert_recovers(&scenario, 12, 2);
 }
 
 #[test]

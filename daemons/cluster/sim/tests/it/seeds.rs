@@ -5,15 +5,24 @@ use wk_types::{Daemon, NodeId};
 
 /// These runs take about a minute on two cores.
 const SEEDS: u64 = 300;
+const TUNNEL_SEEDS: u64 = 40;
 /// Maximum number of runs until a missing protection must be detected.
 const DETECTION_RUNS_MAX: u64 = 30;
 
 #[test]
 fn fixed_seeds_are_safe_and_available() {
     let mut summary = Summary::default();
-    run_seeds(0..SEEDS, |seed, outcome| summary.add(seed, &outcome));
+    run_seeds(0..SEEDS, Scenario::random, |seed, outcome| summary.add(seed, &outcome));
     assert!(summary.failures.is_empty(), "{summary}");
     assert!(summary.checked_runs > SEEDS / 2, "the rule hardly ever applied\n{summary}");
+}
+
+#[test]
+fn fixed_seeds_with_tunnel_faults_are_safe_and_available() {
+    let mut summary = Summary::default();
+    run_seeds(0..TUNNEL_SEEDS, Scenario::random_with_tunnel_faults, |seed, outcome| summary.add(seed, &outcome));
+    assert!(summary.failures.is_empty(), "with --tunnels:\n{summary}");
+    assert!(summary.checked_runs > TUNNEL_SEEDS / 2, "the rule hardly ever applied\n{summary}");
 }
 
 /// Rare cases beyond [`SEEDS`]. A change of the random scenarios or of the model may make them ordinary ones.
@@ -21,9 +30,14 @@ fn fixed_seeds_are_safe_and_available() {
 fn rare_cases_recover() {
     let cases = [
         (2_407, "a failover to a broken node"),
+        (3_361, "a leader that is down has a slow link to the home"),
         (4_389, "the node with most links has a slow disk"),
         (4_522, "a failover to a broken serving node"),
         (5_259, "the longest log is on a former voter"),
+        (6_345, "the only voter of the best mesh that the serving node reaches is drained"),
+        (7_097, "a slow disk cannot win an election, and delays the shards of other nodes"),
+        (7_519, "a shard that waits for a stuck disk is idle for a moment"),
+        (7_809, "the best mesh leaves out the serving node"),
     ];
     for (seed, case) in cases {
         assert_eq!(run(&Scenario::random(seed)).violation, None, "{case}");
@@ -33,7 +47,7 @@ fn rare_cases_recover() {
 #[test]
 fn seed_always_gives_the_same_run() {
     // The runs are on different threads, so their hash maps have different orders.
-    run_seeds(0..8, |seed, outcome| assert_eq!(outcome, run(&Scenario::random(seed)), "seed {seed}"));
+    run_seeds(0..8, Scenario::random, |seed, outcome| assert_eq!(outcome, run(&Scenario::random(seed)), "seed {seed}"));
     assert_ne!(run(&Scenario::new(0, 3)).trace_hash, run(&Scenario::new(1, 3)).trace_hash);
 }
 

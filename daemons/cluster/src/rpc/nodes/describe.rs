@@ -1,5 +1,6 @@
 //! Describes the state of a member for operators.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -30,6 +31,27 @@ pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: 
         .then(|| reasons::connect_failed(member.address.to_string(), peer.connect_error.clone()));
     let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreachable.get(&u32::from(local_id.0)));
     outbound.into_iter().chain(inbound.map(|reason| reasons::cannot_reach(local_id.0, reason))).collect()
+}
+
+/// Reports the faulty tunnels of a member. Each is the problem of one end: of its target, unless its source is marked
+/// as down. `states`: those of the reachable nodes, because a silent one is reported as such.
+pub(super) fn tunnel_problems(id: NodeId, members: &Members, states: &BTreeMap<NodeId, &State>) -> Vec<Reason> {
+    let error = |from: NodeId, to: NodeId| {
+        states.get(&from)?.tunnel_faults.iter().find(|fault| fault.node == u32::from(to.0))?.error.clone()
+    };
+    let others = || states.keys().copied().filter(|_| states.contains_key(&id));
+    let inbound =
+        others().filter(|other| !members.is_down(*other)).filter_map(|other| Some((other, error(other, id)?)));
+    let outbound = others().filter(|_| members.is_down(id)).filter_map(|other| Some((other, error(id, other)?)));
+    let inbound = merge_errors(inbound).map(|(ids, error)| reasons::inbound_tunnel_failed(ids, error));
+    let outbound = merge_errors(outbound).map(|(ids, error)| reasons::outbound_tunnel_failed(ids, error));
+    inbound.into_iter().chain(outbound).collect()
+}
+
+/// The ids of all these nodes, with the first error.
+fn merge_errors(errors: impl Iterator<Item = (NodeId, Reason)>) -> Option<(String, Reason)> {
+    let errors = errors.map(|(id, error)| (id.to_string(), error));
+    errors.reduce(|(ids, first), (id, _)| (format!("{ids}, {id}"), first))
 }
 
 /// Reports a member that one of the `peers` has refused, because it asked to join again with its old id.
@@ -199,6 +221,9 @@ fn keep_public_fields(instance: Instance) -> Instance {
 
 #[cfg(test)]
 mod tests {
+    use wk_node::shard_map::MapChange;
+    use wk_proto::peer::v1::TunnelFault;
+
     use std::collections::HashMap;
     use std::time::Duration;
 
@@ -257,6 +282,28 @@ mod tests {
             ]
         );
         assert_eq!(describe(&member, 0, &PeerStatus::default()).silent_ms, None);
+    }
+
+    #[test]
+    fn faulty_tunnel_is_the_problem_of_one_end() {
+        let fault = TunnelFault { node: 3, error: Some(reasons::connect_timeout()), stops_messages: false };
+        let source = State { tunnel_faults: vec![fault], ..State::default() };
+        let target = State::default();
+        let mut states = BTreeMap::from([(NodeId(2), &source), (NodeId(3), &target)]);
+        let mut members = Members::distributed_for_test(3, &[1]);
+        let inbound = reasons::inbound_tunnel_failed(2, reasons::connect_timeout());
+        assert_eq!([2, 3].map(|id| tunnel_problems(NodeId(id), &members, &states)), [vec![], vec![inbound]]);
+
+        assert!(members.change_map_for_test(MapChange::Down { node: NodeId(2), successors: vec![NodeId(1)] }));
+        let outbound = reasons::outbound_tunnel_failed(3, reasons::connect_timeout());
+        assert_eq!([2, 3].map(|id| tunnel_problems(NodeId(id), &members, &states)), [vec![outbound], vec![]]);
+
+        states.extend([1, 4].map(|id| (NodeId(id), &source)));
+        let merged = reasons::inbound_tunnel_failed("1, 4", reasons::connect_timeout());
+        assert_eq!(tunnel_problems(NodeId(3), &members, &states), [merged]);
+
+        states.remove(&NodeId(3));
+        assert!(tunnel_problems(NodeId(2), &members, &states).is_empty(), "the target is silent");
     }
 
     #[test]

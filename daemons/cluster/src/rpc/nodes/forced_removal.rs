@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
+use wk_base::clock::{millis_i64, unix_ms};
 use wk_cluster_control::limits::NO_QUORUM_GRACE_LEASES;
-use wk_cluster_control::recovery::{Survivor, choose_survivors};
+use wk_cluster_control::recovery::{Survivor, choose_survivors, quorum_silence};
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_cluster_state::cluster::state_machine::ClusterLayout;
@@ -122,12 +123,19 @@ impl ForcedRemoval<'_> {
             let applied = states.iter().filter_map(|state| state.applied.get(usize::try_from(replica.group).ok()?));
             applied.max().map_or(0, |applied| applied.saturating_sub(replica.index))
         };
+        let voters = self.service.group_voters();
+        let last_contact_ms = |Survivor { replica, .. }: &Survivor| {
+            let voters = voters.get(usize::try_from(replica.group).ok()?)?;
+            let silence = quorum_silence(voters.iter().map(|id| self.service.peer_status(*id).silence))?;
+            Some(unix_ms() - millis_i64(silence))
+        };
         let describe_shard = |groups: &[Survivor]| {
             groups.first().map(|first| pb::RestartedShard {
                 shard: first.shard.into(),
                 node: first.node.0.into(),
                 newest_message_ms: first.replica.newest_message_ms,
                 missing_entries: groups.iter().map(missing_entries).sum(),
+                last_contact_ms: groups.iter().map(last_contact_ms).min().flatten().unwrap_or(0),
             })
         };
         survivors.chunk_by(|a, b| a.shard == b.shard).filter_map(describe_shard).collect()

@@ -14,7 +14,7 @@ use wk_types::{NodeId, features};
 use super::NodesService;
 use super::describe::{
     connection_problems, delay_problems, duplicate_node_problem, emptied_problem, expected_state,
-    foreign_address_problem, is_gateway_unserved, node_state, persistent_problems, wanted_voters,
+    foreign_address_problem, is_gateway_unserved, node_state, persistent_problems, tunnel_problems, wanted_voters,
 };
 use crate::control::Reconciler;
 use crate::rpc::health;
@@ -87,9 +87,8 @@ impl NodesService {
     }
 
     fn split_problem(&self, peers: &HashMap<NodeId, PeerStatus>) -> Option<pb::NodeProblem> {
-        let reachable = peers.iter().filter(|(_, peer)| peer.silence.is_some_and(|time| time <= UNREACHABLE_AFTER));
         let mut reports: BTreeMap<NodeId, Vec<String>> =
-            reachable.filter_map(|(id, peer)| Some((*id, peer.last_state.as_ref()?.foreign_peers.clone()))).collect();
+            current_states(peers).into_iter().map(|(id, state)| (id, state.foreign_peers.clone())).collect();
         // A node that is alone has no list of members.
         reports.insert(self.local.node, self.reconciler.as_ref()?.foreign_peers());
         health::split_problem(&reports)
@@ -140,7 +139,7 @@ impl NodesService {
         blockers.extend(duplicate_ip.map(|ip| duplicate_node_problem(&state, ip)));
         let findings = health::Findings {
             sender: unserved_by.unwrap_or(serving_node).0.into(),
-            links: link_problems,
+            links: [link_problems, tunnel_problems(member.id, members, &current_states(peers))].concat(),
             delays: links.map(|links| delay_problems(&peer, members, links.raft_lease())).unwrap_or_default(),
             others: blockers,
         };
@@ -156,4 +155,10 @@ impl NodesService {
             .map(str::to_owned)
             .collect()
     }
+}
+
+/// Last states of the nodes that are reachable.
+fn current_states(peers: &HashMap<NodeId, PeerStatus>) -> BTreeMap<NodeId, &State> {
+    let reachable = peers.iter().filter(|(_, peer)| peer.silence.is_some_and(|time| time <= UNREACHABLE_AFTER));
+    reachable.filter_map(|(id, peer)| Some((*id, peer.last_state.as_deref()?))).collect()
 }

@@ -9,11 +9,12 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use wk_base::clock::{monotonic_ms, until_next_tick};
 use wk_proto::link::v1 as pb;
-use wk_rpc::{InstanceRow, Table};
+use wk_rpc::{InstanceRow, RowState, Table};
 use wk_types::limits::LINK_STALL_TIMEOUT;
 use wk_types::{Daemon, Incarnation};
 
 use super::dial::{self, OpenStream};
+use super::dial_failures::DialFailures;
 use super::lag::LagDetector;
 use super::{Link, PoisonedItem, Shared};
 use crate::inbox::Acks;
@@ -33,6 +34,7 @@ const PREAMBLE_BATCH_ITEMS: usize = 1024;
 pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let (mut table, target) = (shared.table.clone(), shared.config.target);
     let mut lag_detector = LagDetector::default();
+    let mut failures = DialFailures::default();
     loop {
         // A process that stands by, such as the plugin host of a former serving node, does not answer.
         let active_row = |table: &Table| {
@@ -43,10 +45,16 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
             row = table.wait_for(active_row) => row,
             () = shared.stop.cancelled() => return,
         };
+        let started = Instant::now();
         let result = tokio::select! {
             result = run_stream(&shared, &link, &row, &mut lag_detector) => result,
             () = shared.stop.cancelled() => return,
         };
+        if !matches!(result, Err(StreamError::Dial(_))) || !is_ready_remote_link(&shared, &link) {
+            failures = DialFailures::None;
+        } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
+            spawn_failure_report(&shared, &link, duration);
+        }
         if let Err(err) = result {
             tracing::debug!(receiver = %shared.receiver_name(&link), addr = %link.addr, incarnation = row.incarnation,
                 %err, "link stream ended");
@@ -59,9 +67,29 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     }
 }
 
+/// Whether a link leads to a worker or gateway on another node, and both of its ends are ready. Only then must it open.
+fn is_ready_remote_link(shared: &Shared, link: &Link) -> bool {
+    let table = shared.table.get();
+    let sender = table.instance(shared.config.instance).filter(|row| row.incarnation == shared.config.incarnation);
+    let receiver = table.row(shared.config.target, link.addr);
+    !link.addr.is_local()
+        && matches!(shared.config.target, Daemon::Gateway | Daemon::Worker(_))
+        && [sender, receiver].iter().all(|row| row.is_some_and(|row| row.state == RowState::Ready))
+}
+
+/// The report has its own task, so that a slow cluster daemon does not delay the next attempt.
+fn spawn_failure_report(shared: &Shared, link: &Link, duration: Duration) {
+    let table = shared.table.clone();
+    let receiver = shared.receiver_name(link);
+    let node = link.addr.node();
+    shared.tasks.spawn(async move { table.report_link_failure(node, receiver, duration).await });
+}
+
 /// The stream has ended.
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
+    #[error(transparent)]
+    Dial(std::io::Error),
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("receiver closed the stream")]
@@ -95,7 +123,8 @@ async fn run_stream(
         node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
         reads_refusals: shared.hooks.on_refused.is_some(),
     };
-    let OpenStream { tx, mut reader, welcome } = dial::open(&row.link_socket, hello).await?;
+    let OpenStream { tx, mut reader, welcome } =
+        dial::open(&row.link_socket, hello).await.map_err(StreamError::Dial)?;
     let previous = *link.last_receiver.lock();
     let restart = match previous.incarnation != row.incarnation {
         false => Restart::NotRestarted,

@@ -9,7 +9,7 @@ use tokio::sync::watch as tokio_watch;
 use tokio::task::JoinHandle;
 use wk_base::clock::millis;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
-use wk_proto::cluster::v1::{BacklogRequest, ClusterTable, TableRequest};
+use wk_proto::cluster::v1::{BacklogRequest, ClusterTable, LinkFailureRequest, TableRequest};
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_types::{Incarnation, InstanceName, NodeId, OutOfRange};
@@ -262,20 +262,39 @@ impl NodeTableWatch {
     /// Reports to the cluster daemon that a process on `node` is slow: items have been waiting `duration` for it.
     /// Errors are only logged.
     pub async fn report_lag(&self, node: NodeId, duration: std::time::Duration) {
+        let instance = self.shared.instance.clone();
+        let report = BacklogRequest { instance, node: node.0.into(), backlog_ms: millis(duration) };
+        self.report_to_cluster(node, |mut client| async move { client.behind(report).await }).await;
+    }
+
+    /// Reports to the cluster daemon that the link to `receiver` on `node` has not opened for `duration`. Errors are
+    /// only logged.
+    pub async fn report_link_failure(&self, node: NodeId, receiver: InstanceName, duration: std::time::Duration) {
+        let report = LinkFailureRequest {
+            node: node.0.into(),
+            sender: self.shared.instance.clone(),
+            receiver: receiver.to_string(),
+            failing_ms: millis(duration),
+        };
+        self.report_to_cluster(node, |mut client| async move { client.report_link_failure(report).await }).await;
+    }
+
+    async fn report_to_cluster<T, F>(
+        &self,
+        node: NodeId,
+        send: impl FnOnce(NodesClient<tonic::transport::Channel>) -> F,
+    ) where
+        F: Future<Output = Result<T, tonic::Status>>,
+    {
         let Some(cluster) = self.get().instance(CLUSTER_INSTANCE).map(|row| row.link_socket.clone()) else { return };
-        let behind_ms = millis(duration);
-        let report =
-            BacklogRequest { instance: self.shared.instance.clone(), node: node.0.into(), backlog_ms: behind_ms };
         let call = async {
-            NodesClient::new(dial(cluster).await.map_err(|e| e.to_string())?)
-                .behind(report)
-                .await
-                .map_err(|e| e.to_string())
+            let channel = dial(cluster).await.map_err(|e| e.to_string())?;
+            send(NodesClient::new(channel)).await.map_err(|e| e.to_string())
         };
         if let Ok(Err(err)) | Err(err) =
             tokio::time::timeout(CONTROL_DEADLINE, call).await.map_err(|_| "deadline passed".to_owned())
         {
-            tracing::debug!(%node, err, "a node that is behind was not reported");
+            tracing::debug!(%node, err, "a problem with another node was not reported");
         }
     }
 }

@@ -1,0 +1,105 @@
+//! Decides whether the tunnels to one node are faulty. No I/O.
+//!
+//! Tunnels are separate connections, so they can fail while raft works: after a new firewall rule, or without free
+//! descriptors. Their failures count only while the node itself responds in time. Otherwise a restart or a slow network
+//! explains them, and these have their own timeouts.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use wk_proto::Reason;
+use wk_proto::peer::v1::TunnelFault;
+use wk_types::NodeId;
+use wk_types::limits::REMOTE_LINK_FAULT_AFTER;
+
+use crate::limits::TUNNEL_FAULT_TTL;
+
+/// The part of a tunnel that has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TunnelStage {
+    /// The connection between the cluster daemons.
+    Connection,
+    /// The whole path, from a local process to a worker or gateway.
+    Link,
+}
+
+/// A failed attempt to open a tunnel.
+#[derive(Debug, Clone)]
+pub struct TunnelFailure {
+    pub stage: TunnelStage,
+    /// Time for which all such attempts have failed.
+    pub duration: Duration,
+    pub error: Reason,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TunnelFaults {
+    /// Time since which the node has responded in time, without a restart.
+    responsive_since: Option<Instant>,
+    /// When each fault expires, and its last error.
+    faults: BTreeMap<TunnelStage, (Instant, Reason)>,
+}
+
+impl TunnelFaults {
+    pub(crate) fn set_responsive(&mut self, now: Instant, is_responsive: bool) {
+        self.responsive_since = is_responsive.then(|| self.responsive_since.unwrap_or(now));
+    }
+
+    /// Returns whether a fault begins with this failure.
+    pub(crate) fn record(&mut self, now: Instant, TunnelFailure { stage, duration, error }: TunnelFailure) -> bool {
+        let is_known = self.faults.get(&stage).is_some_and(|(expires_at, _)| now < *expires_at);
+        let unexplained_for = self.responsive_since.map_or(Duration::ZERO, |since| duration.min(now - since));
+        if !is_known && unexplained_for < REMOTE_LINK_FAULT_AFTER {
+            return false;
+        }
+        self.faults.insert(stage, (now + TUNNEL_FAULT_TTL, error));
+        !is_known
+    }
+
+    /// Current faults, the most specific error first.
+    pub(crate) fn report(&self, now: Instant, node: NodeId) -> impl Iterator<Item = TunnelFault> {
+        let current = self.faults.iter().filter(move |(_, (expires_at, _))| now < *expires_at);
+        current.map(move |(stage, (_, error))| TunnelFault {
+            node: node.0.into(),
+            error: Some(error.clone()),
+            stops_messages: *stage == TunnelStage::Link,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn failure(seconds: u32) -> TunnelFailure {
+        TunnelFailure { stage: TunnelStage::Connection, duration: seconds * SECOND, error: Reason::default() }
+    }
+
+    #[test]
+    fn only_the_time_in_which_the_node_responds_counts() {
+        let start = Instant::now();
+        let mut faults = TunnelFaults::default();
+        assert!(!faults.record(start, failure(60)), "the node is silent");
+        faults.set_responsive(start, true);
+        assert!(!faults.record(start + 3 * SECOND, failure(63)), "the attempt began before the node was back");
+        assert!(!faults.record(start + 9 * SECOND, failure(3)), "a single timeout");
+        assert_eq!(faults.report(start + 9 * SECOND, NodeId(2)).count(), 0);
+        assert!(faults.record(start + 12 * SECOND, failure(6)));
+    }
+
+    #[test]
+    fn fault_outlasts_a_silence_and_expires_after_the_last_failure() {
+        let mut now = Instant::now();
+        let mut faults = TunnelFaults::default();
+        faults.set_responsive(now, true);
+        now += 6 * SECOND;
+        assert!(faults.record(now, failure(6)));
+        faults.set_responsive(now, false);
+        now += 4 * SECOND;
+        assert!(!faults.record(now, failure(10)), "it is not new");
+        assert_eq!(faults.report(now + 4 * SECOND, NodeId(2)).count(), 1);
+        assert_eq!(faults.report(now + TUNNEL_FAULT_TTL, NodeId(2)).count(), 0);
+    }
+}

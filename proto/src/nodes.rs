@@ -1,6 +1,8 @@
 //! Conclusions from the status of the cluster that the daemon, `wkctl` and the manager share.
 
-use crate::cluster::v1::{NodesReply, OutageCause};
+use std::collections::BTreeSet;
+
+use crate::cluster::v1::{NodesReply, OutageCause, TroubleKind};
 
 impl NodesReply {
     /// Beginning of the summary of a healthy cluster.
@@ -24,6 +26,14 @@ impl NodesReply {
     /// Whether no shard works at all.
     pub fn is_stopped(&self) -> bool {
         !self.write_blocker.is_empty() && !self.is_read_only()
+    }
+
+    /// Nodes that are unreachable, marked as down, incomplete or damaged, or that cannot store. Ascending.
+    pub fn nodes_with_unusable_replicas(&self) -> Vec<u32> {
+        let kinds = [TroubleKind::Away, TroubleKind::Lacks, TroubleKind::CannotStore, TroubleKind::Damaged];
+        let faulty = self.problems.iter().filter(|problem| kinds.contains(&problem.kind())).map(|problem| problem.node);
+        let incomplete = self.nodes.iter().filter(|node| node.down || !node.has_all_replicas).map(|node| node.id);
+        faulty.chain(incomplete).collect::<BTreeSet<u32>>().into_iter().collect()
     }
 
     /// Whether any raft group has too few available voters.

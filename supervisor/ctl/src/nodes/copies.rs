@@ -7,6 +7,7 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{NodesReply, NodesRequest, SetCopiesRequest};
 use wk_types::Exit;
 
+use super::forced_removal::node_names;
 use super::{CALL_TIMEOUT, call, no_answer, status_failure};
 use crate::cli::{Copies, OutputFormat};
 use crate::failure::Failure;
@@ -48,15 +49,19 @@ pub(super) fn should_limit(reply: &NodesReply) -> bool {
     reply.replication_factor == 0 && reply.nodes.len() >= 5
 }
 
-/// Describes the setting, and whether replicas are moving.
+/// Describes the setting, and whether replicas are moving or unavailable.
 pub(super) fn describe(reply: &NodesReply) -> String {
-    let setting = describe_setting(reply.replication_factor, Some(reply.nodes.len()));
+    let mut setting = describe_setting(reply.replication_factor, Some(reply.nodes.len()));
+    let unusable = reply.nodes_with_unusable_replicas();
+    if !unusable.is_empty() {
+        setting = format!("{setting} Do not rely on the replicas on {} now.", node_names(&unusable));
+    }
     match reply.shards_moving {
         0 if should_limit(reply) => format!(
             "{setting}\nWith `wkctl nodes copies 3`, the cluster stores more messages, but only one node may fail at a \
              time."
         ),
-        0 if reply.replication_factor == 0 => setting,
+        0 if reply.replication_factor == 0 || !unusable.is_empty() => setting,
         0 => format!("{setting} All replicas are in place."),
         1 => format!("{setting} The replicas of 1 shard are moving."),
         count => format!("{setting} The replicas of {count} shards are moving."),
@@ -76,11 +81,14 @@ fn describe_setting(copies: u32, node_count: Option<usize>) -> String {
 /// Text after a change. `reply`: the state after it, if known.
 fn changed_message(copies: u32, may_fail: u32, reply: Option<&NodesReply>) -> String {
     let setting = describe_setting(copies, reply.map(|reply| reply.nodes.len()));
-    let tolerance = match may_fail {
+    let mut tolerance = match may_fail {
         0 => "no node may fail".to_owned(),
         1 => "1 node may fail".to_owned(),
         count => format!("{count} nodes may fail"),
     };
+    if reply.is_some_and(|reply| may_fail > 0 && !reply.nodes_with_unusable_replicas().is_empty()) {
+        tolerance.push_str(", but only when all nodes are healthy again");
+    }
     if reply.is_some_and(|reply| reply.shards_moving == 0) {
         format!("{setting}\nNo replica has to move, and {tolerance}.")
     } else {
@@ -94,7 +102,7 @@ fn changed_message(copies: u32, may_fail: u32, reply: Option<&NodesReply>) -> St
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use wk_proto::cluster::v1::NodeState;
+    use wk_proto::cluster::v1::{NodeProblem, NodeState, TroubleKind};
 
     use super::*;
     use crate::cli::Cli;
@@ -103,7 +111,7 @@ mod tests {
         NodesReply {
             replication_factor: copies,
             shards_moving,
-            nodes: vec![NodeState::default(); 5],
+            nodes: (1..=5).map(|id| NodeState { id, has_all_replicas: true, ..NodeState::default() }).collect(),
             ..NodesReply::default()
         }
     }
@@ -131,6 +139,20 @@ mod tests {
         assert!(describe(&five_nodes(5, 0)).contains("until the cluster has more than 5 nodes"));
         assert_eq!(to_json(&five_nodes(0, 4)), json!({ "copies": null, "shards_moving": 4 }));
         assert_eq!(to_json(&five_nodes(3, 0))["copies"], 3);
+    }
+
+    #[test]
+    fn replicas_on_a_faulty_node_are_not_in_place() {
+        for kind in [TroubleKind::Away, TroubleKind::Lacks, TroubleKind::CannotStore, TroubleKind::Damaged] {
+            let problem = NodeProblem { node: 4, kind: kind.into(), ..NodeProblem::default() };
+            let reply = NodesReply { problems: vec![problem], ..five_nodes(3, 0) };
+            assert!(describe(&reply).ends_with("on 3 nodes. Do not rely on the replicas on node 4 now."), "{kind:?}");
+            assert!(changed_message(3, 1, Some(&reply)).ends_with("but only when all nodes are healthy again."));
+        }
+        let mut reply = five_nodes(3, 0);
+        reply.nodes[1].has_all_replicas = false;
+        reply.nodes[2].down = true;
+        assert!(describe(&reply).ends_with("Do not rely on the replicas on nodes 2 and 3 now."));
     }
 
     #[test]

@@ -60,6 +60,8 @@ texts! {
     cluster_copies_all = "Every node keeps all messages.", "每个节点都保存全部消息。";
     cluster_copies(copies) = "The messages of each shard are kept on up to {copies} nodes.",
         "每个分片的消息最多保存在 {copies} 个节点上。";
+    cluster_unusable_replicas(nodes) = "Do not rely on the replicas on these nodes now: {nodes}.",
+        "以下节点上的副本目前不可依赖：{nodes}。";
     cluster_moving = "Replicas are moving between the nodes", "副本正在节点之间迁移";
     cluster_shards_moving(moving, shards) = "Shards whose replicas are moving: {moving} of {shards}.",
         "{shards} 个分片中有 {moving} 个正在迁移副本。";
@@ -161,7 +163,7 @@ fn list_all_problems(t: Lang, reply: &pb::NodesReply) -> Vec<node_problems::Node
     node_problems::list_problems(t, &pb::NodesReply { node: 0, ..reply.clone() })
 }
 
-/// Describes the number of copies, and the shards that are moving. `None`: the cluster daemon has not reported them.
+/// Describes the number of copies, and the replicas that are moving or unusable. `None`: they were not reported.
 fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
     let mut text = if reply.replication_factor == 0 {
         t.cluster_copies_all().to_owned()
@@ -170,6 +172,10 @@ fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
     };
     if reply.shards_moving > 0 {
         text = format!("{text} {}", t.cluster_shards_moving(reply.shards_moving, reply.shards));
+    }
+    let unusable: Vec<String> = reply.nodes_with_unusable_replicas().iter().map(u32::to_string).collect();
+    if !unusable.is_empty() {
+        text = format!("{text} {}", t.cluster_unusable_replicas(unusable.join(", ")));
     }
     (reply.shards > 0).then_some(text)
 }
@@ -320,6 +326,9 @@ mod tests {
         assert_eq!(describe(16, 0, 0).as_deref(), Some("Every node keeps all messages."));
         assert!(describe(16, 3, 2).unwrap().ends_with("3 nodes. Shards whose replicas are moving: 2 of 16."));
         assert_eq!(describe(0, 0, 0), None);
+        let down = pb::NodeState { id: 3, down: true, ..Default::default() };
+        let reply = pb::NodesReply { shards: 16, nodes: vec![down], ..Default::default() };
+        assert!(describe_copies(EN, &reply).unwrap().ends_with("Do not rely on the replicas on these nodes now: 3."));
     }
 
     #[test]

@@ -117,6 +117,7 @@ impl Survivors<'_> {
             ("1001", "`wkctl nodes remove 1001 1002 --force`"),
             ("1001 1002 1004 --force --yes", "node 1004 is not lost"),
             ("1001 1002 --force", "`wkctl nodes remove 1001 1002 --force --yes`"),
+            ("1001 1002 --force", "all since 2"),
         ] {
             let args: Vec<&str> = ["nodes", "remove"].into_iter().chain(args.split(' ')).collect();
             let output = self.nodes[0].wkctl(&args).await?;
@@ -126,6 +127,9 @@ impl Survivors<'_> {
             );
         }
         ensure!(cluster_status(&self.nodes[0]).await?["nodes"].as_array().is_some_and(|nodes| nodes.len() == 5));
+        let copies = self.nodes[0].wkctl_ok(&["nodes", "copies"]).await?;
+        ensure!(copies.contains("Do not rely on the replicas on nodes 1001 and 1002"), "{copies}");
+        ensure!(!copies.contains("in place"), "{copies}");
         Ok(())
     }
 

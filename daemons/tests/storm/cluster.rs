@@ -11,6 +11,7 @@ mod harness;
 mod reader;
 mod send_plugin;
 mod stall_monitor;
+mod tunnels;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,8 +68,13 @@ const FAULTS: [Fault; 24] = [
 /// cover the rest.
 const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 const DAMAGES: [Fault; 3] = [Fault::DamageServingNode, Fault::DamageFollowerLog, Fault::DamageFollower];
-const PARTIAL_FAULTS: [Fault; 3] =
-    [Fault::CutServingLinks, Fault::StopServingDaemon("worker.channel"), Fault::StopServingDaemon("api")];
+const PARTIAL_FAULTS: [Fault; 5] = [
+    Fault::CutServingLinks,
+    Fault::StopServingDaemon("worker.channel"),
+    Fault::StopServingDaemon("api"),
+    Fault::BlockFollowerTunnels,
+    Fault::BlockServingTunnels,
+];
 const DELAYS: [Fault; 5] = [
     Fault::SlowServingDisk,
     Fault::SlowFollowerDisk,

@@ -91,7 +91,7 @@ scenario!(reexec, 5);
 scenario!(nodes, 8);
 scenario!(original, 3, Some("nodes"));
 scenario!(damage, 3);
-scenario!(half_broken, 3);
+scenario!(half_broken, 5);
 scenario!(delays, 5);
 // These are too heavy for every run.
 scenario!(copies, 8, Some("long-storms"));

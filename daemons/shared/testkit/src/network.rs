@@ -133,6 +133,29 @@ impl Network {
         }
     }
 
+    /// Lets a machine drop the packets that open a connection to this port, like a wrong firewall rule. Open
+    /// connections continue.
+    ///
+    /// # Errors
+    /// `nft` (Debian package nftables) has failed.
+    pub fn block_new_connections(&self, number: u8, port: u16) -> anyhow::Result<()> {
+        self.run_nft(number, "add table inet faults")?;
+        self.run_nft(number, "add chain inet faults input { type filter hook input priority 0 ; }")?;
+        self.run_nft(number, &format!("add rule inet faults input tcp dport {port} tcp flags & (syn|ack) == syn drop"))
+    }
+
+    /// Removes the firewall rules of all machines.
+    ///
+    /// # Errors
+    /// `nft` has failed.
+    pub fn clear_firewalls(&self) -> anyhow::Result<()> {
+        (1..=self.machine_count).try_for_each(|number| self.run_nft(number, "flush ruleset"))
+    }
+
+    fn run_nft(&self, number: u8, args: &str) -> anyhow::Result<()> {
+        run_ip(&format!("netns exec {}n{number} nft {args}", self.name))
+    }
+
     /// Routes the packets between two machines through a cable with this round-trip time. Open connections continue.
     /// The delay is made by a program, because many kernels lack netem.
     ///

@@ -7,7 +7,7 @@ use serde_json::Value;
 use wk_testkit::wait_until;
 
 use crate::cluster::faults::Fault;
-use crate::cluster::harness::{NODE_COUNT, TestCluster, WRITE_DELAY_FILE, machine_number, node_id};
+use crate::cluster::harness::{NODE_COUNT, TestCluster, WRITE_DELAY_FILE, machine_number, node_id, rows};
 
 /// Too long to win an election, but too short to count as a disk that cannot store.
 pub(super) const SLOW_SYNC: Duration = Duration::from_secs(1);
@@ -72,8 +72,4 @@ impl TestCluster {
         }
         Ok(())
     }
-}
-
-fn rows<'a>(status: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
-    status[key].as_array().into_iter().flatten()
 }

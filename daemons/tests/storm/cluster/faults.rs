@@ -40,6 +40,10 @@ pub(super) enum Fault {
     CutFollowerLink,
     /// Drops all packets between the node that serves and the last two of five nodes.
     CutServingLinks,
+    /// The node that serves accepts no new connections of other nodes, and its channel worker is killed.
+    BlockServingTunnels,
+    /// Another node accepts no new connections of other nodes, and its channel worker is killed.
+    BlockFollowerTunnels,
     /// Stops this daemon of the node that serves.
     StopServingDaemon(&'static str),
     /// Kills the cluster daemon of the node that serves with SIGKILL.
@@ -99,6 +103,8 @@ impl Fault {
             Self::HangFollower => "hang a follower".into(),
             Self::CutFollowerLink => "cut the link between followers".into(),
             Self::CutServingLinks => "cut two links of the serving node".into(),
+            Self::BlockServingTunnels => "no new tunnels to the serving node".into(),
+            Self::BlockFollowerTunnels => "no new tunnels to a follower".into(),
             Self::StopServingDaemon(daemon) => format!("stop the serving node's {daemon}"),
             Self::KillClusterDaemon => "kill the serving cluster daemon".into(),
             Self::HangClusterDaemon => "hang the serving cluster daemon".into(),
@@ -136,6 +142,7 @@ impl Fault {
             | Self::PowerCut
             | Self::DiskRollback
             | Self::CutServingLinks
+            | Self::BlockServingTunnels
             | Self::StopServingDaemon(_)
             | Self::SlowServingDisk
             | Self::SlowServingLinks
@@ -153,6 +160,7 @@ impl Fault {
             | Self::KillBothFollowers
             | Self::HangFollower
             | Self::CutFollowerLink
+            | Self::BlockFollowerTunnels
             | Self::PartitionFollower(_)
             | Self::ChangeAddress
             | Self::DamageFollower
@@ -168,6 +176,8 @@ impl Fault {
         matches!(
             self,
             Self::CutServingLinks
+                | Self::BlockServingTunnels
+                | Self::BlockFollowerTunnels
                 | Self::StopServingDaemon(_)
                 | Self::SlowServingDisk
                 | Self::SlowFollowerDisk
@@ -196,6 +206,7 @@ impl Fault {
             | Self::PartitionFollower(_)
             | Self::DamageFollower
             | Self::DamageFollowerLog
+            | Self::BlockFollowerTunnels
             | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
             Self::Drain | Self::DrainOnSlowNetwork | Self::Scale | Self::SlowServingDisk | Self::SlowFollowerDisk => {
@@ -223,6 +234,8 @@ impl TestCluster {
             Fault::HangFollower => self.nodes[followers[0]].signal_all(Signal::SIGSTOP),
             Fault::CutFollowerLink => self.set_link_between(followers, false),
             Fault::CutServingLinks => self.set_links_to_last_two(serving, false),
+            Fault::BlockServingTunnels => self.block_tunnels(serving).await,
+            Fault::BlockFollowerTunnels => self.block_tunnels(followers[0]).await,
             Fault::StopServingDaemon(daemon) => {
                 self.nodes[serving].wkctl_ok(&["stop", daemon, "--force-alone", "--fast"]).await.map(drop)
             }
@@ -324,7 +337,7 @@ impl TestCluster {
     pub(super) async fn wait_follower_down(&self, fault: Fault, serving: usize) -> anyhow::Result<Option<usize>> {
         let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
         let candidates = match fault {
-            Fault::HangFollower | Fault::KillFollower => &followers[..1],
+            Fault::HangFollower | Fault::KillFollower | Fault::BlockFollowerTunnels => &followers[..1],
             Fault::CutFollowerLink => &followers[..],
             _ => return Ok(None),
         };
@@ -363,6 +376,8 @@ impl TestCluster {
                 self.set_link_between(followers, true)
             }
             Fault::CutServingLinks => self.set_links_to_last_two(serving, true),
+            Fault::BlockServingTunnels => self.check_and_unblock_tunnels(serving).await,
+            Fault::BlockFollowerTunnels => self.check_and_unblock_tunnels(followers[0]).await,
             Fault::StopServingDaemon(daemon) => self.nodes[serving].wkctl_ok(&["start", daemon]).await.map(drop),
             // The node is already back, or its supervisor restarts the process.
             Fault::RestartServingNode

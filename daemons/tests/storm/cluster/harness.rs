@@ -52,7 +52,7 @@ const HOSTS_FILE: &str = "hosts";
 /// Name of the file in the folder of a node that has the delay of its syncs.
 pub(super) const WRITE_DELAY_FILE: &str = "write-delay-ms";
 /// Port for other nodes.
-const PEER_PORT: u16 = 11_110;
+pub(super) const PEER_PORT: u16 = 11_110;
 /// Port for other nodes after a move.
 const ALT_PEER_PORT: u16 = 11_111;
 /// Raft timeouts with which nine nodes on one machine keep their leaders.
@@ -305,6 +305,7 @@ impl TestCluster {
     /// Undoes all possible faults.
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
         self.end_delays()?;
+        self.network.clear_firewalls()?;
         for n in 0..self.nodes.len() {
             self.network.set_link_up(machine_number(n), true)?;
             self.set_reaches_others(n, true)?;
@@ -435,6 +436,11 @@ fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> Str
         node_ip(network, n),
         config_style.shard_count()
     )
+}
+
+/// Elements of a list in the JSON of a status.
+pub(super) fn rows<'a>(status: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
+    status[key].as_array().into_iter().flatten()
 }
 
 /// `cluster.nodeId` of a node.

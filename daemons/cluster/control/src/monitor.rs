@@ -116,9 +116,12 @@ impl HealthMonitor {
         let mut others = seen.members.list().iter().map(|member| member.id).filter(|_| is_slot_group);
         let Some((applied, last)) = indexes_at(preferred).or_else(|| others.find_map(indexes_at)) else { return false };
         let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied));
-        // An idle moment is no recovery while the next entry would wait for the same disk.
-        progress.update(seen.now, applied, last)
-            && !(progress.was_just_late(seen.now) && needs_slow_follower(seen, voters, preferred))
+        let is_in_time = progress.update(seen.now, applied, last);
+        // An idle moment is no recovery while the next message would wait for the same disk. The node group is exempt:
+        // the planner waits for it, so nothing would end its idle time.
+        let awaits_disk =
+            group != NODE_GROUP && progress.was_just_late(seen.now) && needs_slow_follower(seen, voters, preferred);
+        is_in_time && !awaits_disk
     }
 
     /// Hides short pauses, such as those of elections and moves. Three causes have had their own timeouts.

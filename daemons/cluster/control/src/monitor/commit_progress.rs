@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER};
+use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER, STALL_TIMEOUT};
 
 #[derive(Debug)]
 pub(super) struct CommitProgress {
@@ -13,13 +13,13 @@ pub(super) struct CommitProgress {
     progress_at: Instant,
     /// How long entries had waited when `applied` last grew.
     previous_wait: Duration,
-    /// See [`Self::was_just_late`].
-    late_until: Instant,
+    /// Time of the last late commit, unless one was in time since then.
+    late_at: Option<Instant>,
 }
 
 impl CommitProgress {
     pub(super) fn new(now: Instant, applied: u64) -> Self {
-        Self { applied, progress_at: now, previous_wait: Duration::ZERO, late_until: now }
+        Self { applied, progress_at: now, previous_wait: Duration::ZERO, late_at: None }
     }
 
     /// Takes the applied and the last index, and returns whether the group commits. A commit that was itself late is no
@@ -28,9 +28,9 @@ impl CommitProgress {
         if std::mem::replace(&mut self.applied, applied) < applied {
             self.previous_wait = now - self.progress_at;
             self.progress_at = now;
-            if self.previous_wait > OUTAGE_AFTER {
-                self.late_until = now + self.previous_wait;
-            }
+            // The entries of one late sync may be applied in several steps.
+            let same_sync = self.late_at.filter(|at| now - *at <= COMMIT_INTERVAL_MAX);
+            self.late_at = if self.previous_wait > OUTAGE_AFTER { Some(now) } else { same_sync };
         }
         if applied >= last {
             self.progress_at = now;
@@ -39,9 +39,9 @@ impl CommitProgress {
         now - self.progress_at <= COMMIT_INTERVAL_MAX && self.previous_wait <= OUTAGE_AFTER
     }
 
-    /// Whether a commit was late, and less time has passed since then than it took.
+    /// Whether the last commit was late, and is recent.
     pub(super) fn was_just_late(&self, now: Instant) -> bool {
-        now < self.late_until
+        self.late_at.is_some_and(|at| now - at < STALL_TIMEOUT)
     }
 }
 

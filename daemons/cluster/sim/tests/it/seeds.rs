@@ -30,7 +30,9 @@ fn fixed_seeds_with_tunnel_faults_are_safe_and_available() {
 fn rare_cases_recover() {
     let cases = [
         (2_407, "a failover to a broken node"),
+        (2_522, "a shard works again while its follower still reports a stuck disk"),
         (3_361, "a leader that is down has a slow link to the home"),
+        (3_508, "the node group is idle after a late commit"),
         (4_389, "the node with most links has a slow disk"),
         (4_522, "a failover to a broken serving node"),
         (5_259, "the longest log is on a former voter"),

@@ -100,7 +100,9 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     let node_voters = voter_sets.first().filter(|voters| !voters.is_empty()).unwrap_or(&reply.voters);
     let is_intact = |id: u32| find(&reply, id).is_some_and(|node| is_reachable(node) && node.lost_entries.is_empty());
     let missing: Vec<u32> = node_voters.iter().copied().filter(|id| !is_intact(*id)).collect();
-    let no_majority = 2 * missing.len() >= node_voters.len();
+    // A node that is down may see from relayed states that the others work without it.
+    let others_work = find(&reply, reply.node).is_some_and(|node| node.down) && reply.stopped_shards() < reply.shards;
+    let no_majority = 2 * missing.len() >= node_voters.len() && !others_work;
     if no_majority {
         let reason = describe_cause(&reply, OutageCause::NoQuorum, &missing);
         (reply.write_blocker_reason, reply.write_blocker) = (reason.to_field(), reason.text);

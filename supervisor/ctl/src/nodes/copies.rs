@@ -152,7 +152,8 @@ mod tests {
         let mut reply = five_nodes(3, 0);
         reply.nodes[1].has_all_replicas = false;
         reply.nodes[2].down = true;
-        assert!(describe(&reply).ends_with("Do not rely on the replicas on nodes 2 and 3 now."));
+        reply.nodes[4].down = true;
+        assert!(describe(&reply).ends_with("Do not rely on the replicas on nodes 2, 3 and 5 now."));
     }
 
     #[test]

@@ -78,7 +78,10 @@ fn join(numbers: &[u32], separator: &str) -> String {
 }
 
 pub(super) fn node_names(ids: &[u32]) -> String {
-    format!("node{} {}", if ids.len() > 1 { "s" } else { "" }, join(ids, " and "))
+    match ids.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("nodes {} and {last}", join(others, ", ")),
+        _ => format!("node {}", join(ids, "")),
+    }
 }
 
 fn describe_plan(ids: &[u32], plan: &ForceRemoveReply) -> String {

@@ -74,6 +74,21 @@ fn reachable_voters_do_not_hide_that_nothing_is_stored() {
 }
 
 #[test]
+fn node_that_is_cut_off_claims_only_what_it_knows() {
+    let nodes = || vec![NodeState { down: true, ..node(1) }, unreachable(2), unreachable(3), node(4)];
+    let summary = |outages: &[Outage]| assess(nodes(), &[vec![1, 2, 3]], outages).summary;
+    assert_eq!(summary(&[]), "Messages are stored. No fault tolerance at the moment.");
+    assert_eq!(
+        summary(&[outage(OutageCause::HomeDown, &[2])]),
+        "Shard 0 stores nothing: node 2 is unreachable from this node."
+    );
+    assert_eq!(
+        summary(&vec![outage(OutageCause::NoQuorum, &[2, 3]); 4]),
+        "Nothing is stored: nodes 2 and 3 are unreachable."
+    );
+}
+
+#[test]
 fn replica_with_lost_entries_does_not_count() {
     let outdated = NodeState { lost_entries: "has an old disk".into(), ..node(2) };
     let reply = assess_cluster(vec![node(1), outdated.clone(), node(3)], 3);

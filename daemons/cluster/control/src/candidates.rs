@@ -57,7 +57,7 @@ pub(crate) fn has_slower_disk(seen: &Observation, id: NodeId) -> bool {
     has_slow_syncs(id) && !has_slow_syncs(seen.local_id)
 }
 
-/// Whether a node works with this one, and with all that this one works with.
+/// Whether a node has working links to this node, and to every node that this node reaches.
 pub(crate) fn has_all_our_links(seen: &Observation, id: NodeId) -> bool {
     let reports_fault = |from, to| seen.reports_link_fault(from, to) || seen.reports_tunnel_fault(from, to);
     let has_fault = |one, other| reports_fault(one, other) || reports_fault(other, one);

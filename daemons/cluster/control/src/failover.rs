@@ -107,8 +107,8 @@ impl FailoverController {
             _ => return None,
         };
         // A node with fewer links may be outside the best mesh, and would hand the role back.
-        let is_worth_it = |id| round.defects_of(id).serious() < local_defects.serious() || has_all_our_links(seen, id);
-        let next = best_successor(seen, &round.defects, |id| can_take_over(seen, id) && is_worth_it(id))?;
+        let is_eligible = |id| round.defects_of(id).serious() < local_defects.serious() || has_all_our_links(seen, id);
+        let next = best_successor(seen, &round.defects, |id| can_take_over(seen, id) && is_eligible(id))?;
         // A missing daemon may be restarting, so here it only cancels the same defect of the successor.
         let theirs = round.defects_of(next);
         let ours = Defects { lacks_daemons: current.lacks_daemons && theirs.lacks_daemons, ..local_defects };

@@ -44,11 +44,8 @@ pub(super) struct Leaders {
 impl Round<'_> {
     /// Whether a node can lead a group. The other nodes accept no entries of a shard from a node that is fenced.
     fn may_lead(&self, id: NodeId, group: GroupId) -> bool {
-        !self.is_lost(id) && !self.is_fenced(id, group)
-    }
-
-    fn is_fenced(&self, id: NodeId, group: GroupId) -> bool {
-        group != NODE_GROUP && is_fenced(&self.seen.members, id, self.seen.state(id).map(Arc::as_ref))
+        let state = self.seen.state(id).map(Arc::as_ref);
+        !self.is_lost(id) && (group == NODE_GROUP || !is_fenced(&self.seen.members, id, state))
     }
 
     /// Voters of a group that can lead it, the best first. The preferred leader may lack the last entries, so the
@@ -106,11 +103,11 @@ impl Round<'_> {
             }
         };
         let ready: Vec<NodeId> = self.candidates(group).into_iter().filter(is_ready).collect();
-        // On very slow links all followers seem lost, but they still get the heartbeats.
+        // On very slow links all followers seem lost, but they still get the heartbeats. Their states are too old to
+        // tell whether they are fenced.
         let is_last_resort = |id: &NodeId| {
             lacks_majority
                 && seen.peer(*id).since_message.is_some_and(|time| time <= SUSPECT_AFTER)
-                && !self.is_fenced(*id, group.id())
                 && has_majority(*id)
                 && is_caught_up(status, *id, seen.local_id)
         };

@@ -40,6 +40,7 @@ fn rare_cases_recover() {
         (7_097, "a slow disk cannot win an election, and delays the shards of other nodes"),
         (7_519, "a shard that waits for a stuck disk is idle for a moment"),
         (7_809, "the best mesh leaves out the serving node"),
+        (9_186, "a leader without a majority has only old states of its successor"),
     ];
     for (seed, case) in cases {
         assert_eq!(run(&Scenario::random(seed)).violation, None, "{case}");

@@ -13,7 +13,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use wk_config::LivenessPolicy;
-use wk_node::probe::{CHECK_TIMEOUT, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_node::probe::{CHECK_TIMEOUT, CpuWatch, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_rpc::dial::DialOptions;
 use wk_rpc::serve::INSTANCE_HEADER;
 use wk_types::Daemon;
@@ -33,7 +33,8 @@ pub(crate) const DIAL_OPTIONS: DialOptions =
     DialOptions { keep_alive: Some((Duration::from_secs(5), Duration::from_secs(5))), response_timeout: None };
 
 /// Watches `wk.ready` while the process lives. `was_up`: the process has answered before, so silence counts as a lost
-/// connection, unless a debugger has paused it. Never returns; the owner drops this task when the process has ended.
+/// connection, unless it is starved or a debugger has paused it. Never returns; the owner drops this task when the
+/// process has ended.
 pub(crate) async fn watch_readiness(
     channel: Channel,
     identity: String,
@@ -41,20 +42,22 @@ pub(crate) async fn watch_readiness(
     pid: u32,
     mut was_up: bool,
 ) {
-    let mut lost_since: Option<Instant> = None;
+    let mut lost_since: Option<CpuWatch> = None;
     loop {
         if let Some(mismatch) = watch_once(&channel, &identity, &event_tx, &mut was_up, &mut lost_since).await {
             event_tx.send(ProcessEvent::IdentityMismatch(mismatch)).await;
             return std::future::pending().await;
         }
         // Before the first response only the start timeout applies, because the process may still be reading its files.
-        let lost = was_up.then(|| *lost_since.get_or_insert_with(Instant::now));
+        let lost = was_up.then(|| *lost_since.get_or_insert_with(|| CpuWatch::start(pid)));
         // Usually the connection is lost because the process has ended, and then this task is dropped during the delay.
         sleep(HEALTH_RETRY_DELAY).await;
         match lost {
             Some(_) if is_stopped_by_debugger(pid) => lost_since = None,
             Some(since) if since.elapsed() >= HEALTH_GRACE => {
-                event_tx.send(ProcessEvent::HealthLost).await;
+                if !since.is_starved() {
+                    event_tx.send(ProcessEvent::HealthLost).await;
+                }
                 lost_since = None;
             }
             _ => {}
@@ -69,7 +72,7 @@ async fn watch_once(
     identity: &str,
     event_tx: &ProcessEventSender,
     was_up: &mut bool,
-    lost_since: &mut Option<Instant>,
+    lost_since: &mut Option<CpuWatch>,
 ) -> Option<String> {
     let mut client = HealthClient::new(channel.clone());
     let request = HealthCheckRequest { service: READY_SERVICE.into() };
@@ -145,6 +148,7 @@ pub(crate) async fn run_liveness_checks(
         }
         let lag = due.elapsed();
         counters.engine_lag.observe(lag.as_secs_f64());
+        let cpu = CpuWatch::start(pid);
         let sent_at = Instant::now();
         let alive = check_liveness(&channel, policy.timeout.0).await;
         if alive {
@@ -157,7 +161,7 @@ pub(crate) async fn run_liveness_checks(
         }
         // If the supervisor itself was late (host stalled, machine suspended), a miss says nothing about the daemon.
         let was_late = lag > policy.timeout.0 || sent_at.elapsed() > policy.timeout.0 + HOST_LAG_MAX;
-        let outcome = classify_no_response(pid);
+        let outcome = classify_no_response(pid, &cpu);
         if !was_late && outcome != ProbeResult::Responded {
             missed = true;
             event_tx.send(ProcessEvent::LivenessChecked(outcome)).await;
@@ -167,6 +171,7 @@ pub(crate) async fn run_liveness_checks(
 
 /// Checks at once whether the process is alive. It must answer one of two checks, each with a timeout of one second.
 pub(crate) async fn probe(channel: Channel, event_tx: ProcessEventSender, pid: u32) {
+    let cpu = CpuWatch::start(pid);
     let mut miss_counter = MissCounter::default();
     loop {
         let started_at = Instant::now();
@@ -182,14 +187,18 @@ pub(crate) async fn probe(channel: Channel, event_tx: ProcessEventSender, pid: u
             None => {}
         }
     }
-    event_tx.send(ProcessEvent::Probed(classify_no_response(pid))).await;
+    event_tx.send(ProcessEvent::Probed(classify_no_response(pid, &cpu))).await;
 }
 
 /// Explains why a process does not answer.
-fn classify_no_response(pid: u32) -> ProbeResult {
+fn classify_no_response(pid: u32, cpu: &CpuWatch) -> ProbeResult {
     match proc::stat(pid).map(|stat| stat.state) {
         Some('T') => ProbeResult::Stopped,
         _ if is_stopped_by_debugger(pid) => ProbeResult::Responded,
+        _ if cpu.is_starved() => {
+            tracing::warn!(pid, "a daemon misses a health check because it is short of CPU: it is not restarted");
+            ProbeResult::Responded
+        }
         _ => ProbeResult::NoResponse,
     }
 }

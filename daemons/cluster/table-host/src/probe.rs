@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use wk_node::probe::{ABORT_GRACE, CHECK_TIMEOUT, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_node::probe::{ABORT_GRACE, CHECK_TIMEOUT, CpuWatch, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_types::InstanceName;
 
 /// Health component that only answers while the daemon's main executor runs.
@@ -32,6 +32,7 @@ pub(crate) async fn run(target: ProbeTarget) {
     // Open the pidfd while the daemon is still connected, so that the process id certainly belongs to it.
     let pidfd =
         i32::try_from(pid).ok().and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let cpu = CpuWatch::start(pid);
     match retry_check(|| check_health(&health_socket)).await {
         ProbeResult::Responded => return tracing::info!(%name, "answers, not killed"),
         ProbeResult::NoResponse(Verdict::Unknown) => {
@@ -39,6 +40,9 @@ pub(crate) async fn run(target: ProbeTarget) {
         }
         ProbeResult::NoResponse(Verdict::Hung) if is_stopped_by_debugger(pid) => {
             return tracing::warn!(%name, pid, "no answer to a probe: a debugger holds it, not killed");
+        }
+        ProbeResult::NoResponse(Verdict::Hung) if cpu.is_starved() => {
+            return tracing::warn!(%name, pid, "no answer to a probe: it is short of CPU, not killed");
         }
         ProbeResult::NoResponse(Verdict::Hung) => {}
     }

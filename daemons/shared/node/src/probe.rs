@@ -2,7 +2,7 @@
 //! The host (supervisor or cluster daemon) sends it a series of health checks, called a *probe*. This module evaluates
 //! the results.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Timeout of one check.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,6 +17,9 @@ pub const CHECKS_MAX: u8 = 8;
 /// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why:
 /// `docs/internals/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
+/// A process that waits for a CPU is *starved* if it gets less than this share of one. The share is small, because an
+/// endless loop below it is not noticed. Unit: percent.
+const STARVED_BELOW_PERCENT: u32 = 5;
 const _: () = assert!(CHECKS_MAX > MISSES_TO_HANG);
 
 /// Result of a probe without a response.
@@ -54,14 +57,84 @@ impl MissCounter {
 /// True when a debugger has stopped the process. Then a missing response does not prove a hang. Source:
 /// `supervisor/tests/faults.md`, row 20.
 pub fn is_stopped_by_debugger(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    process_state(pid) == Some('t')
+}
+
+fn process_state(pid: u32) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Search from the end, because the command name before the state may contain any character.
-    stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('t'))
+    stat.rsplit_once(") ")?.1.chars().next()
+}
+
+/// Tells a starved process from a hung one. A restart would only cost it more CPU.
+#[derive(Debug, Clone, Copy)]
+pub struct CpuWatch {
+    pid: u32,
+    started: Instant,
+    times: Option<CpuTimes>,
+}
+
+impl CpuWatch {
+    /// Call it before the process is checked.
+    pub fn start(pid: u32) -> Self {
+        Self { pid, started: Instant::now(), times: CpuTimes::read(pid) }
+    }
+
+    /// Time since the start.
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Whether the main thread has been starved since the start. False if the kernel does not report its times.
+    pub fn is_starved(&self) -> bool {
+        self.times.zip(CpuTimes::read(self.pid)).is_some_and(|(before, now)| {
+            let times = CpuTimes {
+                running: now.running.saturating_sub(before.running),
+                waiting: now.waiting.saturating_sub(before.waiting),
+            };
+            times.is_starved(self.elapsed(), process_state(self.pid))
+        })
+    }
+}
+
+/// Time that a thread has spent on a CPU, and in the queue for one.
+#[derive(Debug, Clone, Copy)]
+struct CpuTimes {
+    running: Duration,
+    waiting: Duration,
+}
+
+impl CpuTimes {
+    fn read(pid: u32) -> Option<Self> {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+        let mut times = text.split(' ').map_while(|ns| ns.parse().map(Duration::from_nanos).ok());
+        // A kernel without these statistics reports zeros.
+        Some(Self { running: times.next().filter(|time| !time.is_zero())?, waiting: times.next()? })
+    }
+
+    fn is_starved(self, elapsed: Duration, state: Option<char>) -> bool {
+        // The kernel adds a wait only when it ends.
+        let has_waited = self.waiting >= elapsed / 2 || state == Some('R');
+        has_waited && self.running < elapsed * STARVED_BELOW_PERCENT / 100
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_process_that_waits_for_a_cpu_is_starved() {
+        let is_starved = |running_ms, waiting_ms, state| {
+            let [running, waiting] = [running_ms, waiting_ms].map(Duration::from_millis);
+            CpuTimes { running, waiting }.is_starved(Duration::from_secs(2), Some(state))
+        };
+        assert!(is_starved(20, 1_800, 'S'));
+        assert!(is_starved(0, 0, 'R'), "it is still waiting");
+        assert!(!is_starved(0, 0, 'S'), "a deadlock");
+        assert!(!is_starved(0, 0, 'T'), "SIGSTOP");
+        assert!(!is_starved(200, 1_800, 'R'), "an endless loop on a busy machine");
+    }
 
     #[test]
     fn fault_14_checks_delayed_by_the_host_do_not_count() {

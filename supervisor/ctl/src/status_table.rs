@@ -208,8 +208,6 @@ fn component_rows(instance: &pb::InstanceStatus) -> Vec<TableRow> {
 
 fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
     let ready = group.iter().filter(|i| i.state() == State::Ready).count();
-    let restarts: u32 = group.iter().map(|i| i.restarts).sum();
-    let last_restart_ms_ago = group.iter().filter(|i| i.restarts > 0).map(|i| i.last_restart_ms_ago).min();
     // If all processes of the pool have the same state, the pool has that state. Otherwise it is degraded.
     let state = match group {
         [first, rest @ ..] if rest.iter().all(|i| i.state == first.state) => state_name(first.state),
@@ -228,7 +226,7 @@ fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
         ("NAME", daemon.to_owned()),
         ("STATE", state),
         ("READY", format!("{ready}/{}", group.len())),
-        ("RESTARTS", restarts_text(restarts, last_restart_ms_ago.unwrap_or(0))),
+        ("RESTARTS", restarts_text(group)),
         ("WHY", reason_text),
     ])
 }
@@ -237,10 +235,15 @@ fn daemon_of(name: &str) -> &str {
     name.split_once('@').map_or(name, |(daemon, _)| daemon)
 }
 
-fn restarts_text(count: u32, ago_ms: u64) -> String {
-    match count {
-        0 => "0".to_owned(),
-        n => format!("{n} ({} ago)", format_duration(ago_ms)),
+/// Counts the restarts that nobody has asked for: after a crash, or after the end of a lease.
+fn restarts_text(instances: &[pb::InstanceStatus]) -> String {
+    let kinds = instances
+        .iter()
+        .flat_map(|i| [(i.restarts, i.last_restart_ms_ago), (i.lease_restarts, i.last_lease_restart_ms_ago)]);
+    let count: u32 = kinds.clone().map(|(count, _)| count).sum();
+    match kinds.filter(|(count, _)| *count > 0).map(|(_, ago_ms)| ago_ms).min() {
+        None => "0".to_owned(),
+        Some(ago_ms) => format!("{count} ({} ago)", format_duration(ago_ms)),
     }
 }
 
@@ -282,7 +285,7 @@ fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -
         ("PID", or_dash(instance.pid.to_string())),
         ("GEN", instance.generation.to_string()),
         ("UP", or_dash(format_duration(instance.up_ms))),
-        ("RESTARTS", restarts_text(instance.restarts, instance.last_restart_ms_ago)),
+        ("RESTARTS", restarts_text(std::slice::from_ref(instance))),
         ("CPU", or_dash(format!("{}.{}%", cpu / 10, cpu % 10))),
         ("MEM", or_dash(format_bytes(instance.memory_bytes))),
         ("FDS", or_dash(fds)),
@@ -470,6 +473,14 @@ mod tests {
         }
     }
 
+    #[test]
+    fn restarts_include_those_after_a_lost_lease() {
+        let instance =
+            pb::InstanceStatus { lease_restarts: 21, last_lease_restart_ms_ago: 5_000, ..Default::default() };
+        let crashed = pb::InstanceStatus { restarts: 1, last_restart_ms_ago: 9_000, ..Default::default() };
+        assert_eq!(restarts_text(&[instance, crashed]), "22 (5s ago)");
+    }
+
     /// Golden files protect the JSON schema, and are never edited. To add fields, add a new file.
     #[test]
     fn json_follows_the_golden_schema() {
@@ -479,7 +490,8 @@ mod tests {
         let v1_2 = golden(include_str!("../testdata/status/v1.2.json"));
         let v1_3 = golden(include_str!("../testdata/status/v1.3.json"));
         let v1_4 = golden(include_str!("../testdata/status/v1.4.json"));
-        let latest = golden(include_str!("../testdata/status/v1.5.json"));
+        let v1_5 = golden(include_str!("../testdata/status/v1.5.json"));
+        let latest = golden(include_str!("../testdata/status/v1.6.json"));
         let mut status = snapshot();
         status.ops = vec![pb::OpSummary {
             op: 3,
@@ -500,7 +512,8 @@ mod tests {
                 && is_subset(&v1_1, &v1_2)
                 && is_subset(&v1_2, &v1_3)
                 && is_subset(&v1_3, &v1_4)
-                && is_subset(&v1_4, &latest),
+                && is_subset(&v1_4, &v1_5)
+                && is_subset(&v1_5, &latest),
             "a field of an earlier form is gone"
         );
     }

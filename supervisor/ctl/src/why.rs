@@ -95,6 +95,10 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
         "restarts      {}, the backoff is at step {}{crash_loop_note}",
         instance.restarts, reply.crashes
     ));
+    if instance.lease_restarts > 0 {
+        let count = instance.lease_restarts;
+        push_line(format!("              and {count} after a lost lease or a failover: see `wkctl nodes`"));
+    }
     let delays: Vec<String> = reply.backoff_ms.iter().map(|ms| format_delay(*ms)).collect();
     push_line(format!("next delays   {} …{}", delays.join(", "), format_backoff_policy(reply)));
     match reply.next_attempt_ms {

@@ -79,6 +79,8 @@ impl ControlState {
             up_ms: if view.pid == 0 { 0 } else { millis(view.uptime + age) },
             restarts: view.restarts,
             last_restart_ms_ago: view.last_restart.map_or(0, |d| millis(d + age)),
+            lease_restarts: view.lease_restarts,
+            last_lease_restart_ms_ago: view.last_lease_restart.map_or(0, |d| millis(d + age)),
             why: view.reason.to_string(),
             reason: view.reason.to_field(),
             cpu_ms: sample.usage.cpu_ms,

@@ -287,6 +287,12 @@ pub struct Instance {
     pub restarts: u32,
     /// Time of the last crash.
     pub last_restart: Option<Time>,
+    /// Restarts in the same period because the node has lost its lease, or has a new role.
+    #[serde(default)]
+    pub lease_restarts: u32,
+    /// Time of the last of them.
+    #[serde(default)]
+    pub last_lease_restart: Option<Time>,
     /// How the last generation ended.
     #[serde(rename = "last_end")]
     pub last_exit: Option<LastExit>,
@@ -313,6 +319,8 @@ impl Instance {
             start_crashes: 0,
             restarts: 0,
             last_restart: None,
+            lease_restarts: 0,
+            last_lease_restart: None,
             last_exit: None,
             reported_state: State::Down,
             last_incarnation: 0,

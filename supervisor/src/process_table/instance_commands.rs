@@ -41,10 +41,13 @@ impl ProcessTable {
         for name in found {
             let Some(instance) = self.instances.get_mut(&name) else { continue };
             let had_crashes = instance.restarts > 0
+                || instance.lease_restarts > 0
                 || !matches!(instance.inactive_state, InactiveState::Idle | InactiveState::Spawning);
             instance.reset_backoff();
             instance.restarts = 0;
             instance.last_restart = None;
+            instance.lease_restarts = 0;
+            instance.last_lease_restart = None;
             if had_crashes {
                 changed.push(name);
             }

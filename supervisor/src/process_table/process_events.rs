@@ -200,7 +200,9 @@ impl ProcessTable {
             None if exit == ProcessExit::FAILOVER_RESTART
                 && process.times.ready.is_some_and(|at| now >= at + MIN_READY_TIME) =>
             {
-                self.log_instance(name, false, exit.to_string())
+                instance.lease_restarts += 1;
+                instance.last_lease_restart = Some(now);
+                self.log_instance(name, false, exit.to_string());
             }
             // On a slow machine this can happen several times during a start, and must not fail it.
             None if exit == ProcessExit::FAILOVER_RESTART

@@ -37,6 +37,10 @@ pub struct InstanceView {
     pub restarts: u32,
     /// Time since the last crash.
     pub last_restart: Option<Duration>,
+    /// Number of restarts because the node has lost its lease, or has a new role.
+    pub lease_restarts: u32,
+    /// Time since the last of them.
+    pub last_lease_restart: Option<Duration>,
     /// Reason for the state. Empty only when Ready.
     pub reason: Reason,
     /// The failure for which it is down or is being ended.
@@ -167,6 +171,8 @@ impl ProcessTable {
             generation: instance.generation,
             incarnation: process.map_or(instance.last_incarnation, |p| p.incarnation),
             uptime: process.map_or(Duration::ZERO, |p| now.saturating_sub(p.times.spawn)),
+            lease_restarts: instance.lease_restarts,
+            last_lease_restart: instance.last_lease_restart.map(|at| now.saturating_sub(at)),
             restarts: instance.restarts,
             last_restart: instance.last_restart.map(|at| now.saturating_sub(at)),
             reason,

@@ -111,6 +111,7 @@ fn failover_restart_is_not_a_crash() {
     sim.run_actions(actions);
     let view = sim.table.view(sim.now, api).unwrap();
     assert_eq!((view.state, view.restarts, view.generation), (State::Ready, 0, generation + 1));
+    assert_eq!((view.lease_restarts, view.last_lease_restart), (1, Some(Duration::ZERO)));
 }
 
 #[test]

@@ -153,6 +153,8 @@ mod tests {
             uptime: Duration::from_secs(uptime_s),
             restarts: 1,
             last_restart: None,
+            lease_restarts: 0,
+            last_lease_restart: None,
             reason: Default::default(),
             failure: None,
             lacks_requirement: false,

@@ -107,6 +107,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".wk.supervisor.v1.EventDetails.reason", "#[serde(skip_serializing_if = \"Option::is_none\")]")
         // Absent in a healthy cluster.
         .boxed(".wk.peer.v1.State.reasons")
+        .boxed(".wk.peer.v1.State.lease_expiries")
+        .boxed(".wk.cluster.v1.NodeState.lease_expiries")
         .boxed(".wk.cluster.v1.NodeState.reasons")
         // The supervisor adds the details to the lines of its event file.
         .field_attribute(".wk.supervisor.v1.Event.details", "#[serde(skip_serializing)]")

@@ -2,7 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::v1::{NodesReply, OutageCause, TroubleKind};
+use crate::cluster::v1::{NodeState, NodesReply, OutageCause, TroubleKind};
+use crate::{Reason, reasons};
+
+/// Time for which the status mentions a lost lease. Unit: ms.
+const LEASE_NOTE_TTL_MS: u64 = 3_600_000;
+
+impl NodeState {
+    /// Says how often and why the node has lost its lease, if the last time was recent. That is no current problem.
+    pub fn lease_note(&self, now_ms: i64, format_ms: impl Fn(u64) -> String) -> Option<Reason> {
+        let expiries = self.lease_expiries.as_ref()?;
+        let cause = expiries.last_cause.clone()?;
+        let ago_ms = now_ms.saturating_add(self.clock_ms).abs_diff(expiries.last_at_ms);
+        (ago_ms < LEASE_NOTE_TTL_MS).then(|| match expiries.count {
+            1 => reasons::lease_lost_once(format_ms(ago_ms), cause),
+            count => reasons::lease_lost_often(count, format_ms(ago_ms), cause),
+        })
+    }
+}
 
 impl NodesReply {
     /// Beginning of the summary of a healthy cluster.

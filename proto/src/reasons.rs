@@ -34,6 +34,8 @@ macro_rules! codes {
 
 /// Code of [`connect_failed`].
 pub const CONNECT_FAILED: &str = "connect_failed";
+/// Code of [`cpu_shortage`].
+pub const CPU_SHORTAGE: &str = "cpu_shortage";
 /// Code of [`damaged`].
 pub const DAMAGED: &str = "damaged";
 /// Code of [`delivery_backlog`].
@@ -53,8 +55,8 @@ codes! {
         exit_temporary() = "exit 75 (temporary failure)", "退出码 75（暂时失败）";
         exit_denied() = "exit 77 (permission denied)", "退出码 77（权限不足）";
         exit_bad_config() = "exit 78 (configuration refused)", "退出码 78（配置被拒绝）";
-        exit_superseded() = "restarts, because the other nodes have continued without it",
-            "其他节点已接替工作，正在重启";
+        exit_superseded() = "restarts, because its node has lost its lease or has a new role",
+            "所在节点的租约已失效或角色已改变，正在重启";
         exit_daemonised() = "exit 0, and left a process behind: must run in the foreground",
             "退出码 0，但留下了后台进程：必须在前台运行";
         exit_unknown() = "gone, exit status unknown", "已消失，退出状态未知";
@@ -172,6 +174,8 @@ codes! {
             "{sender} 收不到 {receiver} 的应答：请查看两个节点的日志";
         marked_down() = "is marked as down until all other nodes reach it",
             "已被标记为下线，直到其他所有节点都能与其通信";
+        marked_down_for_cpu() = "is marked as down until it has enough CPU, and all other nodes reach it",
+            "已被标记为下线，直到其 CPU 充足且其他所有节点都能与其通信";
         no_clients(sender) = "takes no clients, because node {sender} does not deliver to them",
             "不接受客户端，因为节点 {sender} 无法向其投递消息";
         this_node(problem) = "this node {problem}", "本节点{problem}";
@@ -189,6 +193,18 @@ codes! {
             "发往节点 {node} 的消息积压：请检查网络和该节点的负载";
         slow_disk(seconds) = "needs {seconds} s for each write to its disk: check the disk, and what else uses it",
             "每次写入磁盘需要 {seconds} 秒：请检查磁盘，以及是否有其他程序占用";
+        cpu_shortage(seconds) =
+            "is short of CPU, with delays of {seconds} s: check its CPU limit, and the load of its machine",
+            "CPU 不足，任务延迟 {seconds} 秒：请检查 CPU 限额和机器负载";
+        lease_node_down() = "the node was marked as down or removed", "该节点被标记为下线或被移除";
+        lease_no_majority() = "the node reached no majority", "该节点无法连接多数节点";
+        lease_no_serving_node() = "no serving node was confirmed", "无法确认服务节点";
+        lease_renewed_late() = "its cluster daemon did not renew it in time", "其 cluster 进程未能及时续约";
+        lease_lost_once(ago, cause) = "lost its lease {ago} ago, which disconnected its clients: {cause}",
+            "租约于 {ago}前失效，客户端因此断开：{cause}";
+        lease_lost_often(count, ago, cause) =
+            "lost its lease {count} times, which disconnected its clients. The last time was {ago} ago: {cause}",
+            "租约已失效 {count} 次，客户端因此断开。最近一次在 {ago}前：{cause}";
         foreign_address(node) = "tells clients the address of node {node}: set its own in `external`",
             "向客户端提供了节点 {node} 的地址：请在 `external` 中设置它自己的地址";
         duplicate_node(used, refused) =
@@ -287,6 +303,7 @@ codes! {
         outage_no_connection(nodes) = "节点 {nodes} 的进程之间无法建立连接";
         outage_slow_network(nodes) = "节点 {nodes} 与其他节点之间的往返时延过长";
         outage_slow_disk(nodes) = "节点 {nodes} 的磁盘过慢";
+        outage_cpu_shortage(nodes) = "节点 {nodes} 的 CPU 不足";
         outage_no_commits(nodes) = "节点 {nodes} 未当选，或无法提交日志";
         outage_no_workers(nodes) = "节点 {nodes} 的 worker 未就绪";
         outage_moving(nodes) = "从节点 {nodes} 迁出的操作未能完成";
@@ -356,8 +373,8 @@ mod tests {
 
     #[test]
     fn constants_match_their_codes() {
-        let codes =
-            [connect_failed("", ""), damaged("", ""), disk_full_until("", "", 0, 0, 0, 0)].map(|reason| reason.code);
-        assert_eq!(codes, [CONNECT_FAILED, DAMAGED, DISK_FULL]);
+        let codes = [connect_failed("", ""), cpu_shortage(0), damaged("", ""), disk_full_until("", "", 0, 0, 0, 0)]
+            .map(|reason| reason.code);
+        assert_eq!(codes, [CONNECT_FAILED, CPU_SHORTAGE, DAMAGED, DISK_FULL]);
     }
 }

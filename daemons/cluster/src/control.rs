@@ -7,6 +7,7 @@ mod actions;
 mod admission;
 pub mod catch_up;
 mod client_admission;
+pub mod cpu_probe;
 pub mod failover;
 pub(crate) mod foreign_peers;
 mod group_sampler;

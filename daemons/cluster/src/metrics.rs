@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use strum::VariantNames as _;
+use wk_cluster_control::lease::ExpiryCause;
 use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_proto::cluster::v1::request::Op;
 use wk_proto::cluster::v1::{LockTable, NodesReply, TroubleKind};
@@ -175,6 +176,8 @@ pub struct ClusterMetrics {
     pub barrier_wait: Histogram,
     /// Writes that were sent to the leader on another node.
     pub forwarded_requests: IntCounter,
+    /// By [`ExpiryCause`].
+    pub lease_expiries: CounterVec,
 }
 
 /// Kinds of problems with their labels. Damaged files have their own metric.
@@ -220,6 +223,12 @@ impl ClusterMetrics {
             ),
             forwarded_requests: registry
                 .counter("wk_cluster_forwarded_requests_total", "Writes forwarded to a leader on another node."),
+            lease_expiries: registry.counter_vec(
+                "wk_cluster_lease_expiries_total",
+                "Times that this node lost its lease, which disconnects its clients.",
+                "cause",
+                &ExpiryCause::LABELS,
+            ),
         }
     }
 

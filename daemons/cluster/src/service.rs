@@ -159,9 +159,11 @@ async fn serve(
         reconciler.links().processes().set_table(wk_proto::node::v1::Table::default());
     }
     engine.connect_processes(context.runtime_dir().to_owned());
-    node_lease::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
-        .await
-        .or_exit(Exit::Failed)?;
+    node_lease::maintain_lease_file(context, engine.failover(), metrics.cluster.lease_expiries.clone(), |reason| {
+        wait_status.set_reason(reason)
+    })
+    .await
+    .or_exit(Exit::Failed)?;
     if let Some(failover) = engine.failover().cloned() {
         context
             .tasks()

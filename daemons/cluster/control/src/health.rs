@@ -14,10 +14,10 @@ pub struct Health {
     /// Shards that have had no quorum for [`crate::limits::NO_QUORUM_TIMEOUT`], while the node group had one. Nothing
     /// waits for them, so that their requests do not hold up those of other shards.
     pub stopped_shards: BTreeSet<u16>,
-    /// The serving node has not committed in the node group for a while, so the leases of the nodes run out.
+    /// The serving node has not committed in the node group for a while, so the shard map cannot change.
     pub is_node_group_stopped: bool,
     /// Nodes that should lead a group and have not committed for [`crate::limits::STALL_TIMEOUT`], although the other
-    /// voters could have.
+    /// voters could have. A severe CPU shortage of one node counts too.
     pub stalled_nodes: BTreeSet<NodeId>,
     /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].
     pub slow_disk_nodes: BTreeSet<NodeId>,

@@ -1,16 +1,21 @@
 //! Decides whether the other daemons of a node may work. They may while the node is connected to the serving node, or
 //! while the nodes choose a new one.
 
+mod expiry;
+
 use std::time::Duration;
 
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
+use wk_cluster_peer::tracker::silence_timeout;
 use wk_cluster_state::cluster::members::Members;
 use wk_proto::peer::v1::State;
 use wk_types::{Incarnation, NodeId};
 
 use crate::limits::{NO_QUORUM_GRACE_LEASES, NO_SERVING_NODE_GRACE_LEASES};
 use crate::observation::Observation;
+
+pub use expiry::{ExpiryCause, ExpiryDetector};
 
 /// Next step for the lease of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,29 +27,60 @@ pub enum Renewal {
     /// The lease ends when it did before.
     Keep,
     /// The lease ends now, so the clients must connect to another node.
-    Revoke,
-    /// This node should serve, but has no majority. Nothing is published, so the lease expires if that lasts.
+    Revoke(ExpiryCause),
+    /// This node should serve, but cannot be sure of it. Nothing is published, so the lease expires if that lasts.
     Unconfirmed,
 }
 
-/// Decides about the lease. `is_confirmed`: a majority has just confirmed that this node serves; `uptime`: that of the
-/// cluster daemon. [`Observation::groups`] is not used.
-pub fn renewal(seen: &Observation, is_confirmed: bool, uptime: Duration) -> Renewal {
+/// What raft proves about the serving term of this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServingProof {
+    /// Another node serves, or this process has not yet led the node group in this term.
+    None,
+    /// It has led the node group in this term, but has no leader's lease now.
+    Earlier,
+    /// It has the leader's lease of the node group.
+    Current,
+}
+
+/// Decides about the lease. `uptime`: that of the cluster daemon. [`Observation::groups`] is not used.
+pub fn renewal(seen: &Observation, proof: ServingProof, uptime: Duration) -> Renewal {
     let Observation { members, local_id, raft_lease, .. } = seen;
     let no_quorum_grace = *raft_lease * NO_QUORUM_GRACE_LEASES;
     let has_majority = reaches_majority(members, *local_id, |id| seen.peer(id).clone(), no_quorum_grace, uptime);
     let applied_index = seen.local_state.applied.first().copied().unwrap_or(0);
+    // The next renewal is late too if CPU is scarce.
+    let cpu_allowance = seen.cpu_allowance(*local_id);
     match members.serving_node().filter(|id| id != local_id) {
-        _ if members.is_down(*local_id) => Renewal::Revoke,
-        _ if is_confirmed && members.voters().len() > 1 => Renewal::Extend(no_quorum_grace),
-        _ if is_confirmed => Renewal::Unlimited,
+        _ if members.is_down(*local_id) || members.is_removed(*local_id) => Renewal::Revoke(ExpiryCause::Down),
+        None if proof == ServingProof::None => Renewal::Unconfirmed,
+        None if members.voters().len() <= 1 => Renewal::Unlimited,
+        None if proof == ServingProof::Current || is_up_to_date(seen, applied_index) => {
+            Renewal::Extend(no_quorum_grace + cpu_allowance)
+        }
+        _ if !has_majority => Renewal::Revoke(ExpiryCause::NoMajority),
         None => Renewal::Unconfirmed,
-        Some(_) if members.is_removed(*local_id) || !has_majority => Renewal::Revoke,
         Some(serving_node) if is_serving_node_ready(seen.peer(serving_node), applied_index) => {
-            Renewal::Extend(*raft_lease * NO_SERVING_NODE_GRACE_LEASES)
+            Renewal::Extend(*raft_lease * NO_SERVING_NODE_GRACE_LEASES + cpu_allowance)
         }
         Some(_) => Renewal::Keep,
     }
+}
+
+/// Whether a majority of the voters responds, and no node has applied more of the node group than this one. Then no
+/// other node serves: it would have applied the entry that names it, and one of these voters would relay its state.
+fn is_up_to_date(seen: &Observation, applied_index: u64) -> bool {
+    let timeout = silence_timeout(seen.raft_lease, Duration::ZERO);
+    let responds = |id: &&NodeId| **id == seen.local_id || seen.peer(**id).silence.is_some_and(|time| time <= timeout);
+    let voters = seen.members.voters();
+    let direct_states = seen.members.list().iter().filter_map(|member| seen.peer(member.id).last_state.as_deref());
+    let mut states = direct_states.flat_map(|state| state.relayed_states.values().chain([state]));
+    voters.iter().filter(responds).count() > voters.len() / 2 && !states.any(|state| is_ahead(state, applied_index))
+}
+
+/// Whether a node has applied entries of the node group after `applied_index`.
+fn is_ahead(state: &State, applied_index: u64) -> bool {
+    state.applied.first().is_some_and(|last| *last > applied_index)
 }
 
 /// Whether a majority of the voters has sent a message within `timeout`, or within an absence that the voter announced.
@@ -69,9 +105,7 @@ pub fn reaches_majority(
 /// serving node has applied. A missing entry could declare the clients of this node lost. `applied_index`: last entry
 /// of the node group that was applied here.
 fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerStatus, applied_index: u64) -> bool {
-    let is_ready = |state: &State| {
-        state.table.is_some() && !state.starting && state.applied.first().is_none_or(|last| *last <= applied_index)
-    };
+    let is_ready = |state: &State| state.table.is_some() && !state.starting && !is_ahead(state, applied_index);
     silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_deref().is_some_and(is_ready)
 }
 
@@ -95,6 +129,41 @@ mod tests {
     use super::*;
 
     const LOCAL_ID: NodeId = NodeId(1);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn renewal_without_leader_lease(change: impl FnOnce(&mut Observation)) -> Renewal {
+        let mut seen = Observation::for_test();
+        change(&mut seen);
+        renewal(&seen, ServingProof::Earlier, 60 * SECOND)
+    }
+
+    #[test]
+    fn serving_node_needs_only_the_states_of_a_majority() {
+        let with_silences = |second_s: u32, third_s: u32| {
+            renewal_without_leader_lease(|seen| {
+                seen.peer_mut(2).silence = Some(second_s * SECOND);
+                seen.peer_mut(3).silence = Some(third_s * SECOND);
+            })
+        };
+        assert_eq!(with_silences(2, 60), Renewal::Extend(5 * SECOND));
+        assert_eq!(with_silences(3, 60), Renewal::Unconfirmed);
+        assert_eq!(with_silences(6, 60), Renewal::Revoke(ExpiryCause::NoMajority));
+        assert_eq!(renewal(&Observation::for_test(), ServingProof::None, SECOND), Renewal::Unconfirmed);
+    }
+
+    #[test]
+    fn serving_node_that_may_be_replaced_gets_no_renewal() {
+        assert_eq!(renewal_without_leader_lease(|seen| seen.state_mut(3).applied[0] += 1), Renewal::Unconfirmed);
+        let relayed = [(3, State { applied: vec![u64::MAX], ..State::default() })];
+        let renewal = renewal_without_leader_lease(|seen| seen.state_mut(2).relayed_states = relayed.into());
+        assert_eq!(renewal, Renewal::Unconfirmed);
+    }
+
+    #[test]
+    fn lease_is_longer_while_cpu_is_scarce() {
+        let renewal = renewal_without_leader_lease(|seen| seen.state_mut(1).cpu_delay_ms = 300);
+        assert_eq!(renewal, Renewal::Extend(8 * SECOND));
+    }
 
     #[test]
     fn majority_is_lost_after_timeout_or_announced_absence() {

@@ -49,6 +49,9 @@ pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 /// A node loses its roles when one of its groups has not committed for this time, although the other voters could. It
 /// allows for an election that has to be repeated.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// The only node that is short of CPU stalls while that can delay a request by this multiple of `raft.electionMax`. By
+/// default this is the deadline of a SEND.
+pub const CPU_STALL_LEASES: u32 = 4;
 /// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
 /// disk will probably fill up again soon.
 pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);
@@ -95,6 +98,6 @@ pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
 /// refused at once.
 pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// When the node group has not committed for this long, and no other node has begun to serve, all shards count as
+/// When the node group has had no quorum for this long, and no other node has begun to serve, all shards count as
 /// stopped. Their own groups may still commit, but the leases of the nodes are ending.
 pub const NODE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);

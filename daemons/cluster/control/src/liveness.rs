@@ -21,7 +21,7 @@ pub(crate) fn is_restart_overdue(peer: &PeerStatus, lease: Duration) -> bool {
 /// Time that a group waits for a leader whose node is alive. `None`: the node is silent, so [`is_lost`] decides.
 pub(crate) fn leader_timeout(peer: &PeerStatus, lease: Duration) -> Option<Duration> {
     let is_alive = peer.silence.is_some_and(|silence| silence < silence_timeout(lease, Duration::ZERO));
-    is_alive.then(|| if is_restart_overdue(peer, lease) { lease } else { 4 * lease })
+    is_alive.then(|| peer.cpu_allowance + if is_restart_overdue(peer, lease) { lease } else { 4 * lease })
 }
 
 /// Whether a whole node is stopping.

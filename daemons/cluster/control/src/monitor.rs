@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
 use wk_proto::cluster::v1::OutageCause;
 use wk_proto::peer::v1::State;
@@ -23,7 +24,8 @@ use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::slow_sync_time;
 use crate::limits::{
-    NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+    CPU_STALL_LEASES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT,
+    STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
@@ -42,7 +44,7 @@ pub struct HealthMonitor {
     serving_term: u64,
     /// How long the node group has not committed in this `serving_term`.
     node_group_pause: FaultTime,
-    /// The same without announced restarts.
+    /// How long it has had no quorum, without announced restarts.
     node_group_outage: FaultTime,
     /// How long each node has been the only reason why a group does not commit.
     stalls: NodeFaults,
@@ -78,8 +80,10 @@ impl HealthMonitor {
         let round = Round { seen, voters, nodes_with_workers, link_outages: link_outages(seen), stopped_groups };
 
         let blamed = round.blamed_leaders();
-        let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, |id| blamed.contains(&id));
-        let slow_disk_nodes = self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| seen.has_slow_disk(id));
+        let stalls = |id| if blamed.contains(&id) { Some(true) } else { stalls_for_cpu(seen, id) };
+        let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, stalls);
+        let slow_disk_nodes =
+            self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| Some(seen.has_slow_disk(id)));
         if std::mem::replace(&mut self.serving_term, seen.members.serving_term()) != self.serving_term {
             (self.node_group_pause, self.node_group_outage) = Default::default();
         }
@@ -134,6 +138,16 @@ impl HealthMonitor {
         *last_outage = outage.or(last_outage.take());
         last_outage.clone().filter(|_| has_lasted || is_certain)
     }
+}
+
+/// Whether a node stalls although it commits at this moment, because it is too slow for the deadline of a message.
+/// `None`: it is less slow, but commits only in bursts, so its pauses add up.
+fn stalls_for_cpu(seen: &Observation, id: NodeId) -> Option<bool> {
+    let has_work = seen.members.has_shards(id) || seen.members.serving_node() == Some(id);
+    if seen.cpu_supply(id) != CpuSupply::OwnShortage || !has_work || seen.members.is_down(id) {
+        return Some(false);
+    }
+    (seen.cpu_allowance(id) >= seen.raft_lease * CPU_STALL_LEASES).then_some(true)
 }
 
 /// Whether a leader has no quorum without a follower whose disk is slow or stuck.
@@ -197,12 +211,11 @@ impl Round<'_> {
             .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
     }
 
-    /// Why the node group commits nothing, unless the serving node has announced a restart.
+    /// The missing quorum of the node group, which ends the leases, unless the serving node has announced a restart.
     fn node_group_outage(&self) -> Option<Outage> {
         let serving_node = *self.stopped_groups.get(&NODE_GROUP)?;
         let is_restarting = self.seen.state(serving_node).is_some_and(|state| state.back_within_ms > 0);
-        let outage = || self.missing_quorum(NODE_GROUP).unwrap_or(self.explain_stopped_group(NODE_GROUP, serving_node));
-        (!is_restarting).then(outage)
+        self.missing_quorum(NODE_GROUP).filter(|_| !is_restarting)
     }
 
     /// The home of a shard in each pool, and whether new messages wait for a move in that pool.
@@ -236,13 +249,21 @@ impl Round<'_> {
         let voters = self.voters(group).iter().copied();
         let has_high_latency = |id: NodeId| self.seen.reports_high_latency(leader, id);
         let slow_disks: Vec<NodeId> = voters.clone().filter(|id| self.has_slow_syncs(*id)).collect();
-        if voters.clone().any(has_high_latency) {
+        let starved: Vec<NodeId> = voters.clone().filter(|id| self.lacks_cpu(*id)).collect();
+        // A CPU shortage also makes links and disks seem slow.
+        if starved.contains(&leader) || starved.len() > self.voters(group).len() / 2 {
+            Outage { cause: OutageCause::CpuShortage, nodes: starved }
+        } else if voters.clone().any(has_high_latency) {
             Outage::at(OutageCause::SlowNetwork, leader)
         } else if slow_disks.is_empty() {
             Outage::at(OutageCause::NoCommits, leader)
         } else {
             Outage { cause: OutageCause::SlowDisk, nodes: slow_disks }
         }
+    }
+
+    fn lacks_cpu(&self, id: NodeId) -> bool {
+        self.seen.cpu_supply(id) != CpuSupply::Enough
     }
 
     fn has_slow_syncs(&self, id: NodeId) -> bool {
@@ -263,7 +284,9 @@ impl Round<'_> {
         let unexplained =
             candidates().filter(|(group, leader)| !needs_slow_follower(seen, self.voters(**group), **leader));
         let suspects: BTreeSet<NodeId> = unexplained.map(|(_, leader)| *leader).collect();
-        let is_healthy = |id: &NodeId| is_running(*id) && !suspects.contains(id) && !self.has_slow_syncs(*id);
+        let is_healthy = |id: &NodeId| {
+            is_running(*id) && !suspects.contains(id) && !self.has_slow_syncs(*id) && !self.lacks_cpu(*id)
+        };
         let has_healthy_majority = |voters: &[NodeId]| {
             let healthy: Vec<NodeId> = voters.iter().copied().filter(is_healthy).collect();
             let link_count = |id| healthy.iter().filter(|other| !seen.reports_link_fault(id, **other)).count();
@@ -272,6 +295,7 @@ impl Round<'_> {
         let is_blamed = |(group, leader): &(GroupId, NodeId)| {
             is_running(*leader)
                 && suspects.contains(leader)
+                && seen.cpu_supply(*leader) != CpuSupply::SharedShortage
                 && (*group == NODE_GROUP || !seen.members.is_down(*leader))
                 && has_healthy_majority(self.voters(*group))
         };

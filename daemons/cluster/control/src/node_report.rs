@@ -33,6 +33,7 @@ pub(crate) struct MemberState {
     pub(crate) faulty_links: Vec<NodeId>,
     pub(crate) suspect_links: Vec<NodeId>,
     pub(crate) faulty_tunnels: Vec<NodeId>,
+    pub(crate) lacks_cpu: bool,
     pub(crate) is_lagging: bool,
     pub(crate) has_other_settings: bool,
 }
@@ -63,6 +64,7 @@ impl NodeReporter {
             can_serve: seen.can_serve,
             lacks_majority: defects.lacks_majority,
             is_stalled: defects.is_stalled,
+            lacks_cpu: seen.lacks_cpu,
             cannot_host: !runs_workers(state) || defects.cannot_store,
             has_restarted: has_restarted(member, state),
             // A node that is still joining has no processes that use the map.

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::cpu_delay::{CpuSupply, allowance, shortage_delay};
 use wk_cluster_peer::limits::{PEER_IDLE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
@@ -148,6 +149,15 @@ impl Observation {
         self.tunnel_faults(id).any(|(target, _)| target == other)
     }
 
+    pub(crate) fn cpu_supply(&self, id: NodeId) -> CpuSupply {
+        self.state(id).map_or(CpuSupply::Enough, |state| CpuSupply::of(state))
+    }
+
+    /// Time that the CPU shortage of a node can add to a request.
+    pub(crate) fn cpu_allowance(&self, id: NodeId) -> Duration {
+        self.state(id).and_then(|state| shortage_delay(state)).map(allowance).unwrap_or_default()
+    }
+
     /// Whether the disk of a node is much slower than most others. That does not count while a group that it leads
     /// needs its vote: the vote might be too late for any successor, so it is better if it keeps leading.
     pub(crate) fn has_slow_disk(&self, id: NodeId) -> bool {
@@ -157,7 +167,9 @@ impl Observation {
             voters.iter().filter(|voter| **voter != id && self.is_reachable(**voter)).count() > voters.len() / 2
         };
         let mut led_groups = self.group_ids().filter(|group| self.members.preferred_leader(*group) == Some(id));
-        self.state(id).is_some_and(|state| is_disk_outlier(state, all)) && led_groups.all(can_elect_without_it)
+        self.state(id).is_some_and(|state| is_disk_outlier(state, all))
+            && self.cpu_supply(id) != CpuSupply::SharedShortage
+            && led_groups.all(can_elect_without_it)
     }
 
     pub(crate) fn reports_high_latency(&self, id: NodeId, other: NodeId) -> bool {

@@ -6,6 +6,7 @@ mod step_down;
 
 use std::time::{Duration, Instant};
 
+use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::cluster::members::{Member, MemberChange};
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
 use wk_node::planner::{ClusterView, NodeReport, Planner, best_mesh};
@@ -100,12 +101,17 @@ impl PlacementController {
     }
 }
 
-/// Whether the daemons lose their leases for a reason that no failover cures: this node reaches no majority, or the
+/// Whether the node group is stopped for a reason that no failover cures: this node reaches no majority, or the
 /// node group commits nothing although the serving node is not at fault.
 fn is_node_group_unavailable(seen: &Observation) -> bool {
     let Some(serving_node) = seen.members.serving_node() else { return false };
     let lacks_majority = |id| seen.lacks_majority(id, &seen.members.voters());
-    let is_at_fault = |id| seen.is_lost(id) || seen.health.stalled_nodes.contains(&id) || lacks_majority(id);
+    let is_at_fault = |id| {
+        seen.is_lost(id)
+            || seen.health.stalled_nodes.contains(&id)
+            || lacks_majority(id)
+            || seen.cpu_supply(id) == CpuSupply::OwnShortage
+    };
     lacks_majority(seen.local_id) || (seen.health.is_node_group_stopped && !is_at_fault(serving_node))
 }
 
@@ -131,6 +137,7 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
             faulty_links: others().filter(is_faulty).collect(),
             suspect_links: others().filter(|other| is_suspect_link(&state, *other, seen.raft_lease)).collect(),
             faulty_tunnels: others().filter(|other| seen.reports_tunnel_fault(*id, *other)).collect(),
+            lacks_cpu: seen.cpu_supply(*id) == CpuSupply::OwnShortage,
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,

@@ -22,6 +22,7 @@ mod backup;
 #[cfg(test)]
 mod compat_tests;
 mod config;
+pub mod cpu_delay;
 pub mod fence;
 mod frame;
 pub mod handshake;

@@ -47,6 +47,17 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 pub const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 /// A link has a high latency when all its round trips have been too long for this time.
 pub const HIGH_LATENCY_AFTER: Duration = Duration::from_secs(5);
+/// A node whose timers repeatedly run this late is short of CPU. A quota that is only just too small causes less,
+/// because its usual period is 100 ms.
+pub const CPU_SHORTAGE_DELAY: Duration = Duration::from_millis(200);
+/// A CPU shortage counts against a node if its delay is this many times as long as that of a majority.
+pub const CPU_OUTLIER_FACTOR: u32 = 8;
+/// Such a node has recovered below this delay. It is much lower, because the node may have lost its work.
+pub const CPU_RECOVERY_DELAY: Duration = Duration::from_millis(50);
+/// Timeouts between nodes grow by this multiple of the CPU delay. A request and its answer wait for several threads.
+pub const CPU_ALLOWANCE_FACTOR: u32 = 10;
+/// They grow by this time at most, so that a silent node is lost when its connection times out.
+pub const CPU_ALLOWANCE_MAX: Duration = PEER_IDLE_TIMEOUT.saturating_sub(UNREACHABLE_AFTER);
 /// A second machine with the id of a member is reported when it has been refused for this time, and until it has been
 /// silent for this time. A node that restarts may also be refused for a moment.
 pub const DUPLICATE_NODE_REPORT_DELAY: Duration = Duration::from_secs(5);

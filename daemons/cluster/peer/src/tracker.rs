@@ -3,6 +3,9 @@
 //! Each node numbers its state messages. Each message also contains the last number that it has received from each
 //! other node. So both sides notice a network fault in one direction: one side receives nothing, and the other side
 //! sees that its messages do not arrive. These confirmations also measure the round trips.
+//!
+//! While CPU is scarce, messages are late although nothing has failed. The first seconds of a silence then do not
+//! count. That extends every timeout that is compared with it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +17,10 @@ use wk_proto::Reason;
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
-use crate::limits::{FIRST_PEER_STATE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER};
+use crate::cpu_delay::{CpuDelay, allowance, reported_delay};
+use crate::limits::{
+    CPU_OUTLIER_FACTOR, FIRST_PEER_STATE_TIMEOUT, PEER_IDLE_TIMEOUT, SUSPECT_AFTER, UNREACHABLE_AFTER,
+};
 use crate::processes::is_gateway;
 use crate::relay::{self, MembersRelay};
 use crate::round_trip::{RoundTrip, round_trip_limit};
@@ -43,6 +49,8 @@ struct PeerRecord {
     restart: Option<Restart>,
     round_trip: RoundTrip,
     tunnels: TunnelFaults,
+    /// See [`PeerStatus::cpu_allowance`].
+    cpu_allowance: Duration,
 }
 
 /// End of a previous cluster daemon on another node.
@@ -61,9 +69,15 @@ impl PeerRecord {
         self.acked_at.map_or(self.received_at, |acked_at| acked_at.min(self.received_at))
     }
 
+    /// See [`PeerStatus::silence`].
+    fn silence(&self, now: Instant) -> Duration {
+        now.duration_since(self.silent_since()).saturating_sub(self.cpu_allowance)
+    }
+
     /// Whether the node answers so fast that a tunnel to it should open.
     fn should_accept_tunnels(&self, now: Instant, raft_lease: Duration) -> bool {
-        now.duration_since(self.silent_since()) <= UNREACHABLE_AFTER
+        self.silence(now) <= UNREACHABLE_AFTER
+            && self.cpu_allowance.is_zero()
             && !self.last_state.starting
             && self.last_state.back_within_ms == 0
             && self.round_trip.estimate().is_none_or(|time| time <= round_trip_limit(raft_lease))
@@ -108,7 +122,11 @@ pub struct PeerStatus {
     pub last_state: Option<Arc<pb::State>>,
     /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is
     /// longer. `None`: nothing was received yet.
+    pub measured_silence: Option<Duration>,
+    /// `measured_silence` minus `cpu_allowance`. Timeouts are compared with this.
     pub silence: Option<Duration>,
+    /// Delay that a CPU shortage explains: that of this node, or one that the other node shares with a majority.
+    pub cpu_allowance: Duration,
     /// Time since the node's last message. On a slow link it is much shorter than `silence`.
     pub since_message: Option<Duration>,
     /// How much the clock of the node is ahead of ours. Unit: ms.
@@ -144,6 +162,8 @@ pub struct PeerTracker {
     /// Length of the absence that this node announces. 0: none. Unit: ms.
     absence_ms: u64,
     relay: MembersRelay,
+    cpu_delay: CpuDelay,
+    majority_cpu_delay: Duration,
 }
 
 impl PeerTracker {
@@ -158,7 +178,7 @@ impl PeerTracker {
         let peers_where = |condition: &dyn Fn(&PeerRecord) -> bool| {
             self.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| node.0.into()).collect()
         };
-        let has_responded = |peer: &PeerRecord, limit| now.duration_since(peer.silent_since()) <= limit;
+        let has_responded = |peer: &PeerRecord, limit| peer.silence(now) <= limit;
         let responsive_limit = SUSPECT_AFTER.min(self.raft_lease);
         let round_trip =
             |(node, peer): (&NodeId, &PeerRecord)| Some((node.0.into(), millis(peer.round_trip.estimate()?)));
@@ -170,6 +190,8 @@ impl PeerTracker {
             high_latency: peers_where(&|peer| peer.round_trip.is_high()),
             round_trips_ms: self.peers.iter().filter_map(round_trip).collect(),
             tunnel_faults: self.peers.iter().flat_map(|(node, peer)| peer.tunnels.report(now, *node)).collect(),
+            cpu_delay_ms: millis(self.cpu_delay.estimate()),
+            is_cpu_outlier: self.cpu_delay.is_outlier(),
             known_epoch: members.table_epoch(),
             relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
             ..state
@@ -195,11 +217,36 @@ impl PeerTracker {
         self.relay.newest(applied)
     }
 
-    /// Longest round trip to a node that responds, for timeouts that must allow for it. It is at most the limit.
+    /// Longest round trip to a node that responds, for timeouts that must allow for it. The share of the network is at
+    /// most the limit.
     pub fn longest_round_trip(&self, now: Instant) -> Duration {
-        let responsive = self.peers.values().filter(|peer| now.duration_since(peer.silent_since()) <= SUSPECT_AFTER);
+        let responsive = self.peers.values().filter(|peer| peer.silence(now) <= SUSPECT_AFTER);
         let longest = responsive.filter_map(|peer| peer.round_trip.estimate()).max().unwrap_or_default();
-        longest.min(round_trip_limit(self.raft_lease))
+        longest.min(round_trip_limit(self.raft_lease)) + allowance(self.majority_cpu_delay) / 4
+    }
+
+    /// Records how late a timer has run, and returns the CPU delay of this node. Call it once in each
+    /// [`crate::limits::PEER_STATE_INTERVAL`].
+    pub fn record_timer_delay(&mut self, now: Instant, delay: Duration) -> Duration {
+        self.cpu_delay.record(delay);
+        let local_delay = self.cpu_delay.estimate();
+        let alive = self.peers.values().filter(|peer| now.duration_since(peer.received_at) <= PEER_IDLE_TIMEOUT);
+        let mut delays: Vec<Duration> =
+            alive.map(|peer| reported_delay(&peer.last_state)).chain([local_delay]).collect();
+        delays.sort_unstable();
+        let member_count = self.known_since.len() + 1;
+        self.majority_cpu_delay = delays.into_iter().take(member_count / 2 + 1).max().unwrap_or_default();
+        self.cpu_delay.compare_with(self.majority_cpu_delay);
+        for peer in self.peers.values_mut() {
+            let shared_delay = reported_delay(&peer.last_state).min(self.majority_cpu_delay * CPU_OUTLIER_FACTOR);
+            peer.cpu_allowance = allowance(shared_delay.max(local_delay));
+        }
+        local_delay
+    }
+
+    /// Longest CPU delay in the fastest majority of the members.
+    pub fn majority_cpu_delay(&self) -> Duration {
+        self.majority_cpu_delay
     }
 
     /// Creates the next message about this node. `local_state` supplies all fields that this module does not track.
@@ -237,12 +284,13 @@ impl PeerTracker {
         let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
+        let cpu_allowance = previous.map(|peer| peer.cpu_allowance).unwrap_or_default();
         let mut round_trip = previous.map(|peer| peer.round_trip.clone()).unwrap_or_default();
         if let Some(sent_at) = acked_at.filter(|_| acked_at > previous.and_then(|peer| peer.acked_at))
             && let Some(ack_delay_ms) = message.ack_delays_ms.get(&local_id.0.into())
         {
             let sample = (now - sent_at).saturating_sub(Duration::from_millis(*ack_delay_ms));
-            round_trip.record(sent_at, sample, round_trip_limit(self.raft_lease));
+            round_trip.record(sent_at, sample, round_trip_limit(self.raft_lease) + cpu_allowance);
         }
         self.relay.record(local_id, &message);
         // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
@@ -277,12 +325,16 @@ impl PeerTracker {
                 restart,
                 round_trip,
                 tunnels,
+                cpu_allowance,
             },
         );
         // Silent nodes are updated too, because our own clock may have jumped since their last message.
         for peer in self.peers.values_mut() {
             let since_ms = millis_i64(now.duration_since(peer.received_at));
-            peer.clock_offset_ms = peer.last_state.unix_ms.saturating_add(since_ms).saturating_sub(unix_ms);
+            let offset_ms = peer.last_state.unix_ms.saturating_add(since_ms).saturating_sub(unix_ms);
+            // A late message looks like a clock that is behind.
+            let is_only_late = (-millis_i64(peer.cpu_allowance)..0).contains(&offset_ms);
+            peer.clock_offset_ms = if is_only_late { 0 } else { offset_ms };
         }
         changed
     }
@@ -301,10 +353,11 @@ impl PeerTracker {
         let restart_times = peer
             .restart
             .map(|restart| (now.duration_since(restart.last_contact), Duration::from_millis(restart.absence_ms)));
-        let silence = Some(now.duration_since(peer.silent_since()));
         PeerStatus {
             last_state: Some(Arc::clone(&peer.last_state)),
-            silence,
+            measured_silence: Some(now.duration_since(peer.silent_since())),
+            silence: Some(peer.silence(now)),
+            cpu_allowance: peer.cpu_allowance,
             since_message: Some(now.duration_since(peer.received_at)),
             clock_offset_ms: peer.clock_offset_ms,
             connect_error,
@@ -320,7 +373,7 @@ impl PeerTracker {
 
     /// See [`PeerStatus::silence`].
     pub fn silence(&self, now: Instant, node: NodeId) -> Option<Duration> {
-        self.peers.get(&node).map(|peer| now.duration_since(peer.silent_since()))
+        self.peers.get(&node).map(|peer| peer.silence(now))
     }
 
     /// Members that have been silent for too long.
@@ -329,7 +382,7 @@ impl PeerTracker {
         let is_silent = |node: NodeId, known_since: Instant| match self.peers.get(&node) {
             Some(peer) => {
                 let absence = Duration::from_millis(peer.last_state.back_within_ms);
-                now.duration_since(peer.silent_since()) > silence_timeout(lease, absence)
+                peer.silence(now) > silence_timeout(lease, absence)
             }
             None => now.duration_since(known_since) > silence_timeout(lease, FIRST_PEER_STATE_TIMEOUT),
         };

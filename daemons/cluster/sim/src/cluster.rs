@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use wk_cluster_control::lease::{Renewal, is_gateway_served, renewal};
+use wk_cluster_control::lease::{Renewal, ServingProof, is_gateway_served, renewal};
 use wk_cluster_control::limits::{FAILOVER_POLL_INTERVAL, RESTART_GRACE};
 use wk_cluster_control::remote_processes::RemoteProcesses;
 use wk_cluster_control::{
@@ -76,6 +76,8 @@ pub(crate) struct ClusterDaemon {
     /// Next run of each task.
     due: BTreeMap<Task, Time>,
     proposals: Vec<Proposal>,
+    /// Serving term in which this process has led the node group.
+    confirmed_term: Option<u64>,
     has_published_table: bool,
     is_stopping: bool,
     /// The local gateway, if it may take clients.
@@ -101,6 +103,7 @@ impl Simulator {
             membership: MembershipController::default(),
             due: BTreeMap::new(),
             proposals: Vec::new(),
+            confirmed_term: None,
             has_published_table: false,
             is_stopping: false,
             served_gateway: None,
@@ -184,16 +187,19 @@ impl Simulator {
             self.schedule_in_daemon(id, delay, move |sim| {
                 if sim.daemon(id).due.get(&task) == Some(&time) {
                     sim.daemon_mut(id).due.remove(&task);
-                    sim.run_task(id, task);
+                    sim.run_task(id, task, time);
                 }
             });
         }
     }
 
-    fn run_task(&mut self, id: NodeId, task: Task) {
+    fn run_task(&mut self, id: NodeId, task: Task, due_at: Time) {
         let mut interval = PEER_STATE_INTERVAL;
         match task {
             Task::Heartbeats => {
+                let now = self.instant();
+                let delay = Duration::from_micros(self.now - due_at);
+                self.daemon_mut(id).tracker.record_timer_delay(now, delay);
                 _ = self
                     .with_replicas(id, |replicas, io| replicas.values_mut().for_each(|replica| replica.replicate(io)))
             }
@@ -250,18 +256,21 @@ impl Simulator {
     fn renew_lease(&mut self, id: NodeId) {
         let (seen, node) = (self.observe(id, false), &self.nodes[&id]);
         let (members, node_group) = (&seen.members, &node.replicas[&NODE_GROUP]);
-        let has_begun_term = (node.lease.serving_node, node.lease.serving_term) == (id.0, members.serving_term());
-        let follows_leader = node_group.has_applied_current_term()
-            && node_group.leader.is_some_and(|leader| leader != id && !seen.is_lost(leader));
-        let is_confirmed = members.serving_node() == Some(id)
-            && (node_group.lease_read_index(self.now).is_some()
-                || (has_begun_term && !seen.local_state.starting && follows_leader));
+        let proof = if !seen.is_serving() {
+            ServingProof::None
+        } else if node_group.lease_read_index(self.now).is_some() {
+            ServingProof::Current
+        } else if self.daemon(id).confirmed_term == Some(members.serving_term()) {
+            ServingProof::Earlier
+        } else {
+            ServingProof::None
+        };
         let uptime = Duration::from_micros(self.now - self.daemon(id).started_at);
-        let expires_at_ms = match renewal(&seen, is_confirmed, uptime) {
+        let expires_at_ms = match renewal(&seen, proof, uptime) {
             Renewal::Extend(duration) => (self.now + micros(duration)) / MS,
             Renewal::Unlimited => u64::MAX,
             Renewal::Keep => node.lease.expires_at_ms,
-            Renewal::Revoke => 0,
+            Renewal::Revoke(_) => 0,
             Renewal::Unconfirmed => return,
         };
         let lease = NodeLease {
@@ -273,6 +282,7 @@ impl Simulator {
             ..NodeLease::default()
         };
         let daemon = self.daemon_mut(id);
+        daemon.confirmed_term = (proof != ServingProof::None).then_some(lease.serving_term);
         daemon.served_gateway =
             daemon.processes.gateway_incarnation().filter(|gateway| is_gateway_served(&seen, *gateway));
         daemon.processes.record_lease(&lease, id);

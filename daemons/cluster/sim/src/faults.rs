@@ -11,6 +11,8 @@ use crate::simulator::{MS, Simulator, Time};
 
 /// Time between the announcement of a restart and the end of the process.
 const ANNOUNCEMENT_LEAD: Time = 300 * MS;
+/// Time for which a node with scarce CPU runs between two pauses.
+const CPU_SLICE: Time = 20 * MS;
 
 impl Simulator {
     /// Returns the last time at which a fault starts or ends.
@@ -66,6 +68,7 @@ impl Simulator {
                     );
                 }
             }
+            Fault::ScarceCpu(id, pause_max) => self.throttle(id, pause_max),
             Fault::BrokenTunnels(from, to) => self.close_streams(from, to),
             // The next message of each group lets it apply its entries.
             Fault::StuckApply(_) => {}
@@ -79,6 +82,16 @@ impl Simulator {
             | Fault::DeadDaemon(id, _)
             | Fault::AnnouncedRestart(id)
             | Fault::SlowDisk(id, _) => self.update_node(id),
+        }
+    }
+
+    /// Pauses a node again and again, until the fault ends.
+    fn throttle(&mut self, id: NodeId, pause_max: Time) {
+        if self.has_fault(Fault::ScarceCpu(id, pause_max)) {
+            self.node_mut(id).deferred_events.get_or_insert_default();
+            let pause = self.rng.in_range(pause_max / 4..pause_max);
+            self.schedule(None, pause, move |sim| sim.update_node(id));
+            self.schedule(None, pause + CPU_SLICE, move |sim| sim.throttle(id, pause_max));
         }
     }
 

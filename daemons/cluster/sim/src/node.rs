@@ -167,6 +167,7 @@ impl Simulator {
         if is_dead || (is_superseded && !ignores_lease) {
             instances.remove(&daemon);
             processes.remove(&daemon);
+            self.outcome.gateway_restarts.extend((is_superseded && daemon == Daemon::Gateway).then_some(id));
             return true;
         }
         if !has_lease && !is_superseded {

@@ -17,6 +17,8 @@ pub struct Outcome {
     pub role_changes: u32,
     /// Number of times that a node was marked as down.
     pub evictions: u32,
+    /// For each time that a gateway has lost its lease, its node.
+    pub gateway_restarts: Vec<NodeId>,
     /// Longest time in which any service made no progress, whether or not the rule applied.
     pub longest_pause: Time,
     /// Faults, elections and changes of the members, with their times.

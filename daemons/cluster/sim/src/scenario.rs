@@ -45,6 +45,8 @@ pub enum Fault {
     Crash(NodeId),
     /// All processes are frozen. Their connections stay open.
     Hang(NodeId),
+    /// All processes run only for moments, with pauses of up to this time.
+    ScarceCpu(NodeId, Time),
     /// The daemon crashes, and cannot start again.
     DeadDaemon(NodeId, Daemon),
     /// The cluster daemon announces a restart, and stops.
@@ -151,6 +153,7 @@ impl Fault {
         match self {
             Self::Crash(id)
             | Self::Hang(id)
+            | Self::ScarceCpu(id, _)
             | Self::DeadDaemon(id, _)
             | Self::AnnouncedRestart(id)
             | Self::StuckApply(id) => Some(id),

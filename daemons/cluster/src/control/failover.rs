@@ -13,13 +13,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
 use wk_base::error::error_chain;
+use wk_cluster_control::lease::ServingProof;
 use wk_cluster_control::limits::{FAILOVER_POLL_INTERVAL, MEMBER_CHANGE_TIMEOUT, RESTART_GRACE};
 use wk_cluster_control::liveness::{is_lost, is_stopping};
 use wk_cluster_control::{FailoverController, HealthMonitor};
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
-use wk_raft::{Group, GroupId, ReadError};
+use wk_raft::{Group, GroupId};
 
 use super::actions::{execute, next_round_delay};
 use super::local_node::LocalNode;
@@ -124,28 +125,22 @@ impl Failover {
         next_round_delay(decision.is_urgent)
     }
 
-    /// Number of the serving term in which this node serves now.
-    ///
-    /// # Errors
-    /// This node does not serve, or cannot be sure that it does. The text gives the reason for the operator.
-    pub async fn confirm_serving(&self) -> Result<u64, String> {
+    /// What raft proves about the current serving term. It waits for other nodes only when that term begins.
+    pub async fn confirm_serving(&self) -> ServingProof {
         let LocalNode { node: local_id, shards, node_group, cluster_state, .. } = self.local();
         let members = cluster_state.members();
         let serving_term = members.serving_term();
         if members.serving_node().is_some_and(|serving_node| serving_node != *local_id) {
             *self.term_progress.lock() = TermProgress::default();
-            return Err("another node serves".to_owned());
+            return ServingProof::None;
         }
-        let no_quorum = || {
-            super::reconciler::explain_no_quorum(&members, *local_id, |node| self.reconciler.links().peer_status(node))
-        };
         if self.term_progress.lock().serving_term != Some(serving_term) {
             let mut groups = shards.groups().list();
             let are_open = groups.len() > usize::from(shards.shard_count());
             groups.retain(|group| members.follows_serving_node(group.id()));
             let leads_all = are_open && groups.iter().all(Group::is_leader);
             if !leads_all || !self.confirm_all_groups(groups).await {
-                return Err(no_quorum());
+                return ServingProof::None;
             }
             if members.serving_node().is_some() {
                 self.advance_message_ids().await;
@@ -153,22 +148,7 @@ impl Failover {
             self.term_progress.lock().serving_term = Some(serving_term);
             tracing::info!(serving_term, "this node is the serving node");
         }
-        let is_confirmed = match timeout(2 * self.raft_lease, node_group.read_barrier()).await {
-            Ok(Ok(())) => true,
-            // Another node leads the node group, and will soon hand the leadership back. This node cannot know whether
-            // it still serves until it has caught up with the log.
-            Ok(Err(ReadError::NotLeader { leader_hint: Some(leader) })) => {
-                node_group.has_applied_current_term()
-                    && !is_lost(&self.reconciler.links().peer_status(leader), self.raft_lease, Duration::MAX)
-            }
-            _ => false,
-        };
-        let current = cluster_state.members();
-        if is_confirmed && (current.serving_node(), current.serving_term()) == (members.serving_node(), serving_term) {
-            Ok(serving_term)
-        } else {
-            Err(no_quorum())
-        }
+        if node_group.lease_read_index().is_some() { ServingProof::Current } else { ServingProof::Earlier }
     }
 
     /// Whether this node is confirmed to lead all these groups, with everything applied that was acknowledged before.

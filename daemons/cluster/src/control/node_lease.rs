@@ -6,15 +6,17 @@ use std::io;
 use tokio::time::{Instant, sleep, timeout};
 use wk_base::clock::{millis, monotonic_ms, until_next_tick};
 use wk_cluster_control::Observation;
-use wk_cluster_control::lease::{Renewal, is_gateway_served, renewal};
+use wk_cluster_control::lease::{ExpiryCause, ExpiryDetector, Renewal, ServingProof, is_gateway_served, renewal};
 use wk_cluster_control::limits::{NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL};
 use wk_cluster_state::cluster::members::removed_message;
 use wk_lifecycle::{Context, NodeLease};
+use wk_telemetry::CounterVec;
 use wk_types::Incarnation;
 
 use super::Failover;
 use super::catch_up::CatchUp;
+use super::reconciler::explain_no_quorum;
 use crate::components::NODE_RAFT_COMPONENT;
 
 /// Writes the file for the other daemons.
@@ -26,6 +28,8 @@ struct LeaseWriter {
     /// Gateway of this node to which the workers of all nodes deliver messages, and the last time when this was known.
     served_gateway: Option<(Incarnation, Instant)>,
     catch_up: CatchUp,
+    expiry_detector: ExpiryDetector,
+    expiry_counters: CounterVec,
 }
 
 /// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which
@@ -36,15 +40,17 @@ struct LeaseWriter {
 pub async fn maintain_lease_file(
     context: &Context,
     failover: Option<&Failover>,
+    expiry_counters: CounterVec,
     on_waiting: impl Fn(String),
 ) -> io::Result<()> {
     let Some(failover) = failover.cloned() else { return NodeLease::write(None, context.runtime_dir()) };
     // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
     // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
-    let previous_expiry_ms = NodeLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
-    let expires_at_ms = previous_expiry_ms
+    let previous = NodeLease::read(context.runtime_dir()).unwrap_or_default();
+    let expires_at_ms = previous
+        .expires_at_ms
         .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
-    let initial = NodeLease { expires_at_ms, ..NodeLease::default() };
+    let initial = NodeLease { serving_node: previous.serving_node, expires_at_ms, ..NodeLease::default() };
     let mut writer = LeaseWriter {
         context: context.clone(),
         failover,
@@ -52,6 +58,8 @@ pub async fn maintain_lease_file(
         started: Instant::now(),
         served_gateway: None,
         catch_up: CatchUp::default(),
+        expiry_detector: ExpiryDetector::default(),
+        expiry_counters,
     };
     let (stop, mut next_report) = (context.shutdown_token(), Instant::now());
     while let Err(reason) = writer.renew().await? {
@@ -70,7 +78,7 @@ pub async fn maintain_lease_file(
             // The result is ignored: the lease is renewed after a change of the members, and after each interval.
             drop(timeout(until_next_tick(PEER_STATE_INTERVAL), members_rx.changed()).await);
             if let Err(err) = writer.renew().await {
-                tracing::warn!(%err, "the file that names the serving node cannot be written");
+                tracing::warn!(%err, "the lease file cannot be written");
             }
         }
     }));
@@ -114,33 +122,56 @@ impl LeaseWriter {
         })
     }
 
+    fn report_expiry(&self, cause: ExpiryCause) {
+        let reason = cause.reason();
+        tracing::warn!(
+            reason = reason.text,
+            "this node has lost its lease: its daemons restart, and clients reconnect"
+        );
+        self.expiry_counters.at(cause as usize).inc();
+        self.failover.reconciler().record_lease_expiry(reason);
+    }
+
+    fn write(&mut self, lease: &NodeLease) -> io::Result<()> {
+        let result = NodeLease::write(Some(lease), self.context.runtime_dir());
+        if result.is_err() && self.last_written.is_valid() && !lease.is_valid() {
+            self.last_written.expires_at_ms = 0;
+            self.last_written.revoke(self.context.runtime_dir())?;
+        }
+        result
+    }
+
     /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
         let local_id = reconciler.links().node();
-        let confirmed_term = self.failover.confirm_serving().await;
+        let serving_term = reconciler.local().cluster_state.members().serving_term();
+        let proof = self.failover.confirm_serving().await;
         let seen = reconciler.observe_nodes();
+        let proof = if seen.members.serving_term() == serving_term { proof } else { ServingProof::None };
         let lease = NodeLease {
             can_deliver: self.is_gateway_served(&seen) && !reconciler.is_raft_log_slow(),
             can_answer: reconciler.can_answer_requests(),
             is_catching_up: !self.catch_up.poll(&reconciler),
             ..reconciler.node_lease_for(&seen.members)
         };
-        let confirmation = confirmed_term.and_then(|term| match term == lease.serving_term {
-            true => Ok(()),
-            false => Err("has lost its term".to_owned()),
-        });
-        let expires_at_ms = match renewal(&seen, confirmation.is_ok(), self.started.elapsed()) {
+        let renewal = renewal(&seen, proof, self.started.elapsed());
+        if let Some(cause) = self.expiry_detector.check(self.last_written.is_valid(), renewal) {
+            self.report_expiry(cause);
+        }
+        let expires_at_ms = match renewal {
             Renewal::Extend(duration) => monotonic_ms_after(duration),
             Renewal::Unlimited => u64::MAX,
             Renewal::Keep => self.last_written.expires_at_ms,
-            Renewal::Revoke => 0,
-            Renewal::Unconfirmed => return Ok(confirmation),
+            Renewal::Revoke(_) => 0,
+            Renewal::Unconfirmed => {
+                return Ok(Err(explain_no_quorum(&seen.members, local_id, |id| reconciler.links().peer_status(id))));
+            }
         };
-        let can_deliver = lease.can_deliver || (confirmation.is_ok() && !lease.is_distributed);
+        let can_deliver = lease.can_deliver || (proof != ServingProof::None && !lease.is_distributed);
         let lease = NodeLease { expires_at_ms, can_deliver, ..lease };
         if lease != self.last_written {
-            NodeLease::write(Some(&lease), self.context.runtime_dir())?;
+            self.write(&lease)?;
             reconciler.links().processes().record_lease(&lease, local_id);
             if reconciler.is_removed() {
                 self.context.set_problem(NODE_RAFT_COMPONENT, Some(removed_message(local_id).into()));

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::unix_ms;
 use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
 use wk_cluster_control::{GroupState, Health, MembershipController, Observation, Peer};
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
@@ -18,6 +19,8 @@ use wk_cluster_state::cluster::members::{Member, Members};
 use wk_cluster_state::messages::command::encode_record_loss;
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
 use wk_lifecycle::NodeLease;
+use wk_proto::Reason;
+use wk_proto::cluster::v1::LeaseExpiries;
 use wk_proto::peer::v1 as pb;
 use wk_types::{NodeId, features};
 
@@ -43,6 +46,7 @@ struct Inner {
     first_seen: Mutex<HashMap<NodeId, Instant>>,
     leaving_since: OnceLock<Instant>,
     health: Mutex<Arc<Health>>,
+    lease_expiries: Mutex<Option<LeaseExpiries>>,
     group_sampler: GroupSampler<GroupState>,
 }
 
@@ -90,6 +94,7 @@ impl Reconciler {
             first_seen: Mutex::default(),
             leaving_since: OnceLock::new(),
             health: Mutex::default(),
+            lease_expiries: Mutex::default(),
             group_sampler: GroupSampler::new(|group| GroupState {
                 status: group.status(),
                 is_transferring: group.is_transferring(),
@@ -123,6 +128,12 @@ impl Reconciler {
 
     pub(super) fn set_health(&self, health: Arc<Health>) {
         *self.inner.health.lock() = health;
+    }
+
+    pub(super) fn record_lease_expiry(&self, cause: Reason) {
+        let mut expiries = self.inner.lease_expiries.lock();
+        let count = expiries.as_ref().map_or(0, |earlier| earlier.count).saturating_add(1);
+        *expiries = Some(LeaseExpiries { count, last_at_ms: unix_ms(), last_cause: Some(cause) });
     }
 
     /// Collects the input of the controllers.
@@ -383,7 +394,8 @@ impl PeerHandler for RequestHandler {
         let emptied = inner.admission.emptied_members(&members, &inner.links);
         let (clients, zone) = (inner.peer_config.client_addrs().tcp, Some(inner.peer_config.zone.clone()));
         let foreign_peers = inner.foreign_peers.lock().addresses();
-        pb::State { clients, slow, emptied, zone, foreign_peers, ..inner.local.local_state() }
+        let lease_expiries = inner.lease_expiries.lock().clone().map(Box::new);
+        pb::State { clients, slow, emptied, zone, foreign_peers, lease_expiries, ..inner.local.local_state() }
     }
 }
 

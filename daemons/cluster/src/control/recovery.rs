@@ -42,8 +42,10 @@ impl Reconciler {
                 (group.voters().contains(&self.local().node), newest_message_ms.unwrap_or(0));
             replicas.push(ReplicaPosition { group: id.0, term, index, is_voter, lacks_quorum, newest_message_ms });
         }
-        let is_reached =
-            |id: &&NodeId| links.peer_status(**id).since_message.is_some_and(|time| time <= UNREACHABLE_AFTER);
+        let is_reached = |id: &&NodeId| {
+            let peer = links.peer_status(**id);
+            peer.since_message.is_some_and(|time| time <= UNREACHABLE_AFTER + peer.cpu_allowance)
+        };
         let reached_nodes = lost.iter().filter(is_reached).map(|id| id.0.into()).collect();
         Some(RecoveryReply { replicas, reached_nodes, is_fenced })
     }

@@ -41,13 +41,13 @@ impl RepairPermissions {
         requests.retain(|_, at| at.elapsed() < REPAIR_REQUEST_TTL);
         // Only states from after a request count, because one event may have damaged and stopped several nodes.
         let previous_request = requests.insert(damaged, Instant::now()).ok_or("the other nodes are being checked")?;
-        let silence_max = previous_request.elapsed().min(UNREACHABLE_AFTER);
         let current_state = |id: NodeId| {
             if id == local.node {
                 return Some(local.local_state().into());
             }
             let peer = reconciler.links().peer_status(id);
-            peer.last_state.filter(|_| peer.silence.is_some_and(|silence| silence < silence_max))
+            let silence_max = previous_request.elapsed().min(UNREACHABLE_AFTER + peer.cpu_allowance);
+            peer.last_state.filter(|_| peer.measured_silence.is_some_and(|silence| silence < silence_max))
         };
         let is_healthy = |state: &State| state.incomplete_groups == 0 && state.cannot_store.is_empty();
         let others = members.list().iter().map(|member| member.id);

@@ -21,7 +21,7 @@ pub(super) struct Findings {
     pub(super) sender: u32,
     /// Its missing connections.
     pub(super) links: Vec<Reason>,
-    /// Its slow disk and slow links.
+    /// Its CPU shortage, slow disk and slow links.
     pub(super) delays: Vec<Reason>,
     pub(super) others: Vec<Reason>,
 }
@@ -60,7 +60,9 @@ pub(super) fn node_problems(
         ..problem(TroubleKind::Process, Reason::or_text(coded.process_problems.get(index), text))
     }));
     if node.down {
-        problems.push(problem(TroubleKind::Cut, reasons::marked_down()));
+        let lacks_cpu = delays.iter().any(|delay| delay.code == reasons::CPU_SHORTAGE);
+        let reason = if lacks_cpu { reasons::marked_down_for_cpu() } else { reasons::marked_down() };
+        problems.push(problem(TroubleKind::Cut, reason));
     } else if node.no_clients && node.process_problems.is_empty() {
         problems.push(problem(TroubleKind::NoClients, reasons::no_clients(*sender)));
     }
@@ -211,6 +213,7 @@ fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Reas
             ids,
         ),
         OutageCause::SlowDisk => reasons::outage_slow_disk(format!("{names} {has} a slow disk"), ids),
+        OutageCause::CpuShortage => reasons::outage_cpu_shortage(format!("{names} {is} short of CPU"), ids),
         OutageCause::NoCommits => {
             reasons::outage_no_commits(format!("{names} is not elected, or commits nothing"), ids)
         }

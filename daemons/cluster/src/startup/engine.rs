@@ -26,7 +26,7 @@ use super::repair;
 use crate::backup::Backups;
 use crate::config::Config;
 use crate::control::local_node::LocalNode;
-use crate::control::{Failover, GroupSampler, Reconciler, ReplicaSample, placement};
+use crate::control::{Failover, GroupSampler, Reconciler, ReplicaSample, cpu_probe, placement};
 use crate::dispatch::{DataService, Dispatcher, TextSearchPool};
 use crate::groups::Shards;
 use crate::groups::append::{Appender, WriteGate};
@@ -396,6 +396,7 @@ fn start_cluster_tasks(
     let failover = Failover::new(reconciler.clone(), dispatcher.id_service.clone());
     tasks.spawn(failover.clone().run(stop.clone()));
     tasks.spawn(failover.clone().track_newest_id(stop.clone()));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(cpu_probe::run(failover.reconciler().clone())));
     let placement = placement::run(failover.reconciler().clone(), config.stable_after);
     tasks.spawn(stop.clone().run_until_cancelled_owned(placement));
     Some(failover)

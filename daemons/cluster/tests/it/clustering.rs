@@ -14,6 +14,7 @@ use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, RetentionSettings};
 use wk_cluster::metrics::Metrics;
 use wk_cluster::startup::engine::{Engine, StartupStage};
+use wk_cluster_control::lease::ServingProof;
 use wk_cluster_peer::{LinkSettings, PeerConfig, PeerLinks};
 use wk_config::{ClusterTokens, HostPort, ListenAddr, PeerNode};
 use wk_proto::cluster::v1 as pb;
@@ -193,7 +194,7 @@ async fn first_release_data_grows_to_three_nodes() {
 pub(crate) async fn wait_for_serving_node<'a>(nodes: &[&'a Node]) -> &'a Node {
     let find = async || {
         for node in nodes {
-            if node.engine().failover().unwrap().confirm_serving().await.is_ok() {
+            if node.engine().failover().unwrap().confirm_serving().await == ServingProof::Current {
                 return Ok(Some(*node));
             }
         }

@@ -151,7 +151,7 @@ where
         // Cancel-safe: signals stay queued, the service future is polled in place, and the others are timers.
         tokio::select! {
             result = &mut main => break result.map(|()| Exit::Success),
-            () = &mut superseded => context::exit_superseded(),
+            reason = &mut superseded => context::exit_superseded(reason),
             Some(signal) = signals.next() => {
                 let from = signal.process.as_ref().map(|p| (p.pid, p.uid));
                 if context.drain_deadline().is_some() {

@@ -86,6 +86,8 @@ pub struct NodeReport {
     pub lacks_majority: bool,
     /// A group that it should lead has not committed for too long, although the other voters could.
     pub is_stalled: bool,
+    /// It gets much less CPU than a majority. So it gets no more shards, and is not marked as up unless it is needed.
+    pub lacks_cpu: bool,
     /// It lacks a worker or cannot store. Unlike `fitness`, this also tells something about a node that is down.
     pub cannot_host: bool,
     /// None of its processes is older than the last time when it was marked as down.
@@ -187,10 +189,13 @@ impl Planner {
         }
         let is_applied = up.iter().all(|node| node.has_applied_map);
         let is_scaling = up.iter().any(|node| node.is_scaling);
+        let has_orphans = map.down.iter().any(|node| map.home_count(*node) > 0);
+        let is_needed = has_orphans || self.usable_since.is_none();
         let mut recovered = view
             .nodes
             .iter()
-            .filter(|node| map.is_down(node.id) && mesh.contains(&node.id) && has_recovered(node, &up));
+            .filter(|node| map.is_down(node.id) && mesh.contains(&node.id) && has_recovered(node, &up))
+            .filter(|node| !node.lacks_cpu || is_needed);
         if let Some(pool) = map.pools.iter().find(|pool| !pool.next_nodes.is_empty()) {
             let is_failover = pool.nodes.iter().zip(&pool.next_nodes).any(|(old, new)| old != new && map.is_down(*old));
             let deadline = self.last_move.filter(|(epoch, _)| map.epoch <= epoch + 2).map(|(_, deadline)| deadline);
@@ -341,13 +346,13 @@ impl Planner {
     fn rebalance(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let best_fitness = up.iter().map(|node| node.fitness).min().filter(|best| *best < Fitness::Unavailable)?;
         let fittest: Vec<&NodeReport> = up.iter().copied().filter(|node| node.fitness == best_fitness).collect();
-        // A node with other settings, or one that has only just become fit or has stalled, gets shards only if there is
-        // no better one.
+        // A node with other settings or too little CPU, or one that has only just become fit or has stalled, gets
+        // shards only if there is no better one.
         let drawbacks = |node: &NodeReport| {
             let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
             let is_new = map.home_count(node.id) == 0
                 && (has_stalled || self.fitness_age(node.id, view.now) < self.stable_after);
-            (node.has_other_settings, is_new)
+            (node.has_other_settings, node.lacks_cpu, is_new)
         };
         let least = fittest.iter().map(|node| drawbacks(node)).min()?;
         let receivers: Vec<NodeId> =

@@ -1,6 +1,7 @@
 //! Formats the nodes as a table, and as JSON.
 
 use serde_json::{Value, json};
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, ShardOutage};
 use wk_types::features::LEVEL_DISTRIBUTED;
 
@@ -38,6 +39,11 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
             "lacks": node.lost_entries,
             "troubles": node.process_problems,
             "takes_clients": !node.no_clients,
+            "lease_expiries": node.lease_expiries.as_ref().map(|expiries| json!({
+                "count": expiries.count,
+                "last_at_ms": expiries.last_at_ms,
+                "last_cause": expiries.last_cause.as_ref().map(|cause| &cause.text),
+            })),
         })
     };
     let nodes: Vec<Value> = reply.nodes.iter().map(node_json).collect();
@@ -157,6 +163,9 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         };
         for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
             text.push_str(&format!("\nnode {}: {reason}", node.id));
+        }
+        if let Some(note) = node.lease_note(unix_ms(), format_duration) {
+            text.push_str(&format!("\nnode {}: {}", node.id, note.text));
         }
     }
     for node in reply.nodes.iter().filter(|node| !node.differing_keys.is_empty()) {

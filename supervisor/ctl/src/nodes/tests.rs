@@ -189,3 +189,19 @@ fn removal_question_names_the_node_and_the_lost_failover() {
     assert!(!ask(4, serving.clone()).unwrap().contains("failover"));
     assert_eq!([ask(3, NodeRef::Id(9)), ask(3, NodeRef::Id(1)), ask(1, serving)], [None, None, None]);
 }
+
+#[test]
+fn table_mentions_lost_leases_for_an_hour() {
+    let reply = |ago_ms: i64| {
+        let expiries = wk_proto::cluster::v1::LeaseExpiries {
+            count: 21,
+            last_at_ms: wk_base::clock::unix_ms() - ago_ms,
+            last_cause: Some(wk_proto::reasons::lease_no_majority()),
+        };
+        distributed(vec![node(1), NodeState { lease_expiries: Some(expiries.into()), ..node(2) }])
+    };
+    let text = render_table(&reply(0), None);
+    assert!(text.contains("node 2: lost its lease 21 times") && text.contains("reached no majority"), "{text}");
+    assert!(!render_table(&reply(4_000_000), None).contains("lease"));
+    assert_eq!(nodes_json(&reply(4_000_000))["nodes"][1]["lease_expiries"]["count"], 21);
+}

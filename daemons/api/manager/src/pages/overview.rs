@@ -15,6 +15,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use axum::routing::get;
+use wk_proto::cluster::v1::NodesReply;
 
 use super::Pages;
 use super::chart::Span;
@@ -69,7 +70,7 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
         "".into()
     } else {
         pages.page_cache.render_cached((t, selected_span), &state.sample, || {
-            render_history(&pages, &ctx, selected_span, &state.sample)
+            render_history(&pages, &ctx, selected_span, &state.sample, nodes)
         })
     };
     let local = pages.config.node.0.into();
@@ -90,7 +91,13 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     ctx.render(&page, &[("now", &|| page.as_current_state().render()), ("past", &|| Ok(page.history_html.to_string()))])
 }
 
-fn render_history(pages: &Pages, ctx: &PageContext, span: Span, sample: &HealthSample) -> askama::Result<String> {
+fn render_history(
+    pages: &Pages,
+    ctx: &PageContext,
+    span: Span,
+    sample: &HealthSample,
+    nodes: Option<&NodesReply>,
+) -> askama::Result<String> {
     let (t, history) = (ctx.t, &pages.history);
     let chart = Chart::new(t, span, history, sample);
     HistoryPart {
@@ -98,7 +105,7 @@ fn render_history(pages: &Pages, ctx: &PageContext, span: Span, sample: &HealthS
         t,
         tiles: view::tiles(t, &chart.axis, history, sample),
         chart,
-        events: view::recent_events(t, sample),
+        events: view::recent_events(t, sample, nodes),
     }
     .render()
 }

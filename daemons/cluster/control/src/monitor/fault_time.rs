@@ -32,15 +32,19 @@ impl FaultTime {
 pub(super) struct NodeFaults(BTreeMap<NodeId, FaultTime>);
 
 impl NodeFaults {
-    /// Returns the members whose fault has lasted for `timeout`.
+    /// Returns the members whose fault has lasted for `timeout`. If `has_fault` returns `None`, the time is kept.
     pub(super) fn advance(
         &mut self,
         seen: &Observation,
         elapsed: Duration,
         timeout: Duration,
-        has_fault: impl Fn(NodeId) -> bool,
+        has_fault: impl Fn(NodeId) -> Option<bool>,
     ) -> BTreeSet<NodeId> {
         let members = seen.members.list().iter().map(|member| member.id);
-        members.filter(|id| self.0.entry(*id).or_default().advance(has_fault(*id), elapsed, timeout)).collect()
+        let has_lasted = |id: &NodeId| {
+            let time = self.0.entry(*id).or_default();
+            has_fault(*id).map_or(time.0 >= timeout, |has_fault| time.advance(has_fault, elapsed, timeout))
+        };
+        members.filter(has_lasted).collect()
     }
 }

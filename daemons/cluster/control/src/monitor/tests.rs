@@ -118,11 +118,39 @@ fn home_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
 }
 
 #[test]
-fn all_shards_are_stopped_when_the_node_group_stays_stopped() {
+fn shards_work_while_only_the_node_group_commits_nothing() {
     let mut cluster = Cluster::new();
     cluster.progress(1).leader_indexes[0] = 0;
-    assert_eq!(cluster.run(7 * SECOND).outages, [None, None, None]);
-    assert_eq!(cluster.run(5 * SECOND).outages, vec![outage(OutageCause::NoCommits, 1); 3]);
+    let health = cluster.run(12 * SECOND);
+    assert_eq!(health.outages, [None, None, None], "the nodes keep their leases");
+    assert_eq!(health.stalled_nodes, [NodeId(1)].into());
+}
+
+#[test]
+fn pauses_of_a_starved_node_add_up_unless_the_others_are_nearly_as_slow() {
+    let stalled_count = |is_outlier| {
+        let mut cluster = Cluster::new();
+        cluster.seen.state_mut(3).is_cpu_outlier = is_outlier;
+        cluster.seen.state_mut(3).cpu_delay_ms = 300;
+        for _ in 0..2 {
+            let leases = cluster.lose_leases(3);
+            assert_eq!(cluster.run(4 * SECOND).outages[2], outage(OutageCause::CpuShortage, 3));
+            cluster.progress(3).leader_indexes = leases;
+            cluster.run(2 * SECOND);
+        }
+        cluster.run(SECOND).stalled_nodes.len()
+    };
+    assert_eq!([true, false].map(stalled_count), [1, 0]);
+}
+
+#[test]
+fn severely_starved_node_stalls_although_it_commits() {
+    let mut cluster = Cluster::new();
+    cluster.seen.state_mut(3).is_cpu_outlier = true;
+    cluster.seen.state_mut(3).cpu_delay_ms = 400;
+    assert!(cluster.run(20 * SECOND).stalled_nodes.is_empty());
+    cluster.seen.state_mut(3).cpu_delay_ms = 500;
+    assert_eq!(cluster.run(STALL_TIMEOUT).stalled_nodes, [NodeId(3)].into());
 }
 
 #[test]

@@ -9,15 +9,17 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::millis;
 use wk_cluster_state::cluster::members::removed_message;
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_telemetry::LogRateLimiter;
 use wk_types::NodeId;
 
+use super::connect::set_socket_timeouts;
 use super::tunnel::{self, move_to_current_runtime};
-use super::{SharedLinkState, raft_lease_ms, server, set_socket_timeouts, snapshot};
+use super::{SharedLinkState, server, snapshot};
 use crate::handshake::{self, HandshakeError};
-use crate::limits::{PEER_CONNECTIONS_MAX, PEER_HANDSHAKE_TIMEOUT, PEER_HANDSHAKES_MAX};
+use crate::limits::{PEER_CONNECTIONS_MAX, PEER_HANDSHAKES_MAX};
 use crate::tls::{ChannelBinding, PeerStream};
 
 static UNKNOWN_CLIENT_LIMITER: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
@@ -106,7 +108,7 @@ async fn handshake_inbound(
             shared.new_handshake(Purpose::Unspecified, channel_binding).accept(&mut conn, authorize).await?;
         Ok::<_, HandshakeError>(AuthenticatedConn { node, hello, conn, remote })
     };
-    match tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, authenticating).await {
+    match tokio::time::timeout(shared.handshake_timeout(), authenticating).await {
         Ok(Ok(authenticated)) => return Some(authenticated),
         // Usually a program that checks whether the port is open.
         Ok(Err(HandshakeError::NotANode)) => tracing::debug!(%remote, "a connection did not come from a node"),
@@ -197,8 +199,8 @@ impl SharedLinkState {
                 "give each its own id (cluster.nodeId); if the address is that of this node itself, correct it";
             return Err(format!("both nodes have the id {node}: {advice}"));
         }
-        if hello.lease_ms != raft_lease_ms(settings) {
-            let (ours, theirs) = (raft_lease_ms(settings), hello.lease_ms);
+        if hello.lease_ms != millis(settings.raft_lease) {
+            let (ours, theirs) = (millis(settings.raft_lease), hello.lease_ms);
             return Err(format!(
                 "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set the same value",
                 settings.node

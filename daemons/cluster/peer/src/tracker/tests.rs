@@ -165,3 +165,23 @@ fn local_clock_jump_updates_offset_of_silent_node() {
         [-80_000; 2]
     );
 }
+
+#[test]
+fn silence_is_excused_by_a_local_or_shared_cpu_shortage() {
+    let silence_of_second = |[local_ms, second_ms, third_ms]: [u64; 3]| {
+        let start = Instant::now();
+        let mut tracker = PeerTracker::new(0, SECOND);
+        for (id, cpu_delay_ms) in [(NodeId(2), second_ms), (NodeId(3), third_ms)] {
+            tracker.add(start, id);
+            tracker.record_message(start, NodeId(1), 0, id, pb::State { cpu_delay_ms, ..pb::State::default() });
+        }
+        for _ in 0..2 {
+            tracker.record_timer_delay(start, Duration::from_millis(local_ms));
+        }
+        tracker.silence(start + 10 * SECOND, NodeId(2)).unwrap().as_secs()
+    };
+    assert_eq!(silence_of_second([5, 600, 5]), 10, "a majority works without it");
+    assert_eq!(silence_of_second([5, 600, 300]), 4);
+    assert_eq!(silence_of_second([300, 5, 5]), 7, "this node reads its messages late");
+    assert_eq!(silence_of_second([u64::MAX; 3]), 2);
+}

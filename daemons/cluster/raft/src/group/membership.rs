@@ -143,8 +143,14 @@ impl Group {
     /// # Errors
     /// [`GroupError::Fatal`].
     pub async fn since_leader_contact(&self) -> Result<Duration, GroupError> {
-        let elapsed = self.inner.raft.with_raft_state(|state| state.vote_last_modified().map(|at| at.elapsed())).await;
-        let elapsed = elapsed.map_err(|_| GroupError::Fatal)?;
+        // `with_raft_state` would log an error whenever the caller has timed out.
+        let (elapsed_tx, elapsed_rx) = tokio::sync::oneshot::channel();
+        let request = self
+            .inner
+            .raft
+            .external_request(|state| _ = elapsed_tx.send(state.vote_last_modified().map(|at| at.elapsed())));
+        request.await.map_err(|_| GroupError::Fatal)?;
+        let elapsed = elapsed_rx.await.map_err(|_| GroupError::Fatal)?;
         Ok(elapsed.or_else(|| self.inner.restarted_at.map(|restarted_at| restarted_at.elapsed())).unwrap_or_default())
     }
 

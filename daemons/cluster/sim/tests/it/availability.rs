@@ -228,3 +228,35 @@ fn disks_that_all_become_too_slow_evict_nobody() {
         assert!(outcome.role_changes <= 1 && outcome.evictions == 0, "{}", outcome.events.join("\n"));
     }
 }
+
+fn scarce_cpu(nodes: impl IntoIterator<Item = u16>, pause_ms: u64) -> impl Iterator<Item = Fault> {
+    nodes.into_iter().map(move |id| Fault::ScarceCpu(NodeId(id), pause_ms * MS))
+}
+
+/// Asserts that the gateways of these nodes restart once, and no others.
+fn assert_restarts(scenario: &Scenario, nodes: &[NodeId], role_changes: u32) {
+    for outcome in outcomes(scenario) {
+        let events = outcome.events.join("\n");
+        assert_eq!(outcome.gateway_restarts, nodes, "{events}");
+        assert!(outcome.role_changes <= role_changes, "{events}");
+    }
+}
+
+#[test]
+fn shared_cpu_shortage_restarts_and_moves_nothing() {
+    for (nodes, starved, pause_ms) in [(3, 3, 900), (3, 3, 1_500), (3, 2, 1_200), (5, 5, 1_500)] {
+        assert_restarts(&lasting(nodes, scarce_cpu(1..=starved, pause_ms)), &[], 0);
+    }
+}
+
+#[test]
+fn only_node_without_cpu_is_marked_as_down_once() {
+    assert_restarts(&lasting(3, scarce_cpu([3], 3_000)), &[FOLLOWER], 1);
+    assert_restarts(&lasting(3, scarce_cpu([1], 3_000)), &[SERVING], 2);
+}
+
+#[test]
+fn node_that_is_cut_off_in_a_cpu_shortage_disconnects_its_clients() {
+    let scenario = lasting(3, scarce_cpu(1..=3, 600)).with(broken_links(&[(1, 2), (1, 3)]), 5 * SECOND, None);
+    assert_restarts(&scenario, &[SERVING], 2);
+}

@@ -8,6 +8,7 @@ use wk_base::clock::millis;
 use wk_cluster_control::latency::{high_latency, slow_sync_time};
 use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerStatus;
+use wk_cluster_peer::cpu_delay::shortage_delay;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_peer::processes::is_gateway;
 use wk_cluster_peer::round_trip::round_trip_limit;
@@ -72,7 +73,8 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<Reason> {
     clock_problem.into_iter().chain(snapshot_refusal.map(Reason::from)).collect()
 }
 
-/// Reports the slow disk, the slowest link and the backlogs of a member. `raft_lease`: `raft.electionMax`.
+/// Reports the CPU shortage, the slow disk, the slowest link and the backlogs of a member. `raft_lease`:
+/// `raft.electionMax`.
 pub(super) fn delay_problems(peer: &PeerStatus, members: &Members, raft_lease: Duration) -> Vec<Reason> {
     let Some(state) = &peer.last_state else { return Vec::new() };
     let latencies = members.list().iter().filter_map(|other| Some((high_latency(state, other.id)?, other.id)));
@@ -84,7 +86,8 @@ pub(super) fn delay_problems(peer: &PeerStatus, members: &Members, raft_lease: D
         .filter(|_| state.cannot_store.is_empty())
         .map(|time| reasons::slow_disk(format!("{:.1}", time.as_secs_f64())));
     let backlogs = state.slow.iter().copied().map(reasons::link_backlog);
-    link.into_iter().chain(disk).chain(backlogs).collect()
+    let cpu = shortage_delay(state).map(|delay| reasons::cpu_shortage(format!("{:.1}", delay.as_secs_f64())));
+    cpu.into_iter().chain(link).chain(disk).chain(backlogs).collect()
 }
 
 /// Reports a member that gives clients the address of another node. This happens when that node's configuration file
@@ -200,6 +203,7 @@ pub(super) fn node_state(
         lost_entries: reported.lost_entries,
         damaged: reported.damaged,
         reasons: reported.reasons,
+        lease_expiries: reported.lease_expiries,
         process_problems: reported.process_problems,
         problem_processes: reported.problem_processes,
         processes: reported.table.into_iter().flat_map(|table| table.instances).map(keep_public_fields).collect(),

@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 use wk_base::clock::{millis_i64, unix_ms};
 use wk_cluster_control::limits::NO_QUORUM_GRACE_LEASES;
 use wk_cluster_control::recovery::{Survivor, choose_survivors, quorum_silence};
+use wk_cluster_peer::limits::CPU_ALLOWANCE_MAX;
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_cluster_state::cluster::state_machine::ClusterLayout;
@@ -159,7 +160,7 @@ impl ForcedRemoval<'_> {
         };
         retry(fenced).await?;
         // If the lost nodes are only cut off, their leaders and daemons work until their leases have ended.
-        sleep(self.reconciler.links().raft_lease() * (NO_QUORUM_GRACE_LEASES + 1)).await;
+        sleep(self.reconciler.links().raft_lease() * (NO_QUORUM_GRACE_LEASES + 1) + CPU_ALLOWANCE_MAX).await;
         retry(|| self.restart_groups()).await
     }
 

@@ -134,6 +134,16 @@ impl NodeLease {
         )
     }
 
+    /// Ends the lease that was last written, which must be this one. Unlike [`NodeLease::write`], this needs no
+    /// descriptor and no disk space: it cuts the file off after its first line.
+    ///
+    /// # Errors
+    /// The lease file could not be changed.
+    pub fn revoke(&self, runtime_dir: &Path) -> io::Result<()> {
+        let length = self.serving_node.to_string().len().try_into().map_err(io::Error::other)?;
+        Ok(nix::unistd::truncate(&runtime_dir.join(LEASE_FILE), length)?)
+    }
+
     /// True when a daemon of this kind works only on the serving node.
     fn requires_serving(&self, daemon: Daemon) -> bool {
         daemon == Daemon::PluginHost || (daemon != Daemon::Gateway && !self.is_distributed)
@@ -161,7 +171,8 @@ impl NodeLease {
         self.is_valid() && self.can_deliver
     }
 
-    fn is_valid(&self) -> bool {
+    /// True until the lease expires or is revoked.
+    pub fn is_valid(&self) -> bool {
         monotonic_ms() < self.expires_at_ms
     }
 }
@@ -178,11 +189,21 @@ impl Context {
         last_lease.clone()
     }
 
-    /// True when this daemon has begun to work, and may not continue.
-    fn is_superseded(&self) -> bool {
-        let (Some(start), Some(lease)) = (self.inner.start_lease.get(), self.current_lease()) else { return false };
-        !lease.continues(start, self.instance().daemon, self.config().cluster.node_id.id)
-            || self.inner.singleton_term.get().is_some_and(|term| *term != lease.serving_term)
+    /// Why this daemon may not continue the work that it has begun.
+    fn restart_reason(&self) -> Option<&'static str> {
+        let start = self.inner.start_lease.get()?;
+        let lease = self.current_lease()?;
+        let continues = lease.continues(start, self.instance().daemon, self.config().cluster.node_id.id)
+            && self.inner.singleton_term.get().is_none_or(|term| *term == lease.serving_term);
+        if continues {
+            None
+        } else if lease.session_losses > start.session_losses {
+            Some("the cluster has continued without this node")
+        } else if lease.is_valid() {
+            Some("the serving node has changed")
+        } else {
+            Some("the lease of this node has ended; `wkctl logs cluster` says why")
+        }
     }
 
     /// Exits if the node has got another id since this process started. The cluster daemon itself publishes the id.
@@ -252,7 +273,7 @@ impl Context {
     /// program. If the cluster has dropped the sessions since then, the process exits at once.
     pub fn resume_after_reexec(&self, term: u64) {
         if self.try_begin_work().is_err() || self.start_term() != term {
-            exit_superseded();
+            exit_superseded("the lease of this node has ended during a reexec");
         }
     }
 
@@ -294,19 +315,19 @@ impl Context {
     }
 
     /// Completes when this daemon has begun to work and must now exit, because its lease has expired or its term is
-    /// over.
+    /// over. Returns the reason.
     ///
     /// # Cancel safety
     /// Safe.
-    pub(crate) async fn wait_superseded(&self) {
+    pub(crate) async fn wait_superseded(&self) -> &'static str {
         if !self.config().cluster.is_multi_node() {
             std::future::pending::<()>().await;
         }
         loop {
             sleep(until_next_tick(POLL_INTERVAL)).await;
             self.restart_if_node_id_changed();
-            if self.is_superseded() {
-                return;
+            if let Some(reason) = self.restart_reason() {
+                return reason;
             }
         }
     }
@@ -315,8 +336,8 @@ impl Context {
 /// Exits at once, without a drain, because the lease has expired or the term is over.
 /// Items in flight can no longer be stored, and clients have missed messages.
 #[expect(clippy::exit, reason = "nothing that is left here may be finished")]
-pub(crate) fn exit_superseded() -> ! {
-    tracing::warn!("the cluster has continued without this node: this daemon restarts, and its clients connect again");
+pub(crate) fn exit_superseded(reason: &str) -> ! {
+    tracing::warn!(reason, "this daemon restarts, and its clients connect again");
     std::process::exit(Exit::Superseded.code().into())
 }
 
@@ -359,6 +380,15 @@ mod tests {
         NodeLease::write(None, folder.path()).unwrap();
         NodeLease::write(None, folder.path()).unwrap();
         assert_eq!(NodeLease::read(folder.path()), None);
+    }
+
+    #[test]
+    fn revoked_lease_is_invalid_and_still_names_the_serving_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let lease = new_lease(1001, 3, u64::MAX);
+        NodeLease::write(Some(&lease), folder.path()).unwrap();
+        lease.revoke(folder.path()).unwrap();
+        assert_eq!(NodeLease::read(folder.path()), Some(NodeLease { serving_node: 1001, ..NodeLease::default() }));
     }
 
     #[test]
@@ -426,6 +456,6 @@ mod tests {
         assert!(!superseded.is_finished(), "what cannot be read says nothing new");
         fs::remove_dir(folder.path().join(LEASE_FILE)).unwrap();
         write_lease(&new_lease(7, 4, valid_until));
-        superseded.await.unwrap();
+        assert_eq!(superseded.await.unwrap(), "the serving node has changed");
     }
 }

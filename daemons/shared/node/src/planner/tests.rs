@@ -493,3 +493,14 @@ proptest! {
         prop_assert!(cluster.map.pools.iter().all(|pool| pool.nodes == cluster.map.targets));
     }
 }
+
+#[test]
+fn starved_node_stays_down_unless_no_other_can_work() {
+    let mut cluster = Cluster::spread(3);
+    cluster.node(3).is_lost = true;
+    cluster.settle();
+    *cluster.node(3) = NodeReport { lacks_cpu: true, has_restarted: true, ..healthy(NodeId(3)) };
+    assert_eq!(cluster.wait(STABLE_AFTER).all_apply().step(), None);
+    [1, 2].into_iter().for_each(|id| cluster.node(id).fitness = Fitness::NoWorkers);
+    assert_eq!(cluster.step(), Some(MapChange::Up(NodeId(3))));
+}

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use wk_base::clock::unix_ms;
 use wk_business::audit_actions::Action;
 use wk_business::cluster::nodes::is_unreachable;
 use wk_business::node::owners::NodeReplies;
@@ -60,6 +61,7 @@ pub(super) struct NodeRow<'a> {
     pub(super) disk_free: String,
     pub(super) data_size: String,
     pub(super) problems: Vec<&'a NodeProblem>,
+    pub(super) lease_note: Option<String>,
     pub(super) is_missing: bool,
 }
 
@@ -93,6 +95,7 @@ pub(super) fn rows<'a>(
             disk_free: metric(DISK_FREE_METRIC).map_or_else(|| "–".to_owned(), |free| t.free_space(t.bytes(free))),
             data_size: metric(DATA_SIZE_METRIC).map(|size| t.node_data_size(t.bytes(size))).unwrap_or_default(),
             problems: problems.iter().filter(|problem| problem.node == node.id).collect(),
+            lease_note: node.lease_note(unix_ms(), |ms| t.duration(ms)).map(|note| t.reason(&note)),
             is_missing: missing.iter().any(|id| u32::from(*id) == node.id),
         }
     };

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use wk_business::config::Config;
+use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::{Event, Snapshot};
 
 use super::heading::LastHourStats;
@@ -249,8 +250,8 @@ pub(super) struct EventRow {
     pub(super) actor: String,
 }
 
-/// Returns the commands to the supervisor and the crashes, the latest first.
-pub(super) fn recent_events(t: Lang, sample: &HealthSample) -> Vec<EventRow> {
+/// Returns the commands to the supervisor, the crashes and the last lost lease of each node, the latest first.
+pub(super) fn recent_events(t: Lang, sample: &HealthSample, nodes: Option<&NodesReply>) -> Vec<EventRow> {
     let crashes = sample.timelines.iter().flat_map(|(name, timeline)| {
         timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage))
     });
@@ -260,7 +261,13 @@ pub(super) fn recent_events(t: Lang, sample: &HealthSample) -> Vec<EventRow> {
         text: describe_outage(t, outage),
         actor: String::new(),
     };
-    let mut rows: Vec<EventRow> = crashes.map(crash).chain(command_rows(t, &sample.events)).collect();
+    let lost_leases = nodes.iter().flat_map(|reply| &reply.nodes).filter_map(|node| {
+        let expiries = node.lease_expiries.as_ref()?;
+        let text = t.lost_lease(node.id, t.reason(expiries.last_cause.as_ref()?), expiries.count);
+        Some(EventRow { at_ms: expiries.last_at_ms, process: String::new(), text, actor: String::new() })
+    });
+    let mut rows: Vec<EventRow> =
+        crashes.map(crash).chain(lost_leases).chain(command_rows(t, &sample.events)).collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row.at_ms));
     rows.truncate(RECENT_EVENTS_MAX);
     rows

@@ -9,6 +9,7 @@ mod faults;
 pub(crate) mod growth;
 mod harness;
 mod reader;
+mod scarce_cpu;
 mod send_plugin;
 mod stall_monitor;
 mod tunnels;
@@ -75,12 +76,14 @@ const PARTIAL_FAULTS: [Fault; 5] = [
     Fault::BlockFollowerTunnels,
     Fault::BlockServingTunnels,
 ];
-const DELAYS: [Fault; 5] = [
+const DELAYS: [Fault; 7] = [
     Fault::SlowServingDisk,
     Fault::SlowFollowerDisk,
     Fault::DrainOnSlowNetwork,
     Fault::SlowServingLinks,
     Fault::TooSlowNetwork,
+    Fault::StarveFollower,
+    Fault::StarveAll,
 ];
 /// Time within which everything must work again while a partial fault lasts.
 const PARTIAL_FAULT_GAP_MAX: Duration = Duration::from_secs(15);

@@ -92,7 +92,7 @@ scenario!(nodes, 8);
 scenario!(original, 3, Some("nodes"));
 scenario!(damage, 3);
 scenario!(half_broken, 5);
-scenario!(delays, 5);
+scenario!(delays, 7);
 // These are too heavy for every run.
 scenario!(copies, 8, Some("long-storms"));
 scenario!(growth, 1, Some("long-storms"));

@@ -92,6 +92,10 @@ pub(super) enum Fault {
     DrainOnSlowNetwork,
     /// Delays all links so much that no node can lead.
     TooSlowNetwork,
+    /// Gives another node so little CPU that it falls silent again and again.
+    StarveFollower,
+    /// Gives all nodes so little CPU that none can lead.
+    StarveAll,
 }
 
 impl Fault {
@@ -129,6 +133,8 @@ impl Fault {
             Self::SlowServingLinks => "slow links to the serving node".into(),
             Self::DrainOnSlowNetwork => "drain on a slow network".into(),
             Self::TooSlowNetwork => "network too slow for all".into(),
+            Self::StarveFollower => "scarce CPU in a follower".into(),
+            Self::StarveAll => "scarce CPU in all nodes".into(),
         }
     }
 
@@ -167,6 +173,8 @@ impl Fault {
             | Self::DamageFollowerLog
             | Self::SlowFollowerDisk
             | Self::TooSlowNetwork
+            | Self::StarveFollower
+            | Self::StarveAll
             | Self::Scale => false,
         }
     }
@@ -183,12 +191,13 @@ impl Fault {
                 | Self::SlowFollowerDisk
                 | Self::SlowServingLinks
                 | Self::DrainOnSlowNetwork
+                | Self::StarveFollower
         )
     }
 
     /// Whether two nodes keep working together.
     pub(super) fn keeps_quorum(self) -> bool {
-        !matches!(self, Self::KillBothFollowers | Self::PowerCutAll | Self::TooSlowNetwork)
+        !matches!(self, Self::KillBothFollowers | Self::PowerCutAll | Self::TooSlowNetwork | Self::StarveAll)
     }
 
     /// Whether the nodes need simulated disks.
@@ -207,11 +216,14 @@ impl Fault {
             | Self::DamageFollower
             | Self::DamageFollowerLog
             | Self::BlockFollowerTunnels
+            | Self::StarveFollower
             | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
             Self::Drain | Self::DrainOnSlowNetwork | Self::Scale | Self::SlowServingDisk | Self::SlowFollowerDisk => {
                 false
             }
+            // A shared shortage changes no role.
+            Self::StarveAll => false,
             // The cluster chooses the node that loses its clients: see `wait_follower_down`.
             Self::CutFollowerLink => false,
             _ => node == serving || !self.keeps_quorum(),
@@ -250,6 +262,8 @@ impl TestCluster {
             Fault::SlowFollowerDisk => self.set_sync_time(followers[0], SLOW_SYNC),
             Fault::SlowServingLinks => self.slow_down_links(Some(serving), LONG_ROUND_TRIP).await,
             Fault::TooSlowNetwork => self.slow_down_links(None, LONG_ROUND_TRIP).await,
+            Fault::StarveFollower => self.starve(followers[0]),
+            Fault::StarveAll => self.starve_all().await,
             Fault::DrainOnSlowNetwork => {
                 self.slow_down_links(None, SUPPORTED_ROUND_TRIP).await?;
                 self.run_nodes_command(serving, "drain", serving).await
@@ -337,7 +351,9 @@ impl TestCluster {
     pub(super) async fn wait_follower_down(&self, fault: Fault, serving: usize) -> anyhow::Result<Option<usize>> {
         let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
         let candidates = match fault {
-            Fault::HangFollower | Fault::KillFollower | Fault::BlockFollowerTunnels => &followers[..1],
+            Fault::HangFollower | Fault::KillFollower | Fault::BlockFollowerTunnels | Fault::StarveFollower => {
+                &followers[..1]
+            }
             Fault::CutFollowerLink => &followers[..],
             _ => return Ok(None),
         };
@@ -379,6 +395,7 @@ impl TestCluster {
             Fault::BlockServingTunnels => self.check_and_unblock_tunnels(serving).await,
             Fault::BlockFollowerTunnels => self.check_and_unblock_tunnels(followers[0]).await,
             Fault::StopServingDaemon(daemon) => self.nodes[serving].wkctl_ok(&["start", daemon]).await.map(drop),
+            Fault::StarveFollower => self.check_and_end_starvation(followers[0], serving).await,
             // The node is already back, or its supervisor restarts the process.
             Fault::RestartServingNode
             | Fault::PowerCutAll
@@ -388,6 +405,7 @@ impl TestCluster {
             | Fault::Partition(_)
             | Fault::PartitionFollower(_)
             | Fault::OneWayPartition(_)
+            | Fault::StarveAll
             | Fault::ChangeAddress => Ok(()),
             // The node repairs itself.
             Fault::DamageServingNode | Fault::DamageFollower | Fault::DamageFollowerLog => Ok(()),

@@ -24,6 +24,7 @@ use wk_testkit::shards::{wait_home_counts, wait_spread};
 use wk_types::channel::person_channel_id;
 
 use crate::cluster::compose_setup::{self, Proxy};
+use crate::cluster::scarce_cpu::Throttle;
 use crate::cluster::send_plugin;
 
 /// Number of nodes at the start. Clients and backends use only these.
@@ -71,6 +72,7 @@ pub(super) struct TestCluster {
     /// Other parts that must live as long as the nodes.
     proxy_and_dir: (Option<Proxy>, TempDir),
     pub(super) slow_links: Vec<SlowLink>,
+    pub(super) throttle: Option<Throttle>,
     /// Dropped after the nodes.
     pub(super) network: Network,
 }
@@ -142,6 +144,7 @@ impl TestCluster {
             disks,
             proxy_and_dir: (proxy, folder),
             slow_links: Vec::new(),
+            throttle: None,
             network,
         };
         for _ in 0..NODE_COUNT {
@@ -305,6 +308,7 @@ impl TestCluster {
     /// Undoes all possible faults.
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
         self.end_delays()?;
+        self.throttle = None;
         self.network.clear_firewalls()?;
         for n in 0..self.nodes.len() {
             self.network.set_link_up(machine_number(n), true)?;

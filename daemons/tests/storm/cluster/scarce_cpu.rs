@@ -24,13 +24,13 @@ const STAYS_DOWN_FOR: Duration = Duration::from_secs(6);
 
 /// Lets groups of processes run in turns, until it is dropped.
 pub(super) struct Throttle {
-    stop_tx: mpsc::Sender<()>,
+    stop_tx: mpsc::SyncSender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Throttle {
     fn start(turns: Vec<Vec<u32>>) -> Self {
-        let (stop_tx, stop_rx) = mpsc::channel();
+        let (stop_tx, stop_rx) = mpsc::sync_channel(1);
         let thread = std::thread::spawn(move || {
             let all = turns.concat();
             for pids in turns.iter().cycle() {

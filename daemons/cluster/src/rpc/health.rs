@@ -59,10 +59,10 @@ pub(super) fn node_problems(
         process: node.problem_processes.get(index).cloned().unwrap_or_default(),
         ..problem(TroubleKind::Process, Reason::or_text(coded.process_problems.get(index), text))
     }));
-    if node.down {
-        let lacks_cpu = delays.iter().any(|delay| delay.code == reasons::CPU_SHORTAGE);
-        let reason = if lacks_cpu { reasons::marked_down_for_cpu() } else { reasons::marked_down() };
-        problems.push(problem(TroubleKind::Cut, reason));
+    if node.down && delays.iter().any(|delay| delay.code == reasons::CPU_SHORTAGE) {
+        problems.push(problem(TroubleKind::Slow, reasons::marked_down_for_cpu()));
+    } else if node.down {
+        problems.push(problem(TroubleKind::Cut, reasons::marked_down()));
     } else if node.no_clients && node.process_problems.is_empty() {
         problems.push(problem(TroubleKind::NoClients, reasons::no_clients(*sender)));
     }

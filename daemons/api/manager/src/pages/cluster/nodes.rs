@@ -40,6 +40,7 @@ texts! {
     node_replicas(count) = "replicas: {count}", "{count} 个副本";
     node_data_size(size) = "{size} of data", "数据 {size}";
     node_no_problems = "none", "无";
+    node_note(node, note) = "Node {node} {note}.", "节点 {node} 的{note}。";
     node_no_report = "did not answer", "没有应答";
     drain_button = "Drain…", "排空…";
     drain_submit = "Drain", "排空";
@@ -95,7 +96,9 @@ pub(super) fn rows<'a>(
             disk_free: metric(DISK_FREE_METRIC).map_or_else(|| "–".to_owned(), |free| t.free_space(t.bytes(free))),
             data_size: metric(DATA_SIZE_METRIC).map(|size| t.node_data_size(t.bytes(size))).unwrap_or_default(),
             problems: problems.iter().filter(|problem| problem.node == node.id).collect(),
-            lease_note: node.lease_note(unix_ms(), |ms| t.duration(ms)).map(|note| t.reason(&note)),
+            lease_note: node
+                .lease_note(unix_ms(), |ms| t.duration(ms))
+                .map(|note| t.node_note(node.id, t.reason(&note))),
             is_missing: missing.iter().any(|id| u32::from(*id) == node.id),
         }
     };

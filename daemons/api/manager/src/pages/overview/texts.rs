@@ -74,9 +74,8 @@ texts! {
 
     recent_events = "Recent events", "发生了什么";
     no_recent_events = "No crashes, and no commands from operators.", "一切如常。";
-    lost_lease(node, cause, count) =
-        "Node {node} lost its lease and disconnected its clients: {cause}. Lost leases so far: {count}",
-        "节点 {node} 的租约失效，客户端已断开：{cause}（累计 {count} 次）";
+    lost_lease(node, cause, count) = "Node {node} lost its lease: {cause} ({count} in total)",
+        "节点 {node} 的租约失效：{cause}（累计 {count} 次）";
     by_actor(name) = "by {name}", "操作者 {name}";
     back_after(cause, time) = "{cause} and was ready again after {time}", "{cause}，{time}后恢复就绪";
     not_back_yet(cause) = "{cause} and is not back yet", "{cause}，尚未恢复";

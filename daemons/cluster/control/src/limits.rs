@@ -98,6 +98,6 @@ pub const NO_QUORUM_GRACE_LEASES: u32 = 4;
 /// refused at once.
 pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// When the node group has had no quorum for this long, and no other node has begun to serve, all shards count as
+/// When the node group has not committed for this long, and no node serves with a majority, all shards count as
 /// stopped. Their own groups may still commit, but the leases of the nodes are ending.
 pub const NODE_GROUP_TIMEOUT: Duration = Duration::from_secs(8);

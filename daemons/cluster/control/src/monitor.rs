@@ -44,7 +44,7 @@ pub struct HealthMonitor {
     serving_term: u64,
     /// How long the node group has not committed in this `serving_term`.
     node_group_pause: FaultTime,
-    /// How long it has had no quorum, without announced restarts.
+    /// The part of that time in which leases were ending.
     node_group_outage: FaultTime,
     /// How long each node has been the only reason why a group does not commit.
     stalls: NodeFaults,
@@ -211,11 +211,16 @@ impl Round<'_> {
             .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
     }
 
-    /// The missing quorum of the node group, which ends the leases, unless the serving node has announced a restart.
+    /// Why the node group commits nothing, unless the serving node keeps its lease or has announced a restart.
     fn node_group_outage(&self) -> Option<Outage> {
         let serving_node = *self.stopped_groups.get(&NODE_GROUP)?;
         let is_restarting = self.seen.state(serving_node).is_some_and(|state| state.back_within_ms > 0);
-        self.missing_quorum(NODE_GROUP).filter(|_| !is_restarting)
+        // Without a lease its workers stand by.
+        let keeps_lease = self.seen.current_state(serving_node).is_some_and(|state| !state.starting)
+            && self.nodes_with_workers.contains(&serving_node)
+            && !self.seen.lacks_majority(serving_node, self.voters(NODE_GROUP));
+        let lost_lease = || (!keeps_lease).then(|| self.explain_stopped_group(NODE_GROUP, serving_node));
+        self.missing_quorum(NODE_GROUP).or_else(lost_lease).filter(|_| !is_restarting)
     }
 
     /// The home of a shard in each pool, and whether new messages wait for a move in that pool.

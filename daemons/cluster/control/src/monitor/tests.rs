@@ -118,12 +118,15 @@ fn home_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
 }
 
 #[test]
-fn shards_work_while_only_the_node_group_commits_nothing() {
+fn stopped_node_group_stops_the_shards_only_if_leases_end() {
     let mut cluster = Cluster::new();
     cluster.progress(1).leader_indexes[0] = 0;
     let health = cluster.run(12 * SECOND);
     assert_eq!(health.outages, [None, None, None], "the nodes keep their leases");
     assert_eq!(health.stalled_nodes, [NodeId(1)].into());
+    cluster.seen.state_mut(1).silent = vec![2, 3];
+    assert_eq!(cluster.run(7 * SECOND).outages, [None, None, None]);
+    assert_eq!(cluster.run(5 * SECOND).outages, vec![outage(OutageCause::NoCommits, 1); 3]);
 }
 
 #[test]

@@ -33,6 +33,8 @@ fn rare_cases_recover() {
         (2_522, "a shard works again while its follower still reports a stuck disk"),
         (3_361, "a leader that is down has a slow link to the home"),
         (3_508, "the node group is idle after a late commit"),
+        (3_618, "the serving node has no majority, and the reporting node has one"),
+        (4_127, "the serving node restarts, and cannot begin its term"),
         (4_389, "the node with most links has a slow disk"),
         (4_522, "a failover to a broken serving node"),
         (5_259, "the longest log is on a former voter"),

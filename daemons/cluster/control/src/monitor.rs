@@ -217,6 +217,7 @@ impl Round<'_> {
         let is_restarting = self.seen.state(serving_node).is_some_and(|state| state.back_within_ms > 0);
         // Without a lease its workers stand by.
         let keeps_lease = self.seen.current_state(serving_node).is_some_and(|state| !state.starting)
+            && self.seen.peer(serving_node).restart.is_none()
             && self.nodes_with_workers.contains(&serving_node)
             && !self.seen.lacks_majority(serving_node, self.voters(NODE_GROUP));
         let lost_lease = || (!keeps_lease).then(|| self.explain_stopped_group(NODE_GROUP, serving_node));

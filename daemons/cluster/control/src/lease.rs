@@ -67,8 +67,9 @@ pub fn renewal(seen: &Observation, proof: ServingProof, uptime: Duration) -> Ren
     }
 }
 
-/// Whether a majority of the voters responds, and no node has applied more of the node group than this one. Then no
-/// other node serves: it would have applied the entry that names it, and one of these voters would relay its state.
+/// Whether a majority of the voters responds, and no node has applied more of the node group than this one. A
+/// successor would have applied the entry that names it, and these voters would relay its state. The states may be
+/// seconds old, so two serving nodes can overlap until the lease ends.
 fn is_up_to_date(seen: &Observation, applied_index: u64) -> bool {
     let timeout = silence_timeout(seen.raft_lease, Duration::ZERO);
     let responds = |id: &&NodeId| **id == seen.local_id || seen.peer(**id).silence.is_some_and(|time| time <= timeout);

@@ -84,7 +84,8 @@ pub struct NodeReport {
     pub can_serve: bool,
     /// It does not reach a majority of the node group, so its daemons get no lease.
     pub lacks_majority: bool,
-    /// A group that it should lead has not committed for too long, although the other voters could.
+    /// A group that it should lead has not committed for too long, although the other voters could. A severe CPU
+    /// shortage of this node alone counts too.
     pub is_stalled: bool,
     /// It gets much less CPU than a majority. So it gets no more shards, and is not marked as up unless it is needed.
     pub lacks_cpu: bool,

@@ -37,7 +37,7 @@ pub struct NodeLease {
     pub serving_node: u16,
     /// Counter that increases each time the serving node changes.
     pub serving_term: u64,
-    /// End of the lease. Until then this node is guaranteed to be the serving node, or to be connected to it.
+    /// End of the lease. Until then the daemons of this node may work.
     /// The clock is [`monotonic_ms`], which all processes of a machine share.
     pub expires_at_ms: u64,
     /// Addresses of this node for clients.

@@ -46,6 +46,7 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
+use wk_lifecycle::FileLog;
 use wk_rpc::NodeTableWatch;
 
 use crate::history::History;
@@ -75,6 +76,7 @@ pub struct Pages {
     pub authenticator: Arc<Authenticator>,
     pub history: History,
     pub erasures: Erasures,
+    pub file_log: FileLog,
     pub supervisor: SupervisorConnection,
     /// The last state of the node, shared by all viewers.
     pub state_cache: StateCache,

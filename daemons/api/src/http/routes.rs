@@ -157,6 +157,7 @@ impl Api {
             authenticator,
             metrics_history: history,
             erasures,
+            file_log,
             ..
         } = ApiState::clone(self);
         let sources = self.problem_sources(runtime_dir);
@@ -172,6 +173,7 @@ impl Api {
             authenticator,
             history,
             erasures,
+            file_log,
             supervisor: sources.supervisor.clone(),
             state_cache: StateCache::new(sources),
             page_cache: PageCache::default(),

@@ -494,12 +494,17 @@ impl PostedForm {
         result: &str,
         next_step: Option<(&str, &str)>,
     ) -> Response {
-        tracing::info!(operator = &*self.ctx.operator.name, what = in_english(action), result, "order of an operator");
-        self.ctx.audit_log.record(&self.ctx.operator.name, action, result);
+        self.audit(action, result);
         self.ctx.redirect_with_next_step(to, result, next_step)
     }
 
-    /// Redirects to the page with the form, without a record: nothing was done.
+    /// Records an action with its result in the audit log.
+    pub(crate) fn audit(&self, action: &Action, result: &str) {
+        tracing::info!(operator = &*self.ctx.operator.name, what = in_english(action), result, "order of an operator");
+        self.ctx.audit_log.record(&self.ctx.operator.name, action, result);
+    }
+
+    /// Redirects to the page with the form, without a record.
     pub(crate) fn redirect_back(&self, flash: &str) -> Response {
         self.ctx.redirect_with_flash(self.field("to"), flash)
     }

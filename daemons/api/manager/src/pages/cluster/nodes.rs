@@ -51,6 +51,7 @@ texts! {
     drain_serving_help = "Another node becomes the serving node, so this page pauses for a moment.",
         "另一个节点将成为服务节点，因此本页面会短暂停顿。";
     resume_button = "Resume", "恢复";
+    action_requested = "Requested.", "已提交请求。";
     flash_draining(node) = "Node {node} is being drained.", "正在排空节点 {node}。";
     flash_resumed(node) = "Node {node} can get work again.", "节点 {node} 可以重新分配工作。";
 }
@@ -134,6 +135,11 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
         "resume" => (false, Action::ResumeNode { node: node.to_string().into() }, t.flash_resumed(node)),
         _ => return form.redirect_back(t.form_expired()),
     };
-    let result = pages.monitor.drain_node(DrainRequest { node, drained }).await;
-    form.audit_and_redirect(&action, &result.map_or_else(|status| t.flash_failed(status.message()), |()| flash))
+    // The action is recorded first, because a node that has stopped serving can no longer store its audit log.
+    form.audit(&action, t.action_requested());
+    pages.file_log.commit_audit_log().await;
+    match pages.monitor.drain_node(DrainRequest { node, drained }).await {
+        Ok(()) => form.redirect_back(&flash),
+        Err(status) => form.audit_and_redirect(&action, &t.flash_failed(status.message())),
+    }
 }

@@ -109,6 +109,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".wk.peer.v1.State.reasons")
         .boxed(".wk.peer.v1.State.lease_expiries")
         .boxed(".wk.cluster.v1.NodeState.lease_expiries")
+        .boxed(".wk.cluster.v1.NodeState.replacement")
         .boxed(".wk.cluster.v1.NodeState.reasons")
         // The supervisor adds the details to the lines of its event file.
         .field_attribute(".wk.supervisor.v1.Event.details", "#[serde(skip_serializing)]")

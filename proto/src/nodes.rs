@@ -9,8 +9,18 @@ use crate::{Reason, reasons};
 const LEASE_NOTE_TTL_MS: u64 = 3_600_000;
 
 impl NodeState {
-    /// Says how often and why the node has lost its lease, if the last time was recent. That is no current problem.
-    pub fn lease_note(&self, now_ms: i64, format_ms: impl Fn(u64) -> String) -> Option<Reason> {
+    /// Remarks about the node that are not problems of their own.
+    pub fn notes(&self, now_ms: i64, format_ms: impl Fn(u64) -> String) -> Vec<Reason> {
+        self.replacement.as_deref().cloned().into_iter().chain(self.lease_note(now_ms, format_ms)).collect()
+    }
+
+    /// Whether the node is down, and no shard has a replica of its messages there.
+    fn is_replaced(&self) -> bool {
+        self.replacement.as_ref().is_some_and(|note| note.code == reasons::REPLACEMENT_DONE)
+    }
+
+    /// Says how often and why the node has lost its lease, if the last time was recent.
+    fn lease_note(&self, now_ms: i64, format_ms: impl Fn(u64) -> String) -> Option<Reason> {
         let expiries = self.lease_expiries.as_ref()?;
         let cause = expiries.last_cause.clone()?;
         let ago_ms = now_ms.saturating_add(self.clock_ms).abs_diff(expiries.last_at_ms);
@@ -45,12 +55,13 @@ impl NodesReply {
         !self.write_blocker.is_empty() && !self.is_read_only()
     }
 
-    /// Nodes that are unreachable, marked as down, incomplete or damaged, or that cannot store. Ascending.
+    /// Nodes with replicas that are unreachable, marked as down, incomplete or damaged, or that cannot store. Ascending.
     pub fn nodes_with_unusable_replicas(&self) -> Vec<u32> {
         let kinds = [TroubleKind::Away, TroubleKind::Lacks, TroubleKind::CannotStore, TroubleKind::Damaged];
         let faulty = self.problems.iter().filter(|problem| kinds.contains(&problem.kind())).map(|problem| problem.node);
         let incomplete = self.nodes.iter().filter(|node| node.down || !node.has_all_replicas).map(|node| node.id);
-        faulty.chain(incomplete).collect::<BTreeSet<u32>>().into_iter().collect()
+        let has_replicas = |id: &u32| !self.nodes.iter().any(|node| node.id == *id && node.is_replaced());
+        faulty.chain(incomplete).filter(has_replicas).collect::<BTreeSet<u32>>().into_iter().collect()
     }
 
     /// Whether any raft group has too few available voters.

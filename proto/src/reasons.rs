@@ -42,6 +42,8 @@ pub const DAMAGED: &str = "damaged";
 pub const DELIVERY_BACKLOG: &str = "delivery_backlog";
 /// Code of [`disk_full_until`].
 pub const DISK_FULL: &str = "disk_full_until";
+/// Code of [`replacement_done`].
+pub const REPLACEMENT_DONE: &str = "replacement_done";
 
 codes! {
     texts {
@@ -205,6 +207,18 @@ codes! {
         lease_lost_often(count, ago, cause) =
             "lost its lease {count} times, which disconnected its clients. The last time was {ago} ago: {cause}",
             "租约已失效 {count} 次，客户端因此断开。最近一次在 {ago}前：{cause}";
+        replacement_off() = "keeps its replicas until you remove it. Set cluster.replaceAfter to have them replaced",
+            "副本会保留到该节点被移除为止。设置 cluster.replaceAfter 可自动替换";
+        replacement_pending(seconds) = "keeps its replicas until it has been down for {seconds} s",
+            "副本会保留到该节点下线满 {seconds} 秒为止";
+        replacement_lacks_node() =
+            "has replicas that no other node can take: add a node in its zone, or free disk space",
+            "部分副本没有其他节点可以接收：请在其可用区添加节点，或释放磁盘空间";
+        replacement_lacks_quorum() = "has replicas that cannot move, because their shards have no majority",
+            "部分副本无法迁移，因为其分片没有多数节点";
+        replacement_running() = "is being replaced: other nodes are getting its replicas", "副本正在其他节点上重建";
+        replacement_done() = "has no replicas left. Remove it if it will not return",
+            "副本已全部迁出。若该节点不再恢复，请将其移除";
         foreign_address(node) = "tells clients the address of node {node}: set its own in `external`",
             "向客户端提供了节点 {node} 的地址：请在 `external` 中设置它自己的地址";
         duplicate_node(used, refused) =

@@ -160,6 +160,7 @@ cluster:
   addr: tcp://0.0.0.0:11110
   # serverAddr: 10.0.0.1:11110    # how other nodes reach this one
   # zone: rack-1                  # replicas and voters are spread over the zones
+  # replaceAfter: 10m             # with `wkctl nodes copies 3`: other nodes get the replicas of a node that is down this long; not set: never
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
   # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one; a list of two while it is changed

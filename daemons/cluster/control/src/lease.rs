@@ -43,8 +43,9 @@ pub enum ServingProof {
     Current,
 }
 
-/// Decides about the lease. `uptime`: that of the cluster daemon. [`Observation::groups`] is not used.
-pub fn renewal(seen: &Observation, proof: ServingProof, uptime: Duration) -> Renewal {
+/// Decides about the lease. `raft_voters`: those of the local replica of the node group. `uptime`: that of the cluster
+/// daemon. [`Observation::groups`] is not used.
+pub fn renewal(seen: &Observation, proof: ServingProof, raft_voters: &[NodeId], uptime: Duration) -> Renewal {
     let Observation { members, local_id, raft_lease, .. } = seen;
     let no_quorum_grace = *raft_lease * NO_QUORUM_GRACE_LEASES;
     let has_majority = reaches_majority(members, *local_id, |id| seen.peer(id).clone(), no_quorum_grace, uptime);
@@ -55,7 +56,7 @@ pub fn renewal(seen: &Observation, proof: ServingProof, uptime: Duration) -> Ren
         _ if members.is_down(*local_id) || members.is_removed(*local_id) => Renewal::Revoke(ExpiryCause::Down),
         None if proof == ServingProof::None => Renewal::Unconfirmed,
         None if members.voters().len() <= 1 => Renewal::Unlimited,
-        None if proof == ServingProof::Current || is_up_to_date(seen, applied_index) => {
+        None if proof == ServingProof::Current || is_up_to_date(seen, raft_voters, applied_index) => {
             Renewal::Extend(no_quorum_grace + cpu_allowance)
         }
         _ if !has_majority => Renewal::Revoke(ExpiryCause::NoMajority),
@@ -70,13 +71,17 @@ pub fn renewal(seen: &Observation, proof: ServingProof, uptime: Duration) -> Ren
 /// Whether a majority of the voters responds, and no node has applied more of the node group than this one. A
 /// successor would have applied the entry that names it, and these voters would relay its state. The states may be
 /// seconds old, so two serving nodes can overlap until the lease ends.
-fn is_up_to_date(seen: &Observation, applied_index: u64) -> bool {
+///
+/// False while votes move, because the old and the new voters can each have a majority.
+fn is_up_to_date(seen: &Observation, raft_voters: &[NodeId], applied_index: u64) -> bool {
     let timeout = silence_timeout(seen.raft_lease, Duration::ZERO);
     let responds = |id: &&NodeId| **id == seen.local_id || seen.peer(**id).silence.is_some_and(|time| time <= timeout);
     let voters = seen.members.voters();
     let direct_states = seen.members.list().iter().filter_map(|member| seen.peer(member.id).last_state.as_deref());
     let mut states = direct_states.flat_map(|state| state.relayed_states.values().chain([state]));
-    voters.iter().filter(responds).count() > voters.len() / 2 && !states.any(|state| is_ahead(state, applied_index))
+    voters == raft_voters
+        && voters.iter().filter(responds).count() > voters.len() / 2
+        && !states.any(|state| is_ahead(state, applied_index))
 }
 
 /// Whether a node has applied entries of the node group after `applied_index`.
@@ -130,12 +135,13 @@ mod tests {
     use super::*;
 
     const LOCAL_ID: NodeId = NodeId(1);
+    const VOTERS: [NodeId; 3] = [LOCAL_ID, NodeId(2), NodeId(3)];
     const SECOND: Duration = Duration::from_secs(1);
 
     fn renewal_without_leader_lease(change: impl FnOnce(&mut Observation)) -> Renewal {
         let mut seen = Observation::for_test();
         change(&mut seen);
-        renewal(&seen, ServingProof::Earlier, 60 * SECOND)
+        renewal(&seen, ServingProof::Earlier, &VOTERS, 60 * SECOND)
     }
 
     #[test]
@@ -149,7 +155,7 @@ mod tests {
         assert_eq!(with_silences(2, 60), Renewal::Extend(5 * SECOND));
         assert_eq!(with_silences(3, 60), Renewal::Unconfirmed);
         assert_eq!(with_silences(6, 60), Renewal::Revoke(ExpiryCause::NoMajority));
-        assert_eq!(renewal(&Observation::for_test(), ServingProof::None, SECOND), Renewal::Unconfirmed);
+        assert_eq!(renewal(&Observation::for_test(), ServingProof::None, &VOTERS, SECOND), Renewal::Unconfirmed);
     }
 
     #[test]
@@ -158,6 +164,12 @@ mod tests {
         let relayed = [(3, State { applied: vec![u64::MAX], ..State::default() })];
         let renewal = renewal_without_leader_lease(|seen| seen.state_mut(2).relayed_states = relayed.into());
         assert_eq!(renewal, Renewal::Unconfirmed);
+    }
+
+    #[test]
+    fn states_renew_no_lease_while_votes_move() {
+        let old_voters = [1, 2, 4].map(NodeId);
+        assert_eq!(renewal(&Observation::for_test(), ServingProof::Earlier, &old_voters, SECOND), Renewal::Unconfirmed);
     }
 
     #[test]

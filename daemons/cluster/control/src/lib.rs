@@ -4,7 +4,7 @@
 //! simulator both call them in rounds:
 //! - [`FailoverController`] keeps a serving node, and a leader in every raft group;
 //! - [`PlacementController`] runs the planner of the shard map, and lets a half-broken serving node step down;
-//! - [`MembershipController`] gives every raft group its voters and learners.
+//! - [`MembershipController`] gives every raft group its voters and learners, and replaces dead voters.
 //!
 //! The [`HealthMonitor`] adds the progress of the shards to each observation. [`lease`] decides whether the other
 //! daemons of a node may work, and [`remote_processes`] whom they talk to.

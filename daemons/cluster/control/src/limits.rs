@@ -64,6 +64,9 @@ pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
 /// new voter has died within this time.
 pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A voter is replaced when it has been down for this time, by a node that has been up for as long. A failover is
+/// complete by then, and a short restart changes nothing.
+pub const VOTER_REPLACEMENT_DELAY: Duration = Duration::from_secs(20);
 /// A node whose replica of any group lacks more entries than this forwards HTTP requests, and gets no first shard.
 pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
 /// A node loses its shards when one of its pools has had no ready worker for this time.

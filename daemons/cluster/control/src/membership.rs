@@ -1,5 +1,7 @@
 //! Changes the voters and learners of each raft group, step by step, until they match the members of the cluster.
 
+mod voters;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,16 +15,19 @@ use crate::action::{Action, MembershipStep};
 use crate::limits::{REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, VOTER_SILENCE_MAX};
 use crate::observation::{GroupState, Observation};
 
+use voters::VoterSelector;
+
 /// Compares the groups that this node leads with the members. No progress is stored, so no step can hang, and a new
 /// leader continues where the old one stopped.
 #[derive(Debug, Default)]
 pub struct MembershipController {
     /// Applied indexes of the local replicas in the previous round.
     earlier_applied: Vec<u64>,
+    voter_selector: VoterSelector,
 }
 
 impl MembershipController {
-    /// Returns the next step of each group, and marks new members as synced when they have all their replicas.
+    /// Returns the next step of each group, and the changes of the members: zones, complete replicas, and voters.
     pub fn step(&mut self, seen: &Observation) -> Vec<Action> {
         let step_of = |GroupState { status, .. }: &GroupState| {
             let step = next_step(status, &seen.members, seen.local_id)?;
@@ -34,7 +39,7 @@ impl MembershipController {
         let synced = joining.filter(|member| has_reached(seen, member.id, &reference));
         let steps = seen.groups.iter().filter(|group| group.is_leader()).filter_map(step_of);
         let changes = zone_changes(seen).chain(synced.map(|member| MemberChange::Synced(member.id)));
-        steps.chain(changes.map(Action::Propose)).collect()
+        steps.chain(changes.chain(self.voter_selector.next_change(seen)).map(Action::Propose)).collect()
     }
 }
 
@@ -84,13 +89,7 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Mem
         false if can_transfer || voters.is_empty() => status.voters.clone(),
         false => voters.into_iter().chain([local_id]).collect::<BTreeSet<_>>().into_iter().collect(),
     };
-    // A node that does not answer cannot become a voter. A current voter stays in its place, so that others can.
-    let mut substitutes = status.voters.iter().filter(|id| !voters.contains(id) && !members.is_removed(**id));
-    let mut available = |id: &NodeId| match status.voters.contains(id) || responds(&id) {
-        true => *id,
-        false => *substitutes.find(responds).unwrap_or(id),
-    };
-    let voters: Vec<NodeId> = voters.iter().map(&mut available).collect::<BTreeSet<_>>().into_iter().collect();
+    let voters = substitute_unresponsive(&voters, &status.voters, members, |id| responds(&&id));
     let is_safe = voters.iter().filter(responds).count() > voters.len() / 2
         && voters.iter().all(|id| status.voters.contains(id) || responds(&id));
     // A timeout or a change of the leader can leave a joint configuration, which openraft does not finish by itself.
@@ -99,6 +98,27 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Mem
     }
     let surplus = status.learners.iter().find(|id| members.is_removed(**id) || (is_complete && !keeps(**id)));
     surplus.map(|id| MembershipStep::RemoveLearner(*id))
+}
+
+/// A node that does not respond cannot become a voter. Returns the `wanted` voters with a current one in its place, so
+/// that the other changes can be made. If there is none, a group of three or more grows without a node that is down.
+fn substitute_unresponsive(
+    wanted: &[NodeId],
+    current: &[NodeId],
+    members: &Members,
+    responds: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
+    let is_available = |id: NodeId| current.contains(&id) || responds(id);
+    let mut substitutes = current.to_vec();
+    substitutes.retain(|id| !wanted.contains(id) && !members.is_removed(*id));
+    substitutes.sort_by_key(|id| !responds(*id));
+    let mut substitutes = substitutes.into_iter();
+    let mut voters: Vec<NodeId> =
+        wanted.iter().map(|id| if is_available(*id) { *id } else { substitutes.next().unwrap_or(*id) }).collect();
+    voters.sort_unstable();
+    let mut without_down = voters.clone();
+    without_down.retain(|id| is_available(*id) || !members.is_down(*id));
+    if current.len() >= 3 && without_down.len() >= current.len() { without_down } else { voters }
 }
 
 /// Whether a node has nearly all log entries of a group that `local_id` leads.
@@ -238,6 +258,18 @@ mod tests {
         assert_eq!(next(2, &[1, 2, 3], &[4], 1_000), Some(MembershipStep::SetVoters([1, 2, 4].map(NodeId).to_vec())));
         assert_eq!(next(2, &[1, 2, 4], &[3], 1_000), Some(MembershipStep::RemoveLearner(NodeId(3))));
         assert_eq!(next(1, &[1, 2, 4], &[3, 5], 1_000), None, "metadata stays on every node");
+    }
+
+    #[test]
+    fn dead_node_that_should_vote_blocks_no_other_change() {
+        let mut members = Members::distributed_for_test(7, &[1]);
+        let down = wk_node::shard_map::MapChange::Down { node: NodeId(5), successors: vec![NodeId(1)] };
+        assert!(members.change_map_for_test(down));
+        let followers = [2, 3, 4].map(|id| (id, 1_000));
+        let next = |voters, learners| next_step(&status(voters, learners, &followers), &members, NodeId(1));
+        let set_voters = |ids: &[u16]| Some(MembershipStep::SetVoters(ids.iter().copied().map(NodeId).collect()));
+        assert_eq!(next(&[1, 2, 3, 6, 7], &[4, 5]), set_voters(&[1, 2, 3, 4, 6]));
+        assert_eq!(next(&[1, 2, 3], &[4, 5, 6, 7]), set_voters(&[1, 2, 3, 4]));
     }
 
     #[test]

@@ -4,12 +4,12 @@
 
 mod step_down;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::cluster::members::{Member, MemberChange};
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
-use wk_node::planner::{ClusterView, NodeReport, Planner, best_mesh};
+use wk_node::planner::{ClusterView, Delays, NodeReport, Planner, best_mesh};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 
@@ -26,7 +26,7 @@ use step_down::StepDown;
 /// Keeps the shards on nodes that can work, in equal numbers.
 #[derive(Debug)]
 pub struct PlacementController {
-    stable_after: Duration,
+    delays: Delays,
     started: Instant,
     previous_round: Instant,
     paused_until: Instant,
@@ -36,14 +36,13 @@ pub struct PlacementController {
 }
 
 impl PlacementController {
-    /// `stable_after`: see [`wk_node::planner::STABLE_AFTER`].
-    pub fn new(now: Instant, stable_after: Duration) -> Self {
+    pub fn new(now: Instant, delays: Delays) -> Self {
         Self {
-            stable_after,
+            delays,
             started: now,
             previous_round: now,
             paused_until: now,
-            planner: Planner::new(stable_after),
+            planner: Planner::new(delays),
             reporter: NodeReporter::default(),
             step_down: StepDown::default(),
         }
@@ -56,7 +55,7 @@ impl PlacementController {
         }
         // That time counts against no node. Afterwards the nodes get time to answer, as after a stall.
         if is_node_group_unavailable(seen) {
-            *self = Self { paused_until: seen.now + PROCESS_STALL_THRESHOLD, ..Self::new(seen.now, self.stable_after) };
+            *self = Self { paused_until: seen.now + PROCESS_STALL_THRESHOLD, ..Self::new(seen.now, self.delays) };
         }
         let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
         let is_moving =

@@ -1,6 +1,7 @@
 //! Settings for the connections to other nodes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use wk_config::{ClusterTokens, Config as ConfigFile, HostPort, ListenAddr, PeerNode};
 use wk_proto::node::v1::Addresses;
@@ -17,6 +18,8 @@ pub struct PeerConfig {
     pub server_addr: Option<HostPort>,
     /// `cluster.zone`, in lower case.
     pub zone: String,
+    /// `cluster.replaceAfter`. `None`: never.
+    pub replace_after: Option<Duration>,
     /// `cluster.token`.
     pub token: ClusterTokens,
     /// `cluster.insecure`.
@@ -37,6 +40,7 @@ impl PeerConfig {
             auto_id: cluster.node_id.is_auto,
             server_addr: cluster.own_addr(),
             zone: cluster.zone.trim().to_lowercase().replace(char::is_control, " "),
+            replace_after: cluster.replace_after,
             token: cluster.token.clone(),
             insecure: cluster.insecure,
             init_nodes: cluster.init_nodes.clone(),

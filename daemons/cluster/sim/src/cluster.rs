@@ -99,7 +99,7 @@ impl Simulator {
             monitor: HealthMonitor::default(),
             health: Arc::default(),
             failover: FailoverController::default(),
-            placement: PlacementController::new(self.instant(), self.scenario.stable_after),
+            placement: PlacementController::new(self.instant(), self.scenario.planner_delays()),
             membership: MembershipController::default(),
             due: BTreeMap::new(),
             proposals: Vec::new(),
@@ -266,7 +266,8 @@ impl Simulator {
             ServingProof::None
         };
         let uptime = Duration::from_micros(self.now - self.daemon(id).started_at);
-        let expires_at_ms = match renewal(&seen, proof, uptime) {
+        let raft_voters = node_group.observe(self.now).status.voters;
+        let expires_at_ms = match renewal(&seen, proof, &raft_voters, uptime) {
             Renewal::Extend(duration) => (self.now + micros(duration)) / MS,
             Renewal::Unlimited => u64::MAX,
             Renewal::Keep => node.lease.expires_at_ms,

@@ -21,11 +21,20 @@ struct Args {
     /// Add an incident to each run in which tunnels fail while raft works
     #[arg(long)]
     tunnels: bool,
+    /// Begin each run with the crash of a node, which is replaced during the other incidents
+    #[arg(long, conflicts_with = "tunnels")]
+    replacement: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seed, runs, tunnels } = Args::parse();
-    let scenario = if tunnels { Scenario::random_with_tunnel_faults } else { Scenario::random };
+    let Args { seed, runs, tunnels, replacement } = Args::parse();
+    let scenario = if tunnels {
+        Scenario::random_with_tunnel_faults
+    } else if replacement {
+        Scenario::random_with_replacement
+    } else {
+        Scenario::random
+    };
     let mut summary = Summary::default();
     if runs == 1 {
         let outcome = run(&scenario(seed));

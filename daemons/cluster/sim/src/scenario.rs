@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use wk_node::planner::STABLE_AFTER;
+use wk_cluster_control::limits::VOTER_REPLACEMENT_DELAY;
+use wk_node::planner::{Delays, STABLE_AFTER};
 use wk_types::{Daemon, NodeId};
 
 use crate::node::DAEMONS;
 use crate::rng::Rng;
-use crate::simulator::{MS, SECOND, Time};
+use crate::simulator::{MS, SECOND, Time, micros};
 
 /// Time at which a healthy cluster has started, and has clients.
 pub(crate) const WARM_UP: Time = 2 * SECOND;
@@ -24,6 +25,8 @@ pub struct Scenario {
     pub copies: u8,
     /// See [`STABLE_AFTER`].
     pub stable_after: Duration,
+    /// See [`Delays::replace_after`].
+    pub replace_after: Option<Duration>,
     pub faults: Vec<TimedFault>,
     pub disabled: Option<Protection>,
     /// False: a node learns only from its log that it is marked as down, like one of release 0.4.
@@ -93,6 +96,7 @@ impl Scenario {
             nodes,
             copies: 3,
             stable_after: STABLE_AFTER,
+            replace_after: None,
             faults: Vec::new(),
             disabled: None,
             relays_members: true,
@@ -140,6 +144,25 @@ impl Scenario {
         let faults = random_links(&mut rng, &ids, node).into_iter().map(|(from, to)| Fault::BrokenTunnels(from, to));
         let duration = rng.chance(30).then(|| rng.in_range(SECOND..20 * SECOND));
         scenario.with(faults, rng.in_range(0..10 * SECOND), duration)
+    }
+
+    /// [`Self::random`] after the crash of a node, whose vote and replicas move during the other incidents. The node may
+    /// return meanwhile.
+    pub fn random_with_replacement(seed: u64) -> Self {
+        let mut scenario = Self::random(seed);
+        let mut rng = Rng(seed.reverse_bits());
+        let lead_time = micros(VOTER_REPLACEMENT_DELAY) + rng.in_range(0..3 * SECOND);
+        scenario.faults.iter_mut().for_each(|fault| fault.start += lead_time);
+        // With three or five nodes, all of them vote.
+        scenario.nodes += u16::from([3, 5].contains(&scenario.nodes));
+        scenario.replace_after = Some(Duration::from_micros(lead_time - rng.in_range(0..3 * SECOND)));
+        let node = rng.choose(&scenario.node_ids()).unwrap_or(NodeId(1));
+        let duration = rng.chance(50).then(|| lead_time + rng.in_range(0..8 * SECOND));
+        scenario.with([Fault::Crash(node)], 0, duration)
+    }
+
+    pub(crate) fn planner_delays(&self) -> Delays {
+        Delays { stable_after: self.stable_after, replace_after: self.replace_after }
     }
 
     pub(crate) fn node_ids(&self) -> Vec<NodeId> {

@@ -68,6 +68,10 @@ fn log_applied(change: &MemberChange) {
         }
         MemberChange::Distribute { .. } => tracing::info!("from now on the shards are distributed over the nodes"),
         MemberChange::Synced(node) => tracing::info!(%node, "the replicas of a node are in sync"),
+        MemberChange::SetVoters(voters) => {
+            let voters: Vec<u16> = voters.iter().map(|id| id.0).collect();
+            tracing::info!(?voters, "votes move to other nodes");
+        }
         // No controller proposes the others.
         _ => {}
     }

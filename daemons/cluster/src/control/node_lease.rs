@@ -155,7 +155,8 @@ impl LeaseWriter {
             is_catching_up: !self.catch_up.poll(&reconciler),
             ..reconciler.node_lease_for(&seen.members)
         };
-        let renewal = renewal(&seen, proof, self.started.elapsed());
+        let raft_voters = self.failover.reconciler().local().node_group.voters();
+        let renewal = renewal(&seen, proof, &raft_voters, self.started.elapsed());
         if let Some(cause) = self.expiry_detector.check(self.last_written.is_valid(), renewal) {
             self.report_expiry(cause);
         }

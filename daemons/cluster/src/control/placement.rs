@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use wk_cluster_control::PlacementController;
+use wk_node::planner::Delays;
 
 use super::actions::{execute, next_round_delay};
 use super::reconciler::Reconciler;
@@ -13,7 +14,8 @@ pub async fn run(reconciler: Reconciler, stable_after: Duration) {
     let (groups, processes) = (reconciler.local().shards.groups(), reconciler.links().processes());
     let (mut local_rx, mut remote_rx) = (processes.subscribe_local(), processes.subscribe_remote());
     let mut members_rx = reconciler.subscribe_members();
-    let mut controller = PlacementController::new(Instant::now(), stable_after);
+    let delays = Delays { stable_after, replace_after: reconciler.replace_after() };
+    let mut controller = PlacementController::new(Instant::now(), delays);
     loop {
         members_rx.mark_unchanged();
         let decision = controller.step(&reconciler.observe());

@@ -116,6 +116,11 @@ impl Reconciler {
         &self.inner.local
     }
 
+    /// See [`PeerConfig::replace_after`].
+    pub(crate) fn replace_after(&self) -> Option<Duration> {
+        self.inner.peer_config.replace_after
+    }
+
     /// Time at which this node began to stop.
     pub(super) fn leaving_since(&self) -> &OnceLock<Instant> {
         &self.inner.leaving_since

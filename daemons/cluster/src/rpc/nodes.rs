@@ -6,6 +6,7 @@ mod describe;
 mod forced_removal;
 mod preconditions;
 mod removal;
+mod replacement;
 mod status;
 
 use std::collections::HashMap;

@@ -13,7 +13,7 @@ use crate::value::ITEM_TERMINATOR;
 /// Keys and whole sections that affect clients and backends.
 /// Nodes of different releases compare them by index, so add new entries at the end and never remove one. A new
 /// key inside one of these sections would change its fingerprint, and must be left out.
-const SHARED_KEYS: [&str; 57] = [
+const SHARED_KEYS: [&str; 58] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -71,6 +71,7 @@ const SHARED_KEYS: [&str; 57] = [
     "conversation.exact",
     "webhook.batch",
     "limits.connectionsPerUser",
+    "cluster.replaceAfter",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.

@@ -130,10 +130,19 @@ pub struct ClusterView<'a> {
     pub voters: &'a [Vec<NodeId>],
 }
 
+/// Delays of the planner that can be configured.
+#[derive(Debug, Clone, Copy)]
+pub struct Delays {
+    /// See [`STABLE_AFTER`].
+    pub stable_after: Duration,
+    /// Time for which a node must be down before other nodes get its replicas. `None`: it keeps them.
+    pub replace_after: Option<Duration>,
+}
+
 /// State of the planner. A new leader cancels a planned move that it finds.
 #[derive(Debug)]
 pub struct Planner {
-    stable_after: Duration,
+    delays: Delays,
     /// Epoch of the map before the last planned move, and the time at which that move is cancelled.
     last_move: Option<(u64, Duration)>,
     /// No move begins before this time.
@@ -150,13 +159,15 @@ pub struct Planner {
     link_fault_since: Option<Duration>,
     /// Nodes that are up and have not applied the map, and the time since which that has been so.
     unapplied_since: BTreeMap<NodeId, Duration>,
+    /// Time at which each node that is down was first seen so.
+    down_since: BTreeMap<NodeId, Duration>,
 }
 
 impl Planner {
-    /// Creates a planner. `stable_after`: see [`STABLE_AFTER`].
-    pub fn new(stable_after: Duration) -> Self {
+    /// Creates a planner.
+    pub fn new(delays: Delays) -> Self {
         Self {
-            stable_after,
+            delays,
             last_move: None,
             paused_until: Duration::ZERO,
             cancelled_moves: 0,
@@ -165,6 +176,7 @@ impl Planner {
             usable_since: None,
             link_fault_since: None,
             unapplied_since: BTreeMap::new(),
+            down_since: BTreeMap::new(),
         }
     }
 
@@ -250,6 +262,7 @@ impl Planner {
         }
         let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
         self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
+        self.down_since = map.down.iter().map(|id| (*id, *self.down_since.get(id).unwrap_or(&view.now))).collect();
         self.usable_since = up.iter().any(|node| is_usable(map, node)).then(|| self.usable_since.unwrap_or(view.now));
         up
     }
@@ -270,7 +283,7 @@ impl Planner {
             && moves.any(|(home, next)| map.is_down(*home) && is_broken(*next))
     }
 
-    /// Returns new nodes for the replicas, if their number is limited. A node that is only down keeps its replicas.
+    /// Returns new nodes for the replicas, if their number is limited.
     fn place_replicas(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let replication = map.replication.as_ref()?;
         // The first plan copies nothing, because every node has all data.
@@ -279,8 +292,8 @@ impl Planner {
             node.fitness <= Fitness::Drained && !is_full(node) && !replication.retiring.contains(&node.id)
         };
         let receivers: Vec<NodeId> = up.iter().filter(can_store).map(|node| node.id).collect();
-        let is_settled = map.down.is_empty() && replication.nodes == view.voters;
-        let is_stable = |id: &NodeId| is_settled && self.fitness_age(*id, view.now) >= self.stable_after;
+        let is_settled = replication.nodes == view.voters && !view.voters.iter().flatten().any(|id| map.is_down(*id));
+        let is_stable = |id: &NodeId| is_settled && self.fitness_age(*id, view.now) >= self.delays.stable_after;
         let planner = ReplicaPlanner {
             replication,
             homes: &map.targets,
@@ -288,10 +301,18 @@ impl Planner {
             zones: &view.nodes.iter().map(|node| (node.id, &*node.zone)).collect(),
             voters: view.voters,
             full: &up.iter().filter(is_full).map(|node| node.id).collect::<Vec<_>>(),
+            dead: &self.dead_nodes(view.now),
+            has_quorum: &|shard| view.voters.get(shard).is_some_and(|ids| !ids.is_empty() && !lacks_quorum(view, ids)),
             receivers: &receivers,
             balanced: &receivers.iter().copied().filter(is_stable).collect::<Vec<_>>(),
         };
         Some(planner.plan()).filter(|nodes| *nodes != replication.nodes).map(MapChange::Replicas)
+    }
+
+    /// Nodes that have been down for [`Delays::replace_after`].
+    fn dead_nodes(&self, now: Duration) -> Vec<NodeId> {
+        let Some(delay) = self.delays.replace_after else { return Vec::new() };
+        self.down_since.iter().filter(|(_, since)| **since + delay <= now).map(|(id, _)| *id).collect()
     }
 
     /// Time for which a node has had its current fitness.
@@ -352,7 +373,7 @@ impl Planner {
         let drawbacks = |node: &NodeReport| {
             let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
             let is_new = map.home_count(node.id) == 0
-                && (has_stalled || self.fitness_age(node.id, view.now) < self.stable_after);
+                && (has_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
             (node.has_other_settings, node.lacks_cpu, is_new)
         };
         let least = fittest.iter().map(|node| drawbacks(node)).min()?;

@@ -1,5 +1,6 @@
 //! Failure domains of the nodes (`cluster.zone`).
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use wk_types::NodeId;
@@ -29,6 +30,13 @@ impl Zones {
     pub fn neighbours<'a>(&self, node: NodeId, nodes: impl IntoIterator<Item = &'a NodeId>) -> usize {
         let Some(zone) = self.0.get(&node) else { return 0 };
         nodes.into_iter().filter(|other| **other != node && self.0.get(other) == Some(zone)).count()
+    }
+
+    /// Compares the zones of a move of one of these replicas. Greater: it leaves a zone with more replicas than it
+    /// finds.
+    pub fn spread_gain(&self, replicas: &[NodeId], from: NodeId, to: NodeId) -> Ordering {
+        let others = || replicas.iter().filter(|id| **id != from);
+        self.neighbours(from, others()).cmp(&self.neighbours(to, others()))
     }
 
     /// Reorders nodes so that each zone has its first node before any has its second, and so on. Otherwise the order

@@ -157,6 +157,14 @@ mod tests {
     }
 
     #[test]
+    fn replicas_are_in_place_when_a_dead_node_is_replaced() {
+        let mut reply = five_nodes(3, 0);
+        reply.nodes[3].down = true;
+        reply.nodes[3].replacement = Some(wk_proto::reasons::replacement_done().into());
+        assert!(describe(&reply).ends_with("All replicas are in place."));
+    }
+
+    #[test]
     fn change_says_what_moves_and_how_many_nodes_may_fail() {
         assert!(changed_message(3, 1, Some(&five_nodes(3, 16))).ends_with("progress. Afterwards 1 node may fail."));
         assert!(changed_message(5, 2, Some(&five_nodes(5, 0))).ends_with("has to move, and 2 nodes may fail."));

@@ -26,6 +26,7 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
             "homes": node.home_shards,
             "copies": node.replica_shards,
             "down": node.down,
+            "replacement": node.replacement.as_ref().map(|note| note.code.trim_start_matches("replacement_")),
             "silent_ms": node.silent_ms,
             "clock_ms": node.clock_ms,
             "version": node.version,
@@ -164,7 +165,7 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
             text.push_str(&format!("\nnode {}: {reason}", node.id));
         }
-        if let Some(note) = node.lease_note(unix_ms(), format_duration) {
+        for note in node.notes(unix_ms(), format_duration) {
             text.push_str(&format!("\nnode {}: {}", node.id, note.text));
         }
     }

@@ -53,6 +53,19 @@ fn crashed_node_is_replaced_within_three_seconds() {
 }
 
 #[test]
+fn nine_nodes_survive_the_loss_of_three_voters_in_turn() {
+    let scenario = Scenario { copies: 0, ..lasting(9, [Fault::Crash(NodeId(2)), Fault::Crash(FOLLOWER)]) };
+    assert_recovers(&scenario.with([Fault::Crash(SERVING)], 30 * SECOND, None), 5, 4);
+}
+
+#[test]
+fn three_copies_survive_a_second_loss_only_if_the_first_node_is_replaced() {
+    let scenario = lasting(4, [Fault::Crash(FOLLOWER)]).with([Fault::Crash(SERVING)], 30 * SECOND, None);
+    assert!(run(&scenario).longest_pause > 15 * SECOND);
+    assert_recovers(&Scenario { replace_after: Some(Duration::from_secs(10)), ..scenario }, 5, 3);
+}
+
+#[test]
 fn drain_evicts_nobody() {
     assert_recovers(&lasting(5, [Fault::Drain(SERVING)]), 1, 1);
 }

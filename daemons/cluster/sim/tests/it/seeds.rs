@@ -6,6 +6,7 @@ use wk_types::{Daemon, NodeId};
 /// These runs take about a minute on two cores.
 const SEEDS: u64 = 300;
 const TUNNEL_SEEDS: u64 = 40;
+const REPLACEMENT_SEEDS: u64 = 30;
 /// Maximum number of runs until a missing protection must be detected.
 const DETECTION_RUNS_MAX: u64 = 30;
 
@@ -23,6 +24,14 @@ fn fixed_seeds_with_tunnel_faults_are_safe_and_available() {
     run_seeds(0..TUNNEL_SEEDS, Scenario::random_with_tunnel_faults, |seed, outcome| summary.add(seed, &outcome));
     assert!(summary.failures.is_empty(), "with --tunnels:\n{summary}");
     assert!(summary.checked_runs > TUNNEL_SEEDS / 2, "the rule hardly ever applied\n{summary}");
+}
+
+#[test]
+fn fixed_seeds_with_a_replacement_are_safe_and_available() {
+    let mut summary = Summary::default();
+    run_seeds(0..REPLACEMENT_SEEDS, Scenario::random_with_replacement, |seed, outcome| summary.add(seed, &outcome));
+    assert!(summary.failures.is_empty(), "with --replacement:\n{summary}");
+    assert!(summary.checked_runs > REPLACEMENT_SEEDS / 2, "the rule hardly ever applied\n{summary}");
 }
 
 /// Rare cases beyond [`SEEDS`]. A change of the random scenarios or of the model may make them ordinary ones.

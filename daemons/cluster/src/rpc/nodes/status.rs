@@ -16,6 +16,7 @@ use super::describe::{
     connection_problems, delay_problems, duplicate_node_problem, emptied_problem, expected_state,
     foreign_address_problem, is_gateway_unserved, node_state, persistent_problems, tunnel_problems, wanted_voters,
 };
+use super::replacement::ReplicaStatus;
 use crate::control::Reconciler;
 use crate::rpc::health;
 
@@ -111,7 +112,7 @@ impl NodesService {
         let link_problems = emptied_problem(member, peers.values())
             .map_or_else(|| connection_problems(member, &peer, local_id), |problem| vec![problem]);
         let mut blockers = persistent_problems(&peer);
-        let state = pb::NodeState {
+        let mut state = pb::NodeState {
             differing_keys: self.differing_settings(member.id, serving_node),
             no_clients: unserved_by.is_some() || members.is_down(member.id),
             down: members.is_down(member.id),
@@ -132,6 +133,13 @@ impl NodesService {
                 &expected_state(&input.local_state, members, member.id),
             )
         };
+        let states = current_states(peers);
+        let replace_after = self.reconciler.as_ref().and_then(Reconciler::replace_after);
+        let replicas = ReplicaStatus { members, voter_sets: &input.voter_sets, states: &states, replace_after };
+        if let Some(replacement) = replicas.replacement(member.id) {
+            state.replica_shards = replacement.remaining_shards;
+            state.replacement = Some(replacement.note.into());
+        }
         // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
         let last_state_of = |id| peers.get(&id)?.last_state.as_deref().cloned();
         blockers.extend(foreign_address_problem(member, last_state_of, members.list()));
@@ -139,7 +147,7 @@ impl NodesService {
         blockers.extend(duplicate_ip.map(|ip| duplicate_node_problem(&state, ip)));
         let findings = health::Findings {
             sender: unserved_by.unwrap_or(serving_node).0.into(),
-            links: [link_problems, tunnel_problems(member.id, members, &current_states(peers))].concat(),
+            links: [link_problems, tunnel_problems(member.id, members, &states)].concat(),
             delays: links.map(|links| delay_problems(&peer, members, links.raft_lease())).unwrap_or_default(),
             others: blockers,
         };

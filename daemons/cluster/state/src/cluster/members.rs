@@ -54,6 +54,8 @@ pub struct Members {
     /// COMPAT: a cluster that never ran `wkctl nodes upgrade` stays so. A new cluster also begins without a map.
     shard_map: Option<ShardMap>,
     zones: Zones,
+    /// Members that come first in [`Members::voters`]. Empty: no voter has ever been replaced.
+    preferred_voters: Vec<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,6 +109,8 @@ pub enum MemberChange {
     Retire(NodeId),
     /// A node has reported another zone; empty: none. Needs feature level 9.
     SetZone(NodeId, Box<str>),
+    /// These members vote in the node group from now on. Needs feature level 10.
+    SetVoters(Vec<NodeId>),
 }
 
 /// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the
@@ -156,12 +160,14 @@ impl Members {
     }
 
     /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node
-    /// always does. They are spread over the zones.
+    /// always does. The stored voters come next, and any others are spread over the zones.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters: Vec<NodeId> =
             self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
-        voters.sort_by_key(|id| Some(*id) != self.serving_node);
+        let priority = |id: &NodeId| (Some(*id) != self.serving_node, !self.preferred_voters.contains(id));
+        voters.sort_by_key(priority);
         voters = self.zones.interleave(&voters);
+        voters.sort_by_key(priority);
         voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
         voters
@@ -332,6 +338,15 @@ impl Members {
                 self.shard_map.as_mut().map(|map| map.replication.get_or_insert_default().copies = copies).is_some()
             }
             MemberChange::SetZone(id, zone) => self.get(id).is_some() && self.zones.set(id, &zone),
+            MemberChange::SetVoters(voters) => {
+                // A failover or a removal may have overtaken the proposal.
+                let changed = Self { preferred_voters: voters, ..self.clone() };
+                let is_valid = changed.voters() == changed.preferred_voters && changed.voters() != self.voters();
+                if is_valid {
+                    *self = changed;
+                }
+                is_valid
+            }
             MemberChange::Retire(id) => {
                 let is_applied =
                     self.get(id).is_some() && self.replication_mut().is_some_and(|current| current.retiring.insert(id));
@@ -480,7 +495,16 @@ mod tests {
         assert!(members.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 1, graceful: false }));
         assert!(members.apply(MemberChange::Drain { node: NodeId(1), drained: true }));
         let v2_row = unhex(include_str!("../../testdata/rows/v2/members.hex"));
-        assert_eq!((&members.encode_row()[..], Members::decode(&v2_row).unwrap()), (&v2_row[..], members));
+        assert_eq!((&members.encode_row()[..], Members::decode(&v2_row).unwrap()), (&v2_row[..], members.clone()));
+        assert!(members.apply(MemberChange::SetZone(NodeId(2), "a".into())));
+        let with_voters = Members { preferred_voters: vec![NodeId(2)], ..members.clone() };
+        for (members, row) in [
+            (members, unhex(include_str!("../../testdata/rows/v5/members.hex"))),
+            (with_voters, unhex(include_str!("../../testdata/rows/v6/members.hex"))),
+        ] {
+            assert_eq!(members.encode_row(), row);
+            assert_eq!(Members::decode(&row).unwrap(), members);
+        }
         for row in [v1_row, v2_row] {
             assert!((0..15).all(|len| Members::decode(&row[..len]).is_err()));
         }
@@ -499,6 +523,7 @@ mod tests {
             (MemberChange::Drain { node: NodeId(2), drained: true }, "node 2 is drained"),
             (MemberChange::Drain { node: NodeId(2), drained: false }, "node 2 may serve again"),
             (MemberChange::Leave(NodeId(2)), "node 2 leaves"),
+            (MemberChange::SetVoters([1, 2, 4].map(NodeId).into()), "the nodes 1 2 4 vote"),
         ] {
             let bytes = change.encode();
             let mut r = Reader::new(&bytes);
@@ -506,6 +531,23 @@ mod tests {
             assert_eq!(change.describe(), description);
         }
         assert_eq!(MemberChange::decode(&mut Reader::new(&[99])), None);
+    }
+
+    #[test]
+    fn stored_voters_override_the_zones_and_are_completed_after_a_removal() {
+        let mut members = Members::distributed_for_test(7, &[1]);
+        for (id, zone) in (1..).zip(["a", "b", "c", "a", "b", "a", "b"]) {
+            assert!(members.apply(MemberChange::SetZone(NodeId(id), zone.into())));
+        }
+        let set_voters = |ids: &[u16]| MemberChange::SetVoters(ids.iter().copied().map(NodeId).collect());
+        assert!(!members.apply(set_voters(&[2, 4, 5, 6, 7])), "the serving node is missing");
+        assert!(!members.apply(set_voters(&[1, 2, 4, 5, 8])), "node 8 is no member");
+        assert!(!members.apply(set_voters(&[1, 2, 4])), "too few");
+        assert!(members.apply(set_voters(&[1, 2, 4, 5, 7])));
+        assert_eq!(members.group_voters(channel_group_id(0)), [1, 2, 4, 5, 7].map(NodeId));
+        assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
+        assert!(members.apply(MemberChange::Leave(NodeId(4))));
+        assert_eq!(members.voters(), [1, 2, 3, 5, 7].map(NodeId));
     }
 
     #[test]

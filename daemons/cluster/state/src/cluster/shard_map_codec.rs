@@ -14,13 +14,13 @@ const KIND_DOWN: u8 = 6;
 const KIND_UP: u8 = 7;
 const KIND_REPLICAS: u8 = 8;
 
-fn put_nodes<'a>(out: &mut BytesMut, nodes: impl ExactSizeIterator<Item = &'a NodeId>) {
+pub(super) fn put_nodes<'a>(out: &mut BytesMut, nodes: impl ExactSizeIterator<Item = &'a NodeId>) {
     // The length fits: there are at most 1,024 shards.
     out.put_u16_le(u16::try_from(nodes.len()).unwrap_or(u16::MAX));
     nodes.for_each(|node| out.put_u16_le(node.0));
 }
 
-fn read_nodes<C: FromIterator<NodeId>>(r: &mut Reader<'_>) -> Result<C, DecodeError> {
+pub(super) fn read_nodes<C: FromIterator<NodeId>>(r: &mut Reader<'_>) -> Result<C, DecodeError> {
     (0..r.u16("number of nodes")?).map(|_| r.u16("node").map(NodeId)).collect()
 }
 

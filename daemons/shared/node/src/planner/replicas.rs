@@ -1,10 +1,13 @@
 //! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
 //!
 //! To even out the numbers, one replica of a shard moves at a time, never that of the home, and only while all nodes
-//! are up. If a node has no space for a new replica, another one keeps or gets it, and the full node is tried again
-//! after five minutes.
+//! with replicas are up. If a node has no space for a new replica, another one keeps or gets it, and the full node is
+//! tried again after five minutes.
+//!
+//! The replicas of a dead node move only where they keep the spread over the zones. So the loss of a whole zone does
+//! not fill the disks of the others.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 
 use wk_types::NodeId;
 
@@ -22,6 +25,10 @@ pub(super) struct ReplicaPlanner<'a> {
     pub(super) voters: &'a [Vec<NodeId>],
     /// Nodes that have no space for further replicas.
     pub(super) full: &'a [NodeId],
+    /// Nodes that have been down for too long.
+    pub(super) dead: &'a [NodeId],
+    /// Whether a shard could change its voters now.
+    pub(super) has_quorum: &'a dyn Fn(usize) -> bool,
     /// Nodes that can get further replicas now.
     pub(super) receivers: &'a [NodeId],
     /// Nodes among which replicas move only to even out their numbers.
@@ -51,7 +58,10 @@ impl ReplicaPlanner<'_> {
         }
         let mut table = if is_first { self.homes.iter().map(|home| vec![*home]).collect() } else { old_table.clone() };
         for (shard, home) in self.homes.iter().enumerate() {
-            let row = self.resized_row(&table, shard, *home);
+            let mut row = self.resized_row(&table, shard, *home);
+            if !self.dead.is_empty() && (self.has_quorum)(shard) {
+                self.replace_unusable(&table, shard, *home, &mut row);
+            }
             table.get_mut(shard).into_iter().for_each(|old_row| old_row.clone_from(&row));
         }
         if is_first {
@@ -75,21 +85,12 @@ impl ReplicaPlanner<'_> {
         let copies = usize::from(self.replication.copies);
         let mut row = table.get(shard).cloned().unwrap_or_default();
         row.retain(|id| self.members.contains(id));
-        let voters = self.voters.get(shard).filter(|voters| !voters.is_empty() && !self.replication.nodes.is_empty());
-        let lacks_data = |id: &NodeId| voters.is_some_and(|voters| !voters.contains(id));
-        let stays = |id: &NodeId| self.stays(*id) && !(self.full.contains(id) && lacks_data(id) && *id != home);
+        // The replica may be meant to replace a dead one, so the stricter rule for zones applies then.
+        let is_refused = |id: NodeId| self.dead.is_empty() && self.has_refused(shard, id) && id != home;
+        let stays = |id: &NodeId| self.stays(*id) && !is_refused(*id);
         while row.iter().copied().filter(stays).count() < copies {
-            // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
-            let shared = |id: &NodeId| {
-                let own_rows = table.iter().filter(|other| other.contains(id));
-                own_rows.flatten().filter(|partner| row.contains(partner)).count()
-            };
-            let candidates = self.receivers.iter().filter(|id| !row.contains(id));
-            let neighbours = |id: &NodeId| self.zones.neighbours(*id, row.iter().filter(|other| stays(other)));
-            let best =
-                candidates.min_by_key(|id| (neighbours(id), lacks_data(id), replica_count(table, **id), shared(id)));
-            let Some(best) = best else { break };
-            row.push(*best);
+            let Some(best) = self.best_receiver(table, shard, &row, stays) else { break };
+            row.push(best);
         }
         row.sort_by_key(|id| (!stays(id), *id != home, replica_count(table, *id)));
         row = self.zones.interleave(&row);
@@ -99,11 +100,43 @@ impl ReplicaPlanner<'_> {
         row
     }
 
-    /// Compares the zones of a move within a shard. Greater: the replica leaves a zone with more replicas than it
-    /// finds.
-    fn spread_gain(&self, row: &[NodeId], from: NodeId, to: NodeId) -> Ordering {
-        let others = || row.iter().filter(|id| **id != from);
-        self.zones.neighbours(from, others()).cmp(&self.zones.neighbours(to, others()))
+    /// Replaces the dead nodes of a shard, and those without space for it, where the zones allow that.
+    fn replace_unusable(&self, table: &Table, shard: usize, home: NodeId, row: &mut Vec<NodeId>) {
+        let is_unusable = |id: &NodeId| *id != home && (self.dead.contains(id) || self.has_refused(shard, *id));
+        for from in row.clone().into_iter().filter(is_unusable) {
+            let best = self.best_receiver(table, shard, row, |id| *id != from);
+            if let Some(to) = best.filter(|to| self.zones.spread_gain(row, from, *to).is_ge()) {
+                replace(row, from, to);
+            }
+        }
+    }
+
+    /// The best node for a further replica of a shard. `stays`: whether a node of its `row` keeps its replica.
+    fn best_receiver(
+        &self,
+        table: &Table,
+        shard: usize,
+        row: &[NodeId],
+        stays: impl Fn(&NodeId) -> bool,
+    ) -> Option<NodeId> {
+        // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
+        let shared = |id: NodeId| {
+            let own_rows = table.iter().filter(|other| other.contains(&id));
+            own_rows.flatten().filter(|partner| row.contains(partner)).count()
+        };
+        let neighbours = |id: NodeId| self.zones.neighbours(id, row.iter().filter(|other| stays(other)));
+        let candidates = self.receivers.iter().copied().filter(|id| !row.contains(id));
+        candidates.min_by_key(|&id| (neighbours(id), self.lacks_data(shard, id), replica_count(table, id), shared(id)))
+    }
+
+    fn lacks_data(&self, shard: usize, node: NodeId) -> bool {
+        let voters = self.voters.get(shard).filter(|voters| !voters.is_empty() && !self.replication.nodes.is_empty());
+        voters.is_some_and(|voters| !voters.contains(&node))
+    }
+
+    /// Whether a node has no space for a replica that it should get.
+    fn has_refused(&self, shard: usize, node: NodeId) -> bool {
+        self.full.contains(&node) && self.lacks_data(shard, node)
     }
 
     /// In each shard, moves one replica to a zone that has fewer of them, if there is one.
@@ -113,7 +146,7 @@ impl ReplicaPlanner<'_> {
             let targets = || self.balanced.iter().filter(|to| !row.contains(to));
             let moves = row.iter().filter(|from| *from != home).flat_map(|from| targets().map(|to| (*from, *to)));
             let best = moves
-                .filter(|(from, to)| self.spread_gain(&row, *from, *to).is_gt())
+                .filter(|(from, to)| self.zones.spread_gain(&row, *from, *to).is_gt())
                 .min_by_key(|(from, to)| (replica_count(table, *to), Reverse(replica_count(table, *from))));
             if let (Some((from, to)), Some(row)) = (best, table.get_mut(shard)) {
                 replace(row, from, to);
@@ -133,7 +166,7 @@ impl ReplicaPlanner<'_> {
                         && row.contains(from)
                         && !row.contains(to)
                         && may_change(*shard, row)
-                        && self.spread_gain(row, *from, *to).is_ge()
+                        && self.zones.spread_gain(row, *from, *to).is_ge()
                 });
                 if let Some((_, (row, _))) = found {
                     replace(row, *from, *to);

@@ -4,9 +4,11 @@ use wk_types::Pool;
 use super::*;
 
 mod copies;
+mod replacement;
 
 const SHARDS: usize = 16;
 const MS: Duration = Duration::from_millis(1);
+const DELAYS: Delays = Delays { stable_after: STABLE_AFTER, replace_after: None };
 
 /// A planner on node 1 with its map. At first node 1 serves and has all shards, and all nodes vote in all shards.
 struct Cluster {
@@ -24,7 +26,7 @@ impl Cluster {
         let ids: Vec<NodeId> = (1..=node_count).map(NodeId).collect();
         Self {
             map: ShardMap::new(NodeId(1), SHARDS),
-            planner: Planner::new(STABLE_AFTER),
+            planner: Planner::new(DELAYS),
             now: Duration::ZERO,
             serving_node: NodeId(1),
             nodes: ids.iter().copied().map(healthy).collect(),
@@ -203,7 +205,7 @@ fn scaling_and_a_new_planner_cancel_a_planned_move() {
     assert_eq!(cluster.all_apply().wait(MOVE_RETRY_DELAY).step(), None);
     cluster.node(3).is_scaling = false;
     assert_eq!(cluster.step(), Some(MapChange::Hold(Pool::User)));
-    cluster.planner = Planner::new(STABLE_AFTER);
+    cluster.planner = Planner::new(DELAYS);
     assert_eq!(cluster.all_apply().step(), Some(MapChange::Cancel));
 }
 
@@ -225,7 +227,7 @@ fn failover_replaces_a_planned_move_and_is_never_cancelled() {
     let expected: Vec<NodeId> = homes.iter().map(|home| if home.0 == 3 { NodeId(1) } else { *home }).collect();
     assert!(cluster.map.pools.iter().all(|pool| !pool.draining && pool.nodes == homes && pool.next_nodes == expected));
     assert_eq!(cluster.map.preferred_leaders(), expected, "the leaders do not wait for the move");
-    cluster.planner = Planner::new(STABLE_AFTER);
+    cluster.planner = Planner::new(DELAYS);
     cluster.node(2).is_scaling = true;
     for change in [MapChange::Drain, MapChange::Switch] {
         assert_eq!(cluster.wait(MOVE_TIMEOUT * 9).step(), None);
@@ -468,7 +470,7 @@ proptest! {
                     let choices = [Fit, WrongClock, Drained, SlowDisk, CannotStore, Unavailable, NoWorkers];
                     cluster.node(id).fitness = choices[time as usize % choices.len()];
                 }
-                7 => cluster.planner = Planner::new(STABLE_AFTER),
+                7 => cluster.planner = Planner::new(DELAYS),
                 8 => cluster.serving_node = NodeId(id),
                 9 => cluster.now += STABLE_AFTER,
                 10..13 => *cluster.node(id) = healthy(NodeId(id)),

@@ -63,7 +63,7 @@ pub(super) struct NodeRow<'a> {
     pub(super) disk_free: String,
     pub(super) data_size: String,
     pub(super) problems: Vec<&'a NodeProblem>,
-    pub(super) lease_note: Option<String>,
+    pub(super) notes: Vec<String>,
     pub(super) is_missing: bool,
 }
 
@@ -90,6 +90,7 @@ pub(super) fn rows<'a>(
     let missing = reports.missing();
     let row = |node: &'a NodeState| {
         let metric = |name| metric_sum(reports.get(node.id)?, name);
+        let notes = node.notes(unix_ms(), |ms| t.duration(ms));
         NodeRow {
             node,
             role: role(t, members, node),
@@ -97,9 +98,7 @@ pub(super) fn rows<'a>(
             disk_free: metric(DISK_FREE_METRIC).map_or_else(|| "–".to_owned(), |free| t.free_space(t.bytes(free))),
             data_size: metric(DATA_SIZE_METRIC).map(|size| t.node_data_size(t.bytes(size))).unwrap_or_default(),
             problems: problems.iter().filter(|problem| problem.node == node.id).collect(),
-            lease_note: node
-                .lease_note(unix_ms(), |ms| t.duration(ms))
-                .map(|note| t.node_note(node.id, t.reason(&note))),
+            notes: notes.iter().map(|note| t.node_note(node.id, t.reason(note))).collect(),
             is_missing: missing.iter().any(|id| u32::from(*id) == node.id),
         }
     };

@@ -6,7 +6,7 @@ use wk_node::zones::Zones;
 use wk_types::NodeId;
 
 use super::{Member, MemberChange, Members, VERSION};
-use crate::cluster::shard_map_codec;
+use crate::cluster::shard_map_codec::{self, put_nodes, read_nodes};
 
 const KIND_JOIN: u8 = 3;
 const KIND_SYNCED: u8 = 4;
@@ -19,6 +19,7 @@ const KIND_SHARD_MAP: u8 = 11;
 const KIND_SET_COPIES: u8 = 12;
 const KIND_RETIRE: u8 = 13;
 const KIND_SET_ZONE: u8 = 14;
+const KIND_SET_VOTERS: u8 = 15;
 /// Row version of an earlier release, in which the first member always served.
 const ROW_VERSION_V1: u8 = 1;
 const ROW_VERSION: u8 = 2;
@@ -28,10 +29,16 @@ const ROW_VERSION_SHARD_MAP: u8 = 3;
 const ROW_VERSION_REPLICAS: u8 = 4;
 /// Version of a row with zones. They are followed by a row of another version.
 const ROW_VERSION_ZONES: u8 = 5;
+/// Version of a row with stored voters. They are followed by a row of a lower version.
+const ROW_VERSION_VOTERS: u8 = 6;
 
 impl Members {
     pub fn encode_row(&self) -> BytesMut {
         let mut out = BytesMut::new();
+        if !self.preferred_voters.is_empty() {
+            out.put_u8(ROW_VERSION_VOTERS);
+            put_nodes(&mut out, self.preferred_voters.iter());
+        }
         if let Ok(count @ 1..) = u16::try_from(self.zones.iter().len()) {
             out.put_u8(ROW_VERSION_ZONES);
             out.put_u16_le(count);
@@ -67,7 +74,13 @@ impl Members {
     /// Decodes the database row.
     pub fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader::new(row);
-        let (mut version, mut zones) = (r.u8("version")?, Zones::default());
+        let mut version = r.u8("version")?;
+        let mut preferred_voters = Vec::new();
+        if version == ROW_VERSION_VOTERS {
+            preferred_voters = read_nodes(&mut r)?;
+            version = r.u8("version")?;
+        }
+        let mut zones = Zones::default();
         if version == ROW_VERSION_ZONES {
             for _ in 0..r.u16("zones")? {
                 zones.set(NodeId(r.u16("node")?), r.text("zone")?);
@@ -81,7 +94,7 @@ impl Members {
             ROW_VERSION_REPLICAS => (true, Some(shard_map_codec::read_map(&mut r, true)?)),
             _ => return Err(DecodeError::OutOfRange("version")),
         };
-        let mut members = Self { shard_map, zones, ..Self::default() };
+        let mut members = Self { shard_map, zones, preferred_voters, ..Self::default() };
         if has_terms {
             members.serving_node = Some(NodeId(r.u16("node that serves")?)).filter(|serving_node| serving_node.0 != 0);
             members.serving_term = r.u64("turn")?;
@@ -171,6 +184,10 @@ impl MemberChange {
                 out.put_u16_le(id.0);
                 put_text(&mut out, zone);
             }
+            Self::SetVoters(voters) => {
+                out.put_u8(KIND_SET_VOTERS);
+                put_nodes(&mut out, voters.iter());
+            }
             Self::Retire(id) => {
                 out.put_u8(KIND_RETIRE);
                 out.put_u16_le(id.0);
@@ -199,6 +216,7 @@ impl MemberChange {
             }
             KIND_SET_COPIES => r.u8("copies").ok().map(Self::SetCopies),
             KIND_SET_ZONE => Some(Self::SetZone(read_id(r)?, r.text("zone").ok()?.into())),
+            KIND_SET_VOTERS => read_nodes(r).ok().map(Self::SetVoters),
             KIND_RETIRE => read_id(r).map(Self::Retire),
             _ => None,
         }
@@ -219,6 +237,9 @@ impl MemberChange {
             Self::SetCopies(0) => "every node keeps all messages".to_owned(),
             Self::SetCopies(copies) => format!("{copies} nodes keep each message"),
             Self::SetZone(id, zone) => format!("node {id} is in zone {zone:?}"),
+            Self::SetVoters(voters) => {
+                format!("the nodes {} vote", voters.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "))
+            }
             Self::Retire(id) => format!("the replicas of node {id} move to other nodes"),
         }
     }

@@ -3,19 +3,19 @@
 use super::*;
 
 impl Cluster {
-    fn with_copies(node_count: u16, copies: u8) -> Self {
+    pub(super) fn with_copies(node_count: u16, copies: u8) -> Self {
         let mut cluster = Self::spread(node_count);
         cluster.map.replication.get_or_insert_default().copies = copies;
         cluster.copy_data();
         cluster
     }
 
-    fn replicas(&self) -> Vec<Vec<NodeId>> {
+    pub(super) fn replicas(&self) -> Vec<Vec<NodeId>> {
         self.map.replication.clone().unwrap_or_default().nodes
     }
 
     /// Lets the voters follow the plan until nothing changes any more. Homes must always have the data.
-    fn copy_data(&mut self) -> &mut Self {
+    pub(super) fn copy_data(&mut self) -> &mut Self {
         for _ in 0..40 {
             let before = self.map.clone();
             self.settle().wait(STABLE_AFTER).settle();
@@ -30,12 +30,12 @@ impl Cluster {
         panic!("the replicas keep moving: {:?}", self.map);
     }
 
-    fn replica_counts(&self) -> Vec<usize> {
+    pub(super) fn replica_counts(&self) -> Vec<usize> {
         let replicas = self.replicas();
         self.nodes.iter().map(|node| replicas.iter().filter(|nodes| nodes.contains(&node.id)).count()).collect()
     }
 
-    fn assert_even(&self, copies: usize) {
+    pub(super) fn assert_even(&self, copies: usize) {
         let is_even = |counts: Vec<usize>| counts.iter().max() <= counts.iter().min().map(|min| min + 1).as_ref();
         assert!(self.replicas().iter().all(|nodes| nodes.len() == copies), "{:?}", self.map);
         assert!(is_even(self.replica_counts()) && is_even(self.counts()), "{:?}", self.map);
@@ -97,7 +97,7 @@ fn cluster_grows_and_shrinks_with_one_replica_of_a_shard_at_a_time() {
 }
 
 #[test]
-fn lost_node_is_replaced_only_when_it_is_removed() {
+fn by_default_a_lost_node_is_replaced_only_when_it_is_removed() {
     let mut cluster = Cluster::with_copies(5, 3);
     let before = cluster.replicas();
     cluster.node(5).is_lost = true;

@@ -1,0 +1,120 @@
+//! Tells operators what happens to the replicas of a node that is down.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use wk_cluster_state::cluster::members::Members;
+use wk_cluster_state::group::channel_group_id;
+use wk_proto::peer::v1::State;
+use wk_proto::{Reason, reasons};
+use wk_types::NodeId;
+
+/// The planned and the actual replicas of a cluster.
+pub(super) struct ReplicaStatus<'a> {
+    pub(super) members: &'a Members,
+    /// Voters of each group, by its number. They are empty if they are not known.
+    pub(super) voter_sets: &'a [Vec<NodeId>],
+    /// States of the reachable nodes.
+    pub(super) states: &'a BTreeMap<NodeId, &'a State>,
+    /// `cluster.replaceAfter`.
+    pub(super) replace_after: Option<Duration>,
+}
+
+pub(super) struct Replacement {
+    /// Number of shards that still count on a replica on the node.
+    pub(super) remaining_shards: u32,
+    pub(super) note: Reason,
+}
+
+/// Nodes of the messages of one shard.
+struct ShardNodes<'a> {
+    planned: &'a [NodeId],
+    voters: &'a [NodeId],
+}
+
+impl ReplicaStatus<'_> {
+    /// `None`: the node is up, or every node keeps all messages.
+    pub(super) fn replacement(&self, id: NodeId) -> Option<Replacement> {
+        let plan = &self.members.replication()?.nodes;
+        if plan.is_empty() || !self.members.is_down(id) {
+            return None;
+        }
+        let shards = (0..).zip(plan).map(|(shard, planned)| self.shard_nodes(shard, planned));
+        let remaining: Vec<ShardNodes<'_>> = shards.filter(|shard| shard.voters.contains(&id)).collect();
+        let unmoved = || remaining.iter().filter(|shard| shard.planned.contains(&id));
+        let note = match self.replace_after {
+            _ if remaining.is_empty() => reasons::replacement_done(),
+            _ if !remaining.iter().all(|shard| self.has_quorum(shard)) => reasons::replacement_lacks_quorum(),
+            None if unmoved().next().is_some() => reasons::replacement_off(),
+            _ if !remaining.iter().all(|shard| self.has_receiver(shard, id)) => reasons::replacement_lacks_node(),
+            Some(delay) if unmoved().next().is_some() => reasons::replacement_pending(delay.as_secs()),
+            _ => reasons::replacement_running(),
+        };
+        Some(Replacement { remaining_shards: u32::try_from(remaining.len()).unwrap_or(u32::MAX), note })
+    }
+
+    /// If no node has reported the voters, the plan is assumed.
+    fn shard_nodes<'a>(&'a self, shard: u16, planned: &'a [NodeId]) -> ShardNodes<'a> {
+        let reported = usize::try_from(channel_group_id(shard).0).ok().and_then(|group| self.voter_sets.get(group));
+        ShardNodes { planned, voters: reported.filter(|voters| !voters.is_empty()).map_or(planned, Vec::as_slice) }
+    }
+
+    fn has_quorum(&self, shard: &ShardNodes<'_>) -> bool {
+        shard.voters.iter().filter(|id| self.states.contains_key(id)).count() > shard.voters.len() / 2
+    }
+
+    /// Whether any node can take the replica of the node `from`.
+    fn has_receiver(&self, shard: &ShardNodes<'_>, from: NodeId) -> bool {
+        let is_suitable = |to: NodeId| match shard.planned.contains(&to) {
+            // During a change, the old and the new node both vote.
+            true => !shard.voters.contains(&to) || shard.voters.len() > shard.planned.len(),
+            false => self.members.zones().spread_gain(shard.voters, from, to).is_ge(),
+        };
+        let has_space = |state: &State| state.cannot_store.is_empty() && state.snapshot_refusal.is_empty();
+        self.states.iter().any(|(to, state)| !self.members.is_down(*to) && has_space(state) && is_suitable(*to))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_cluster_state::cluster::members::MemberChange;
+    use wk_node::shard_map::MapChange;
+
+    use super::*;
+
+    const DEAD: NodeId = NodeId(3);
+
+    /// Code of the note for the dead one of five nodes. Nodes 1 and 5 share a zone.
+    fn note(planned: [u16; 3], voters: &[u16], reachable: &[u16], replace_after_s: Option<u64>) -> String {
+        let mut members = Members::distributed_for_test(5, &[1]);
+        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!([1, 5].into_iter().all(|id| members.apply(MemberChange::SetZone(NodeId(id), "a".into()))));
+        assert!(members.change_map_for_test(MapChange::Replicas(vec![planned.map(NodeId).into()])));
+        assert!(members.change_map_for_test(MapChange::Down { node: DEAD, successors: vec![NodeId(1)] }));
+        let state = State::default();
+        let status = ReplicaStatus {
+            members: &members,
+            voter_sets: &[Vec::new(), Vec::new(), voters.iter().copied().map(NodeId).collect()],
+            states: &reachable.iter().map(|id| (NodeId(*id), &state)).collect(),
+            replace_after: replace_after_s.map(Duration::from_secs),
+        };
+        assert!(status.replacement(NodeId(1)).is_none());
+        status.replacement(DEAD).unwrap().note.code
+    }
+
+    #[test]
+    fn node_is_replaced_only_when_the_voters_have_changed() {
+        assert_eq!(note([1, 2, 3], &[1, 2, 3], &[1, 2, 4], Some(60)), "replacement_pending");
+        assert_eq!(note([1, 2, 4], &[1, 2, 3], &[1, 2, 4], Some(60)), "replacement_running");
+        assert_eq!(note([1, 2, 4], &[1, 2, 3, 4], &[1, 2, 4], Some(60)), "replacement_running");
+        assert_eq!(note([1, 2, 4], &[1, 2, 4], &[1, 2, 4], Some(60)), reasons::REPLACEMENT_DONE);
+    }
+
+    #[test]
+    fn note_says_why_replicas_stay() {
+        assert_eq!(note([1, 2, 3], &[1, 2, 3], &[1, 2, 4], None), "replacement_off");
+        assert_eq!(note([1, 2, 3], &[1, 2, 3], &[1, 2, 5], Some(60)), "replacement_lacks_node");
+        assert_eq!(note([1, 2, 3], &[1, 2, 3], &[1, 4, 5], Some(60)), "replacement_lacks_quorum");
+        assert_eq!(note([1, 2, 3], &[], &[4, 5], Some(60)), "replacement_lacks_quorum");
+    }
+}

@@ -9,6 +9,7 @@ mod faults;
 pub(crate) mod growth;
 mod harness;
 mod reader;
+pub(crate) mod replacement;
 mod scarce_cpu;
 mod send_plugin;
 mod stall_monitor;
@@ -159,6 +160,14 @@ impl ClusterStorm {
         let workloads = ModelWorkloads::spawn(&recorder, &cluster.backend_api()?, run.seed);
         let reader = tokio::spawn(reader::run(Arc::clone(&recorder), cluster.reader_apis()?));
         Ok(Some(Self { recorder, load, workloads, reader, _sink: sink, cluster }))
+    }
+
+    /// Waits until all sources get acknowledgements after a fault.
+    async fn wait_acks(&self, fault: &str, injected_us: u64) -> anyhow::Result<RecoveryTimes> {
+        let ready_us = self.recorder.now_us();
+        let acks = self.recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await;
+        acks.map_err(|sources| anyhow::anyhow!("sources {sources:?} get no acknowledgement"))?;
+        Ok(RecoveryTimes { fault: fault.to_owned(), injected_us, ready_us, recovered_us: self.recorder.now_us() })
     }
 
     /// Ends the load. Fails with the details if there was a `failure`, or if a guarantee was broken.

@@ -4,8 +4,8 @@
 //! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets
 //! `WK_BIN_DIR`, `WK_STORM_SEED`, `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its
 //! default number of rounds with seed 1. A scenario whose faults are also part of another scenario runs only when it is
-//! named, and so do `copies` and `growth`. `nodes`, `original`, `damage`, `half_broken`, `delays`, `copies` and
-//! `growth` need root. All but the last take `--fault NAME` and `--limit MS`.
+//! named, and so do `copies` and `growth`. `nodes`, `original`, `damage`, `half_broken`, `delays`, `copies`,
+//! `replacement` and `growth` need root. All but the last two take `--fault NAME` and `--limit MS`.
 //!
 //! The load and its checker are [`wk_testkit::load`]. Beside it, `model_workload` has users whose conversations are
 //! checked against a model, and `sink` records the webhooks. `faults` injects the faults, and `report` prints the
@@ -93,6 +93,7 @@ scenario!(original, 3, Some("nodes"));
 scenario!(damage, 3);
 scenario!(half_broken, 5);
 scenario!(delays, 7);
+scenario!(replacement, 1);
 // These are too heavy for every run.
 scenario!(copies, 8, Some("long-storms"));
 scenario!(growth, 1, Some("long-storms"));

@@ -213,6 +213,11 @@ impl ScenarioRun {
         crate::cluster::run_with_delays(self).await
     }
 
+    /// Kills two of four nodes, one after the other, and lets them return. It always has one round.
+    pub(crate) async fn replacement(&self) -> anyhow::Result<()> {
+        crate::cluster::replacement::run(self).await
+    }
+
     /// Adds six nodes to three, and removes them again. It always has one round.
     pub(crate) async fn growth(&self) -> anyhow::Result<()> {
         crate::cluster::growth::run(self).await

@@ -7,7 +7,7 @@ use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::shards::wait_home_counts;
 
 use crate::cluster::harness::{ConfigStyle, NODE_COUNT, node_id};
-use crate::cluster::{ACK_TIMEOUT, ClusterStorm, RETRY_TIMEOUT};
+use crate::cluster::{ClusterStorm, RETRY_TIMEOUT};
 use crate::faults::RecoveryTimes;
 use crate::report::print_report;
 use crate::scenarios::ScenarioRun;
@@ -50,8 +50,5 @@ async fn grow_and_shrink(storm: &mut ClusterStorm, recoveries: &mut Vec<Recovery
 /// Waits until all nodes have their shares of the shards, and all sources get acknowledgements.
 async fn wait_settled(storm: &ClusterStorm, change: &str, injected_us: u64) -> anyhow::Result<RecoveryTimes> {
     storm.cluster.wait_shards_spread().await?;
-    let ready_us = storm.recorder.now_us();
-    let acks = storm.recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await;
-    acks.map_err(|sources| anyhow::anyhow!("sources {sources:?} get no acknowledgement"))?;
-    Ok(RecoveryTimes { fault: change.to_owned(), injected_us, ready_us, recovered_us: storm.recorder.now_us() })
+    storm.wait_acks(change, injected_us).await
 }

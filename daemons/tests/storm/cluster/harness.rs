@@ -40,7 +40,7 @@ const BACKEND_TIMEOUT: Duration = Duration::from_secs(6);
 /// Polling interval while the test looks for the node that serves.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval for comparing all replicas. It is longer, because this check is expensive.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still
 /// being sent.
 const LAG_ENTRIES_MAX: u64 = 200;
@@ -90,6 +90,8 @@ pub(super) enum ConfigStyle {
     NineNodes,
     /// Settings of `docs/operate/cluster.md`, for five nodes with `wkctl nodes copies 3`.
     ThreeCopies,
+    /// Like `ThreeCopies`, with four nodes and `cluster.replaceAfter`.
+    Replacement,
 }
 
 impl ConfigStyle {
@@ -97,6 +99,7 @@ impl ConfigStyle {
     pub(super) fn machine_count(self) -> usize {
         match self {
             Self::Documented | Self::FrequentScrub | Self::OriginalCompose => NODE_COUNT,
+            Self::Replacement => 4,
             Self::ThreeCopies => 5,
             Self::NineNodes => 9,
         }
@@ -104,7 +107,7 @@ impl ConfigStyle {
 
     pub(super) fn shard_count(self) -> u64 {
         match self {
-            Self::Documented | Self::FrequentScrub => 4,
+            Self::Documented | Self::FrequentScrub | Self::Replacement => 4,
             Self::ThreeCopies => 5,
             Self::OriginalCompose | Self::NineNodes => 16,
         }
@@ -159,7 +162,7 @@ impl TestCluster {
             "no node says that {unreported:?} have no effect: {}",
             cluster.log_tail()
         );
-        if config_style == ConfigStyle::ThreeCopies {
+        if matches!(config_style, ConfigStyle::ThreeCopies | ConfigStyle::Replacement) {
             cluster.grow_and_limit_copies().await.map_err(|err| err.context(cluster.log_tail()))?;
         }
         cluster.wait_shards_spread().await.map_err(|err| err.context(cluster.log_tail()))?;
@@ -423,7 +426,7 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
 fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> String {
     let tuning = match config_style {
         ConfigStyle::OriginalCompose => return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}"),
-        ConfigStyle::Documented | ConfigStyle::ThreeCopies => "",
+        ConfigStyle::Documented | ConfigStyle::ThreeCopies | ConfigStyle::Replacement => "",
         ConfigStyle::FrequentScrub => "storage: {flushEvery: 5s, scrubEvery: 2s}\n",
         ConfigStyle::NineNodes => SLOW_RAFT_CONFIG,
     };
@@ -433,9 +436,10 @@ fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> Str
     } else {
         format!("seed: {}", peer(0))
     };
+    let replacement = if config_style == ConfigStyle::Replacement { "\n  replaceAfter: 10s" } else { "" };
     format!(
         "mode: test\n{tuning}cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  \
-         slotGroupCount: {}\n  {peers}",
+         slotGroupCount: {}\n  {peers}{replacement}",
         node_id(n),
         node_ip(network, n),
         config_style.shard_count()
@@ -445,6 +449,11 @@ fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> Str
 /// Elements of a list in the JSON of a status.
 pub(super) fn rows<'a>(status: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
     status[key].as_array().into_iter().flatten()
+}
+
+/// The row of a node in the JSON of a status.
+pub(super) fn node_row(status: &Value, node: usize) -> &Value {
+    rows(status, "nodes").find(|row| row["id"] == node_id(node)).unwrap_or(&Value::Null)
 }
 
 /// `cluster.nodeId` of a node.

@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use wk_testkit::wait_until;
 
-use crate::cluster::harness::{NODE_COUNT, POLL_INTERVAL, TestCluster, node_id, rows};
+use crate::cluster::harness::{NODE_COUNT, POLL_INTERVAL, TestCluster, node_row, rows};
 
 /// If three nodes take turns of this length, each answer to a heartbeat is too late for a leader's lease.
 const TURN: Duration = Duration::from_millis(500);
@@ -65,10 +65,6 @@ fn signal(pids: &[u32], signal: Signal) {
 fn starved_count(status: &Value) -> usize {
     let texts = rows(status, "troubles").filter_map(|problem| problem["text"].as_str());
     texts.filter(|text| text.contains("is short of CPU")).count()
-}
-
-fn node_row(status: &Value, node: usize) -> &Value {
-    rows(status, "nodes").find(|row| row["id"] == node_id(node)).unwrap_or(&Value::Null)
 }
 
 impl TestCluster {

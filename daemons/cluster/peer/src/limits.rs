@@ -75,6 +75,8 @@ pub const TUNNELS_MAX: usize = 4_096;
 pub const TUNNEL_HANDSHAKES_MAX: usize = 16;
 /// Like [`PEER_TCP_USER_TIMEOUT`], at the dialling end of a tunnel. An idle tunnel is tested after half of this time.
 pub const TUNNEL_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The thread of the tunnels has a backlog while its timers run this late. A new link passes it many times.
+pub const TUNNEL_BACKLOG_DELAY: Duration = Duration::from_millis(150);
 /// Interval of the probes after a tunnel has failed to open.
 pub const TUNNEL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tunnels to a node count as faulty for this time after the last failure. It is longer than any attempt.

@@ -190,6 +190,8 @@ impl PeerLinks {
             runtime: runtime.handle().clone(),
             stop: CancellationToken::new(),
         });
+        // The task ends with the thread of the tunnels.
+        shared.tunnels.runtime().spawn(tunnel::watch_backlog(Arc::clone(&shared)));
         let main_loop = {
             let shared = Arc::clone(&shared);
             async move {

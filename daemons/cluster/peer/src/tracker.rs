@@ -78,6 +78,7 @@ impl PeerRecord {
     fn should_accept_tunnels(&self, now: Instant, raft_lease: Duration) -> bool {
         self.silence(now) <= UNREACHABLE_AFTER
             && self.cpu_allowance.is_zero()
+            && !self.last_state.has_tunnel_backlog
             && !self.last_state.starting
             && self.last_state.back_within_ms == 0
             && self.round_trip.estimate().is_none_or(|time| time <= round_trip_limit(raft_lease))
@@ -164,6 +165,7 @@ pub struct PeerTracker {
     relay: MembersRelay,
     cpu_delay: CpuDelay,
     majority_cpu_delay: Duration,
+    has_tunnel_backlog: bool,
 }
 
 impl PeerTracker {
@@ -192,6 +194,7 @@ impl PeerTracker {
             tunnel_faults: self.peers.iter().flat_map(|(node, peer)| peer.tunnels.report(now, *node)).collect(),
             cpu_delay_ms: millis(self.cpu_delay.estimate()),
             is_cpu_outlier: self.cpu_delay.is_outlier(),
+            has_tunnel_backlog: self.has_tunnel_backlog,
             known_epoch: members.table_epoch(),
             relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
             ..state
@@ -202,6 +205,14 @@ impl PeerTracker {
     pub fn add_relayed_states(&self, local_id: NodeId, receiver: NodeId, state: &mut pb::State) {
         let state_of = |id: u32| self.last_state(NodeId::try_from(id).ok()?).filter(|_| state.responsive.contains(&id));
         state.relayed_states = relay::missing_states(local_id, receiver, &state.responsive, state_of);
+    }
+
+    /// Records whether the local thread of the tunnels is overloaded. That explains their failures so far.
+    pub(crate) fn record_tunnel_backlog(&mut self, now: Instant, has_backlog: bool) {
+        self.has_tunnel_backlog = has_backlog;
+        if has_backlog {
+            self.peers.values_mut().for_each(|peer| peer.tunnels.set_responsive(now, false));
+        }
     }
 
     /// Returns whether the tunnels to the node count as faulty from now on, and did not before.

@@ -2,7 +2,8 @@
 //!
 //! Tunnels are separate connections, so they can fail while raft works: after a new firewall rule, or without free
 //! descriptors. Their failures count only while the node itself responds in time. Otherwise a restart or a slow network
-//! explains them, and these have their own timeouts.
+//! explains them, and these have their own timeouts. Neither do they count while either node has a backlog of
+//! handshakes, because marking a node as down would only cause more of them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -11,6 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Instant;
 use std::{fs, io};
 
 use futures_util::StreamExt;
@@ -21,11 +22,14 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use wk_base::clock::until_next_tick;
 use wk_rpc::Socket;
 use wk_types::{InstanceName, NodeId};
 
 use super::{SharedLinkState, tunnel_dialer};
-use crate::limits::{TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
+use crate::limits::{
+    PEER_STATE_INTERVAL, TUNNEL_BACKLOG_DELAY, TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX,
+};
 use crate::tls::PeerStream;
 
 /// Process on another node.
@@ -110,6 +114,19 @@ pub(super) fn sync_sockets(
         sockets.insert(target, LocalSocket { path, _accept_task: AbortOnDropHandle::new(accept_task) });
     }
     Ok(())
+}
+
+/// Reports a backlog while the timers of the tunnels' thread run late. Never returns.
+pub(super) async fn watch_backlog(shared: Arc<SharedLinkState>) {
+    let mut was_late = false;
+    loop {
+        let due_at = Instant::now() + until_next_tick(PEER_STATE_INTERVAL);
+        tokio::time::sleep_until(due_at.into()).await;
+        let is_late = due_at.elapsed() >= TUNNEL_BACKLOG_DELAY;
+        // One late timer is only a pause of the process.
+        shared.tracker.lock().record_tunnel_backlog(Instant::now(), is_late && was_late);
+        was_late = is_late;
+    }
 }
 
 async fn accept_loop(

@@ -185,3 +185,26 @@ fn silence_is_excused_by_a_local_or_shared_cpu_shortage() {
     assert_eq!(silence_of_second([300, 5, 5]), 7, "this node reads its messages late");
     assert_eq!(silence_of_second([u64::MAX; 3]), 2);
 }
+
+#[test]
+fn tunnel_failures_do_not_count_during_a_backlog_at_either_end() {
+    let is_faulty = |local_backlog: bool, remote_backlog: bool| {
+        let mut local = PeerTracker::new(0, SECOND);
+        let mut remote = PeerTracker::new(0, SECOND);
+        let mut now = Instant::now();
+        for _ in 0..10 {
+            now += SECOND;
+            local.record_tunnel_backlog(now, local_backlog);
+            remote.record_tunnel_backlog(now, remote_backlog);
+            remote.record_message(now, NodeId(2), 0, NodeId(1), local.next_message(now, pb::State::default()));
+            let state = remote.add_links_to(now, Arc::default(), pb::State::default());
+            local.record_message(now, NodeId(1), 0, NodeId(2), remote.next_message(now, state));
+        }
+        let failure =
+            TunnelFailure { stage: crate::TunnelStage::Link, duration: 10 * SECOND, error: Reason::default() };
+        local.record_tunnel_failure(now, NodeId(2), failure)
+    };
+    assert!(is_faulty(false, false));
+    assert!(!is_faulty(true, false));
+    assert!(!is_faulty(false, true));
+}

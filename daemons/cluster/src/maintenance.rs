@@ -161,9 +161,18 @@ impl Maintenance {
         self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)
     }
 
+    /// A disk with less free space is nearly full.
+    fn low_space_bytes(&self) -> u64 {
+        self.disk_reserve_bytes.saturating_mul(2)
+    }
+
     fn check_disk_space(&self, disk_space: DiskSpace) -> Option<Reason> {
+        // Replicas need the disk of the state, which may be much larger than that of the log.
+        let state_disk = DiskSpace::for_folder(self.dispatcher.shards.db().path());
+        let free_bytes = state_disk.map_or(disk_space.free_bytes, |disk| disk.free_bytes);
+        self.write_gate.set_spare_bytes(free_bytes.saturating_sub(self.low_space_bytes()));
         set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
-        let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.write_gate.is_disk_low());
+        let is_low = disk_space.is_full(self.low_space_bytes(), self.write_gate.is_disk_low());
         if self.write_gate.set_disk_low(is_low) {
             match is_low {
                 true => tracing::warn!(

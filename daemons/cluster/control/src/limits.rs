@@ -67,6 +67,9 @@ pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A voter is replaced when it has been down for this time, by a node that has been up for as long. A failover is
 /// complete by then, and a short restart changes nothing.
 pub const VOTER_REPLACEMENT_DELAY: Duration = Duration::from_secs(20);
+/// The replica of a dead node needs this many times the average size in spare disk space. Shards differ in size, and a
+/// compaction writes their files again.
+pub const REPLICA_SPACE_FACTOR: u64 = 2;
 /// A node whose replica of any group lacks more entries than this forwards HTTP requests, and gets no first shard.
 pub const FOLLOWER_LAG_ENTRIES_MAX: u64 = 2_000;
 /// A node loses its shards when one of its pools has had no ready worker for this time.

@@ -34,6 +34,7 @@ pub(crate) struct MemberState {
     pub(crate) suspect_links: Vec<NodeId>,
     pub(crate) faulty_tunnels: Vec<NodeId>,
     pub(crate) lacks_cpu: bool,
+    pub(crate) replica_capacity: usize,
     pub(crate) is_lagging: bool,
     pub(crate) has_other_settings: bool,
 }
@@ -73,6 +74,7 @@ impl NodeReporter {
             is_scaling: state.table.iter().flat_map(|table| &table.pools).any(|pool| !pool.next.is_empty()),
             has_other_settings: seen.has_other_settings,
             refuses_replicas: !state.snapshot_refusal.is_empty(),
+            replica_capacity: seen.replica_capacity,
             zone: members.zones().get(member.id).into(),
             fitness: self.fitness(now, members, member, seen),
             faulty_links: seen.faulty_links.iter().copied().chain(backlogged_links).collect(),

@@ -20,6 +20,7 @@ use crate::latency::is_suspect_link;
 use crate::limits::{PROCESS_STALL_THRESHOLD, RESTART_GRACE, STEP_DOWN_PAUSE};
 use crate::node_report::{MemberState, NodeReporter, is_lagging};
 use crate::observation::Observation;
+use crate::replicas::replica_capacity;
 
 use step_down::StepDown;
 
@@ -119,6 +120,7 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
     let seen = &*direct.with_relayed_states();
     let defects = defects(seen);
     let settings = |id| seen.state(id).and_then(|state| state.table.as_ref()).map_or(&[][..], |table| &table.settings);
+    let replicas = seen.replica_view();
     let state_of = |Member { id, is_synced, .. }: &Member| {
         let state = seen.state(*id).cloned().unwrap_or_default();
         let is_start_overdue =
@@ -137,6 +139,7 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
             suspect_links: others().filter(|other| is_suspect_link(&state, *other, seen.raft_lease)).collect(),
             faulty_tunnels: others().filter(|other| seen.reports_tunnel_fault(*id, *other)).collect(),
             lacks_cpu: seen.cpu_supply(*id) == CpuSupply::OwnShortage,
+            replica_capacity: replica_capacity(&state, replicas.states()),
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,

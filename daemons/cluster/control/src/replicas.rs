@@ -8,6 +8,16 @@ use wk_proto::peer::v1::{GroupMembers, State};
 use wk_raft::{CommittedMembers, GroupId};
 use wk_types::NodeId;
 
+use crate::limits::REPLICA_SPACE_FACTOR;
+
+/// Estimates for how many further replicas a node has disk space. `all`: the states of the members.
+pub fn replica_capacity<'a>(state: &State, all: impl Iterator<Item = &'a State> + Clone) -> usize {
+    let stored_bytes = all.clone().map(|state| state.state_bytes).fold(0, u64::saturating_add);
+    let replica_count: usize = all.map(|state| state.channel_groups.len()).sum();
+    let replica_bytes = stored_bytes / replica_count.max(1) as u64;
+    usize::try_from(state.spare_bytes / REPLICA_SPACE_FACTOR / replica_bytes.max(1)).unwrap_or(usize::MAX)
+}
+
 /// Members of a group, for the state that is sent to other nodes.
 pub fn report_members(group: GroupId, members: CommittedMembers) -> GroupMembers {
     let CommittedMembers { term, index, voters, learners } = members;
@@ -87,6 +97,14 @@ mod tests {
     use wk_cluster_state::group::channel_group_id;
 
     use super::*;
+
+    #[test]
+    fn new_replica_needs_twice_the_average_size() {
+        let channel_groups = vec![GroupMembers::default(); 4];
+        let all = [State { state_bytes: 400, channel_groups, ..State::default() }, State::default()];
+        let capacity = |spare_bytes| replica_capacity(&State { spare_bytes, ..State::default() }, all.iter());
+        assert_eq!([0, 199, 200, 600].map(capacity), [0, 0, 1, 3]);
+    }
 
     #[test]
     fn retiring_one_of_three_nodes_with_three_copies_moves_nothing() {

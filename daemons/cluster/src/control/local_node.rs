@@ -71,6 +71,7 @@ impl LocalNode {
             unix_ms,
             applied,
             state_bytes,
+            spare_bytes: self.write_gate.spare_bytes(),
             snapshot_refusal,
             cannot_store: storage_problem.text,
             incomplete_groups,

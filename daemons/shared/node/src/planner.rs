@@ -101,6 +101,8 @@ pub struct NodeReport {
     pub has_other_settings: bool,
     /// Its disk has no space for further replicas, although it may have some for new messages.
     pub refuses_replicas: bool,
+    /// Estimated number of further replicas for which its disk has space.
+    pub replica_capacity: usize,
     /// Its failure domain. Empty: it has none.
     pub zone: Box<str>,
     /// Whether it should have shards.
@@ -301,7 +303,9 @@ impl Planner {
             zones: &view.nodes.iter().map(|node| (node.id, &*node.zone)).collect(),
             voters: view.voters,
             full: &up.iter().filter(is_full).map(|node| node.id).collect::<Vec<_>>(),
-            dead: &self.dead_nodes(view.now),
+            // The first plan gives them no replicas anyway.
+            dead: &if replication.nodes.is_empty() { Vec::new() } else { self.dead_nodes(view.now) },
+            capacities: &view.nodes.iter().map(|node| (node.id, node.replica_capacity)).collect(),
             has_quorum: &|shard| view.voters.get(shard).is_some_and(|ids| !ids.is_empty() && !lacks_quorum(view, ids)),
             receivers: &receivers,
             balanced: &receivers.iter().copied().filter(is_stable).collect::<Vec<_>>(),

@@ -36,6 +36,7 @@ impl Simulator {
             incarnation: daemon.incarnation,
             features: LEVEL_NEWEST,
             unix_ms: self.unix_ms(),
+            spare_bytes: u64::MAX,
             applied: node
                 .replicas
                 .values()

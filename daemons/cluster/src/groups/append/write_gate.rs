@@ -19,6 +19,7 @@ pub struct WriteGate {
     refusal: watch::Sender<Option<Refusal>>,
     account_refusal: Mutex<Option<Refusal>>,
     disk_low: AtomicBool,
+    spare_bytes: AtomicU64,
     log_slow: AtomicBool,
     sync_ms: AtomicU64,
     outage: Mutex<Outage>,
@@ -56,6 +57,7 @@ impl Default for WriteGate {
             refusal: watch::channel(None).0,
             account_refusal: Mutex::default(),
             disk_low: AtomicBool::new(false),
+            spare_bytes: AtomicU64::new(0),
             log_slow: AtomicBool::new(false),
             sync_ms: AtomicU64::new(0),
             outage: Mutex::default(),
@@ -113,6 +115,15 @@ impl WriteGate {
     /// Sets whether a disk is nearly full. Returns whether this has changed.
     pub fn set_disk_low(&self, low: bool) -> bool {
         self.disk_low.swap(low, Ordering::Relaxed) != low
+    }
+
+    /// Space that can be used before the disk of the state is nearly full.
+    pub fn spare_bytes(&self) -> u64 {
+        self.spare_bytes.load(Ordering::Relaxed)
+    }
+
+    pub fn set_spare_bytes(&self, bytes: u64) {
+        self.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Whether the disk of the log hangs or is too slow. Then the local gateway may get no message ids.

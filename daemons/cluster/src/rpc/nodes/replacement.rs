@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use wk_cluster_control::replicas::replica_capacity;
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::channel_group_id;
 use wk_proto::peer::v1::State;
@@ -65,13 +66,16 @@ impl ReplicaStatus<'_> {
 
     /// Whether any node can take the replica of the node `from`.
     fn has_receiver(&self, shard: &ShardNodes<'_>, from: NodeId) -> bool {
-        let is_suitable = |to: NodeId| match shard.planned.contains(&to) {
+        let is_suitable = |to: NodeId, state: &State| match shard.planned.contains(&to) {
             // During a change, the old and the new node both vote.
             true => !shard.voters.contains(&to) || shard.voters.len() > shard.planned.len(),
-            false => self.members.zones().spread_gain(shard.voters, from, to).is_ge(),
+            false => {
+                self.members.zones().spread_gain(shard.voters, from, to).is_ge()
+                    && replica_capacity(state, self.states.values().copied()) > 0
+            }
         };
-        let has_space = |state: &State| state.cannot_store.is_empty() && state.snapshot_refusal.is_empty();
-        self.states.iter().any(|(to, state)| !self.members.is_down(*to) && has_space(state) && is_suitable(*to))
+        let can_store = |state: &State| state.cannot_store.is_empty() && state.snapshot_refusal.is_empty();
+        self.states.iter().any(|(to, state)| !self.members.is_down(*to) && can_store(state) && is_suitable(*to, state))
     }
 }
 
@@ -91,7 +95,7 @@ mod tests {
         assert!([1, 5].into_iter().all(|id| members.apply(MemberChange::SetZone(NodeId(id), "a".into()))));
         assert!(members.change_map_for_test(MapChange::Replicas(vec![planned.map(NodeId).into()])));
         assert!(members.change_map_for_test(MapChange::Down { node: DEAD, successors: vec![NodeId(1)] }));
-        let state = State::default();
+        let state = State { spare_bytes: 1 << 30, ..State::default() };
         let status = ReplicaStatus {
             members: &members,
             voter_sets: &[Vec::new(), Vec::new(), voters.iter().copied().map(NodeId).collect()],

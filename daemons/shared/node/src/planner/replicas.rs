@@ -8,6 +8,7 @@
 //! not fill the disks of the others.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use wk_types::NodeId;
 
@@ -27,6 +28,8 @@ pub(super) struct ReplicaPlanner<'a> {
     pub(super) full: &'a [NodeId],
     /// Nodes that have been down for too long.
     pub(super) dead: &'a [NodeId],
+    /// See [`super::NodeReport::replica_capacity`].
+    pub(super) capacities: &'a BTreeMap<NodeId, usize>,
     /// Whether a shard could change its voters now.
     pub(super) has_quorum: &'a dyn Fn(usize) -> bool,
     /// Nodes that can get further replicas now.
@@ -125,8 +128,16 @@ impl ReplicaPlanner<'_> {
             own_rows.flatten().filter(|partner| row.contains(partner)).count()
         };
         let neighbours = |id: NodeId| self.zones.neighbours(id, row.iter().filter(|other| stays(other)));
-        let candidates = self.receivers.iter().copied().filter(|id| !row.contains(id));
+        let candidates = self.receivers.iter().copied().filter(|id| !row.contains(id) && self.has_capacity(table, *id));
         candidates.min_by_key(|&id| (neighbours(id), self.lacks_data(shard, id), replica_count(table, id), shared(id)))
+    }
+
+    /// Whether a node should have space for one more replica than it is still copying. Without a dead node, a move
+    /// follows the action of an operator, so it is tried in any case.
+    fn has_capacity(&self, table: &Table, node: NodeId) -> bool {
+        let copying =
+            table.iter().enumerate().filter(|(shard, row)| row.contains(&node) && self.lacks_data(*shard, node));
+        self.dead.is_empty() || self.capacities.get(&node).is_some_and(|capacity| copying.count() < *capacity)
     }
 
     fn lacks_data(&self, shard: usize, node: NodeId) -> bool {
@@ -143,7 +154,7 @@ impl ReplicaPlanner<'_> {
     fn spread_over_zones(&self, table: &mut Table) {
         for (shard, home) in self.homes.iter().enumerate() {
             let row = table.get(shard).cloned().unwrap_or_default();
-            let targets = || self.balanced.iter().filter(|to| !row.contains(to));
+            let targets = || self.balanced.iter().filter(|to| !row.contains(to) && self.has_capacity(table, **to));
             let moves = row.iter().filter(|from| *from != home).flat_map(|from| targets().map(|to| (*from, *to)));
             let best = moves
                 .filter(|(from, to)| self.zones.spread_gain(&row, *from, *to).is_gt())
@@ -160,6 +171,9 @@ impl ReplicaPlanner<'_> {
         counts.sort_unstable();
         for (high, from) in counts.iter().rev() {
             for (_, to) in counts.iter().filter(|(low, _)| low + 1 < *high) {
+                if !self.has_capacity(table, *to) {
+                    continue;
+                }
                 let mut rows = table.iter_mut().zip(self.homes).enumerate();
                 let found = rows.find(|(shard, (row, home))| {
                     *home != from

@@ -101,7 +101,7 @@ impl Cluster {
 }
 
 fn healthy(id: NodeId) -> NodeReport {
-    NodeReport { id, has_restarted: true, has_applied_map: true, ..NodeReport::default() }
+    NodeReport { id, has_restarted: true, has_applied_map: true, replica_capacity: SHARDS, ..NodeReport::default() }
 }
 
 #[test]

@@ -67,6 +67,21 @@ fn full_node_gets_no_replica() {
 }
 
 #[test]
+fn node_copies_no_more_replicas_at_once_than_fit() {
+    let mut cluster = Cluster::with_replacement("aaaa");
+    cluster.node(3).replica_capacity = 1;
+    assert_eq!(cluster.lose(&[4], REPLACE_AFTER).replica_counts(), [16, 16, 13, 3]);
+    assert_eq!(cluster.copy_data().replica_counts(), [16, 16, 16, 0]);
+}
+
+#[test]
+fn balancing_after_a_replacement_spares_a_node_with_little_space() {
+    let mut cluster = Cluster::with_replacement("aaaaaa");
+    cluster.node(5).replica_capacity = 0;
+    assert_eq!(cluster.lose(&[6], REPLACE_AFTER).copy_data().replica_counts(), [10, 10, 10, 10, 8, 0]);
+}
+
+#[test]
 fn shard_without_a_quorum_keeps_its_replicas() {
     let mut cluster = Cluster::with_replacement("aaaaa");
     let with_dead = |cluster: &Cluster, count: usize| {

@@ -55,7 +55,8 @@ impl NodesReply {
         !self.write_blocker.is_empty() && !self.is_read_only()
     }
 
-    /// Nodes with replicas that are unreachable, marked as down, incomplete or damaged, or that cannot store. Ascending.
+    /// Nodes that are unreachable, marked as down, incomplete or damaged, or that cannot store. Ascending, and without
+    /// those that are replaced.
     pub fn nodes_with_unusable_replicas(&self) -> Vec<u32> {
         let kinds = [TroubleKind::Away, TroubleKind::Lacks, TroubleKind::CannotStore, TroubleKind::Damaged];
         let faulty = self.problems.iter().filter(|problem| kinds.contains(&problem.kind())).map(|problem| problem.node);

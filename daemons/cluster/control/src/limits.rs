@@ -64,7 +64,7 @@ pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
 /// new voter has died within this time.
 pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
-/// A voter is replaced when it has been down for this time, by a node that has been up for as long. A failover is
+/// A voter is replaced when it has been dead for this time, by a node that has been up for as long. A failover is
 /// complete by then, and a short restart changes nothing.
 pub const VOTER_REPLACEMENT_DELAY: Duration = Duration::from_secs(20);
 /// The replica of a dead node needs this many times the average size in spare disk space. Shards differ in size, and a

@@ -9,6 +9,9 @@
 //!
 //! Some link faults force a choice between shards. So the healthy nodes that the cluster keeps up take the place of the
 //! cores, if they all reach each other and cover at least as many shards.
+//!
+//! While links are faulty, a new voter of the node group changes the cores. So the 15 s begin again, and the run is
+//! extended. In any other case, a vote has to move without a pause.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +45,8 @@ pub(crate) struct Availability {
     reported_since: BTreeMap<(NodeId, u16), Time>,
     /// Number of role changes before the deadline.
     timely_role_changes: u32,
+    /// Number of times that the voters of the node group were replaced.
+    vote_moves: u16,
 }
 
 impl Availability {
@@ -91,6 +96,19 @@ impl Simulator {
             self.availability.timely_role_changes = self.outcome.role_changes;
         }
         self.schedule(None, PROBE_INTERVAL, Self::watch_availability);
+    }
+
+    pub(crate) fn record_vote_move(&mut self) {
+        self.availability.vote_moves += 1;
+        if self.availability.vote_moves > self.scenario.nodes {
+            self.record_violation(Violation::Flapping);
+        }
+        let is_link_fault =
+            |fault: &&Fault| matches!(fault, Fault::BrokenLink(..) | Fault::BrokenTunnels(..) | Fault::SlowLink(..));
+        if let Some(fault) = self.active_faults.iter().find(is_link_fault) {
+            self.availability.on_fault_change(self.now, *fault);
+            self.availability.reported_since.clear();
+        }
     }
 
     fn check_rule(&mut self) {

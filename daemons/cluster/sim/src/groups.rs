@@ -161,6 +161,9 @@ impl Simulator {
             return;
         }
         self.log_event(format!("{change:?}"));
+        if matches!(change, MemberChange::SetVoters(_)) {
+            self.record_vote_move();
+        }
         let map_change = if let MemberChange::ShardMap { change, .. } = change { Some(change) } else { None };
         let is_eviction = matches!(map_change, Some(MapChange::Down { .. }));
         self.outcome.evictions += u32::from(is_eviction);

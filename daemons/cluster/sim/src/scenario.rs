@@ -146,8 +146,8 @@ impl Scenario {
         scenario.with(faults, rng.in_range(0..10 * SECOND), duration)
     }
 
-    /// [`Self::random`] after the crash of a node, whose vote and replicas move during the other incidents. The node may
-    /// return meanwhile.
+    /// [`Self::random`] after the crash of a node, whose vote and replicas move during the other incidents. The node
+    /// may return meanwhile.
     pub fn random_with_replacement(seed: u64) -> Self {
         let mut scenario = Self::random(seed);
         let mut rng = Rng(seed.reverse_bits());

@@ -68,7 +68,9 @@ pub fn run(scenario: &Scenario) -> Outcome {
     let last_change = sim.schedule_faults();
     sim.watch_availability();
     sim.run_until(last_change);
-    sim.run_until(sim.availability.deadline() + OBSERVATION_PERIOD);
+    while sim.now < sim.availability.deadline() + OBSERVATION_PERIOD {
+        sim.run_until(sim.availability.deadline() + OBSERVATION_PERIOD);
+    }
     sim.has_load = false;
     sim.end_all_faults();
     let deadline = sim.now + CONVERGENCE_TIMEOUT;

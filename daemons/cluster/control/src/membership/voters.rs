@@ -20,8 +20,10 @@ use crate::observation::Observation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
     Up,
-    /// Silent, or marked as down.
-    Down,
+    /// It is down, but still votes. A node that stays up may need that vote for its majority.
+    Impaired,
+    /// No node hears it, or it is down and cannot store.
+    Dead,
 }
 
 /// Chooses the voters of the node group. Its timers run on every node, so a failover does not restart them.
@@ -38,7 +40,7 @@ impl VoterSelector {
             return None;
         }
         let current = seen.members.voters();
-        let is_dead = |id: &NodeId| *id != seen.local_id && self.has_stayed(*id, Presence::Down, seen.now);
+        let is_dead = |id: &NodeId| *id != seen.local_id && self.has_stayed(*id, Presence::Dead, seen.now);
         let mut alive: Vec<NodeId> = current.iter().copied().filter(|id| !is_dead(id)).collect();
         alive.sort_by_key(|id| *id != seen.local_id);
         alive.extend(self.candidates(seen).into_iter().filter(|id| !current.contains(id)));
@@ -50,7 +52,8 @@ impl VoterSelector {
     }
 
     fn update_timers(&mut self, seen: &Observation) {
-        let presence_of = |id| if seen.is_lost(id) || seen.members.is_down(id) { Presence::Down } else { Presence::Up };
+        let relayed = seen.with_relayed_states();
+        let presence_of = |id| presence(seen, &relayed, id);
         self.presence.retain(|id, (presence, _)| seen.members.get(*id).is_some() && *presence == presence_of(*id));
         for member in seen.members.list().iter().filter(|member| member.is_synced) {
             self.presence.entry(member.id).or_insert((presence_of(member.id), seen.now));
@@ -74,6 +77,18 @@ impl VoterSelector {
     }
 }
 
+/// `relayed`: see [`Observation::with_relayed_states`].
+fn presence(direct: &Observation, relayed: &Observation, id: NodeId) -> Presence {
+    let can_store = relayed.state(id).is_some_and(|state| !state.starting && state.cannot_store.is_empty());
+    if !direct.is_lost(id) && !direct.members.is_down(id) {
+        Presence::Up
+    } else if !relayed.is_lost(id) && can_store {
+        Presence::Impaired
+    } else {
+        Presence::Dead
+    }
+}
+
 /// Whether a node responds, and all its replicas are intact and in sync.
 fn has_data(seen: &Observation, id: NodeId) -> bool {
     let Some(state) = seen.current_state(id) else { return false };
@@ -88,6 +103,7 @@ mod tests {
     use std::time::Duration;
 
     use wk_cluster_state::cluster::members::Members;
+    use wk_node::shard_map::MapChange;
     use wk_raft::Follower;
 
     use super::*;
@@ -160,6 +176,16 @@ mod tests {
         assert_eq!(cluster.run(&[3, 6], 30), [1, 2, 4, 5, 9]);
         assert_eq!(cluster.run(&[3, 6, 9], 30), [1, 2, 4, 5, 7]);
         assert_eq!(cluster.run(&[], 30), [1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn node_that_is_down_keeps_its_vote_while_it_can_use_it() {
+        let mut cluster = Cluster::new("aaaa");
+        let down = MapChange::Down { node: NodeId(2), successors: vec![NodeId(1)] };
+        assert!(Arc::make_mut(&mut cluster.seen.members).change_map_for_test(down));
+        assert_eq!(cluster.run(&[], 60), [1, 2, 3]);
+        cluster.seen.state_mut(2).cannot_store = "the disk hangs".into();
+        assert_eq!(cluster.run(&[], 30), [1, 3, 4]);
     }
 
     #[test]

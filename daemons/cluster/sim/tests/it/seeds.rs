@@ -38,6 +38,7 @@ fn fixed_seeds_with_a_replacement_are_safe_and_available() {
 #[test]
 fn rare_cases_recover() {
     let cases = [
+        (1_055, "a new voter gives two more nodes a majority"),
         (2_407, "a failover to a broken node"),
         (2_522, "a shard works again while its follower still reports a stuck disk"),
         (3_361, "a leader that is down has a slow link to the home"),
@@ -46,6 +47,7 @@ fn rare_cases_recover() {
         (4_127, "the serving node restarts, and cannot begin its term"),
         (4_389, "the node with most links has a slow disk"),
         (4_522, "a failover to a broken serving node"),
+        (4_840, "a node that is up needs the vote of one that is down"),
         (5_259, "the longest log is on a former voter"),
         (6_345, "the only voter of the best mesh that the serving node reaches is drained"),
         (7_097, "a slow disk cannot win an election, and delays the shards of other nodes"),

@@ -27,7 +27,7 @@ section! {
         zone: String = String::new(), "zone" => restart(ALL);
         /// With `wkctl nodes copies 3` or `5`: time for which a node must be down before other nodes get its replicas.
         /// Not set, or 0: never.
-        replace_after: Option<Duration> = None, "replaceAfter", secs(1)..=hours(30 * 24) => restart(CLUSTER);
+        replace_after: Option<Duration> = None, "replaceAfter", secs(1)..=hours(30 * 24) => restart(ALL);
         /// No effect. In the original: base URL for HTTP requests that are forwarded between nodes.
         api_url: String = String::new(), "apiUrl" => restart(ALL);
         /// Initial members, each as `id@host:port` or `host:port`; not set: a cluster of one node. Other nodes use them

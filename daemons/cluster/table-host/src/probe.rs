@@ -107,6 +107,7 @@ mod tests {
     use tokio::time::advance;
     use wk_node::probe::{CHECKS_MAX, HOST_LAG_MAX, MISSES_TO_HANG};
     use wk_testkit::debugger::Debugger;
+    use wk_testkit::eventually;
 
     use super::*;
 
@@ -145,6 +146,14 @@ mod tests {
         assert_eq!(run_checks(u8::MAX, u8::MAX).await, (ProbeResult::NoResponse(Verdict::Unknown), CHECKS_MAX));
     }
 
+    /// A process needs a CPU to stop. Until then it looks starved to a probe, which takes no time on a paused clock.
+    async fn wait_until_stopped(pid: u32) {
+        let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        tokio::time::resume();
+        eventually(|| status().contains("T (stopped)").then_some(())).await;
+        tokio::time::pause();
+    }
+
     /// A process that does not answer is killed, even if it was stopped by a signal.
     #[tokio::test(start_paused = true)]
     async fn kills_unresponsive_process_unless_traced() {
@@ -153,14 +162,17 @@ mod tests {
         let pid = child.id();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.try_into().unwrap()), nix::sys::signal::Signal::SIGSTOP)
             .unwrap();
+        wait_until_stopped(pid).await;
         let target =
             || ProbeTarget { name: "api@0".parse().unwrap(), pid, health_socket: dir.path().join("nobody.sock") };
         let debugger = Debugger::attach(pid).unwrap();
         run(target()).await;
         assert!(child.try_wait().unwrap().is_none(), "row 20: a traced process is not killed");
         drop(debugger);
+        wait_until_stopped(pid).await;
         run(target()).await;
-        let ended = tokio::task::spawn_blocking(move || child.wait()).await.unwrap().unwrap();
+        tokio::time::resume();
+        let ended = eventually(|| child.try_wait().unwrap()).await;
         assert_eq!(ended.signal(), Some(Signal::ABORT.as_raw()));
     }
 }

@@ -11,7 +11,7 @@
 //! cores, if they all reach each other and cover at least as many shards.
 //!
 //! While links are faulty, a new voter of the node group changes the cores. So the 15 s begin again, and the run is
-//! extended. In any other case, a vote has to move without a pause.
+//! extended. In any other case, only a shard that had no healthy majority before gets 15 s.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ use crate::simulator::{MS, SECOND, SHARDS, Simulator, Time, micros};
 /// Counted from the last start or end of a fault.
 const RECOVERY_TIMEOUT: Time = 15 * SECOND;
 /// Time after [`RECOVERY_TIMEOUT`] for which a run checks that the progress continues.
-pub(crate) const OBSERVATION_PERIOD: Time = 8 * SECOND;
+const OBSERVATION_PERIOD: Time = 8 * SECOND;
 /// Longest pause after the recovery. It is the deadline of a SEND.
 const PAUSE_MAX: Time = 5 * SECOND;
 /// Maximum number of role changes after the recovery.
@@ -47,6 +47,10 @@ pub(crate) struct Availability {
     timely_role_changes: u32,
     /// Number of times that the voters of the node group were replaced.
     vote_moves: u16,
+    /// Deadlines of the services that had no healthy majority when a vote moved.
+    deadlines_after_vote: BTreeMap<Service, Time>,
+    /// The latest of them that a service has needed.
+    extended_deadline: Time,
 }
 
 impl Availability {
@@ -55,8 +59,19 @@ impl Availability {
         self.changed_at = self.changed_at.max(now + grace);
     }
 
-    pub(crate) fn deadline(&self) -> Time {
+    fn deadline(&self) -> Time {
         self.changed_at + RECOVERY_TIMEOUT
+    }
+
+    /// Time until which the run checks the rule.
+    pub(crate) fn end(&self) -> Time {
+        self.deadline().max(self.extended_deadline) + OBSERVATION_PERIOD
+    }
+
+    /// Whether a service may still be stopped, because it has only just got its majority. That extends the run.
+    fn grants_more_time(&mut self, now: Time, service: Service) -> bool {
+        let deadline = self.deadlines_after_vote.get(&service).filter(|deadline| now + PROBE_INTERVAL <= **deadline);
+        deadline.inspect(|deadline| self.extended_deadline = self.extended_deadline.max(**deadline)).is_some()
     }
 
     pub(crate) fn record_progress(&mut self, now: Time, service: Service) {
@@ -103,6 +118,10 @@ impl Simulator {
         if self.availability.vote_moves > self.scenario.nodes {
             self.record_violation(Violation::Flapping);
         }
+        let covered = self.covered_services();
+        for service in services().filter(|service| !covered.contains(service)) {
+            self.availability.deadlines_after_vote.insert(service, self.now + RECOVERY_TIMEOUT);
+        }
         let is_link_fault =
             |fault: &&Fault| matches!(fault, Fault::BrokenLink(..) | Fault::BrokenTunnels(..) | Fault::SlowLink(..));
         if let Some(fault) = self.active_faults.iter().find(is_link_fault) {
@@ -120,6 +139,7 @@ impl Simulator {
             self.record_violation(Violation::Flapping);
         }
         services.retain(|service| self.availability.pause(self.now, *service) > PAUSE_MAX);
+        services.retain(|service| !self.availability.grants_more_time(self.now, *service));
         if !services.is_empty() {
             self.log_event(format!("{:?}", self.committed.map()));
             self.record_violation(Violation::Unavailable(services));

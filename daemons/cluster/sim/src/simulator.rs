@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use wk_types::NodeId;
 
-use crate::availability::{Availability, OBSERVATION_PERIOD};
+use crate::availability::Availability;
 use crate::groups::Committed;
 use crate::message_log::MessageLog;
 use crate::network::Network;
@@ -68,8 +68,8 @@ pub fn run(scenario: &Scenario) -> Outcome {
     let last_change = sim.schedule_faults();
     sim.watch_availability();
     sim.run_until(last_change);
-    while sim.now < sim.availability.deadline() + OBSERVATION_PERIOD {
-        sim.run_until(sim.availability.deadline() + OBSERVATION_PERIOD);
+    while sim.now < sim.availability.end() {
+        sim.run_until(sim.availability.end());
     }
     sim.has_load = false;
     sim.end_all_faults();

@@ -54,6 +54,7 @@ fn rare_cases_recover() {
         (7_519, "a shard that waits for a stuck disk is idle for a moment"),
         (7_809, "the best mesh leaves out the serving node"),
         (9_186, "a leader without a majority has only old states of its successor"),
+        (9_368, "new voters give a majority to a shard whose owner is stuck"),
         (9_537, "the serving node returns without a majority"),
     ];
     for (seed, case) in cases {

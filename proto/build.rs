@@ -9,6 +9,7 @@ const FILES: &[&str] = &[
     "wk/cluster/v1/admin.proto",
     "wk/cluster/v1/conversations.proto",
     "wk/cluster/v1/data.proto",
+    "wk/cluster/v1/events.proto",
     "wk/cluster/v1/homes.proto",
     "wk/cluster/v1/ids.proto",
     "wk/cluster/v1/journal.proto",

@@ -2,11 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::v1::{NodeState, NodesReply, OutageCause, TroubleKind};
+use crate::cluster::v1::{ClusterEventKind, NodeState, NodesReply, OutageCause, TroubleKind};
 use crate::{Reason, reasons};
 
 /// Time for which the status mentions a lost lease. Unit: ms.
 const LEASE_NOTE_TTL_MS: u64 = 3_600_000;
+
+impl ClusterEventKind {
+    /// Whether the event begins a problem that needs attention now.
+    pub fn is_critical(self) -> bool {
+        matches!(
+            self,
+            Self::NodeLost
+                | Self::QuorumLost
+                | Self::ShardsStopped
+                | Self::ProcessFailed
+                | Self::DiskFailed
+                | Self::RepairNeeded
+        )
+    }
+}
 
 impl NodeState {
     /// Remarks about the node that are not problems of their own.

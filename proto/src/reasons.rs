@@ -236,6 +236,35 @@ codes! {
         process_stuck(name) = "{name} does not end, and cannot be replaced", "{name} 无法结束，也无法替换";
         process_stopped(name) = "{name} was stopped", "{name} 已被停止";
 
+        // Events of a cluster.
+        events_single_node() = "This node is alone, so there are no cluster events", "单节点没有集群事件";
+        events_need_upgrade() = "Cluster events are recorded after `wkctl nodes upgrade`",
+            "运行 `wkctl nodes upgrade` 后才会记录集群事件";
+        event_history_started(nodes) = "The history begins. Nodes: {nodes}", "开始记录事件。节点：{nodes}";
+        event_node_joined(node) = "Node {node} has joined", "节点 {node} 已加入";
+        event_node_removed(node) = "Node {node} was removed", "节点 {node} 已被移除";
+        event_node_drained(node) = "Node {node} is being drained", "开始排空节点 {node}";
+        event_node_resumed(node) = "Node {node} was resumed", "节点 {node} 可以重新分配工作";
+        event_node_lost(node) = "Node {node} was lost", "节点 {node} 已下线";
+        event_node_lost_because(node, cause) = "Node {node} was lost: it {cause}", "节点 {node} 已下线：{cause}";
+        event_node_returned(node) = "Node {node} is back", "节点 {node} 已恢复";
+        event_node_problem(node, problem) = "Node {node}: {problem}", "节点 {node}：{problem}";
+        event_process_recovered(node) = "The processes of node {node} work again", "节点 {node} 的进程已恢复";
+        event_disk_recovered(node) = "Node {node} can store data again", "节点 {node} 已恢复存储";
+        event_repair_needed(node, cause) = "Node {node} needs a repair: {cause}", "节点 {node} 需要修复：{cause}";
+        event_database_damaged() = "a database is damaged", "数据库已损坏";
+        event_repair_finished(node) = "Node {node} is repaired: its replicas are intact again",
+            "节点 {node} 已修复，副本完好";
+        event_quorum_lost(node, cause) = "Node {node} has no quorum: {cause}", "节点 {node} 无法连接多数节点：{cause}";
+        event_quorum_restored() = "The cluster has a quorum again", "多数节点已恢复";
+        event_shards_stopped(count, total, cause) = "No messages are stored in {count} of {total} shards: {cause}",
+            "{total} 个分片中有 {count} 个无法存储消息：{cause}";
+        event_shards_recovered() = "All shards store messages again", "所有分片已恢复存储";
+        event_replicas_moved() = "All replicas are on their planned nodes", "副本迁移已完成";
+        event_failover(from, to) = "Failover: the serving role has moved from node {from} to node {to}",
+            "服务节点已从 {from} 切换到 {to}";
+        event_voters_changed(nodes) = "The voting nodes have changed to {nodes}", "投票节点变更为 {nodes}";
+
         // Storage.
         messages_lost(time) =
             "messages were lost: at {time} this node still had some that the others had lost with their disks",
@@ -341,6 +370,11 @@ codes! {
         short_retention(key, age) = "{key} 为 {age}，消息会在一小时后被删除：如确有此意，请写 1h";
         retention_in_minutes(key, age, days) =
             "{key} 为 {age}，消息会在一小时后被删除：m 表示分钟；如指月份请写 {days}，如确有此意请写 1h";
+
+        // Events of a cluster.
+        event_shards_moved(count, from, to) = "{count} 个分片已从节点 {from} 迁移到节点 {to}";
+        event_replicas_leaving(nodes) = "开始迁出节点 {nodes} 上的副本";
+        event_replicas_arriving(nodes) = "开始向节点 {nodes} 复制副本";
 
         // Requests to webhooks.
         backend_timeout(seconds) = "{seconds} 秒内没有响应";

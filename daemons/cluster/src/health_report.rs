@@ -1,5 +1,5 @@
-//! Reports the state of the cluster in metrics, and the state of this node to `wkctl status` and `/readyz`. Problems of
-//! other nodes do not change the state of this one.
+//! Reports the state of the cluster in metrics and events, and the state of this node to `wkctl status` and `/readyz`.
+//! Problems of other nodes do not change the state of this one.
 
 use std::sync::Arc;
 
@@ -42,6 +42,7 @@ pub(crate) async fn report_loop(
         let disk_full = disk_full.map(|refusal| Reason::or_text(nodes.storage_outage().as_ref(), &refusal.detail));
         let reply = nodes.cluster_status();
         metrics.cluster.update(&reply);
+        nodes.record_events(&reply);
         context.set_problem(INTEGRITY_COMPONENT, damage.describe_all());
         update_damaged_files(&metrics.damaged_files, &damage, &mut damaged_names);
         for (component, ComponentHealth { is_healthy, text }) in [

@@ -449,6 +449,15 @@ pub(crate) enum NodesCommand {
     /// Lists the nodes, like `wkctl nodes`
     #[command(alias = "ls")]
     List,
+    /// Shows the history of the cluster: lost nodes, failovers, moves and repairs
+    ///
+    /// Every node keeps the last 500 events, and shows them also without a quorum.
+    #[command(alias = "history")]
+    Events {
+        /// Only show newer events; takes an age (10m) or a time (2026-05-01 08:00, with or without a time zone)
+        #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+        since: Option<u64>,
+    },
     /// Enables the features that all nodes support; the previous release cannot be used afterwards
     Upgrade,
     /// Shows or sets the number of nodes that keep the messages of each shard

@@ -13,11 +13,13 @@ use wk_types::{Daemon, Exit};
 
 use crate::cli::{NodeRef, NodesCommand, OutputFormat};
 use crate::failure::Failure;
+use crate::status::paint_for_stdout;
 use crate::{daemon_client, interrupt, json, prompt, screen};
 
 mod confirmation;
 mod copies;
 mod display;
+mod events;
 mod forced_removal;
 mod moves;
 mod remove_address;
@@ -47,6 +49,9 @@ pub(crate) async fn run(
             return json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || {
                 render_table(&reply, screen::width())
             });
+        }
+        Some(NodesCommand::Events { since }) => {
+            return events::show(&mut client, *since, output, paint_for_stdout(env)).await;
         }
         Some(NodesCommand::Upgrade) => {
             let reply = call(client.upgrade(UpgradeRequest {})).await?;
@@ -145,7 +150,7 @@ pub(crate) fn status_failure(status: &tonic::Status) -> Failure {
     let exit = match status.code() {
         tonic::Code::FailedPrecondition | tonic::Code::NotFound => Exit::Usage,
         tonic::Code::Unimplemented => {
-            return Failure::new(Exit::Usage, "the node runs an older version, which knows no other nodes");
+            return Failure::new(Exit::Usage, "the node runs an older version, which does not have this command");
         }
         _ => Exit::Temporary,
     };

@@ -186,6 +186,10 @@ impl Reconciler {
         self.inner.repair_permissions.request(self, damaged)
     }
 
+    pub(crate) fn repair_requesters(&self) -> Vec<NodeId> {
+        self.inner.repair_permissions.requesters()
+    }
+
     /// The serving node, and the addresses of this node for clients.
     pub fn node_lease(&self) -> NodeLease {
         self.node_lease_for(&self.inner.local.cluster_state.members())

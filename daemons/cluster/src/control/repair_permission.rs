@@ -31,6 +31,11 @@ struct GroupHealth {
 pub(crate) struct RepairPermissions(Mutex<HashMap<NodeId, Instant>>);
 
 impl RepairPermissions {
+    /// Nodes that have asked recently.
+    pub(crate) fn requesters(&self) -> Vec<NodeId> {
+        self.0.lock().iter().filter(|(_, at)| at.elapsed() < REPAIR_REQUEST_TTL).map(|(id, _)| *id).collect()
+    }
+
     /// Allows `damaged` to discard its replicas.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use wk_proto::{Reason, reasons};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_RECOVERY;
 
-fn is_reachable(node: &NodeState) -> bool {
+pub(super) fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())
 }
 

@@ -3,6 +3,7 @@
 
 mod copies;
 mod describe;
+mod events;
 mod forced_removal;
 mod preconditions;
 mod removal;
@@ -43,6 +44,7 @@ use super::refusal_status;
 use crate::control::Reconciler;
 use crate::control::local_node::LocalNode;
 
+use events::EventRecorder;
 use preconditions::{failover_blocker, first_unreachable, quorum_blocker, slow_node_reconnect};
 
 #[derive(Debug, Clone)]
@@ -53,6 +55,9 @@ pub struct NodesService {
     remote_table: watch::Sender<Option<ClusterTable>>,
     /// Time at which the clients of a node last had to reconnect, because its network was too slow.
     last_slow_reconnect: Arc<Mutex<HashMap<NodeId, Instant>>>,
+    event_recorder: Arc<Mutex<EventRecorder>>,
+    /// Events that this node should propose.
+    event_proposals: watch::Sender<pb::ClusterEventLog>,
     /// Ends the streams between daemons of this node and processes on other nodes.
     stop_streams: CancellationToken,
 }
@@ -78,9 +83,12 @@ impl NodesService {
             reconciler,
             remote_table,
             last_slow_reconnect: Arc::default(),
+            event_recorder: Arc::default(),
+            event_proposals: watch::Sender::default(),
             stop_streams: CancellationToken::new(),
         };
         tasks.spawn(stop.clone().run_until_cancelled_owned(service.clone().remove_predecessors()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(service.clone().propose_events()));
         service
     }
 
@@ -293,6 +301,13 @@ fn find_member(members: &Members, id: u32) -> Result<&Member, tonic::Status> {
 impl Nodes for NodesService {
     async fn list(&self, _: Request<pb::NodesRequest>) -> Result<Response<pb::NodesReply>, tonic::Status> {
         Ok(Response::new(self.cluster_status()))
+    }
+
+    async fn list_events(
+        &self,
+        request: Request<pb::ClusterEventsRequest>,
+    ) -> Result<Response<pb::ClusterEventsReply>, tonic::Status> {
+        Ok(Response::new(self.newest_events(request.get_ref().limit)))
     }
 
     async fn upgrade(&self, _: Request<pb::UpgradeRequest>) -> Result<Response<pb::UpgradeReply>, tonic::Status> {

@@ -176,6 +176,7 @@ fn adopt_database(
     let features = layout.features.max(features::LEVEL_SINGLE_NODE_AUTO);
     let layout = ClusterLayout { cluster_id: identity.cluster_id.as_str().into(), features, ..layout };
     batch.delete(Cf::Sys, sys(SysKind::Members, NODE_GROUP));
+    batch.delete(Cf::Sys, sys(SysKind::Events, NODE_GROUP));
     batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
     let mut locks = LockTable::load(&db).map_err(OpenError::Read)?;
     locks.reset_after_restore(u64::try_from(restore.restored_at_ms).unwrap_or(0));

@@ -1,5 +1,6 @@
-//! The node group: layout, members, shard map and locks of the cluster.
+//! The node group: layout, members, shard map, locks and history of the cluster.
 
+pub mod event_log;
 pub mod locks;
 pub mod members;
 pub mod shard_map_codec;

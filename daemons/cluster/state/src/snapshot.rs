@@ -54,11 +54,12 @@ impl GroupKind {
     }
 }
 
-/// Returns all rows of the node group: layout, members and locks.
+/// Returns all rows of the node group: layout, members, locks and events.
 pub fn node_group_rows(db: &DataDb) -> GroupRows {
     let key_range = |kind| {
         let key = keys::sys(kind, NODE_GROUP);
         (Cf::Sys, key.to_vec(), keys::prefix_end(&key))
     };
-    GroupRows::new(db, NODE_GROUP, [SysKind::Identity, SysKind::Members, SysKind::Locks].map(key_range), Vec::new())
+    let kinds = [SysKind::Identity, SysKind::Members, SysKind::Locks, SysKind::Events];
+    GroupRows::new(db, NODE_GROUP, kinds.map(key_range), Vec::new())
 }

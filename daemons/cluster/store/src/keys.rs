@@ -76,6 +76,8 @@ pub enum SysKind {
     Locks = 10,
     /// Highest message id that a channel group has refused.
     RefusedIdMax = 11,
+    /// History of the cluster (group 0).
+    Events = 12,
 }
 
 impl SysKind {
@@ -91,7 +93,7 @@ impl SysKind {
         ];
         group_kinds
             .into_iter()
-            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members, Self::Locks])
+            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members, Self::Locks, Self::Events])
             .find(|kind| *kind as u8 == byte)
     }
 }

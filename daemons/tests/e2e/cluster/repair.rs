@@ -91,7 +91,15 @@ async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
             nodes[index].restart().await?;
             wait_repaired(&nodes).await.context(file)?;
         }
-        anyhow::Ok(())
+        // The second node has lost its own replica of the history.
+        POLL.retry(async || {
+            let history = nodes[1].wkctl_ok(&["nodes", "events"]).await?;
+            for text in ["The history begins", "Node 1001 is repaired", "Node 1002 needs a repair"] {
+                ensure!(history.contains(text), "{history}");
+            }
+            Ok(())
+        })
+        .await
     };
     let result = Box::pin(run).await;
     result.with_context(|| nodes.iter().map(Node::log_tail).collect::<String>())

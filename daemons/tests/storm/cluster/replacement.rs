@@ -43,7 +43,15 @@ async fn lose_two_voters(storm: &mut ClusterStorm, recoveries: &mut Vec<Recovery
     Poller::new(time_left).every(SLOW_POLL_INTERVAL).retry(check_replaced).await?;
     print_report(&format!("the dead node is replaced after {:.1?}", killed_at.elapsed()));
     recoveries.push(kill(storm, (first + 1) % NODE_COUNT, "kill a second voter").await?);
-    Ok(())
+    let check_history = async || {
+        let kinds = storm.cluster.nodes[SPARE].wkctl_ok(&["nodes", "events", "-o", "name"]).await?;
+        let (_, after_loss) = kinds.split_once("node_lost").unwrap_or_default();
+        for kind in ["shards_moved", "replicas_moving", "voters_changed", "node_lost"] {
+            ensure!(after_loss.contains(kind), "no {kind} after the first loss: {kinds}");
+        }
+        Ok(())
+    };
+    Poller::DEFAULT.every(SLOW_POLL_INTERVAL).retry(check_history).await
 }
 
 /// Kills a node, and waits until everything works without it.

@@ -1,7 +1,8 @@
 //! State machine of the node group: the facts that all nodes of the cluster agree on.
 //!
 //! It is small and rarely written: the cluster id, the number of slot groups, the enabled features, the epoch of the
-//! bucket table, the members of the cluster ([`super::members`]), and the named locks ([`super::locks`]).
+//! bucket table, the members of the cluster ([`super::members`]), the named locks ([`super::locks`]), and the history
+//! ([`super::event_log`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,6 +17,7 @@ use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{BUCKETS, NodeId, features};
 
+use super::event_log::{self, EventLog};
 use super::locks::{self, LockTable};
 use super::members::{self, MemberChange, Members};
 use crate::group::NODE_GROUP;
@@ -135,6 +137,9 @@ pub fn describe_command(command: &[u8]) -> String {
         (Ok(locks::VERSION), _) => locks::decode_command(command.get(1..).unwrap_or_default())
             .map(|action| locks::describe(&action))
             .unwrap_or_default(),
+        (Ok(event_log::VERSION), _) => event_log::decode_command(command)
+            .map(|update| format!("cluster events: {}", update.events.len()))
+            .unwrap_or_default(),
         _ => String::new(),
     }
 }
@@ -153,6 +158,7 @@ struct Inner {
     /// Notifies when the members or the layout change.
     members: watch::Sender<Arc<Members>>,
     locks: watch::Sender<LockTable>,
+    event_log: RwLock<Arc<EventLog>>,
 }
 
 impl ClusterState {
@@ -181,6 +187,10 @@ impl ClusterState {
     #[must_use]
     pub fn subscribe_locks(&self) -> watch::Receiver<LockTable> {
         self.inner.locks.subscribe()
+    }
+
+    pub fn event_log(&self) -> Arc<EventLog> {
+        Arc::clone(&self.inner.event_log.read())
     }
 
     /// Waits until `node` is a member.
@@ -237,7 +247,18 @@ impl NodeStateMachine {
         }
         self.cluster_state.set_members(Members::load(&self.db).map_err(read_error)?);
         self.cluster_state.inner.locks.send_replace(LockTable::load(&self.db).map_err(read_error)?);
+        *self.cluster_state.inner.event_log.write() = Arc::new(EventLog::load(&self.db).map_err(read_error)?);
         Ok(())
+    }
+
+    fn append_events(&self, command: &[u8], batch: &mut Batch) -> Result<bool, MachineError> {
+        let update = event_log::decode_command(command).ok_or_else(newer_version_error)?;
+        let mut log = self.cluster_state.inner.event_log.write();
+        let is_applied = Arc::make_mut(&mut log).append(update);
+        if is_applied {
+            batch.put(Cf::Sys, sys(SysKind::Events, NODE_GROUP), log.encode_row());
+        }
+        Ok(is_applied)
     }
 
     /// Applies a command about locks, without its version. Returns the response.
@@ -282,6 +303,7 @@ impl NodeStateMachine {
                     None => return Err(newer_version_error()),
                 }
             }
+            (event_log::VERSION, ..) => return self.append_events(command, batch),
             _ => return Err(newer_version_error()),
         };
         let Some(layout) = layout else { return Ok(false) };
@@ -324,7 +346,26 @@ impl StateMachine for NodeStateMachine {
 
 #[cfg(test)]
 mod tests {
+    use wk_proto::cluster::v1::{ClusterEvent, ClusterEventLog};
+
     use super::*;
+
+    #[test]
+    fn events_are_stored_once_and_the_oldest_are_dropped() {
+        let folder = tempfile::tempdir().unwrap();
+        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let entries = [1..=400, 1..=400, 402..=402, 401..=600].map(|seqs| {
+            let events = seqs.map(|seq| ClusterEvent { seq, ..ClusterEvent::default() }).collect();
+            let command = event_log::encode_command(&ClusterEventLog { events, ..ClusterEventLog::default() });
+            Entry { index: 1, term: 1, command }
+        });
+        let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
+        let responses = NodeStateMachine::new(db.clone(), ClusterState::default()).apply(&context, entries.into());
+        assert_eq!(responses.unwrap(), ["1", "0", "0", "1"]);
+        let reloaded = ClusterState::default();
+        NodeStateMachine::new(db, reloaded.clone()).applied_record().unwrap();
+        assert!(reloaded.event_log().content().events.iter().map(|event| event.seq).eq(101..=600));
+    }
 
     #[test]
     fn features_are_raised_once_and_persist() {

@@ -1,0 +1,87 @@
+//! Describes the changes of members, votes and shards. Does no I/O.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use wk_cluster_state::cluster::members::Members;
+use wk_proto::cluster::v1::{ClusterEventKind as Kind, ClusterRoles};
+use wk_proto::{Reason, reasons};
+use wk_types::NodeId;
+
+use crate::rpc::health::format_list;
+
+/// `voters`: those of the node group.
+pub(super) fn collect(members: &Members, voters: &[NodeId], shard_count: u32) -> ClusterRoles {
+    let to_numbers = |ids: &[NodeId]| ids.iter().map(|id| u32::from(id.0)).collect();
+    let serving_node = members.serving_node().map_or(0, |id| id.0.into());
+    let map = members.shard_map();
+    let plan = members.replication().map(|replication| &replication.nodes).filter(|plan| !plan.is_empty());
+    let replica_count =
+        |id| plan.map_or(shard_count, |plan| plan.iter().map(|nodes| u32::from(nodes.contains(&id))).sum());
+    ClusterRoles {
+        members: members.list().iter().map(|member| member.id.0.into()).collect(),
+        serving_node,
+        voters: to_numbers(voters),
+        homes: map
+            .map_or_else(|| vec![serving_node; shard_count as usize], |map| to_numbers(&map.channel_pool().nodes)),
+        replica_counts: members.list().iter().map(|member| replica_count(member.id)).collect(),
+    }
+}
+
+/// Returns the kind, the node and the description of each event.
+pub(super) fn changes(before: Option<&ClusterRoles>, after: &ClusterRoles) -> Vec<(Kind, u32, Reason)> {
+    let Some(before) = before else {
+        return vec![(Kind::HistoryStarted, 0, reasons::event_history_started(join(&after.members)))];
+    };
+    let joined = after.members.iter().filter(|id| !before.members.contains(id));
+    let mut events: Vec<_> = joined.map(|id| (Kind::NodeJoined, *id, reasons::event_node_joined(*id))).collect();
+    if before.serving_node != after.serving_node {
+        let description = reasons::event_failover(before.serving_node, after.serving_node);
+        events.push((Kind::Failover, after.serving_node, description));
+    }
+    events.extend(shard_moves(&before.homes, &after.homes).map(|description| (Kind::ShardsMoved, 0, description)));
+    let removed = before.members.iter().filter(|id| !after.members.contains(id));
+    events.extend(removed.map(|id| (Kind::NodeRemoved, *id, reasons::event_node_removed(*id))));
+    if before.voters != after.voters {
+        events.push((Kind::VotersChanged, 0, reasons::event_voters_changed(join(&after.voters))));
+    }
+    events
+}
+
+fn shard_moves(before: &[u32], after: &[u32]) -> Option<Reason> {
+    let moves = || before.iter().zip(after).filter(|(from, to)| from != to);
+    let count = moves().count();
+    let subject = match count {
+        0 => return None,
+        1 => "1 shard has".to_owned(),
+        _ => format!("{count} shards have"),
+    };
+    let (sources, targets): (BTreeSet<u32>, BTreeSet<u32>) = moves().unzip();
+    let sources = Vec::from_iter(sources);
+    let targets = Vec::from_iter(targets);
+    let english =
+        format!("{subject} moved from {} to {}", format_list("node", &sources), format_list("node", &targets));
+    Some(reasons::event_shards_moved(english, count, join(&sources), join(&targets)))
+}
+
+/// Describes a new plan for the replicas. `None`: each node keeps its number.
+pub(super) fn replica_moves(before: &ClusterRoles, after: &ClusterRoles) -> Option<Reason> {
+    let previous = |id: &u32| before.replica_counts.get(before.members.iter().position(|member| member == id)?);
+    let nodes_with = |change: Ordering| {
+        let counts = after.members.iter().zip(&after.replica_counts);
+        let changed =
+            counts.filter(|(id, count)| previous(id).is_some_and(|previous| (*count).cmp(previous) == change));
+        Some(changed.map(|(id, _)| *id).collect::<Vec<u32>>()).filter(|ids| !ids.is_empty())
+    };
+    if let Some(ids) = nodes_with(Ordering::Less) {
+        let english = format!("Replicas begin to move away from {}", format_list("node", &ids));
+        return Some(reasons::event_replicas_leaving(english, join(&ids)));
+    }
+    let ids = nodes_with(Ordering::Greater)?;
+    let english = format!("Replicas begin to be copied to {}", format_list("node", &ids));
+    Some(reasons::event_replicas_arriving(english, join(&ids)))
+}
+
+fn join(ids: &[u32]) -> String {
+    ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
+}

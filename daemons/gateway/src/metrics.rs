@@ -98,6 +98,7 @@ metrics! {
         sends_expired = "wk_gateway_sends_late_total",
             "SENDs that no worker answered in time: refused by the gateway, or their connection was closed.";
         sends_shed = "wk_gateway_sends_shed_total", "SENDs refused because the node was overloaded.";
+        sends_refused = "wk_gateway_sends_refused_total", "SENDs whose SENDACK has any reason other than success.";
         late_sendacks = "wk_gateway_answers_late_total",
             "SENDACKs that came after the gateway had answered, or twice: dropped.";
         output_orphans = "wk_gateway_output_orphans_total",

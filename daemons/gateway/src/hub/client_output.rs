@@ -228,6 +228,9 @@ impl Hub {
             &sendack,
         );
         self.metrics.sendack.add(self.scratch.len());
+        if reason != Reason::SUCCESS {
+            self.metrics.sends_refused.inc();
+        }
         let frame = self.frame_encoder.copy(&self.scratch);
         self.commands.push(Command::Sendack(location, frame, size_bytes, accepted_us));
     }

@@ -196,5 +196,6 @@ impl Conn {
         }
         cx.metrics.sendack.add(cx.scratch.len());
         cx.metrics.sends_shed.inc();
+        cx.metrics.sends_refused.inc();
     }
 }

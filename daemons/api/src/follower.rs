@@ -16,6 +16,7 @@ use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, FileFollower, OrExit};
 
 use crate::http::auth::AuthConfig;
+use crate::http::outage::with_outage_page;
 use crate::http::readiness::{Phase, RequestGate};
 use crate::http::routes::follower::{FollowerState, router};
 use crate::http::routes::local::LocalRoutes;
@@ -57,7 +58,8 @@ impl Follower {
         let files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
         let (local_routes, stop) = (LocalRoutes::default(), CancellationToken::new());
         let port_router = |port| local_routes.wrap(port, router(port, state.clone()));
-        let (manager_router, mut ports) = (port_router(Port::Manager), Vec::new());
+        let manager_router = with_outage_page(port_router(Port::Manager), context, metrics);
+        let mut ports = Vec::new();
         let mut shared_tls_config: Option<Arc<ServerConfig>> = None;
         for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
             let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { continue };

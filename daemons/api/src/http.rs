@@ -4,5 +4,6 @@
 pub mod auth;
 mod cross_origin;
 pub mod internal_api;
+pub(crate) mod outage;
 pub mod readiness;
 pub mod routes;

@@ -5,6 +5,7 @@
 
 pub mod access_service;
 pub mod manage;
+pub mod outage_access;
 pub mod rights;
 mod sign_in_limiter;
 pub mod stored_operators;
@@ -42,6 +43,9 @@ pub const ADMIN: &str = "admin";
 
 /// Fingerprint in the cookie of a known browser. It distinguishes this cookie from a session.
 const BROWSER_FINGERPRINT: &str = "browser";
+
+/// File with the generated signing key.
+const SECRET_FILE: &str = "jwt.secret";
 
 /// Maximum length of an attempted name in the audit log. Unit: characters.
 const AUDITED_NAME_CHARS_MAX: usize = 100;
@@ -371,7 +375,7 @@ fn random_secret() -> io::Result<String> {
 /// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of
 /// them creates it.
 fn load_or_create_secret(folder: &Path) -> io::Result<String> {
-    let path = folder.join("jwt.secret");
+    let path = folder.join(SECRET_FILE);
     let file = wk_files::Lock::acquire(&path)?;
     if let Some(secret) = file.inspect()?.into_content()? {
         return String::from_utf8(secret).map_err(io::Error::other);

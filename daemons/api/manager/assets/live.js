@@ -58,6 +58,8 @@ async function refresh() {
   const signal = AbortSignal.timeout(3000);
   const response = await fetch(url, { signal, cache: 'no-store', headers: { 'If-None-Match': [...etags.values()].join(', ') } });
   if (response.status === 401 && hasUnsentInput()) return 'out';
+  // The node has answered with its page about an outage.
+  if (response.headers.has('wk-outage') && !hasUnsentInput()) location.reload();
   // Status 205: the rest of the page is outdated too.
   if (response.status === 401 || response.status === 205) location.reload();
   if ([205, 304, 401].includes(response.status)) return '';
@@ -147,6 +149,7 @@ document.addEventListener('DOMContentLoaded', () => {
   // A message with a link stays until the reader leaves the page.
   setTimeout(() => document.querySelector('.toasts:not(:has(a))')?.replaceChildren(), 8000);
   if (document.querySelector('[data-live]')) setTimeout(poll, 2000);
+  document.addEventListener('contentchange', () => localizeTimes(document));
   document.addEventListener('keydown', onKeyDown);
   document.addEventListener('submit', submitOnce);
 });

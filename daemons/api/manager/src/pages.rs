@@ -13,11 +13,13 @@ pub mod chart;
 pub mod cluster;
 mod commands;
 pub mod context;
+mod event_rows;
 mod exit_reasons;
 pub mod extensions;
 mod login;
 pub mod messages;
 mod operators;
+pub mod outage;
 pub mod overview;
 pub mod processes;
 mod refusals;
@@ -25,14 +27,14 @@ mod restrictions;
 pub mod route;
 mod search;
 pub(crate) mod settings;
+mod severity;
 pub mod users;
 
 use std::sync::Arc;
 
 use askama::Template;
-use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Router, extract::DefaultBodyLimit};
@@ -129,14 +131,13 @@ pub fn router(pages: Pages) -> Router {
         .fold(Router::new(), |router, route| router.route(route.path, route.handler))
         .route("/web/{*rest}", get(not_found))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
-        .layer(middleware::from_fn(add_security_headers))
+        .layer(middleware::map_response(add_security_headers))
         .route("/web/assets/{name}", get(assets::serve))
         .with_state(pages)
 }
 
 /// Adds the headers that every page has.
-async fn add_security_headers(request: Request, next: Next) -> Response {
-    let mut response = next.run(request).await;
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),

@@ -1,19 +1,24 @@
 //! Answers the probes on the manager port from the start of the process, also while the node waits for other nodes.
-//! Other requests wait for the real routes, as they would in the queue of the listener.
+//! Other requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start
+//! gives browsers the page about an outage.
 
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tower::ServiceExt as _;
 use wk_business::error::ApiError;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
+use wk_manager::pages::outage::is_page_request;
 
 use super::port::RunningPort;
 use crate::http::auth::PROBE_PATHS;
+use crate::http::outage::with_outage_page;
 use crate::http::routes::starting_router;
+use crate::limits::PROXY_TIMEOUT;
 use crate::listen::Timeouts;
 use crate::proxy::Port;
 
@@ -28,7 +33,12 @@ impl EarlyProbes {
     pub(super) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
         let (routes, routes_rx) = watch::channel(None);
         let probes = starting_router();
-        let router = Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), request));
+        let page_deadline = context.config().cluster.is_multi_node().then(|| Instant::now() + PROXY_TIMEOUT);
+        let mut router =
+            Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), page_deadline, request));
+        if page_deadline.is_some() {
+            router = with_outage_page(router, context, metrics);
+        }
         let listener = context.dup_listener(Port::Manager.name()).or_exit(Exit::Temporary)?;
         let serve =
             |listener| RunningPort::serve(Timeouts::default(), &listener, None, router, metrics.connections.clone());
@@ -51,7 +61,17 @@ impl EarlyProbes {
     }
 }
 
-async fn dispatch(probes: Router, mut routes_rx: watch::Receiver<Option<Router>>, request: Request) -> Response {
+async fn dispatch(
+    probes: Router,
+    mut routes_rx: watch::Receiver<Option<Router>>,
+    page_deadline: Option<Instant>,
+    request: Request,
+) -> Response {
+    if let Some(deadline) = page_deadline.filter(|_| is_page_request(&request))
+        && timeout_at(deadline, routes_rx.wait_for(Option::is_some)).await.is_err()
+    {
+        return ApiError::Unavailable("the node starts").into_response();
+    }
     let is_early_probe = routes_rx.borrow().is_none() && PROBE_PATHS.contains(&request.uri().path());
     let router = match is_early_probe {
         true => Some(probes),

@@ -1,9 +1,10 @@
 // Pages and monitoring routes of three nodes. The third node first has a crashing worker, and is then unreachable.
+// At last, the second node is left without a quorum.
 // The tests share the cluster, and run in order. With `WK_SCREENSHOTS=FOLDER`, the checked pages are saved there.
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, checkAccessibility, closeBrowser, reloadUntilVisible, until, visit, saveScreenshot, waitForCount } from './browser.mjs';
+import { Node, checkAccessibility, closeBrowser, openPage, PASSWORDS, reloadUntilVisible, until, visit, saveScreenshot, waitForCount } from './browser.mjs';
 
 /** @typedef {Awaited<ReturnType<Node['connectClient']>>} Client */
 /** @typedef {{ id: number, is_leader: number, online: number, slot_leader_count: number, cluster_addr: string, api_server_addr: string }} Member */
@@ -28,6 +29,11 @@ const cell = (page, id, column) => page.locator(`#node-${id} [data-label="${colu
 const members = async (node) => (await node.call('/cluster/nodes')).data;
 /** @type {(node: Node, name: string) => Promise<number>} */
 const pidOf = async (node, name) => (await node.status()).instances.find((instance) => instance.name === name)?.pid ?? 0;
+/** @type {(pid: number) => void} */
+const freeze = (pid) => { process.kill(pid, 'SIGSTOP'); frozen.push(pid); };
+const thawAll = () => frozen.splice(0).forEach((pid) => process.kill(pid, 'SIGCONT'));
+/** @type {(node: Node) => Promise<{ seq: number | null, kind: string, node: number | null }[]>} */
+const eventsOf = async (node) => JSON.parse(await node.wkctl('nodes', 'events', '-o', 'json')).events;
 
 before(async () => {
   for (const id of [1, 2, 3]) {
@@ -46,7 +52,7 @@ before(async () => {
 
 after(async () => {
   clearInterval(pingTimer);
-  frozen.forEach((pid) => process.kill(pid, 'SIGCONT'));
+  thawAll();
   clients.forEach((client) => client.socket.destroy());
   await closeBrowser();
   await Promise.all(nodes.map((node) => node.stop()));
@@ -59,7 +65,7 @@ after(async () => {
  * @param {Record<string, string>} paths by the name of their page
  */
 async function checkLayouts(t, state, paths) {
-  for (const width of [1280, 390]) {
+  for (const width of [1200, 390]) {
     for (const zh of [false, true]) {
       const page = await visit(t, nodes[1], '/web/cluster', { width, zh });
       for (const [name, path] of Object.entries(paths)) {
@@ -127,6 +133,16 @@ test('a trace has the steps of all nodes', async (t) => {
   await checkLayouts(t, 'healthy', { trace: `/web/messages/${id}` });
 });
 
+test('the charts have a scale, and count the messages that another node refuses', async (t) => {
+  const sender = clients[clients.length - 1];
+  const page = await visit(t, nodes[1], '/web/');
+  const tile = page.locator('.minis > div', { hasText: 'Refused messages' });
+  await nodes[0].call('/channel', { channel_id: 'closed', channel_type: 2, subscribers: ['u1-0'] });
+  request(sender, 'send', { channelId: 'closed', channelType: 2, clientMsgNo: 'refused', payload: 'e30=' });
+  await tile.locator('.figure').getByText('1', { exact: true }).waitFor();
+  assert.match((await tile.locator('svg text').allTextContents()).join('|'), /^1\|0\|.+ ago\|now$/);
+});
+
 test('a crashing worker of another node is shown with its cause', async (t) => {
   let isDone = false;
   const killer = until(async () => {
@@ -153,7 +169,6 @@ test('a node that does not answer is named, and the others are still shown', asy
   const { supervisor_pid: supervisor } = await nodes[2].status();
   const [api, cluster] = [await pidOf(nodes[2], 'api@0'), await pidOf(nodes[2], 'cluster@0')];
   assert.ok(supervisor && api && cluster);
-  const freeze = (/** @type {number} */ pid) => { process.kill(pid, 'SIGSTOP'); frozen.push(pid); };
   const checkVarz = () => until(async () => {
     const { connections, missing_nodes: missing } = await nodes[1].call('/varz');
     assert.deepEqual([connections, missing], [6, [3]]);
@@ -174,6 +189,11 @@ test('a node that does not answer is named, and the others are still shown', asy
     await reloadUntilVisible(page, page.getByText('Node 3 did not answer'));
   }
   await waitForCount(page.locator('#node-3 tr'), 0);
+  await page.goto(`http://${nodes[1].manager}/web/`);
+  await page.locator('.head .severity.bad', { hasText: 'critical' }).waitFor();
+  await page.locator('.lane-names > div', { hasText: /Node 3\s*lost/ }).waitFor();
+  await page.locator('.lanes .bar.bad').first().waitFor();
+  for (const hasText of ['Node 3 was lost', '3/worker.push@0']) await page.getByRole('listitem').filter({ hasText }).first().waitFor();
   const chinese = await visit(t, nodes[1], '/web/cluster', { zh: true });
   await chinese.getByText('3 秒内没有应答').first().waitFor();
   await checkLayouts(t, 'unreachable', { overview: '/web/', cluster: '/web/cluster', processes: '/web/processes' });
@@ -196,4 +216,47 @@ test('an operator drains and resumes the serving node, and its clients stay conn
   assert.ok(clients.slice(0, 6).every(({ open }) => open));
   await page.goto(`http://${nodes[1].manager}/web/ledger`);
   for (const entry of ['drained node 1', 'resumed node 1']) await reloadUntilVisible(page, page.getByText(entry));
+});
+
+test('without a quorum a node explains the outage, and afterwards all nodes remember it', async (t) => {
+  const expectedErrors = /Failed to load resource/;
+  const operator = await visit(t, nodes[1], '/web/cluster?events=all', { expectedErrors });
+  await operator.getByText('the serving role has moved from node 1 to node 2').waitFor();
+  const pids = [(await nodes[0].status()).supervisor_pid, await pidOf(nodes[0], 'cluster@0')];
+  assert.ok(pids.every(Boolean));
+  pids.forEach(freeze);
+  await operator.getByRole('heading', { name: 'This node has no quorum' }).waitFor();
+  await operator.getByRole('listitem').filter({ hasText: nodes[0].cluster }).getByText('critical').first().waitFor();
+  await operator.getByText(/Node 2 has no quorum.*seen only by this node/).waitFor();
+  await operator.getByText('Node 3 was lost').first().waitFor();
+  await saveScreenshot(operator, 'outage-operator');
+  await checkAccessibility(operator);
+  assert.ok((await eventsOf(nodes[1])).some(({ kind, seq }) => kind === 'quorum_lost' && seq === null));
+
+  const stranger = await openPage(t, { expectedErrors, width: 390, zh: true });
+  const response = await stranger.goto(`http://${nodes[1].manager}/web/`);
+  assert.equal(response.status(), 503);
+  assert.doesNotMatch(await stranger.locator('main').textContent(), /\d/, 'no id, address or time');
+  await saveScreenshot(stranger, 'outage-stranger');
+  for (const [password, expected] of [['wrong', '用户名或密码不正确'], [PASSWORDS.guest, nodes[0].cluster]]) {
+    await checkAccessibility(stranger);
+    await stranger.fill('[name="name"]', 'guest');
+    await stranger.fill('[name="password"]', password);
+    await stranger.click('form button');
+    await stranger.getByText(expected).first().waitFor();
+  }
+  await checkAccessibility(stranger);
+
+  thawAll();
+  await operator.locator('#main').getByText('The cluster has a quorum again').first().waitFor();
+  // A sign-in during the outage is no session.
+  await stranger.getByRole('heading', { name: '登录以管理此节点' }).waitFor();
+  await until(async () => {
+    const [first, ...others] = await Promise.all(nodes.map(eventsOf));
+    for (const events of others) assert.deepEqual(events, first);
+    assert.match(first.filter(({ node }) => node === 3).map(({ kind }) => kind).join(), /process_failed.*node_lost.*node_returned/);
+    assert.match(first.map(({ kind }) => kind).join(), /shards_moved.*node_drained.*failover.*quorum_lost.*quorum_restored/);
+    return true;
+  }, 'the same history on all nodes');
+  await saveScreenshot(operator, 'recovered-cluster');
 });

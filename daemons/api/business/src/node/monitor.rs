@@ -40,6 +40,8 @@ pub trait Monitor: Send + Sync + 'static {
     async fn drop_tag(&self, channel: cluster::ChannelRef) -> Result<(), NodeError>;
     /// Nodes of the cluster, and the state of the cluster.
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError>;
+    /// Newest events of the cluster. `limit`: 0 for all.
+    async fn cluster_events(&self, limit: u32) -> Result<cluster::ClusterEventsReply, NodeError>;
     /// Makes the next step of the removal of the node with this address. UNAVAILABLE: it is not complete yet.
     async fn remove_node(&self, address: String) -> Result<(), tonic::Status>;
     /// Drains or resumes a node.
@@ -126,6 +128,10 @@ impl Monitor for LiveMonitor {
 
     async fn nodes(&self) -> Result<cluster::NodesReply, NodeError> {
         Ok(self.owners.nodes().await?)
+    }
+
+    async fn cluster_events(&self, limit: u32) -> Result<cluster::ClusterEventsReply, NodeError> {
+        Ok(self.owners.cluster_events(limit).await?)
     }
 
     async fn remove_node(&self, address: String) -> Result<(), tonic::Status> {

@@ -20,8 +20,8 @@ use tonic::{Code as GrpcCode, Response, Status};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{
-    ChannelRef, Code, Command, DrainRequest, Events, EventsRequest, LogReply, LogRequest, NodesReply, NodesRequest,
-    StatusReply, StatusRequest,
+    ChannelRef, ClusterEventsReply, ClusterEventsRequest, Code, Command, DrainRequest, Events, EventsRequest, LogReply,
+    LogRequest, NodesReply, NodesRequest, StatusReply, StatusRequest,
 };
 use wk_proto::worker::v1 as pb;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
@@ -209,6 +209,15 @@ impl Owners {
     pub async fn nodes(&self) -> Result<NodesReply, OwnerError> {
         let (instance, grpc) = self.cluster_grpc_channel()?;
         await_response(instance, NodesClient::new(grpc).list(NodesRequest {})).await
+    }
+
+    /// Reads the newest events of the cluster. `limit`: 0 for all.
+    ///
+    /// # Errors
+    /// [`OwnerError::NoResponse`].
+    pub async fn cluster_events(&self, limit: u32) -> Result<ClusterEventsReply, OwnerError> {
+        let (instance, grpc) = self.cluster_grpc_channel()?;
+        await_response(instance, NodesClient::new(grpc).list_events(ClusterEventsRequest { limit })).await
     }
 
     /// Asks the cluster daemon to remove the node with this address.

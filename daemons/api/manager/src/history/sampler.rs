@@ -13,11 +13,12 @@ use wk_types::{Daemon, InstanceName};
 use super::series::{DAEMONS, Series, SeriesValues};
 
 /// Counters whose increase is stored: name, series, and whether it is stored as a rate per second.
-const COUNTERS: [(&str, Series, bool); 11] = [
+const COUNTERS: [(&str, Series, bool); 12] = [
     ("wk_gateway_send_packets_total", Series::Sends, true),
     ("wk_gateway_recv_packets_total", Series::Deliveries, true),
     ("wk_gateway_conns_accepted_total", Series::AcceptedConns, true),
     ("wk_gateway_sends_late_total", Series::TimedOutSends, false),
+    ("wk_gateway_sends_refused_total", Series::RefusedSends, false),
     ("system_extranet_incoming_bytes_total", Series::BytesIn, true),
     ("system_extranet_outgoing_bytes_total", Series::BytesOut, true),
     ("wk_cluster_messages_stored_total", Series::StoredMessages, true),

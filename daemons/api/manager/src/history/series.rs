@@ -2,7 +2,7 @@
 
 use wk_types::{Daemon, Pool};
 
-/// Number of columns in a row of the ring. Some are free for new series.
+/// Number of columns in a row of the ring. Column 35 is free.
 pub(crate) const COLUMNS: usize = 40;
 
 /// A series. Its number is its column, and must never get another meaning (`docs/internals/storage.md` §6).
@@ -52,6 +52,8 @@ pub(crate) enum Series {
     DiskUsed = 19,
     /// Memory of all processes of a daemon, in the order of [`DAEMONS`]. Unit: bytes.
     Memory = 20,
+    /// SENDs whose SENDACK had any reason other than success.
+    RefusedSends = 27,
     /// Processor time per second of all processes of a daemon, in the order of [`DAEMONS`]. Unit: s.
     Cpu = 28,
     /// Client connections of all nodes. Recorded only in a cluster.
@@ -64,7 +66,7 @@ pub(crate) enum Series {
     ClusterDiskFree = 39,
 }
 
-/// Daemons in the order of their columns. There is room for one more.
+/// Daemons in the order of their columns.
 pub(crate) const DAEMONS: [Daemon; 7] = [
     Daemon::Cluster,
     Daemon::Gateway,
@@ -75,7 +77,7 @@ pub(crate) const DAEMONS: [Daemon; 7] = [
     Daemon::PluginHost,
 ];
 
-const _: () = assert!(Series::Memory as usize + DAEMONS.len() < Series::Cpu as usize);
+const _: () = assert!(Series::Memory as usize + DAEMONS.len() <= Series::RefusedSends as usize);
 const _: () = assert!(
     Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize
         && (Series::ClusterDiskFree as usize) < COLUMNS
@@ -91,6 +93,9 @@ enum Aggregation {
 }
 
 impl Series {
+    /// Series with the number of events since the previous sample.
+    const COUNTS: [Self; 3] = [Self::DroppedConns, Self::TimedOutSends, Self::RefusedSends];
+
     fn aggregation(column: usize) -> Aggregation {
         match column {
             column
@@ -100,9 +105,7 @@ impl Series {
             {
                 Aggregation::Min
             }
-            column if column == Self::DroppedConns as usize || column == Self::TimedOutSends as usize => {
-                Aggregation::Sum
-            }
+            column if Self::COUNTS.iter().any(|series| column == *series as usize) => Aggregation::Sum,
             column if column == Self::AckP99 as usize || column == Self::WebhookBacklog as usize => Aggregation::Max,
             _ => Aggregation::Mean,
         }
@@ -145,7 +148,8 @@ impl SeriesValues {
     /// Includes the sample of another node. Latencies become those of the slowest node, because an average would hide
     /// it. Unknown values are ignored.
     pub(super) fn add_node(&mut self, other: &Self) {
-        let summed = [Series::DroppedConns, Series::TimedOutSends, Series::DatabaseSize].map(|series| series as usize);
+        let summed = [Series::DroppedConns, Series::TimedOutSends, Series::RefusedSends, Series::DatabaseSize]
+            .map(|series| series as usize);
         let by_daemon = Series::Memory as usize..Series::ClusterClients as usize;
         for (column, (value, other)) in self.0.iter_mut().zip(other.0).enumerate() {
             if !other.is_nan() && (summed.contains(&column) || by_daemon.contains(&column)) {

@@ -17,13 +17,18 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Pages;
 use super::context::PageContext;
+use super::event_rows::{EventRow, cluster_event_rows};
 use super::route::{FormRetry, Route};
+use super::severity::Severity;
 use crate::lang::{Lang, texts};
 use crate::problems::backup::describe_last_backup;
 use crate::problems::key::ProblemKey;
 use crate::problems::node_problems;
 use nodes::NodeRow;
 use replication::{Health, RaftLog, RaftLogKind, Replication};
+
+/// Number of events on the page, unless all are requested.
+const RECENT_EVENTS_MAX: u32 = 10;
 
 texts! {
     cluster_single_node = "Single node: data is not replicated", "单节点：没有第二份副本";
@@ -101,12 +106,17 @@ struct RaftLogsRow {
 }
 
 #[derive(Template)]
-#[template(path = "cluster.html", blocks = ["state", "raft_logs"])]
+#[template(path = "cluster.html", blocks = ["state", "events", "raft_logs"])]
 struct ClusterPage<'a> {
     ctx: &'a PageContext,
+    t: Lang,
     title: String,
     lead: String,
-    class: &'static str,
+    severity: Severity,
+    events: Vec<EventRow>,
+    has_more_events: bool,
+    /// Why no events are recorded.
+    events_note: Option<String>,
     /// `None`: the cluster daemon does not answer.
     replication: Option<Replication>,
     node_rows: Vec<NodeRow<'a>>,
@@ -134,28 +144,42 @@ impl ClusterPage<'_> {
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let (t, monitor) = (ctx.t, &pages.monitor);
-    let (groups, nodes, reports) = tokio::join!(
+    let events_limit = if ctx.query_param("events") == "all" { 0 } else { RECENT_EVENTS_MAX };
+    let (history, groups, nodes, reports) = tokio::join!(
+        timeout(MANAGER_PAGE_DEADLINE, monitor.cluster_events(events_limit)),
         timeout(MANAGER_PAGE_DEADLINE, monitor.raft_groups()),
         timeout(MANAGER_PAGE_DEADLINE, monitor.nodes()),
         monitor.reports(nodes::report_request())
     );
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
+    let history = history.ok().and_then(Result::ok).unwrap_or_default();
     let reply = groups.ok().and_then(Result::ok);
     let replication = reply.as_ref().map(Replication::from_status);
-    let (title, lead, class) = heading(t, replication.as_ref(), &nodes);
+    let (title, lead, severity) = heading(t, replication.as_ref(), &nodes);
     let problems = list_all_problems(t, &nodes);
     let page = ClusterPage {
         ctx: &ctx,
+        t,
         title,
         lead,
-        class,
+        severity,
+        events: cluster_event_rows(t, &history.events),
+        has_more_events: events_limit > 0 && history.events.first().is_some_and(|event| event.seq > 1),
+        events_note: history.disabled.filter(|_| nodes.nodes.len() > 1).map(|reason| t.reason(&reason)),
         node_rows: nodes::rows(t, &nodes, &reports, &problems),
         nodes: &nodes,
         backup: reply.as_ref().map(|reply| describe_last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
         rows: rows_by_kind(t, replication.as_ref().map_or(&[][..], |replication| &replication.logs)),
         replication,
     };
-    ctx.render(&page, &[("state", &|| page.as_state().render()), ("copied", &|| page.as_raft_logs().render())])
+    ctx.render(
+        &page,
+        &[
+            ("state", &|| page.as_state().render()),
+            ("events", &|| page.as_events().render()),
+            ("copied", &|| page.as_raft_logs().render()),
+        ],
+    )
 }
 
 /// Lists the problems of all nodes. Other pages leave out those that the answering node reports in more detail.
@@ -180,33 +204,41 @@ fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
     (reply.shards > 0).then_some(text)
 }
 
-/// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the
+/// Returns the heading, the explanation or advice below it, and their severity. A problem of a node has the
 /// same text as on other pages.
-fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -> (String, String, &'static str) {
+fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -> (String, String, Severity) {
     let Some(replication) = replication else {
-        return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), css_class(Health::Leaderless));
+        return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), severity_of(Health::Leaderless));
     };
     let problem = node_problems::list_problems(t, nodes).into_iter().next();
     let joining: Vec<String> =
         nodes.nodes.iter().filter(|node| !node.has_all_replicas).map(|node| node.id.to_string()).collect();
     let (title, lead) = match (replication.health, problem) {
         (_, Some(problem)) if !nodes.outages.is_empty() || problem.key == ProblemKey::ClusterSplit => {
-            return (problem.title, problem.text, "bad");
+            return (problem.title, problem.text, Severity::Critical);
         }
         (Health::Leaderless, _) => (
             t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
             t.cluster_leaderless_lead().into(),
         ),
         (_, Some(problem)) => {
-            return (problem.title, problem.text, if nodes.write_blocker.is_empty() { "warn" } else { "bad" });
+            return (
+                problem.title,
+                problem.text,
+                Severity::of_problem(problem.is_urgent || !nodes.write_blocker.is_empty()),
+            );
         }
         _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
         _ if !joining.is_empty() => {
-            return (t.cluster_behind(joining.join(", ")), t.cluster_behind_lead().into(), css_class(Health::Behind));
+            return (t.cluster_behind(joining.join(", ")), t.cluster_behind_lead().into(), severity_of(Health::Behind));
         }
         // A new replica is behind until it has been copied, which is not a fault.
         (Health::InSync | Health::Behind, None) if nodes.shards_moving > 0 => {
-            return (t.cluster_moving().into(), node_problems::describe_tolerance(t, nodes), css_class(Health::InSync));
+            return (
+                t.cluster_moving().into(),
+                node_problems::describe_tolerance(t, nodes),
+                severity_of(Health::InSync),
+            );
         }
         (Health::Behind, None) => {
             let max_lag = replication.nodes.iter().map(|node| node.lag).max().unwrap_or(0);
@@ -217,19 +249,18 @@ fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -
             return (
                 t.cluster_in_sync(replication.nodes.len()),
                 node_problems::describe_tolerance(t, nodes),
-                css_class(Health::InSync),
+                severity_of(Health::InSync),
             );
         }
     };
-    (title, lead, css_class(replication.health))
+    (title, lead, severity_of(replication.health))
 }
 
-/// Returns the class of a state in the style sheet.
-fn css_class(health: Health) -> &'static str {
+fn severity_of(health: Health) -> Severity {
     match health {
-        Health::InSync => "",
-        Health::Behind | Health::Unreachable => "warn",
-        Health::Leaderless => "bad",
+        Health::InSync => Severity::Normal,
+        Health::Behind | Health::Unreachable => Severity::Warning,
+        Health::Leaderless => Severity::Critical,
     }
 }
 
@@ -241,7 +272,7 @@ fn describe_health(t: Lang, health: Health, lag: u64) -> (&'static str, String) 
         Health::Unreachable => t.replica_unreachable().into(),
         Health::Leaderless => t.replica_leaderless().into(),
     };
-    (css_class(health), text)
+    (severity_of(health).class(), text)
 }
 
 fn content_label(t: Lang, log_kind: RaftLogKind) -> &'static str {
@@ -304,15 +335,25 @@ mod tests {
         let heading = |entries, nodes| {
             heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes)
         };
-        let (title, lead, class) = heading(5_000, &healthy);
+        let (title, lead, severity) = heading(5_000, &healthy);
         assert_eq!(
-            (&*title, &*lead, class),
-            ("All replicas are in sync on 3 nodes", "Messaging continues, and can tolerate one node failure.", "")
+            (&*title, &*lead, severity),
+            (
+                "All replicas are in sync on 3 nodes",
+                "Messaging continues, and can tolerate one node failure.",
+                Severity::Normal
+            )
         );
         assert_eq!(heading(5_000, &joining).0, "A replica is behind on node 2");
         assert_eq!(heading(10, &healthy).0, "A replica is behind on node 3");
-        assert_eq!((&*heading(10, &moving).0, heading(10, &moving).2), ("Replicas are moving between the nodes", ""));
-        assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is unreachable", "warn"));
+        assert_eq!(
+            (&*heading(10, &moving).0, heading(10, &moving).2),
+            ("Replicas are moving between the nodes", Severity::Normal)
+        );
+        assert_eq!(
+            (&*heading(10, &degraded).0, heading(10, &degraded).2),
+            ("Node 3 is unreachable", Severity::Critical)
+        );
     }
 
     #[test]

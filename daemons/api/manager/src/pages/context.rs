@@ -446,15 +446,19 @@ pub fn is_cross_site(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
 }
 
+pub(super) async fn read_body(body: axum::body::Body, bytes_max: usize) -> Result<axum::body::Bytes, Response> {
+    let body = timeout(REQUEST_DEADLINE, axum::body::to_bytes(body, bytes_max))
+        .await
+        .map_err(|_| StatusCode::REQUEST_TIMEOUT.into_response())?;
+    body.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response())
+}
+
 /// Reads the fields of a form of at most `bytes_max` bytes.
 pub(super) async fn read_form_fields(
     body: axum::body::Body,
     bytes_max: usize,
 ) -> Result<Vec<(String, String)>, Response> {
-    let body = timeout(REQUEST_DEADLINE, axum::body::to_bytes(body, bytes_max))
-        .await
-        .map_err(|_| StatusCode::REQUEST_TIMEOUT.into_response())?;
-    let body = body.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response())?;
+    let body = read_body(body, bytes_max).await?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
     let is_utf8 = std::str::from_utf8(&body)
         .is_ok_and(|raw| !fields.iter().any(|(name, value)| has_invalid_utf8(raw, &[name, value])));

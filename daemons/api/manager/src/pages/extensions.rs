@@ -29,6 +29,7 @@ use wk_proto::plugin::v1 as plugin_pb;
 use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
 use super::route::{FormRetry, Route};
+use super::severity::Severity;
 use crate::names::path;
 use texts::{Badge, ExtensionsHealth};
 
@@ -117,16 +118,16 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         no_hooks,
     };
     let (heading, advice) = match health.heading(t, now_ms) {
-        (heading, _) if heading.class.is_empty() && pages.metrics.is_datasource_unresponsive() => {
-            (Badge { class: "warn", text: t.datasource_down().to_owned() }, String::new())
+        (heading, _) if heading.severity == Severity::Normal && pages.metrics.is_datasource_unresponsive() => {
+            (Badge { severity: Severity::Warning, text: t.datasource_down().to_owned() }, String::new())
         }
         (heading, _)
-            if heading.class.is_empty()
+            if heading.severity == Severity::Normal
                 && [&pages.metrics.hook_last_response, &pages.metrics.datasource_last_response]
                     .iter()
                     .any(|last| last.parse_error().is_some()) =>
         {
-            (Badge { class: "warn", text: t.extensions_bad_response().to_owned() }, String::new())
+            (Badge { severity: Severity::Warning, text: t.extensions_bad_response().to_owned() }, String::new())
         }
         other => other,
     };
@@ -170,9 +171,9 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
     let t = ctx.t;
     let before_send = &config.before_send;
     let badge_for = |last: &LastResponse| match last.parse_error() {
-        Some(reason) => Badge { class: "warn", text: t.hook_state_bad_response(reason) },
-        None if last.has_requested() => Badge { class: "", text: t.hook_state_ok().to_owned() },
-        None => Badge { class: "", text: t.hook_state_unused().to_owned() },
+        Some(reason) => Badge { severity: Severity::Warning, text: t.hook_state_bad_response(reason) },
+        None if last.has_requested() => Badge { severity: Severity::Normal, text: t.hook_state_ok().to_owned() },
+        None => Badge { severity: Severity::Info, text: t.hook_state_unused().to_owned() },
     };
     let mut hooks = Vec::new();
     if !before_send.url.is_empty() {
@@ -186,7 +187,7 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
             purpose: t.hook_purpose_send(),
             url: redact_url(&before_send.url),
             state: if metrics.is_hook_unresponsive() {
-                Badge { class: "bad", text: timeout_text.to_owned() }
+                Badge { severity: Severity::Critical, text: timeout_text.to_owned() }
             } else {
                 badge_for(&metrics.hook_last_response)
             },
@@ -194,7 +195,7 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
         });
     }
     if let Some(url) = &config.datasource {
-        let down = Badge { class: "warn", text: t.hook_state_down().to_owned() };
+        let down = Badge { severity: Severity::Warning, text: t.hook_state_down().to_owned() };
         hooks.push(BackendHook {
             purpose: if config.datasource_pulls.is_empty() {
                 t.hook_purpose_accounts()

@@ -1,5 +1,7 @@
 //! Sign-in, sign-out, and cookies for language and colours.
 
+use std::time::Duration;
+
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderValue};
@@ -86,7 +88,7 @@ async fn sign_in(State(pages): State<Pages>, request: Request) -> Result<Respons
         return Err(login_page_with_error(&pages, &request_info, ADMIN, request_info.t.form_expired()));
     }
     let name = field("name").trim();
-    let browser_cookie_name = format!("wk_known_{}", pages.authenticator.cookie_name_suffix());
+    let browser_cookie_name = browser_cookie_name(&pages.authenticator.cookie_name_suffix());
     let browser =
         cookie(&parts.headers, &browser_cookie_name).and_then(|cookie| pages.authenticator.browser_id(&cookie, name));
     match pages
@@ -114,17 +116,20 @@ async fn sign_in(State(pages): State<Pages>, request: Request) -> Result<Respons
             Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials()))
         }
         Err(SignInError::RateLimited(retry_after)) => {
-            let ms = millis(retry_after).max(10_000);
-            let mut response = login_page_with_error(
-                &pages,
-                &request_info,
-                name,
-                &request_info.t.too_many_attempts(request_info.t.duration(ms)),
-            );
+            let mut response =
+                login_page_with_error(&pages, &request_info, name, &describe_rate_limit(request_info.t, retry_after));
             *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
             Err(response)
         }
     }
+}
+
+pub(super) fn browser_cookie_name(suffix: &str) -> String {
+    format!("wk_known_{suffix}")
+}
+
+pub(super) fn describe_rate_limit(t: Lang, retry_after: Duration) -> String {
+    t.too_many_attempts(t.duration(millis(retry_after).max(10_000)))
 }
 
 async fn sign_out(form: PostedForm) -> Response {
@@ -152,7 +157,7 @@ pub(super) fn new_session_cookie(
 
 /// Creates the cookie for a session or a known browser. With `SameSite=Lax` it is sent when somebody follows a link
 /// from another site, but not with a form of another site. This is safe, because GET requests change no data.
-fn auth_cookie(request_info: &RequestInfo, name: &str, value: &str, max_age_s: u64) -> String {
+pub(super) fn auth_cookie(request_info: &RequestInfo, name: &str, value: &str, max_age_s: u64) -> String {
     let secure_attr = if request_info.is_https { "; Secure" } else { "" };
     format!("{name}={value}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{secure_attr}")
 }
@@ -164,7 +169,7 @@ async fn csrf_token(ctx: PageContext) -> String {
 }
 
 /// Saves the language or the colours in a cookie.
-async fn set_preference(uri: Uri) -> Response {
+pub(super) async fn set_preference(uri: Uri) -> Response {
     let pairs: Vec<_> = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
     let value = |name: &str| pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.as_str());
     let to = value("to");
@@ -178,7 +183,7 @@ async fn set_preference(uri: Uri) -> Response {
     )
 }
 
-fn redirect_with_cookie(to: &str, cookie: &str) -> Response {
+pub(super) fn redirect_with_cookie(to: &str, cookie: &str) -> Response {
     let mut response = redirect(to);
     add_cookie(&mut response, cookie);
     response

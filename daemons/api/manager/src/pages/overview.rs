@@ -20,13 +20,15 @@ use wk_proto::cluster::v1::NodesReply;
 use super::Pages;
 use super::chart::Span;
 use super::context::PageContext;
+use super::event_rows::EventRow;
 use super::route::Route;
+use super::severity::Severity;
 use crate::lang::Lang;
 use crate::problems::issues::{Issue, pending_restart_issue};
 use crate::problems::state_cache::HealthSample;
 use crate::problems::{backup, problem_list};
 use heading::{Heading, LastHourStats, build_heading};
-use view::{Chart, EventRow, GettingStarted, Tile};
+use view::{Chart, GettingStarted, Tile};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![Route::view("/web/", get(show))]
@@ -57,6 +59,7 @@ struct HistoryPart<'a> {
     chart: Chart,
     tiles: Vec<Tile>,
     events: Vec<EventRow>,
+    has_cluster_events: bool,
 }
 
 async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, ctx: PageContext) -> Response {
@@ -65,7 +68,7 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     let state = pages.node_state(&ctx).await;
     let status = state.status.as_deref();
     let nodes = state.nodes.as_deref();
-    let heading = build_heading(t, status, &LastHourStats::from_sample(&state.sample), nodes);
+    let mut heading = build_heading(t, status, &LastHourStats::from_sample(&state.sample), nodes);
     let history_html = if heading.is_first_use {
         "".into()
     } else {
@@ -77,6 +80,9 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     let mut issues = problem_list::list_all(t, local, status, &state.sample, nodes);
     // Leave out the issue that the heading already reports.
     issues.retain(|issue| issue.text != heading.text || issue.title != heading.title && issue.node != local);
+    if issues.iter().any(|issue| issue.is_urgent) {
+        heading.severity = heading.severity.max(Severity::Warning);
+    }
     let page = OverviewPage {
         ctx: &ctx,
         t,
@@ -99,13 +105,14 @@ fn render_history(
     nodes: Option<&NodesReply>,
 ) -> askama::Result<String> {
     let (t, history) = (ctx.t, &pages.history);
-    let chart = Chart::new(t, span, history, sample);
+    let chart = Chart::new(t, span, history, sample, nodes);
     HistoryPart {
         ctx,
         t,
         tiles: view::tiles(t, &chart.axis, history, sample),
         chart,
         events: view::recent_events(t, sample, nodes),
+        has_cluster_events: !sample.cluster_events.is_empty(),
     }
     .render()
 }

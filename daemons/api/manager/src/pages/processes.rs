@@ -30,6 +30,7 @@ use super::Pages;
 use super::chart::{Axis, Span};
 use super::context::{PageContext, cookie};
 use super::route::{FormRetry, Route};
+use super::severity::Severity;
 use crate::lang::Lang;
 use crate::problems::timeline::{Timeline, build_timelines};
 use crate::supervisor_client::{Supervisor, call_with_timeout, status_from_table};
@@ -37,7 +38,6 @@ use dialog::Dialog;
 use explanation::Explanation;
 use log::LogRow;
 use roll::{ClientCounters, ClientImpact, Roll};
-use summary::Severity;
 use table::{NodeProcesses, ProcessRow, format_uptime};
 
 /// Cookie with the gateway's counters from before an upgrade.
@@ -104,6 +104,7 @@ struct ProcessesPage<'a> {
     cause_href: Option<String>,
     manager: ProcessManager,
     heading: (String, String),
+    severity: Severity,
     status: &'a Snapshot,
     /// Running time of the supervisor.
     uptime: String,
@@ -226,6 +227,10 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
         missing_nodes: reports.missing(),
         manager,
         heading,
+        severity: match manager {
+            ProcessManager::SupervisorDown => Severity::Critical,
+            ProcessManager::Supervisor | ProcessManager::Systemd => summary::cluster_severity(&local, &others),
+        },
         uptime: format_uptime(t, status.up_ms),
         has_selection: !requested.is_empty(),
         detail,

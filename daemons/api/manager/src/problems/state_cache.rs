@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join, join4};
+use futures_util::future::{join, join5};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use wk_base::clock::{millis_i64, unix_ms};
@@ -16,7 +16,7 @@ use wk_business::node::report::metric_sum;
 use wk_config::OnTimeout;
 use wk_proto::Reason;
 use wk_proto::api::v1::ReportRequest;
-use wk_proto::cluster::v1::NodesReply;
+use wk_proto::cluster::v1::{ClusterEvent, NodesReply};
 use wk_proto::node::v1::State;
 use wk_proto::plugin::v1 as plugin;
 use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest};
@@ -101,6 +101,7 @@ pub struct HealthSample {
     /// changes less often.
     pub(crate) status: Option<Arc<Snapshot>>,
     pub events: Arc<Vec<Event>>,
+    pub(crate) cluster_events: Arc<[ClusterEvent]>,
     /// Timelines of the processes, made from the events.
     pub timelines: BTreeMap<String, Timeline>,
     /// Connections that this node closed in the last hour although their clients wanted to keep them.
@@ -256,11 +257,12 @@ impl StateCache {
             .map(Arc::new);
         if is_due || !cached.sample.is_current(cached.status.as_deref()) {
             let last_event_ms = cached.sample.events.last().map_or(0, |event| event.wall_ms);
-            let (events, plugins, backup_ms, reports) = join4(
+            let (events, plugins, backup_ms, reports, cluster_events) = join5(
                 fetch_events(supervisor, now_ms, last_event_ms),
                 failing_plugins(sources),
                 last_backup_ms(sources),
                 fetch_reports(sources),
+                fetch_cluster_events(sources),
             )
             .await;
             let mut all_events = Arc::clone(&cached.sample.events);
@@ -271,6 +273,7 @@ impl StateCache {
             cached.sample = Arc::new(HealthSample {
                 status: cached.status.clone(),
                 events: all_events,
+                cluster_events: cluster_events.unwrap_or_else(|| Arc::clone(&cached.sample.cluster_events)),
                 timelines,
                 plugins,
                 backup_ms,
@@ -349,6 +352,10 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         status: report.status,
     });
     Some(reports.collect())
+}
+
+async fn fetch_cluster_events(sources: &Sources) -> Option<Arc<[ClusterEvent]>> {
+    timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.cluster_events(0)).await.ok()?.ok().map(|reply| reply.events.into())
 }
 
 /// Returns the time of the last backup.

@@ -5,6 +5,7 @@ use wk_proto::plugin::v1::{Plugin, Status};
 
 use crate::lang::{Lang, texts};
 use crate::pages::context::shorten;
+use crate::pages::severity::Severity;
 
 texts! {
     webhooks = "Webhooks", "Webhook";
@@ -96,15 +97,15 @@ texts! {
         "允许 {allowed}，拒绝 {refused}，修改 {changed}，无响应 {timeouts}";
 }
 
-/// A state as it is shown: the CSS class of its indicator (`.state` in `style.css`), and its text.
+/// A state as it is shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Badge {
-    pub(super) class: &'static str,
+    pub(super) severity: Severity,
     pub(super) text: String,
 }
 
-fn badge(class: &'static str, text: impl Into<String>) -> Badge {
-    Badge { class, text: text.into() }
+fn badge(severity: Severity, text: impl Into<String>) -> Badge {
+    Badge { severity, text: text.into() }
 }
 
 /// Returns the time since `since_ms`, but at least 10 s: smaller values would change with every update of the page.
@@ -122,12 +123,18 @@ pub(super) fn plugin_name(plugin: &Plugin) -> &str {
 pub(super) fn webhook_badge(t: Lang, endpoint: &Endpoint, now_ms: i64) -> Badge {
     match endpoint.state() {
         EndpointState::Down if endpoint.unreachable => {
-            badge("bad", t.webhook_down(t.duration(elapsed_ms(now_ms, endpoint.since_ms))))
+            badge(Severity::Critical, t.webhook_down(t.duration(elapsed_ms(now_ms, endpoint.since_ms))))
         }
-        EndpointState::Down => badge("bad", t.webhook_refuses(t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
-        EndpointState::Slow => badge("warn", t.webhook_behind(t.duration(elapsed_ms(now_ms, endpoint.oldest_ms)))),
-        _ if endpoint.refused > 0 => badge("warn", t.webhook_refuses_some(endpoint.refused, endpoint.requests)),
-        EndpointState::Ok | EndpointState::Unspecified => badge("", t.webhook_ok()),
+        EndpointState::Down => {
+            badge(Severity::Critical, t.webhook_refuses(t.duration(elapsed_ms(now_ms, endpoint.since_ms))))
+        }
+        EndpointState::Slow => {
+            badge(Severity::Warning, t.webhook_behind(t.duration(elapsed_ms(now_ms, endpoint.oldest_ms))))
+        }
+        _ if endpoint.refused > 0 => {
+            badge(Severity::Warning, t.webhook_refuses_some(endpoint.refused, endpoint.requests))
+        }
+        EndpointState::Ok | EndpointState::Unspecified => badge(Severity::Normal, t.webhook_ok()),
     }
 }
 
@@ -150,23 +157,31 @@ pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Bad
     let name = &endpoint.name;
     let (heading, advice) = match endpoint.state() {
         EndpointState::Down if endpoint.unreachable => (
-            badge("bad", t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
+            badge(Severity::Critical, t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
             t.webhook_retained_advice(),
         ),
         EndpointState::Down => (
-            badge("bad", t.webhook_heading_refuses(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
+            badge(
+                Severity::Critical,
+                t.webhook_heading_refuses(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms))),
+            ),
             t.webhook_retained_advice(),
         ),
         EndpointState::Slow => (
-            badge("warn", t.webhook_heading_behind(name, t.duration(elapsed_ms(now_ms, endpoint.oldest_ms)))),
+            badge(
+                Severity::Warning,
+                t.webhook_heading_behind(name, t.duration(elapsed_ms(now_ms, endpoint.oldest_ms))),
+            ),
             t.webhook_slow_advice(),
         ),
         _ if endpoint.refused > 0 => (
-            badge("warn", t.webhook_heading_refuses_some(name, endpoint.refused, endpoint.requests)),
+            badge(Severity::Warning, t.webhook_heading_refuses_some(name, endpoint.refused, endpoint.requests)),
             t.webhook_resend_advice(),
         ),
-        _ if endpoint.dead_letters > 0 => (badge("warn", t.webhook_heading_dead(name)), t.webhook_dead_advice()),
-        _ => (badge("", t.webhook_heading_ok(name)), ""),
+        _ if endpoint.dead_letters > 0 => {
+            (badge(Severity::Warning, t.webhook_heading_dead(name)), t.webhook_dead_advice())
+        }
+        _ => (badge(Severity::Normal, t.webhook_heading_ok(name)), ""),
     };
     (heading, endpoint.lag_cause.as_ref().map_or_else(|| advice.to_owned(), |cause| t.reason(cause)))
 }
@@ -178,13 +193,13 @@ fn is_paused(plugin: &Plugin) -> bool {
 /// Describes the state of a plugin for a table.
 pub(super) fn plugin_badge(t: Lang, plugin: &Plugin) -> Badge {
     match plugin.status() {
-        Status::Running if plugin.failing => badge("bad", t.plugin_failing()),
-        Status::Running if is_paused(plugin) => badge("warn", t.plugin_paused()),
-        Status::Running => badge("", t.plugin_ready()),
-        Status::Starting => badge("", t.plugin_starting()),
-        Status::Error => badge("bad", t.plugin_not_running()),
-        Status::Offline => badge("warn", t.plugin_offline()),
-        Status::Disabled => badge("stop", t.plugin_stopped()),
+        Status::Running if plugin.failing => badge(Severity::Critical, t.plugin_failing()),
+        Status::Running if is_paused(plugin) => badge(Severity::Warning, t.plugin_paused()),
+        Status::Running => badge(Severity::Normal, t.plugin_ready()),
+        Status::Starting => badge(Severity::Info, t.plugin_starting()),
+        Status::Error => badge(Severity::Critical, t.plugin_not_running()),
+        Status::Offline => badge(Severity::Warning, t.plugin_offline()),
+        Status::Disabled => badge(Severity::Info, t.plugin_stopped()),
     }
 }
 
@@ -192,13 +207,13 @@ pub(super) fn plugin_badge(t: Lang, plugin: &Plugin) -> Badge {
 pub(super) fn plugin_heading(t: Lang, plugin: &Plugin) -> Badge {
     let name = plugin_name(plugin);
     match plugin.status() {
-        Status::Running if plugin.failing => badge("bad", t.plugin_fails(name)),
-        Status::Running if is_paused(plugin) => badge("warn", t.plugin_heading_paused(name)),
-        Status::Running => badge("", t.plugin_heading_ready(name)),
-        Status::Starting => badge("", t.plugin_heading_starting(name)),
-        Status::Error => badge("bad", t.plugin_heading_not_running(name)),
-        Status::Offline => badge("warn", t.plugin_heading_offline(name)),
-        Status::Disabled => badge("stop", t.plugin_heading_stopped(name)),
+        Status::Running if plugin.failing => badge(Severity::Critical, t.plugin_fails(name)),
+        Status::Running if is_paused(plugin) => badge(Severity::Warning, t.plugin_heading_paused(name)),
+        Status::Running => badge(Severity::Normal, t.plugin_heading_ready(name)),
+        Status::Starting => badge(Severity::Info, t.plugin_heading_starting(name)),
+        Status::Error => badge(Severity::Critical, t.plugin_heading_not_running(name)),
+        Status::Offline => badge(Severity::Warning, t.plugin_heading_offline(name)),
+        Status::Disabled => badge(Severity::Info, t.plugin_heading_stopped(name)),
     }
 }
 
@@ -216,12 +231,15 @@ impl ExtensionsHealth<'_> {
     /// Describes the worst problem as a sentence, and says what to do about it.
     pub(super) fn heading(&self, t: Lang, now_ms: i64) -> (Badge, String) {
         if self.hook_down {
-            return (badge("bad", t.hook_down()), t.extensions_hook_advice().into());
+            return (badge(Severity::Critical, t.hook_down()), t.extensions_hook_advice().into());
         }
         let down_count =
             self.webhooks.unwrap_or_default().iter().filter(|endpoint| endpoint.state() == EndpointState::Down).count();
         if down_count > 1 {
-            return (badge("bad", t.webhook_heading_several(down_count)), t.webhook_retained_advice().into());
+            return (
+                badge(Severity::Critical, t.webhook_heading_several(down_count)),
+                t.webhook_retained_advice().into(),
+            );
         }
         let webhooks = self.webhooks.unwrap_or_default().iter().map(|endpoint| webhook_heading(t, endpoint, now_ms));
         let plugins = self
@@ -230,8 +248,9 @@ impl ExtensionsHealth<'_> {
             .iter()
             .map(|plugin| (plugin_heading(t, plugin), t.plugin_log_advice().into()));
         let headings: Vec<_> = webhooks.chain(plugins).collect();
-        if let Some(worst) =
-            ["bad", "warn"].iter().find_map(|class| headings.iter().find(|(heading, _)| heading.class == *class))
+        if let Some(worst) = [Severity::Critical, Severity::Warning]
+            .iter()
+            .find_map(|severity| headings.iter().find(|(heading, _)| heading.severity == *severity))
         {
             return worst.clone();
         }
@@ -240,7 +259,7 @@ impl ExtensionsHealth<'_> {
             (Some(_), Some(_)) => t.extensions_ok(),
             _ => t.extensions_unknown(),
         };
-        (badge("", text), String::new())
+        (badge(Severity::Normal, text), String::new())
     }
 }
 
@@ -297,7 +316,7 @@ mod tests {
         let health =
             ExtensionsHealth { webhooks: Some(webhooks), plugins: Some(plugins), hook_down: false, no_hooks: true };
         let (badge, _) = health.heading(Lang::English, NOW_MS);
-        (badge.text, badge.class)
+        (badge.text, badge.severity.class())
     }
 
     #[test]
@@ -347,7 +366,7 @@ mod tests {
         let calls = vec![Calls { paused: true, ..Calls::default() }];
         let running = Plugin { no: "a".into(), status: Status::Running.into(), ..Plugin::default() };
         assert_eq!(plugin_badge(Lang::English, &running).text, "ready");
-        assert_eq!(plugin_badge(Lang::English, &Plugin { calls, ..running }).class, "warn");
+        assert_eq!(plugin_badge(Lang::English, &Plugin { calls, ..running }).severity, Severity::Warning);
     }
 
     #[test]

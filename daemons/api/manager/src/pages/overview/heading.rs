@@ -6,12 +6,14 @@ use wk_proto::supervisor::v1::Snapshot;
 
 use crate::lang::Lang;
 use crate::names::path;
+use crate::pages::severity::Severity;
 use crate::problems::problem_list::supervisor_advice;
 use crate::problems::{node_problems, root_cause};
 
 /// The heading, the effect on clients, and the URL of the cause.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Heading {
+    pub(super) severity: Severity,
     pub(super) title: String,
     pub(super) text: String,
     pub(super) cause_href: Option<String>,
@@ -44,21 +46,25 @@ pub(super) fn build_heading(
     nodes: Option<&NodesReply>,
 ) -> Heading {
     let plain = |title: &str, text: &str| Heading { title: title.into(), text: text.into(), ..Heading::default() };
-    let Some(status) = status else { return plain(t.status_unknown(), &supervisor_advice(t, nodes)) };
+    let info = |title: &str, text: &str| Heading { severity: Severity::Info, ..plain(title, text) };
+    let Some(status) = status else {
+        return Heading { severity: Severity::Critical, ..plain(t.status_unknown(), &supervisor_advice(t, nodes)) };
+    };
     if status.overall == "stopping" {
-        return plain(t.node_is_stopping(), t.stopping_text());
+        return info(t.node_is_stopping(), t.stopping_text());
     }
     if let Some(instance) = root_cause::worst_failing(status) {
         let root_cause::ProcessProblem { title, text, href } = root_cause::describe(t, instance);
-        return Heading { title, text, cause_href: Some(href), is_first_use: false };
+        return Heading { severity: Severity::Critical, title, text, cause_href: Some(href), is_first_use: false };
     }
     if !status.admitted {
-        return plain(t.node_is_starting(), t.starting_text());
+        return info(t.node_is_starting(), t.starting_text());
     }
-    if let Some(problem) =
-        nodes.and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().find(|problem| problem.is_urgent))
+    if let Some(problem) = nodes
+        .and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().min_by_key(|problem| !problem.is_urgent))
     {
         return Heading {
+            severity: Severity::of_problem(problem.is_urgent),
             title: problem.title,
             text: problem.text,
             cause_href: Some(path(&["cluster"])),
@@ -69,13 +75,13 @@ pub(super) fn build_heading(
         return Heading { is_first_use: true, ..plain(t.no_clients_yet(), t.no_clients_yet_text()) };
     }
     if let Some(name) = last_hour.just_restarted {
-        return plain(t.running_again(), &t.impact_pending(name));
+        return info(t.running_again(), &t.impact_pending(name));
     }
     if last_hour.dropped_conns > 0 {
-        return plain(t.running_again(), &t.clients_dropped(t.count(last_hour.dropped_conns)));
+        return info(t.running_again(), &t.clients_dropped(t.count(last_hour.dropped_conns)));
     }
     if last_hour.timed_out_sends > 0 {
-        return plain(t.running_again(), &t.sends_timed_out(t.count(last_hour.timed_out_sends)));
+        return info(t.running_again(), &t.sends_timed_out(t.count(last_hour.timed_out_sends)));
     }
     let text = match last_hour.restarts.as_slice() {
         [] => t.never_restarted().to_owned(),

@@ -39,20 +39,19 @@ texts! {
     no_clients_yet_text = "Begin with these steps:", "从这里开始：";
 
     issues_heading = "Needs attention", "需要处理";
-    issue_urgent = "critical", "立即";
-    issue_soon = "warning", "尽快";
 
     the_last_hour = "The last hour", "过去一小时";
     the_last_6_hours = "The last 6 hours", "过去 6 小时";
     the_last_week = "The last 7 days", "过去 7 天";
     time_span = "Time span", "时间范围";
-    chart_legend = "A gap in a bar is a restart. The line above it shows what clients noticed.",
-        "横条中的缺口是一次重启，上方的线显示客户端是否受影响。";
+    chart_legend = "A gap in a bar is a restart, and red is an outage. The line above shows what clients noticed.",
+        "横条中的缺口是一次重启，红色表示故障，上方的线显示客户端是否受影响。";
     clients_connected = "Clients connected", "已连接客户端";
     dropped_by_server(count) = "{count} dropped by the server", "由服务端断开 {count}";
     dropped_pending = "counting dropped connections …", "正在统计断开数……";
     sends_per_second = "Sends/s", "发送/秒";
     crash_loop_tag = "crash loop", "循环";
+    node_lost_tag = "lost", "下线";
     more_processes(count) = "{count} more", "另有 {count} 个";
     clients_chart(count) = "{count} clients connected now; their number over time, above the uptime of each process",
         "当前 {count} 个客户端在线；其数量随时间的变化，以及每个进程的运行情况";
@@ -63,7 +62,12 @@ texts! {
     one_device_per_message = "1 device per message", "每条消息 1 台设备";
     devices_per_message(count) = "{count} devices per message", "每条消息 {count} 台设备";
     total_memory = "Memory of all processes", "所有进程内存";
-    cpu_usage(percent) = "{percent} % of a core", "CPU {percent} %（单核）";
+    total_cpu = "CPU of all processes", "所有进程 CPU";
+    cpu_scale = "100 % is one core", "100 % 为一个核心";
+    refused_messages = "Refused messages", "被拒绝的消息";
+    refused_caption(count) = "in this period; timeouts: {count}", "此时段合计；超时 {count} 条";
+    chart_start(time) = "{time} ago", "{time}前";
+    chart_end = "now", "现在";
     disk = "On disk", "磁盘占用";
     free_space(free) = "{free} free", "剩余 {free}";
     free_and_used(free, percent, size) = "{free} free, {percent} % of {size} used",

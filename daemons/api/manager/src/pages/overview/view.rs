@@ -13,8 +13,10 @@ use crate::history::series::{Series, SeriesValues, to_u64};
 use crate::lang::Lang;
 use crate::pages::chart::{Axis, ChartLine, Span};
 use crate::pages::commands::{self, Author};
+use crate::pages::event_rows::{EventRow, cluster_event_rows};
+use crate::pages::severity::Severity;
 use crate::pages::{action_text, exit_reasons};
-use crate::problems::other_nodes::{node_of, outages_on};
+use crate::problems::other_nodes::{node_losses, node_of, outages_on};
 use crate::problems::root_cause;
 use crate::problems::state_cache::HealthSample;
 use crate::problems::timeline::{Outage, Timeline};
@@ -26,7 +28,7 @@ const TILE_POINTS: u32 = 60;
 /// Maximum number of processes in the chart. A link leads to the others.
 const PROCESS_BARS_MAX: usize = 16;
 /// Maximum number of recent events.
-const RECENT_EVENTS_MAX: usize = 8;
+const RECENT_EVENTS_MAX: usize = 12;
 /// Height of the graph of connected clients. Unit: px, as in the style sheet.
 const CLIENTS_PX: usize = 96;
 /// Height of the graph of sent messages. Unit: px.
@@ -59,18 +61,25 @@ pub(super) struct Chart {
 pub(super) struct ProcessBar {
     pub(super) name: String,
     pub(super) href: String,
-    pub(super) in_crash_loop: bool,
+    /// Name of the current failure.
+    pub(super) tag: Option<&'static str>,
     /// Upper end of the bar. Unit: px.
     pub(super) y: usize,
     /// Start of the bar. Unit: ms since 1970.
     pub(super) since_ms: i64,
-    /// Start of the red part, which shows a crash loop. Unit: ms since 1970.
-    pub(super) crash_loop_since_ms: Option<i64>,
+    /// Red parts: a crash loop, or the times in which a node was lost. Unit: ms since 1970.
+    pub(super) failures: Vec<(i64, i64)>,
     pub(super) outages: Vec<(i64, i64)>,
 }
 
 impl Chart {
-    pub(super) fn new(t: Lang, span: Span, history: &History, sample: &HealthSample) -> Self {
+    pub(super) fn new(
+        t: Lang,
+        span: Span,
+        history: &History,
+        sample: &HealthSample,
+        nodes: Option<&NodesReply>,
+    ) -> Self {
         let (to_ms, timelines) = (sample.now_ms, &sample.timelines);
         let axis =
             Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
@@ -94,13 +103,13 @@ impl Chart {
                 ProcessBar {
                     name: instance.name.clone(),
                     href: crate::names::path(&["processes", &instance.name]),
-                    in_crash_loop: root_cause::is_crash_looping(instance),
+                    tag: root_cause::is_crash_looping(instance).then(|| t.crash_loop_tag()),
                     y: bar_y(index),
                     since_ms: timeline.and_then(|timeline| timeline.since_ms).unwrap_or(axis.from_ms),
-                    crash_loop_since_ms: timeline
+                    failures: timeline
                         .filter(|_| root_cause::is_crash_looping(instance))
                         .and_then(Timeline::crash_streak)
-                        .map(|(since_ms, _)| since_ms),
+                        .map_or_else(Vec::new, |(since_ms, _)| vec![(since_ms, to_ms)]),
                     outages: outages.filter(|(_, end)| *end > axis.from_ms).collect(),
                 }
             })
@@ -108,15 +117,16 @@ impl Chart {
         let (hidden_bar_count, missing_nodes) = (instances.len() - process_bars.len(), history.missing_nodes());
         let first_starts = history
             .map_remote_events(|events| events.first().filter(|event| event.from == "down").map(|event| event.wall_ms));
-        for (node, since_ms) in first_starts.into_iter().filter(|(node, _)| !missing_nodes.contains(&node.0)) {
+        for (node, losses) in nodes.map(|nodes| node_losses(nodes, &sample.cluster_events, to_ms)).unwrap_or_default() {
             let outages = outages_on(timelines, node.0).map(|outage| (outage.from_ms, outage.to_ms.unwrap_or(to_ms)));
+            let failures = losses.iter().map(|(from_ms, end_ms)| (*from_ms, end_ms.unwrap_or(to_ms)));
             process_bars.push(ProcessBar {
                 name: t.node(node),
                 href: format!("/web/processes#node-{node}"),
-                in_crash_loop: false,
+                tag: losses.last().filter(|(_, end_ms)| end_ms.is_none()).map(|_| t.node_lost_tag()),
                 y: bar_y(process_bars.len()),
-                since_ms: since_ms.unwrap_or(axis.from_ms),
-                crash_loop_since_ms: None,
+                since_ms: first_starts.get(&node).copied().flatten().unwrap_or(axis.from_ms),
+                failures: failures.filter(|(_, end)| *end > axis.from_ms).collect(),
                 outages: outages.filter(|(_, end)| *end > axis.from_ms).collect(),
             });
         }
@@ -138,9 +148,9 @@ impl Chart {
                 false => t.dropped_by_server(t.count(to_u64(window.sum(Series::DroppedConns)))),
             },
             has_dropped: !is_pending && window.sum(Series::DroppedConns) > 0.0,
-            sends: format_count(latest.get(sends)),
+            sends: format_rate(t, latest.get(sends)),
             clients_line: ChartLine::auto_scaled(&window.series(clients), format_count),
-            sends_line: ChartLine::auto_scaled(&window.series(sends), format_count),
+            sends_line: ChartLine::auto_scaled(&window.series(sends), |rate| format_rate(t, rate)),
             hidden_bar_count,
             missing_nodes,
             bottom_px: CLIENTS_PX + SENDS_PX + process_bars.len() * PROCESS_BAR_PX + 2,
@@ -165,6 +175,15 @@ fn format_or_dash(value: f32, format_value: impl Fn(u64) -> String) -> String {
     if value.is_nan() { "–".to_owned() } else { format_value(to_u64(value.round())) }
 }
 
+/// Formats a rate. One below 1 keeps its fraction, so that no scale goes from 0 to 0.
+fn format_rate(t: Lang, rate: f32) -> String {
+    if rate > 0.0 && rate < 1.0 {
+        format!("{:.2}", rate.max(0.01))
+    } else {
+        format_or_dash(rate, |count| t.count(count))
+    }
+}
+
 /// A value with a small chart.
 pub(super) struct Tile {
     pub(super) name: String,
@@ -180,8 +199,8 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSamp
         |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
     let format_count = |value| format_or_dash(value, |count| t.count(count));
     let format_bytes = |value| format_or_dash(value, |bytes| t.bytes(bytes));
-    let memory: Vec<f32> = window.values.iter().map(|values| values.sum_over_daemons(Series::Memory)).collect();
-    let cores = latest.sum_over_daemons(Series::Cpu);
+    let format_cpu = |cores: f32| format_or_dash(cores * 100.0, |percent| format!("{percent} %"));
+    let totals = |series| window.values.iter().map(|values| values.sum_over_daemons(series)).collect::<Vec<_>>();
     let [sends, deliveries] = [(Series::ClusterSends, Series::Sends), (Series::ClusterDeliveries, Series::Deliveries)]
         .map(|pair| cluster_or_local(&latest, pair));
     let is_cluster = !latest.get(Series::ClusterDiskFree).is_nan();
@@ -204,19 +223,31 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSamp
         },
         Tile {
             name: t.deliveries_per_second().to_owned(),
-            value: format_count(latest.get(deliveries)),
+            value: format_rate(t, latest.get(deliveries)),
             caption: match to_u64((latest.get(deliveries) / latest.get(sends)).round()) {
                 _ if latest.get(sends) < 1.0 => String::new(),
                 1 => t.one_device_per_message().to_owned(),
                 devices => t.devices_per_message(t.count(devices)),
             },
-            line: ChartLine::auto_scaled(&window.series(deliveries), format_count),
+            line: ChartLine::auto_scaled(&window.series(deliveries), |rate| format_rate(t, rate)),
+        },
+        Tile {
+            name: t.refused_messages().to_owned(),
+            value: format_count(window.sum(Series::RefusedSends)),
+            caption: t.refused_caption(format_count(window.sum(Series::TimedOutSends))),
+            line: ChartLine::auto_scaled(&window.series(Series::RefusedSends), format_count),
+        },
+        Tile {
+            name: t.total_cpu().to_owned(),
+            value: format_cpu(latest.sum_over_daemons(Series::Cpu)),
+            caption: t.cpu_scale().to_owned(),
+            line: ChartLine::auto_scaled(&totals(Series::Cpu), format_cpu),
         },
         Tile {
             name: t.total_memory().to_owned(),
             value: format_bytes(latest.sum_over_daemons(Series::Memory)),
-            caption: caption(!cores.is_nan(), t.cpu_usage(format!("{:.0}", cores * 100.0))),
-            line: ChartLine::auto_scaled(&memory, format_bytes),
+            caption: String::new(),
+            line: ChartLine::auto_scaled(&totals(Series::Memory), format_bytes),
         },
         Tile {
             name: if is_cluster { t.data_on_all_nodes() } else { t.disk() }.to_owned(),
@@ -240,23 +271,14 @@ fn describe_disk(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
     }
 }
 
-/// A row of the recent events.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct EventRow {
-    pub(super) at_ms: i64,
-    /// Name of the process. May be empty.
-    pub(super) process: String,
-    pub(super) text: String,
-    pub(super) actor: String,
-}
-
-/// Returns the commands to the supervisor, the crashes and the last lost lease of each node, the latest first.
+/// Returns the cluster events, the commands, the crashes and the last lost lease of each node, the latest first.
 pub(super) fn recent_events(t: Lang, sample: &HealthSample, nodes: Option<&NodesReply>) -> Vec<EventRow> {
     let crashes = sample.timelines.iter().flat_map(|(name, timeline)| {
         timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage))
     });
     let crash = |(name, outage): (&String, &Outage)| EventRow {
         at_ms: outage.from_ms,
+        severity: Severity::of_problem(outage.to_ms.is_none()),
         process: name.clone(),
         text: describe_outage(t, outage),
         actor: String::new(),
@@ -264,10 +286,10 @@ pub(super) fn recent_events(t: Lang, sample: &HealthSample, nodes: Option<&Nodes
     let lost_leases = nodes.iter().flat_map(|reply| &reply.nodes).filter_map(|node| {
         let expiries = node.lease_expiries.as_ref()?;
         let text = t.lost_lease(node.id, t.reason(expiries.last_cause.as_ref()?), expiries.count);
-        Some(EventRow { at_ms: expiries.last_at_ms, process: String::new(), text, actor: String::new() })
+        Some(EventRow { at_ms: expiries.last_at_ms, severity: Severity::Warning, text, ..EventRow::default() })
     });
-    let mut rows: Vec<EventRow> =
-        crashes.map(crash).chain(lost_leases).chain(command_rows(t, &sample.events)).collect();
+    let mut rows = cluster_event_rows(t, &sample.cluster_events);
+    rows.extend(crashes.map(crash).chain(lost_leases).chain(command_rows(t, &sample.events)));
     rows.sort_by_key(|row| std::cmp::Reverse(row.at_ms));
     rows.truncate(RECENT_EVENTS_MAX);
     rows
@@ -310,7 +332,8 @@ fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
             Some(Author::Operator(actor) | Author::Program(actor)) => actor,
             None => String::new(),
         };
-        rows.push(EventRow { at_ms: event.wall_ms, process, text, actor });
+        let severity = if event.kind == "crash-loop" { Severity::Warning } else { Severity::Info };
+        rows.push(EventRow { at_ms: event.wall_ms, severity, process, text, actor });
     }
     rows
 }

@@ -4,9 +4,10 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, LastExit, Snapshot, WhyLink, WhyReply};
 use wk_types::CrashCause;
 
-use super::summary::{self, Severity};
+use super::summary;
 use crate::lang::Lang;
 use crate::pages::exit_reasons;
+use crate::pages::severity::Severity;
 use crate::problems::root_cause;
 
 /// Explanation of a process's state.

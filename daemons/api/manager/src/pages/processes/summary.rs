@@ -5,34 +5,9 @@ use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::table::NodeProcesses;
 use crate::lang::Lang;
+use crate::pages::severity::Severity;
 use crate::problems::root_cause;
 use crate::problems::root_cause::is_working;
-
-/// Severity of a state. It also selects the colour.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) enum Severity {
-    /// Normal.
-    #[default]
-    Normal,
-    /// A transitional state, or one that an operator has requested.
-    Info,
-    /// Needs attention soon.
-    Warning,
-    /// Needs attention now.
-    Critical,
-}
-
-impl Severity {
-    /// Returns the CSS class that is added to the class `state`.
-    pub(super) fn class(self) -> &'static str {
-        match self {
-            Self::Normal => "",
-            Self::Info => "stop",
-            Self::Warning => "warn",
-            Self::Critical => "bad",
-        }
-    }
-}
 
 /// Describes the state of a process in a few words.
 pub(super) fn state_label(t: Lang, instance: &InstanceStatus) -> (Severity, String) {
@@ -88,6 +63,18 @@ pub(super) fn cluster_heading(t: Lang, local: &NodeProcesses, others: &[NodeProc
         Some(node) => (t.node_unreachable(node.id), t.on_the_other_nodes(title)),
         None => (title, lead),
     }
+}
+
+/// Returns the severity of [`cluster_heading`].
+pub(super) fn cluster_severity(local: &NodeProcesses, others: &[NodeProcesses]) -> Severity {
+    let of_node = |node: &NodeProcesses| {
+        if node.is_unreachable || root_cause::worst_failing(&node.status).is_some() {
+            return Severity::Critical;
+        }
+        let wanted = node.status.instances.iter().filter(|instance| instance.wanted);
+        wanted.map(|instance| state_label(Lang::English, instance).0).max().unwrap_or(Severity::Warning)
+    };
+    others.iter().map(of_node).fold(of_node(local), Severity::max)
 }
 
 /// Returns the heading and the sentence below it.

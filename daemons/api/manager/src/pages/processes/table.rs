@@ -10,11 +10,12 @@ use wk_proto::cluster::v1::{NodeState, NodesReply};
 use wk_proto::node::v1::Instance;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
-use super::summary::{self, Severity};
+use super::summary;
 use crate::lang::Lang;
 use crate::names::path;
 use crate::pages::Pages;
 use crate::pages::chart::Axis;
+use crate::pages::severity::Severity;
 use crate::problems::timeline::{Outage, Timeline};
 
 /// The processes of one node.

@@ -107,6 +107,10 @@ impl Monitor for FakeMonitor {
         Ok(())
     }
 
+    async fn cluster_events(&self, _: u32) -> Result<pb::ClusterEventsReply, NodeError> {
+        Ok(pb::ClusterEventsReply::default())
+    }
+
     async fn nodes(&self) -> Result<pb::NodesReply, NodeError> {
         Ok(pb::NodesReply {
             node: 1,

@@ -1,0 +1,22 @@
+//! Adds the page about an outage to the manager port of a node that does not serve.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use wk_business::metrics::ApiMetrics;
+use wk_business::node::owners::Owners;
+use wk_lifecycle::Context;
+use wk_manager::pages::outage::OutageFallback;
+
+pub(crate) fn with_outage_page(router: Router, context: &Context, metrics: &ApiMetrics) -> Router {
+    let owners = Owners::new(context.node_table(), metrics.owner_retries.clone());
+    let fallback = OutageFallback::new(context.config(), context.runtime_dir(), owners);
+    router.layer(middleware::from_fn_with_state(Arc::new(fallback), serve))
+}
+
+async fn serve(State(fallback): State<Arc<OutageFallback>>, request: Request, next: Next) -> Response {
+    fallback.serve(request, |request| next.run(request)).await
+}

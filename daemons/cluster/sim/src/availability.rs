@@ -71,7 +71,11 @@ impl Availability {
     /// Whether a service may still be stopped, because it has only just got its majority. That extends the run.
     fn grants_more_time(&mut self, now: Time, service: Service) -> bool {
         let deadline = self.deadlines_after_vote.get(&service).filter(|deadline| now + PROBE_INTERVAL <= **deadline);
-        deadline.inspect(|deadline| self.extended_deadline = self.extended_deadline.max(**deadline)).is_some()
+        let Some(deadline) = deadline else { return false };
+        self.extended_deadline = self.extended_deadline.max(*deadline);
+        // Until now, the status was right to name the shard.
+        self.reported_since.retain(|(_, shard), _| Service::Shard(*shard) != service);
+        true
     }
 
     pub(crate) fn record_progress(&mut self, now: Time, service: Service) {

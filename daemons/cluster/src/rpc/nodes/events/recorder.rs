@@ -65,15 +65,17 @@ impl EventRecorder {
     pub(super) fn step(&mut self, log: &EventLog, sample: Sample<'_>) -> Option<ClusterEventLog> {
         let now = sample.now;
         let (role, role_age) = self.update_role(&sample);
+        if self.next_seq != log.next_seq() {
+            self.follow(log, sample.status.node);
+        }
         let pending_age = self.pending_since.map_or(Duration::ZERO, |since| now - since);
-        if self.next_seq != log.next_seq() || role == Role::Follower && role_age.min(pending_age) > FOLLOWER_TTL {
+        if role == Role::Follower && role_age.min(pending_age) > FOLLOWER_TTL {
             self.reset(log);
         }
         // While a node counts as lost, the others record nothing more about it. So it cannot tell if they had a quorum.
         let own_loss = ClusterCondition { kind: Kind::NodeLost.into(), node: sample.status.node };
         self.collect(sample);
-        let has_seen_outage = self.pending.events.iter().any(|event| event.kind() == Kind::QuorumLost)
-            && !log.content().conditions.contains(&own_loss);
+        let has_seen_outage = self.has_pending_outage() && !log.content().conditions.contains(&own_loss);
         let may_propose = match role {
             Role::Leader => has_seen_outage || role_age >= LEADER_DELAY,
             Role::Follower => has_seen_outage,
@@ -108,6 +110,26 @@ impl EventRecorder {
         self.role.take_if(|(previous, _)| *previous != role);
         let (_, since) = self.role.get_or_insert((role, sample.now));
         (role, sample.now - *since)
+    }
+
+    fn has_pending_outage(&self) -> bool {
+        self.pending.events.iter().any(|event| event.kind() == Kind::QuorumLost)
+    }
+
+    /// Continues after new events in the log. An outage stays pending, unless they report it, or show that the other
+    /// nodes have worked without this one.
+    fn follow(&mut self, log: &EventLog, local_id: u32) {
+        let stored: Vec<_> = log.content().events.iter().filter(|event| event.seq >= self.next_seq).collect();
+        let settles_outage = |event: &&ClusterEvent| match event.kind() {
+            Kind::NodeLost | Kind::NodeReturned => event.node == local_id,
+            kind => kind == Kind::QuorumLost,
+        };
+        let is_complete = stored.first().is_some_and(|event| event.seq == self.next_seq);
+        if !self.has_pending_outage() || !is_complete || stored.iter().any(settles_outage) {
+            return self.reset(log);
+        }
+        self.pending.events.retain(|own| !stored.iter().any(|event| event.kind == own.kind && event.node == own.node));
+        self.next_seq = log.next_seq();
     }
 
     fn reset(&mut self, log: &EventLog) {

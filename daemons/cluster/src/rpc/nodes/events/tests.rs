@@ -116,6 +116,19 @@ fn follower_records_an_outage_that_the_leader_has_missed() {
 }
 
 #[test]
+fn late_commit_of_an_earlier_event_does_not_hide_an_outage() {
+    let mut cluster = Cluster::new();
+    let committed = cluster.log.clone();
+    assert_eq!(cluster.run(4, &[status(1, &[2])]), ["Node 2 was lost"]);
+    let proposed = std::mem::replace(&mut cluster.log, committed);
+    cluster.read_count -= 1;
+    cluster.run(60, &[status(1, &[2, 3])]);
+    cluster.log = proposed;
+    let expected = ["Node 2 was lost", "Node 3 was lost", "Node 1 has no quorum: two are unreachable"];
+    assert_eq!(cluster.run(1, &[status(1, &[2])]), expected);
+}
+
+#[test]
 fn isolated_node_does_not_record_the_others_as_lost() {
     for seconds in 1..40 {
         let mut cluster = Cluster::new();

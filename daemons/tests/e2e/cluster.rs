@@ -17,6 +17,7 @@ use wk_testkit::shards::wait_spread;
 mod acknowledged_files;
 mod auto_ids;
 mod last_backup;
+mod outage_page;
 mod problems;
 mod repair;
 mod restore;

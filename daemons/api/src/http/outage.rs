@@ -10,9 +10,12 @@ use wk_business::metrics::ApiMetrics;
 use wk_business::node::owners::Owners;
 use wk_lifecycle::Context;
 use wk_manager::pages::outage::OutageFallback;
+use wk_rpc::table::{NODE_SOCKET, watch};
 
 pub(crate) fn with_outage_page(router: Router, context: &Context, metrics: &ApiMetrics) -> Router {
-    let owners = Owners::new(context.node_table(), metrics.owner_retries.clone());
+    // After a start without a quorum, the table of the whole cluster stays empty.
+    let local_table = watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0);
+    let owners = Owners::new(local_table, metrics.owner_retries.clone());
     let fallback = OutageFallback::new(context.config(), context.runtime_dir(), owners);
     router.layer(middleware::from_fn_with_state(Arc::new(fallback), serve))
 }

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::request::Parts;
@@ -25,6 +26,7 @@ use wk_business::error::ApiError;
 use wk_business::limits::REQUESTS_MAX;
 use wk_business::metrics::{ApiMetrics, UnavailableReason};
 use wk_business::sending::new_client_msg_no;
+use wk_manager::pages::outage::Unanswered;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{InstanceRow, NodeTableWatch};
 use wk_types::NodeId;
@@ -186,7 +188,9 @@ impl Proxy {
                     (deadline, retries) = (Instant::now() + wait_timeout, retries + 1);
                     self.metrics.forward_retries.inc();
                 }
-                SendError::OutcomeUnknown => return ApiError::OutcomeUnknown(OUTCOME_UNKNOWN).into_response(),
+                SendError::OutcomeUnknown => {
+                    return (Extension(Unanswered), ApiError::OutcomeUnknown(OUTCOME_UNKNOWN)).into_response();
+                }
             }
             // Cancel-safe: both only wait.
             tokio::select! {
@@ -202,7 +206,7 @@ impl Proxy {
         };
         // A new connection lets a load balancer choose another node.
         let closes = is_removed || self.shutdown.is_cancelled();
-        (closes.then_some([(axum::http::header::CONNECTION, "close")]), error).into_response()
+        (closes.then_some([(axum::http::header::CONNECTION, "close")]), Extension(Unanswered), error).into_response()
     }
 
     /// Returns the permit to forward a request. Only requests of clients wait for it.

@@ -2,17 +2,17 @@
 //! Other requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start
 //! gives browsers the page about an outage.
 
-use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Router};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tower::ServiceExt as _;
 use wk_business::error::ApiError;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
-use wk_manager::pages::outage::is_page_request;
+use wk_manager::pages::outage::{Unanswered, is_page_request};
 
 use super::port::RunningPort;
 use crate::http::auth::PROBE_PATHS;
@@ -70,7 +70,7 @@ async fn dispatch(
     if let Some(deadline) = page_deadline.filter(|_| is_page_request(&request))
         && timeout_at(deadline, routes_rx.wait_for(Option::is_some)).await.is_err()
     {
-        return ApiError::Unavailable("the node starts").into_response();
+        return (Extension(Unanswered), ApiError::Unavailable("the node starts")).into_response();
     }
     let is_early_probe = routes_rx.borrow().is_none() && PROBE_PATHS.contains(&request.uri().path());
     let router = match is_early_probe {

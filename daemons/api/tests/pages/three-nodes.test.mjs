@@ -65,7 +65,7 @@ after(async () => {
  * @param {Record<string, string>} paths by the name of their page
  */
 async function checkLayouts(t, state, paths) {
-  for (const width of [1200, 390]) {
+  for (const width of [1280, 390]) {
     for (const zh of [false, true]) {
       const page = await visit(t, nodes[1], '/web/cluster', { width, zh });
       for (const [name, path] of Object.entries(paths)) {
@@ -179,6 +179,8 @@ test('a node that does not answer is named, and the others are still shown', asy
   freeze(cluster);
   const page = await visit(t, nodes[1], '/web/cluster');
   await cell(page, 3, 'Role').getByText('unreachable').waitFor();
+  await page.setViewportSize({ width: 1200, height: 900 });
+  assert.equal(await page.locator('.scroll:has(.nodes)').evaluate((/** @type {Element} */ table) => table.scrollWidth - table.clientWidth), 0);
   await checkVarz();
   const { total, missing_nodes: missing } = await nodes[1].call('/connz');
   assert.deepEqual([total, missing], [6, [3]]);

@@ -37,6 +37,10 @@ const EVENTS_MAX: u32 = 20;
 const OUTAGE_HEADER: &str = "wk-outage";
 const LOGIN_PATH: &str = "/web/login";
 
+/// Extension of an error that this node has created, because no serving node has answered.
+#[derive(Debug, Clone, Copy)]
+pub struct Unanswered;
+
 /// Answers the requests for pages that the serving node does not answer.
 pub struct OutageFallback {
     owners: Owners,
@@ -64,7 +68,7 @@ impl OutageFallback {
         }
     }
 
-    /// Returns the response of `forward`, or the page if that fails or has no chance.
+    /// Returns the response of `forward`, or the page if it is [`Unanswered`] or cannot be expected.
     pub async fn serve<F>(&self, request: Request, forward: impl FnOnce(Request) -> F) -> Response
     where
         F: Future<Output = Response>,
@@ -89,7 +93,7 @@ impl OutageFallback {
         }
         // Cancel-safe: a request that changes something is not cancelled.
         tokio::select! {
-            response = forward(Request::from_parts(head.clone(), body)) => if !is_proxy_error(&response) {
+            response = forward(Request::from_parts(head.clone(), body)) => if response.extensions().get::<Unanswered>().is_none() {
                 return response;
             },
             () = self.wait_for_outage(), if head.method.is_safe() || credentials.is_some() => {}
@@ -173,13 +177,6 @@ pub fn is_page_request(request: &Request) -> bool {
         "/" => request.headers().get(header::ACCEPT).is_some_and(|types| types.as_bytes().starts_with(b"text/html")),
         path => path == "/web" || path.starts_with("/web/"),
     }
-}
-
-/// The pages themselves never answer with such an error.
-fn is_proxy_error(response: &Response) -> bool {
-    let content_type = response.headers().get(header::CONTENT_TYPE);
-    matches!(response.status(), StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
-        && content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/json"))
 }
 
 /// Returns the redirect that sets the cookie, or the text of the refusal.

@@ -64,7 +64,7 @@ pub(super) struct OutagePage<'a> {
 pub(super) enum Cause {
     NoQuorum,
     Removed,
-    /// The local cluster daemon does not answer. After a start, it first waits for a quorum.
+    /// The local cluster daemon does not answer. Its start may wait for a quorum.
     NotReady,
     ServingNodeSilent,
 }

@@ -359,7 +359,9 @@ impl<'a> LastHourStats<'a> {
         let outages =
             timelines.flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name.as_str(), outage)));
         let outages: Vec<_> = outages.filter(|(_, outage)| outage.from_ms > since_ms).collect();
-        let just_restarted = outages.iter().find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
+        // A lost node never reports the end of an outage.
+        let mut measurable = outages.iter().filter(|(name, outage)| outage.to_ms.is_some() || node_of(name).is_none());
+        let just_restarted = measurable.find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
         let restarts = outages.iter().map(|(name, _)| *name).collect();
         let impact_unknown =
             sample.serving_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));

@@ -1,0 +1,32 @@
+//! The manager of a node that starts without a quorum. `three-nodes.test.mjs` covers a node that loses it.
+
+use nix::sys::signal::Signal;
+
+use super::*;
+
+#[tokio::test]
+async fn node_that_starts_alone_explains_the_outage() -> anyhow::Result<()> {
+    let _machine_lock = MACHINE_LOCK.lock().await;
+    let mut nodes = start_three_nodes_with_env("", [&[]; 3]).await?;
+    for node in &nodes {
+        node.signal_all(Signal::SIGSTOP)?;
+    }
+    for node in &mut nodes {
+        node.kill_all().await?;
+    }
+    // The start of a follower finishes, and that of the serving node waits.
+    for (index, heading) in [(2, "This node has no quorum"), (0, "This node is not ready")] {
+        let node = &mut nodes[index];
+        node.respawn()?;
+        let check_page = async || {
+            let (status, page) = node.manager_api().await?.get("/web/").await?;
+            ensure!(status == 503, "{status}");
+            ensure!(page.contains(heading), "{page}");
+            ensure!(!page.contains("127.0.0.1"), "a stranger sees addresses: {page}");
+            Ok(())
+        };
+        POLL.retry(check_page).await.with_context(|| node.log_tail())?;
+        node.kill_all().await?;
+    }
+    Ok(())
+}

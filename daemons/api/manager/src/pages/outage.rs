@@ -91,9 +91,10 @@ impl OutageFallback {
                 Err(refusal) => return refusal,
             }
         }
+        let forwarded = forward(Request::from_parts(head.clone(), body));
         // Cancel-safe: a request that changes something is not cancelled.
         tokio::select! {
-            response = forward(Request::from_parts(head.clone(), body)) => if response.extensions().get::<Unanswered>().is_none() {
+            response = forwarded => if response.extensions().get::<Unanswered>().is_none() {
                 return response;
             },
             () = self.wait_for_outage(), if head.method.is_safe() || credentials.is_some() => {}

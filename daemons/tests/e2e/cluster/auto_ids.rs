@@ -130,7 +130,8 @@ async fn emptied_first_node_creates_no_second_cluster() -> anyhow::Result<()> {
     // The third node still has the cluster, although it has no majority.
     let emptied = [machines.spawn(0)?, machines.spawn(1)?];
     let waits = format!("{}: has no cluster yet", machines.address(1));
-    POLL.until_true("a complete round of requests", async || Ok(emptied[0].log_tail().contains(&waits))).await?;
+    let round = POLL.until_true("a complete round of requests", async || Ok(emptied[0].log_tail().contains(&waits)));
+    round.await.with_context(|| emptied.iter().map(Node::log_tail).collect::<String>())?;
     ensure!(!emptied[0].dir().join("data/cluster/identity").exists(), "{}", emptied[0].log_tail());
     Ok(())
 }

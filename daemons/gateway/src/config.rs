@@ -6,7 +6,7 @@ use std::sync::Arc;
 use wk_base::clock::millis;
 use wk_config::{Network, OnSendTimeout, ParseNetworkError, Reactor};
 use wk_types::visitors::Visitors;
-use wk_types::{Incarnation, NodeId};
+use wk_types::{Incarnation, JsonDialect, NodeId};
 use wk_wire::detect::ProxyMode;
 
 use crate::limits;
@@ -31,6 +31,8 @@ pub struct Settings {
     pub trusted_proxies: Arc<[Network]>,
     /// JSON-RPC is allowed.
     pub json_rpc_enabled: bool,
+    /// Dialect of the connections whose URL names none.
+    pub json_dialect: JsonDialect,
     /// Users who can log in without a token. If they do, they cannot subscribe to data channels.
     pub visitors: Visitors,
     /// Longest pause between received bytes before the CONNECT is complete. Unit: ms.
@@ -100,6 +102,10 @@ impl Settings {
             },
             trusted_proxies,
             json_rpc_enabled: !config.disable_json_rpc,
+            json_dialect: match config.gateway.json_rpc_dialect {
+                wk_config::JsonRpcDialect::V2 => JsonDialect::V2,
+                wk_config::JsonRpcDialect::V3 => JsonDialect::V3,
+            },
             visitors: config.visitors(),
             handshake_timeout_ms: millis(limits.handshake_timeout),
             idle_timeout_ms: millis(config.conn_idle_time),
@@ -133,6 +139,7 @@ impl Default for Settings {
             proxy_mode: ProxyMode::Auto,
             trusted_proxies: Arc::from([]),
             json_rpc_enabled: true,
+            json_dialect: JsonDialect::V2,
             visitors: Visitors::default(),
             first_bytes_timeout_ms: millis(limits::FIRST_BYTES_TIMEOUT),
             login_timeout_ms: millis(limits::LOGIN_TIMEOUT),

@@ -13,8 +13,8 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use wk_link::Kind;
 use wk_link::item::Receipt;
-use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
-use wk_wire::jsonrpc::{Dialect, Id};
+use wk_types::{Bucket, ConnId, JsonDialect, MessageId, ProcessAddr};
+use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, Flags, Sub, Version};
 
 use crate::copy_limit::CopyLimit;
@@ -72,8 +72,7 @@ pub struct Login {
     pub version: Version,
     /// The client uses JSON-RPC.
     pub json: bool,
-    /// JSON-RPC: whether keys are sent only in camelCase, or also in snake_case.
-    pub dialect: Dialect,
+    pub dialect: JsonDialect,
     /// JSON-RPC: id of the request.
     pub id: Option<Id>,
     /// Address of the client, only for display.

@@ -1,8 +1,8 @@
 //! Encodes responses to clients, in the protocol version of the connection or as JSON-RPC.
 
 use wk_link::item;
-use wk_types::Reason;
-use wk_wire::jsonrpc::{Dialect, Id, notices, results};
+use wk_types::{JsonDialect, Reason};
+use wk_wire::jsonrpc::{Id, notices, results};
 use wk_wire::{Connack, Disconnect, Event, Sendack, Suback, Version, encode};
 
 use crate::config::Settings;
@@ -25,7 +25,7 @@ pub fn append_connack(
         node_id: u64::from(settings.node.0),
     };
     match (session.json, id) {
-        (true, Some(id)) => results::connect(out, id, &frame, session.dialect),
+        (true, Some(id)) => results::connect(out, id, &frame, session.dialect.into()),
         (true, None) => {}
         (false, _) => {
             if let Err(err) = encode::connack(out, &frame, session.version) {
@@ -69,12 +69,16 @@ pub fn append_sendack(
     out: &mut Vec<u8>,
     json: bool,
     version: Version,
-    dialect: Dialect,
+    dialect: JsonDialect,
     id: Option<&Id>,
     sendack: &Sendack<'_>,
 ) {
     match (json, id) {
-        (true, Some(id)) => results::send(out, id, sendack, dialect),
+        // COMPAT: the SDKs that use these dialects take every result for a success.
+        (true, Some(_)) if dialect != JsonDialect::V2 && !sendack.reason.is_success() => {
+            results::refused(out, id, sendack.reason)
+        }
+        (true, Some(id)) => results::send(out, id, sendack, dialect.into()),
         (true, None) => {}
         (false, _) if encode::sendack(out, sendack, version).is_err() => {
             // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can
@@ -93,12 +97,12 @@ pub fn append_suback(
     out: &mut Vec<u8>,
     json: bool,
     version: Version,
-    dialect: Dialect,
+    dialect: JsonDialect,
     id: Option<&Id>,
     suback: &Suback,
 ) {
     match (json, id) {
-        (true, Some(id)) => results::subscription(out, id, suback, dialect),
+        (true, Some(id)) => results::subscription(out, id, suback, dialect.into()),
         (true, None) => {}
         (false, _) => {
             // The strings came from a client frame, so they fit into a frame.
@@ -110,11 +114,11 @@ pub fn append_suback(
 }
 
 /// Appends the EVENT that tells a client that it will get updates of edited messages.
-pub fn append_edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect) {
+pub fn append_edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: JsonDialect) {
     let timestamp = wk_base::clock::unix_ms();
     let event = Event { id: "message_updates", kind: "message_updates.ready", timestamp, data: br#"{"enabled":true}"# };
     if json {
-        notices::event(out, &event, dialect);
+        notices::event(out, &event, dialect.into());
     } else if let Err(err) = encode::event(out, &event, version) {
         tracing::error!(%err, "event was not encoded");
     }
@@ -124,7 +128,7 @@ pub fn append_edits_ready(out: &mut Vec<u8>, json: bool, version: Version, diale
 pub fn append_disconnect(out: &mut Vec<u8>, session: &Session, reason: Reason, text: &str) {
     let disconnect = Disconnect { reason, text: text.to_owned() };
     if session.json {
-        notices::disconnect(out, &disconnect, session.dialect);
+        notices::disconnect(out, &disconnect, session.dialect.into());
     } else if let Err(err) = encode::disconnect(out, &disconnect, session.version) {
         tracing::error!(%err, "disconnect was not encoded");
     }

@@ -6,10 +6,10 @@ use std::hash::{BuildHasherDefault, Hasher};
 use bytes::Bytes;
 use wk_link::item;
 use wk_proto::gateway::v1 as pb;
-use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel};
+use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, JsonDialect};
 use wk_wire::Version;
 use wk_wire::crypto::SessionKeys;
-use wk_wire::jsonrpc::{Dialect, Id};
+use wk_wire::jsonrpc::Id;
 
 use crate::messages::{ConnLocation, Login};
 
@@ -50,8 +50,7 @@ pub struct Session {
     pub version: Version,
     /// The client uses JSON-RPC.
     pub json: bool,
-    /// JSON-RPC: whether keys are sent only in camelCase, or also in snake_case.
-    pub dialect: Dialect,
+    pub dialect: JsonDialect,
     /// Payloads are encrypted.
     pub encrypted: bool,
     /// AES-128 key; zero without encryption.
@@ -112,7 +111,7 @@ impl Session {
             version: self.version.get(),
             json: self.json,
             encrypted: self.encrypted,
-            snake_case: self.dialect == Dialect::Both,
+            dialect: self.dialect,
             has_valid_token: self.has_valid_token,
             device_flag: self.device_flag,
             device_level: self.device_level,
@@ -164,7 +163,8 @@ impl Session {
             device_level: device_level.0.into(),
             version: version.get().into(),
             json: *json,
-            both_spellings: *dialect == Dialect::Both,
+            both_spellings: dialect.has_snake_case(),
+            v3_dialect: *dialect == JsonDialect::V3,
             encrypted: *encrypted,
             aes_key: Bytes::copy_from_slice(aes_key),
             aes_iv: Bytes::copy_from_slice(aes_iv),
@@ -188,6 +188,7 @@ impl Session {
             version,
             json,
             both_spellings,
+            v3_dialect,
             encrypted,
             aes_key,
             aes_iv,
@@ -214,7 +215,7 @@ impl Session {
             device_level: DeviceLevel(u8::try_from(device_level).ok()?),
             version: Version::negotiate(u8::try_from(version).ok()?),
             json,
-            dialect: if both_spellings { Dialect::Both } else { Dialect::Camel },
+            dialect: JsonDialect::new(both_spellings, v3_dialect),
             encrypted,
             aes_key: aes_key.as_ref().try_into().ok()?,
             aes_iv: aes_iv.as_ref().try_into().ok()?,

@@ -208,6 +208,7 @@ gateway:
   reactor: auto                   # auto: io_uring, or epoll where that is not allowed (Docker); io_uring: no start without it; epoll
   pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. The PONG does not reset connIdleTime
   onSendTimeout: wait             # for a SEND without an outcome after 5s. refuse: reason 15, although it may still be stored
+  jsonRpcDialect: v2              # v3: payloads as objects, refusals as errors. A WebSocket URL can choose with ?dialect=v3
 proxyProtocol:
   mode: auto                      # auto, off, required
   # trusted: [10.0.0.0/8]         # addresses that may send a PROXY header; not set: all

@@ -3,8 +3,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use wk_link::{Kind, item};
-use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, ProcessAddr, Reason};
-use wk_wire::jsonrpc::Dialect;
+use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, JsonDialect, ProcessAddr, Reason};
 use wk_wire::{Connect, Version};
 
 use super::*;
@@ -68,7 +67,7 @@ fn login(location: ConnLocation, uid: &str) -> Login {
         connect,
         version: Version::V5,
         json: false,
-        dialect: Dialect::Camel,
+        dialect: JsonDialect::V2,
         id: None,
         peer: "p".into(),
         accepted_ms: 1,

@@ -3,8 +3,8 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use wk_link::ResponseValidity;
 use wk_link::sender::Ticket;
-use wk_types::{ChannelType, DeviceFlag, DeviceLevel, ProcessAddr, Reason};
-use wk_wire::jsonrpc::{Dialect, Id};
+use wk_types::{ChannelType, DeviceFlag, DeviceLevel, JsonDialect, ProcessAddr, Reason};
+use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, ServerFrame, Version, decode_server, frame};
 
 use super::*;
@@ -130,7 +130,7 @@ impl Fixture {
             connect,
             version: Version::negotiate(version),
             json,
-            dialect: Dialect::Camel,
+            dialect: JsonDialect::V2,
             id: json.then(|| Id::string("1")),
             peer: "p".into(),
             accepted_ms: 1,

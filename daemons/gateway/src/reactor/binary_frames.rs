@@ -47,7 +47,7 @@ impl Conn {
         }
         match frame {
             ClientFrame::Connect(connect) if self.stage == Stage::AwaitingConnect => {
-                self.on_connect(connect, None, wk_wire::jsonrpc::Dialect::Camel, raw.len(), cx)?;
+                self.on_connect(connect, None, raw.len(), cx)?;
             }
             ClientFrame::Send(_) if self.stage == Stage::Kicked => cx.metrics.sends_ignored.inc(),
             ClientFrame::Send(send) => self.forward_send(&send, None, raw.len(), cx),

@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 
 use wk_admission::Admission;
 use wk_link::item::{Encoder, Receipt};
-use wk_types::{Bucket, Reason};
-use wk_wire::jsonrpc::{Dialect, Id, Splitter};
+use wk_types::{Bucket, JsonDialect, Reason};
+use wk_wire::jsonrpc::{Id, Splitter};
 use wk_wire::{Connect, Recvack, Version, ids};
 
 use super::message_ids::MessageIds;
@@ -123,7 +123,7 @@ pub(super) struct Conn {
     /// a full link, or a TLS handshake that is delayed by a reexec to a new gateway program.
     pub(super) awaits_resume: bool,
     pub(super) version: Version,
-    pub(super) dialect: Dialect,
+    pub(super) dialect: JsonDialect,
     pub(super) bucket: Bucket,
     /// Set by the CONNECT.
     pub(super) uid: Box<str>,
@@ -189,7 +189,7 @@ impl Conn {
             registration: HubRegistration::Unregistered,
             awaits_resume: false,
             version: Version::default(),
-            dialect: Dialect::Camel,
+            dialect: settings.json_dialect,
             bucket: Bucket::default(),
             uid: Box::default(),
             peer,
@@ -248,13 +248,11 @@ impl Conn {
         &mut self,
         connect: Connect,
         id: Option<Id>,
-        dialect: Dialect,
         len: usize,
         cx: &mut ConnContext<'_>,
     ) -> Result<(), CloseRequest> {
         cx.metrics.connect.add(len);
         self.version = Version::negotiate(connect.version);
-        self.dialect = dialect;
         let over_limit = if self.registration == HubRegistration::OverFdLimit {
             Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit))
         } else {
@@ -275,7 +273,7 @@ impl Conn {
             connect,
             version: self.version,
             json: self.json,
-            dialect,
+            dialect: self.dialect,
             id,
             peer: self.peer.to_string(),
             accepted_ms: self.accepted_ms,

@@ -1,6 +1,7 @@
 //! Handles the JSON-RPC messages of a client (client.md §14). A *text* is one complete JSON value.
 
-use wk_wire::jsonrpc::{self, ErrorCode, Id, Method, Request, SplitError, results};
+use wk_types::JsonDialect;
+use wk_wire::jsonrpc::{self, Dialect, ErrorCode, Id, Method, Request, SplitError, results};
 use wk_wire::limits::JSON_BYTES_MAX;
 use wk_wire::{Send, crypto};
 
@@ -78,7 +79,8 @@ impl Conn {
         }
         match method {
             Method::Connect(connect) if self.stage == Stage::AwaitingConnect => {
-                self.on_connect(connect, id, dialect, text.len(), cx)
+                self.dialect = JsonDialect::new(dialect == Dialect::Both, self.dialect == JsonDialect::V3);
+                self.on_connect(connect, id, text.len(), cx)
             }
             _ if self.stage == Stage::AwaitingConnect => {
                 self.write_frame_with(cx, |out| {

@@ -147,9 +147,10 @@ impl Conn {
                 cx.out.extend_from_slice(ws_upgrade::SERVICE_UNAVAILABLE.as_bytes());
                 Err(CloseRequest::after_flush(CloseReason::FdLimit))
             }
-            Upgrade::Accept { consumed, response, forwarded } => {
+            Upgrade::Accept { consumed, response, forwarded, dialect } => {
                 cx.out.extend_from_slice(&response);
                 self.peer = forwarded.unwrap_or(self.peer);
+                self.dialect = dialect.unwrap_or(self.dialect);
                 self.ws_decoder = Some(Box::default());
                 self.is_ws = true;
                 self.stage = Stage::DetectProtocol;

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use wk_types::JsonDialect;
+
 use crate::limits::{UPGRADE_BYTES_MAX, UPGRADE_HEADERS_MAX};
 
 /// Result of parsing the head of the HTTP request: its request line and headers.
@@ -17,6 +19,8 @@ pub enum Upgrade {
         response: Vec<u8>,
         /// Address of the client, as a proxy in front of this gateway reports it.
         forwarded: Option<SocketAddr>,
+        /// Dialect of JSON-RPC that the URL asks for.
+        dialect: Option<JsonDialect>,
     },
     /// Respond with these bytes and close.
     Refuse(&'static str),
@@ -57,7 +61,16 @@ pub fn parse(bytes: &[u8], trust_headers: bool) -> Upgrade {
     )
     .into_bytes();
     let forwarded = if trust_headers { forwarded_client_addr(request.headers) } else { None };
-    Upgrade::Accept { consumed, response, forwarded }
+    Upgrade::Accept { consumed, response, forwarded, dialect: request.path.and_then(requested_dialect) }
+}
+
+/// Reads `dialect` from the query. COMPAT: other values are ignored, because apps may use any query for their proxies.
+fn requested_dialect(target: &str) -> Option<JsonDialect> {
+    target.split_once('?')?.1.split('&').find_map(|parameter| match &*parameter.to_ascii_lowercase() {
+        "dialect=v2" | "dialect=2" => Some(JsonDialect::V2),
+        "dialect=v3" | "dialect=3" => Some(JsonDialect::V3),
+        _ => None,
+    })
 }
 
 /// Value of the first header with this name.
@@ -99,7 +112,7 @@ mod tests {
             assert_eq!(parse(&REQUEST.as_bytes()[..len], true), Upgrade::NeedMore);
         }
         let stream = [REQUEST.as_bytes(), b"\x82"].concat();
-        let Upgrade::Accept { consumed, response, forwarded } = parse(&stream, true) else { panic!("refused") };
+        let Upgrade::Accept { consumed, response, forwarded, .. } = parse(&stream, true) else { panic!("refused") };
         assert_eq!(consumed, REQUEST.len());
         assert!(
             String::from_utf8(response).unwrap().contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n")
@@ -107,6 +120,15 @@ mod tests {
         assert_eq!(forwarded, Some("203.0.113.7:0".parse().unwrap()));
         let Upgrade::Accept { forwarded, .. } = parse(&stream, false) else { panic!("refused") };
         assert_eq!(forwarded, None);
+    }
+
+    #[test]
+    fn query_selects_the_dialect() {
+        assert_eq!(requested_dialect("/ws?app=1&Dialect=V3"), Some(JsonDialect::V3));
+        assert_eq!(requested_dialect("/?dialect=2&"), Some(JsonDialect::V2));
+        for target in ["/", "/dialect=v3", "/?dialect=yue", "/?my_dialect=v3"] {
+            assert_eq!(requested_dialect(target), None, "{target}");
+        }
     }
 
     #[test]

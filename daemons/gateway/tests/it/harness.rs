@@ -268,7 +268,7 @@ impl Harness {
             node_id: 1,
         };
         if login.json {
-            results::connect(&mut frame, login.id.as_ref().unwrap(), &connack, login.dialect);
+            results::connect(&mut frame, login.id.as_ref().unwrap(), &connack, login.dialect.into());
         } else {
             encode::connack(&mut frame, &connack, login.version).unwrap();
         }

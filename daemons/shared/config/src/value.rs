@@ -127,6 +127,7 @@ impl_value! {
     Role: "replica or proxy", Role::parse, |r| r.name().into();
     Restart: "always, on-failure or never", Restart::parse, |r| r.name().into();
     Orphans: "adopt or kill", Orphans::parse, |o| o.name().into();
+    crate::JsonRpcDialect: "v2 or v3", crate::JsonRpcDialect::parse, |dialect| dialect.name().into();
     crate::OnSendTimeout: "wait or refuse", crate::OnSendTimeout::parse, |mode| mode.name().into();
     crate::Reactor: "auto, io_uring or epoll", |t| crate::Reactor::parse(&t.replace('-', "_")), |r| r.name().into();
     crate::PluginOrder: "desc or legacy", crate::PluginOrder::parse, |o| o.name().into();

@@ -8,6 +8,7 @@
 mod object;
 mod params;
 mod parse;
+mod payload;
 mod split;
 mod write;
 
@@ -17,9 +18,10 @@ pub mod results;
 use std::fmt;
 
 use serde_json::value::RawValue;
-use wk_types::Reason;
+use wk_types::{JsonDialect, Reason};
 
 pub use parse::{Method, Request, RpcError, parse};
+pub use payload::payload_object;
 pub use split::{SplitError, Splitter, Text, split};
 
 /// Id of a request: a string or a number. The answer repeats it exactly as it was received.
@@ -76,7 +78,7 @@ pub enum ErrorCode {
     InvalidParams,
     /// −32603: internal error.
     Internal,
-    /// A `connect` was refused. The error code is the reason code.
+    /// A `connect` or a `send` was refused. The error code is the reason code.
     Reason(Reason),
 }
 
@@ -103,6 +105,12 @@ pub enum Dialect {
     Camel,
     /// Each key in camelCase and in snake_case.
     Both,
+}
+
+impl From<JsonDialect> for Dialect {
+    fn from(dialect: JsonDialect) -> Self {
+        if dialect.has_snake_case() { Self::Both } else { Self::Camel }
+    }
 }
 
 #[cfg(test)]

@@ -18,6 +18,8 @@ pub const JSON_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of members that are read from one object of a JSON-RPC text. The largest known object has 9. Unit:
 /// members.
 pub const JSON_MEMBERS_MAX: usize = 64;
+/// Deepest nesting of a payload that is sent as an object. Some JSON parsers stop at a depth of 64.
+pub(crate) const PAYLOAD_DEPTH_MAX: usize = 32;
 /// Longest `id` of a JSON-RPC request, including quotes. It is limited because the answer repeats it.
 pub const JSON_ID_BYTES_MAX: usize = 512;
 /// Maximum size of the white space before the first byte that identifies the protocol.

@@ -17,8 +17,10 @@ use wk_link::outbox::Batch;
 use wk_link::sender::Ticket;
 use wk_link::{Attempt, Kind, ResponseValidity, RetainUntil, item};
 use wk_types::message_ids::first_id;
-use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, MessageId, NodeId, Pool, ProcessAddr, Reason};
-use wk_wire::jsonrpc::{Dialect, Id};
+use wk_types::{
+    Bucket, ChannelType, ConnId, Daemon, DeviceFlag, JsonDialect, MessageId, NodeId, Pool, ProcessAddr, Reason,
+};
+use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, Flags, Version};
 use wk_worker::types::SettleToken;
 
@@ -70,7 +72,7 @@ impl Gateway {
             },
             version: Version::negotiate(5),
             json: true,
-            dialect: Dialect::Camel,
+            dialect: JsonDialect::V2,
             id: Some(Id::string("login")),
             peer: "".into(),
             accepted_ms,

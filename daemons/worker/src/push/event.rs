@@ -1,7 +1,7 @@
 //! EVENT frames (`docs/reference/client.md` §6.9).
 
 use wk_link::item::{Body as _, EventOut};
-use wk_wire::jsonrpc::{self, Dialect};
+use wk_wire::jsonrpc;
 use wk_wire::{Event, encode};
 
 use super::backlog::DeferredItem;
@@ -58,7 +58,7 @@ impl PushWorker {
             if !conn.json {
                 return encode::event(frame, event, conn.version);
             }
-            jsonrpc::notices::event(frame, event, if conn.snake_case { Dialect::Both } else { Dialect::Camel });
+            jsonrpc::notices::event(frame, event, conn.dialect.into());
             Ok(())
         });
         match added {

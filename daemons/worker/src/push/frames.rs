@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use wk_link::item::Encoder;
-use wk_types::{ConnId, ProcessAddr};
+use wk_types::{ConnId, JsonDialect, ProcessAddr};
 use wk_wire::{EncodeError, Version};
 
 use super::handler::Output;
@@ -25,7 +25,7 @@ struct FrameKey {
     gateway: ProcessAddr,
     version: Version,
     json: bool,
-    snake_case: bool,
+    dialect: JsonDialect,
     encrypted: bool,
     view: ReceiverView,
 }
@@ -66,8 +66,8 @@ impl FrameBatch {
         view: ReceiverView,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<usize, EncodeError> {
-        let Conn { version, json, snake_case, .. } = *conn;
-        let key = FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.encrypted, view };
+        let Conn { version, json, dialect, .. } = *conn;
+        let key = FrameKey { gateway: conn.gateway.addr, version, json, dialect, encrypted: conn.encrypted, view };
         let existing = self.frames.iter().enumerate().find(|(_, (frame_key, _))| *frame_key == key);
         let (frame_index, frame_bytes) = match existing {
             Some((frame_index, (_, frame))) => (frame_index, frame.len()),

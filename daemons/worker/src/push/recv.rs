@@ -2,8 +2,8 @@
 
 use wk_link::item::{Audience, Deliver, OfflineNotice, Receivers};
 use wk_types::channel::{SYSTEM_UID, external_id};
-use wk_types::{ChannelType, MessageSeq};
-use wk_wire::jsonrpc::{self, Dialect};
+use wk_types::{ChannelType, JsonDialect, MessageSeq};
+use wk_wire::jsonrpc::notices;
 use wk_wire::{EncodeError, Flags, RecvRef, Setting, StreamRef, encode};
 
 use super::frames::ReceiverView;
@@ -154,7 +154,10 @@ impl<'a> RecvTemplate<'a> {
         if !conn.json {
             return encode::recv(out, &recv, conn.version);
         }
-        jsonrpc::notices::recv(out, &recv, if conn.snake_case { Dialect::Both } else { Dialect::Camel });
+        match conn.dialect {
+            JsonDialect::V2 | JsonDialect::SnakeCase => notices::recv(out, &recv, conn.dialect.into()),
+            JsonDialect::V3 => notices::recv_with_object(out, &recv, conn.dialect.into()),
+        }
         Ok(())
     }
 }
@@ -199,7 +202,7 @@ pub(crate) mod tests {
                 version,
                 json,
                 encrypted,
-                snake_case: false,
+                dialect: JsonDialect::V2,
                 has_valid_token: true,
                 device_flag: DeviceFlag(0),
                 device_level: DeviceLevel::MASTER,

@@ -7,7 +7,7 @@ use slab::Slab;
 use smallvec::SmallVec;
 use wk_link::item;
 use wk_types::channel::EDITS_CHANNEL;
-use wk_types::{ConnId, DeviceLevel, MessageId};
+use wk_types::{ConnId, DeviceLevel, JsonDialect, MessageId};
 use wk_wire::Version;
 
 use super::command_acks::SentCommands;
@@ -25,8 +25,7 @@ pub struct Conn {
     pub version: Version,
     /// The client uses JSON-RPC.
     pub json: bool,
-    /// The client uses JSON-RPC and gets each key in camelCase and in snake_case.
-    pub snake_case: bool,
+    pub dialect: JsonDialect,
     /// The gateway encrypts the payloads.
     pub encrypted: bool,
     pub device_level: DeviceLevel,
@@ -55,7 +54,7 @@ impl Conn {
             gateway,
             version: Version::negotiate(session.version),
             json: session.json,
-            snake_case: session.snake_case,
+            dialect: session.dialect,
             encrypted: session.encrypted,
             device_level: session.device_level,
             suspended: false,

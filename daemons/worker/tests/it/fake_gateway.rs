@@ -18,7 +18,9 @@ use wk_link::{
 };
 use wk_rpc::NodeTableWatch;
 use wk_testkit::eventually;
-use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
+use wk_types::{
+    Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, JsonDialect, NodeId, Pool, ProcessAddr, Reason,
+};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};
 
@@ -163,7 +165,7 @@ impl FakeGateway {
             version: 5,
             json: false,
             encrypted: connack.encrypted,
-            snake_case: false,
+            dialect: JsonDialect::V2,
             has_valid_token: true,
             device_flag: DeviceFlag(1),
             device_level: connack.device_level,

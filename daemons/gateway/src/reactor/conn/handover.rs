@@ -2,9 +2,9 @@
 //! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
 use wk_proto::gateway::v1 as pb;
-use wk_types::Bucket;
+use wk_types::{Bucket, JsonDialect};
 use wk_wire::Version;
-use wk_wire::jsonrpc::{Dialect, Splitter};
+use wk_wire::jsonrpc::Splitter;
 use wk_wire::limits::JSON_BYTES_MAX;
 
 use super::{Conn, HubRegistration, ParkedFrames, Stage};
@@ -84,7 +84,8 @@ impl Conn {
             json: *json,
             standing: index_of(&REGISTRATIONS, registration),
             version: version.get().into(),
-            both_spellings: *dialect == Dialect::Both,
+            both_spellings: dialect.has_snake_case(),
+            v3_dialect: *dialect == JsonDialect::V3,
             uid: uid.to_string(),
             peer: peer.to_string(),
             is_ws: *is_ws,
@@ -123,6 +124,7 @@ impl Conn {
             standing: registration,
             version,
             both_spellings,
+            v3_dialect,
             uid,
             peer,
             is_ws,
@@ -160,7 +162,7 @@ impl Conn {
             registration: from_index(&REGISTRATIONS, registration)?,
             awaits_resume: false,
             version: Version::negotiate(u8::try_from(version).ok()?),
-            dialect: if both_spellings { Dialect::Both } else { Dialect::Camel },
+            dialect: JsonDialect::new(both_spellings, v3_dialect),
             bucket: Bucket::for_key(&uid),
             uid: uid.into(),
             peer: peer.parse().ok()?,

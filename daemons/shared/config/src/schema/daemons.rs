@@ -155,6 +155,20 @@ section! {
         /// after 30 s, so that the client repeats the SEND. `refuse`: it responds with reason 15, although the message
         /// may still be stored.
         on_send_timeout: OnSendTimeout = OnSendTimeout::Wait, "onSendTimeout" => restart(GATEWAY);
+        /// Dialect of JSON-RPC, unless the WebSocket URL has `?dialect=`. `v2`: payloads are sent in base64. `v3`: they
+        /// are sent as objects, and a refused message gets an error, as the Easy SDKs for phones expect.
+        json_rpc_dialect: JsonRpcDialect = JsonRpcDialect::V2, "jsonRpcDialect" => restart(GATEWAY);
+    }
+}
+
+named_enum! {
+    /// Dialect of JSON-RPC.
+    JsonRpcDialect {
+        /// As in version 2 of the original.
+        #[default]
+        V2 = "v2",
+        /// As in version 3 of the original.
+        V3 = "v3",
     }
 }
 

@@ -1,7 +1,7 @@
 //! Items about connections: login, session, disconnect.
 
 use bytes::{BufMut, BytesMut};
-use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
+use wk_types::{ConnId, DeviceFlag, DeviceLevel, JsonDialect, Reason};
 
 use super::Body;
 use crate::codec::{DecodeError, Reader, put_text};
@@ -50,8 +50,8 @@ pub struct Session<'a> {
     pub json: bool,
     /// True when payloads are encrypted with the keys below.
     pub encrypted: bool,
-    /// True for a JSON-RPC client that uses keys in `snake_case`.
-    pub snake_case: bool,
+    /// Dialect of a JSON-RPC client.
+    pub dialect: JsonDialect,
     /// True when the user logged in with a valid token.
     pub has_valid_token: bool,
     /// Device class.
@@ -87,8 +87,9 @@ impl<'a> Body<'a> for Session<'a> {
         out.put_u8(
             u8::from(self.json)
                 | u8::from(self.encrypted) << 1
-                | u8::from(self.snake_case) << 2
-                | u8::from(self.has_valid_token) << 3,
+                | u8::from(self.dialect.has_snake_case()) << 2
+                | u8::from(self.has_valid_token) << 3
+                | u8::from(self.dialect == JsonDialect::V3) << 4,
         );
         out.put_u8(self.device_flag.0);
         out.put_u8(self.device_level.0);
@@ -108,7 +109,7 @@ impl<'a> Body<'a> for Session<'a> {
             version,
             json: bits & 1 != 0,
             encrypted: bits & 2 != 0,
-            snake_case: bits & 4 != 0,
+            dialect: JsonDialect::new(bits & 4 != 0, bits & 16 != 0),
             has_valid_token: bits & 8 != 0,
             device_flag: DeviceFlag(r.u8("device_flag")?),
             device_level: DeviceLevel(r.u8("device_level")?),

@@ -1,13 +1,22 @@
 //! Notifications to clients (client.md §14.5). Each function appends one JSON object, which never has an `id`.
 
-use super::Dialect;
 use super::results::header;
 use super::write::{self, Writer};
+use super::{Dialect, payload_object};
 use crate::{Disconnect, Event, RecvRef, Setting};
 
 /// Appends a `recv` notification with a message. `x.payload` must be unencrypted, and `x.msg_key` is not used. The
 /// member `header` is always written, because some SDKs require it.
 pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
+    write_recv(out, x, dialect, None);
+}
+
+/// Like [`recv`], but a payload that is a [JSON object](payload_object) is written as it is, and not in base64.
+pub fn recv_with_object(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
+    write_recv(out, x, dialect, payload_object(x.payload));
+}
+
+fn write_recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect, object: Option<&str>) {
     out.reserve(x.payload.len() / 3 * 4 + 512);
     notice(out, "recv", dialect, |w| {
         header(w, x.flags);
@@ -26,7 +35,10 @@ pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
         w.int("channelType", x.channel_type.0);
         w.str_if("topic", x.topic);
         w.str("fromUid", x.from_uid);
-        w.b64("payload", x.payload);
+        match object {
+            Some(object) => w.member("payload", |out| out.extend_from_slice(object.as_bytes())),
+            None => w.b64("payload", x.payload),
+        }
     });
 }
 

@@ -122,14 +122,19 @@ fn nested<'a>(o: &Object<'a>, key: &'static str) -> Result<Option<Object<'a>>, W
     }
 }
 
-/// Reads a payload: a base64 string, an object (its compact JSON text is the payload), or an array of byte values
-/// (client.md §14.7).
+/// Reads a payload: a string with base64 or JSON, an object (its compact JSON text is the payload), or an array of byte
+/// values (client.md §14.7).
 fn payload(raw: &RawValue) -> Option<Vec<u8>> {
     let text = raw.get();
     match text.as_bytes().first()? {
         b'"' => {
+            let string: String = value(raw)?;
+            // Base64 has neither of these characters.
+            if string.trim_ascii_start().starts_with(['{', '[']) {
+                return serde_json::from_str::<&RawValue>(&string).is_ok().then(|| string.into_bytes());
+            }
             let mut bytes = Vec::new();
-            decode_b64(value::<String>(raw)?.as_bytes(), &mut bytes).ok()?;
+            decode_b64(string.as_bytes(), &mut bytes).ok()?;
             Some(bytes)
         }
         b'{' => Some(compact(text)),

@@ -71,7 +71,7 @@ pub fn rpc_error(out: &mut Vec<u8>, x: &RpcError) -> bool {
     !x.notification
 }
 
-/// Answer to a refused `connect`: the reason code and its name. Close the connection after it.
+/// Error for a refused `connect` or `send`: the reason code and its name. After a `connect`, close the connection.
 pub fn refused(out: &mut Vec<u8>, id: Option<&Id>, reason: wk_types::Reason) {
     error(out, id, ErrorCode::Reason(reason), reason.name());
 }

@@ -5,7 +5,7 @@ use wk_link::item::{
     UserBindings,
 };
 use wk_proto::cluster::v1 as pb;
-use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, NodeId, ProcessAddr};
+use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, JsonDialect, NodeId, ProcessAddr};
 use wk_wire::Flags;
 
 use super::super::recv::tests::deliver;
@@ -123,7 +123,7 @@ fn session_with_protocol(conn: ConnId, uid: &str, version: u8, json: bool) -> By
         version,
         json,
         encrypted: true,
-        snake_case: false,
+        dialect: JsonDialect::V2,
         has_valid_token: true,
         device_flag: DeviceFlag(0),
         device_level: DeviceLevel::SLAVE,

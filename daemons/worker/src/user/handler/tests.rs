@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use wk_link::item::{ChannelSend, ConnClosed, Connack, Connect, Encoder, Kick, Send, Sendack};
 use wk_proto::worker::v1::LogoutCause;
-use wk_types::{ChannelType, ConnId, DeviceLevel, NodeId, ProcessAddr};
+use wk_types::{ChannelType, ConnId, DeviceLevel, JsonDialect, NodeId, ProcessAddr};
 use wk_wire::Flags;
 
 use super::super::send::tests::sample_send;
@@ -142,7 +142,7 @@ fn session_up(conn: ConnId, uid: &str) -> Bytes {
         version: 5,
         json: true,
         encrypted: false,
-        snake_case: false,
+        dialect: JsonDialect::V2,
         has_valid_token: true,
         device_flag: DeviceFlag(1),
         device_level: DeviceLevel::SLAVE,

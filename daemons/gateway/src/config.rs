@@ -41,8 +41,8 @@ pub struct Settings {
     pub login_timeout_ms: u64,
     /// Longest time from accept to CONNACK. Unit: ms.
     pub handshake_timeout_ms: u64,
-    /// Longest time from accept to CONNACK while no worker is available for the user. Unit: ms.
-    pub no_worker_timeout_ms: u64,
+    /// Longest time from accept to CONNACK with all extensions. Unit: ms.
+    pub extended_login_timeout_ms: u64,
     /// Idle limit of an authenticated connection. Unit: ms.
     pub idle_timeout_ms: u64,
     /// A WebSocket client gets a PING after it has sent nothing for this time. Unit: ms.
@@ -144,7 +144,7 @@ impl Default for Settings {
             first_bytes_timeout_ms: millis(limits::FIRST_BYTES_TIMEOUT),
             login_timeout_ms: millis(limits::LOGIN_TIMEOUT),
             handshake_timeout_ms: millis(limits::HANDSHAKE_TIMEOUT),
-            no_worker_timeout_ms: millis(limits::NO_WORKER_TIMEOUT),
+            extended_login_timeout_ms: millis(limits::EXTENDED_LOGIN_TIMEOUT),
             idle_timeout_ms: 180_000,
             ping_after_ms: millis(limits::WS_PING_AFTER),
             stall_timeout_ms: millis(limits::OUTPUT_STALL_TIMEOUT),

@@ -121,9 +121,9 @@ pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why:
-/// `docs/internals/delivery.md` §6.
-pub const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The two timeouts above are extended up to this time after accept: for a complete binary CONNECT, and for JSON-RPC
+/// while no worker is available for the user. Source: client.md §8.1.
+pub const EXTENDED_LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why:
 /// `docs/internals/supervisor.md` §5.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(2);

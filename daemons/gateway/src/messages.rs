@@ -344,7 +344,7 @@ pub enum Command {
     WriteRecv(ConnLocation, Bytes),
     /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
     Kick(ConnLocation, Bytes, u32),
-    /// Close at once.
+    /// Close at once. A pending binary login on TCP gets reason 15 first.
     Close(ConnLocation, CloseReason),
     /// Resume work that had to wait: SENDs that were held back for a full link ([`SharedState::hold_sends`]) or for
     /// lack of message ids, and TLS handshakes ([`HandshakeTracker::set_hold`]).

@@ -60,8 +60,7 @@ impl Hub {
         let id = id.take();
         if !connack.reason.is_success() {
             session.state = LoginState::Refused;
-            // COMPAT: close without a response, so that the client retries. The JavaScript SDKs do not retry after a
-            // refusal.
+            // The client should retry. Whether it then needs a CONNACK depends on its transport.
             if connack.reason == Reason::SYSTEM_ERROR {
                 return self.commands.push(Command::Close(session.location, CloseReason::Refused));
             }

@@ -264,7 +264,7 @@ fn refusal_uses_client_version_and_is_not_sent_to_workers() {
 }
 
 #[test]
-fn system_error_on_login_closes_without_connack() {
+fn system_error_on_login_closes_the_connection() {
     for json in [false, true] {
         let mut fixture = Fixture::new();
         fixture.login(5, json);

@@ -46,7 +46,7 @@ impl Reactor {
             Command::WriteRecv(location, frame) => self.on_write_recv(location, &frame),
             Command::Kick(location, frame, after_ms) => self.on_kick(location, &frame, after_ms),
             Command::Close(location, reason) => {
-                self.with_conn(location, |_, _| Err(CloseRequest::immediate(reason)));
+                self.with_conn(location, |conn, cx| Err(conn.abort(CloseRequest::immediate(reason), cx)));
             }
             Command::Resume => self.resume_blocked(),
             // An error means that the caller is gone.
@@ -181,7 +181,12 @@ impl Reactor {
         let slots: Vec<(usize, bool)> =
             self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
         for (index, flush) in slots {
-            self.close_conn(index, CloseRequest { reason: CloseReason::Stopping, flush });
+            let request = CloseRequest { reason: CloseReason::Stopping, flush };
+            if self.slots.get(index).is_some_and(|slot| slot.conn.stage == Stage::AwaitingConnack) {
+                self.with_slot(index, |conn, cx| Err(conn.abort(request, cx)));
+            } else {
+                self.close_conn(index, request);
+            }
         }
         self.cancel_accepts()
     }

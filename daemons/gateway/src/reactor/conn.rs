@@ -261,7 +261,8 @@ impl Conn {
         if let Some((reason, close_reason)) =
             over_limit.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused)))
         {
-            self.refuse_login(&connect, id.as_ref(), reason, cx);
+            let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
+            self.refuse_login(id.as_ref(), reason, time_diff, cx);
             return Err(CloseRequest::after_flush(close_reason));
         }
         self.uid = connect.uid.as_str().into();
@@ -282,9 +283,19 @@ impl Conn {
         Ok(())
     }
 
+    /// Prepares a close that is not the client's fault. A pending binary login on TCP gets reason 15 first, because
+    /// the SDK for Flutter does not notice a closed socket. Other logins get no response, because the SDKs for
+    /// JavaScript retry after a close, but not after a refusal.
+    pub(super) fn abort(&mut self, request: CloseRequest, cx: &mut ConnContext<'_>) -> CloseRequest {
+        if self.stage != Stage::AwaitingConnack || self.is_ws || self.json {
+            return request;
+        }
+        self.refuse_login(None, Reason::SYSTEM_ERROR, 0, cx);
+        CloseRequest::after_flush(request.reason)
+    }
+
     /// Writes a CONNACK that refuses the login.
-    fn refuse_login(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut ConnContext<'_>) {
-        let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
+    fn refuse_login(&mut self, id: Option<&Id>, reason: Reason, time_diff: i64, cx: &mut ConnContext<'_>) {
         let frame = encode_login_refusal(self.json, self.version, id, reason, time_diff, cx.settings);
         cx.metrics.connack.add(frame.len());
         self.write_frame(&frame, cx);

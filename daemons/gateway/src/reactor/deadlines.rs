@@ -90,16 +90,17 @@ impl Conn {
             }
             Stage::AwaitingConnack => {
                 // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets
-                // the full timeout again.
-                let extended_ms = match cx.shared.is_bucket_unavailable(self.bucket) {
+                // the full timeout again. A binary login also waits for stalled storage, because the SDK for Flutter
+                // does not retry.
+                let extended_ms = match !self.json || cx.shared.is_bucket_unavailable(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_timeout_ms,
                     false => cx.shared.last_unavailable_ms() + cx.settings.login_timeout_ms,
                 };
-                let extended_ms = extended_ms.min(self.accepted_ms + cx.settings.no_worker_timeout_ms);
+                let extended_ms = extended_ms.min(self.accepted_ms + cx.settings.extended_login_timeout_ms);
                 if extended_ms > cx.now_ms {
                     Ok(extended_ms)
                 } else {
-                    Err(CloseRequest::immediate(CloseReason::HandshakeTimeout))
+                    Err(self.abort(CloseRequest::immediate(CloseReason::HandshakeTimeout), cx))
                 }
             }
             Stage::Open => self.on_idle(is_reading, cx),

@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::messages::CloseReason;
+use wk_gateway::responses::encode_login_refusal;
+use wk_types::Reason;
+use wk_wire::Version;
 
-use crate::client::{Client, UPGRADE_REQUEST, connect_frame};
+use crate::client::{Client, UPGRADE_REQUEST, connect_frame, ws_frame};
 use crate::harness::{Harness, settings};
 use crate::subprocess::run_in_subprocess;
 
@@ -19,6 +22,7 @@ test_with_both_drivers! {
     silent_connections_are_closed,
     trickling_client_is_closed_at_handshake_timeout,
     login_timeout_is_extended_while_no_worker_is_available,
+    binary_login_waits_and_then_only_tcp_gets_reason_15,
     idle_timeout_closes_conn_unless_it_pings,
     process_pause_does_not_time_out_clients,
 }
@@ -65,28 +69,51 @@ fn trickling_client_is_closed_at_handshake_timeout(driver: Reactor) {
 }
 
 fn login_timeout_is_extended_while_no_worker_is_available(driver: Reactor) {
-    let harness = Harness::start(Settings {
+    let harness = Harness::start(short_login_timeouts(driver));
+    for (is_unavailable, waited_ms_min) in [(false, 250), (true, 6_900)] {
+        harness.shared.set_unavailable_buckets(0, |_| is_unavailable);
+        let start = Instant::now();
+        let mut client = Client::connect(harness.tcp_addr);
+        client.send(br#"{"method":"connect","id":1,"params":{"uid":"ann"}}"#);
+        harness.next_login();
+        assert!(client.read_to_end().is_empty());
+        assert!(start.elapsed() >= Duration::from_millis(waited_ms_min), "{:?}", start.elapsed());
+        assert_eq!(harness.next_close_reason(), CloseReason::HandshakeTimeout);
+    }
+    harness.stop();
+}
+
+fn binary_login_waits_and_then_only_tcp_gets_reason_15(driver: Reactor) {
+    let harness = Harness::start(short_login_timeouts(driver));
+    let start = Instant::now();
+    let mut phone = Client::connect(harness.tcp_addr);
+    phone.send(&connect_frame("ann"));
+    let mut browser = Client::connect(harness.ws_addr);
+    browser.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ben"))].concat());
+    let refusal = encode_login_refusal(false, Version::V5, None, Reason::SYSTEM_ERROR, 0, &settings(driver));
+    assert_eq!(phone.read_to_end(), refusal);
+    assert!(start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
+    assert!(!browser.read_to_end().windows(refusal.len()).any(|bytes| bytes == refusal));
+    drop((phone, browser));
+    harness.stop();
+
+    // A gateway that stops does not wait for the timeout.
+    let harness = Harness::start(settings(driver));
+    let mut phone = Client::connect(harness.tcp_addr);
+    phone.send(&connect_frame("ann"));
+    harness.next_login();
+    let reader = std::thread::spawn(move || phone.read_to_end());
+    harness.stop();
+    assert_eq!(reader.join().unwrap(), refusal);
+}
+
+fn short_login_timeouts(driver: Reactor) -> Settings {
+    Settings {
         first_bytes_timeout_ms: 5_000,
         login_timeout_ms: 300,
-        no_worker_timeout_ms: 7_000,
+        extended_login_timeout_ms: 7_000,
         ..settings(driver)
-    });
-    let start = Instant::now();
-    let mut client = Client::connect(harness.tcp_addr);
-    client.send(&connect_frame("ann"));
-    harness.next_login();
-    assert!(client.read_to_end().is_empty());
-    assert!(start.elapsed() >= Duration::from_millis(250), "{:?}", start.elapsed());
-    assert_eq!(harness.next_close_reason(), CloseReason::HandshakeTimeout);
-
-    harness.shared.set_unavailable_buckets(0, |_| true);
-    let start = Instant::now();
-    let mut client = Client::connect(harness.tcp_addr);
-    client.send(&connect_frame("ann"));
-    harness.next_login();
-    assert!(client.read_to_end().is_empty());
-    assert!(start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
-    harness.stop();
+    }
 }
 
 fn idle_timeout_closes_conn_unless_it_pings(driver: Reactor) {

@@ -234,6 +234,8 @@ pub const RETRY_BYTES_MAX: usize = 512 << 10;
 /// Time for a user to reconnect after the user's last connection of level master has ended. After it, the backend is
 /// notified of messages without a RECVACK. Unit: ms.
 pub const RECONNECT_GRACE_MS: u64 = 5_000;
+/// A RECVACK shows that the app was running for the frames that were sent up to this time after its own. Unit: ms.
+pub const BURST_WINDOW_MS: u64 = 1_000;
 /// Longest period of the search for suspended apps. With a short `webhook.offlineAfter`, the period is a fifth of that
 /// time. Unit: ms.
 pub const SUSPEND_SCAN_INTERVAL_MS: u64 = 2_000;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use wk_types::{MessageId, MessageSeq};
 
 use super::missed::{self, MissedMessage};
-use crate::limits::{RETRY_BYTES_MAX, RETRY_FRAMES_MAX};
+use crate::limits::{BURST_WINDOW_MS, RETRY_BYTES_MAX, RETRY_FRAMES_MAX};
 
 /// Rules for frames without a RECVACK.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +55,9 @@ struct Entry {
 pub struct UnackedFrames {
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// Frames that were sent before this time are no sign of a suspended app. COMPAT: the SDK for Flutter acknowledges
+    /// only some of the frames that arrive together. Unit: monotonic ms.
+    awake_before_ms: u64,
 }
 
 impl UnackedFrames {
@@ -109,25 +112,50 @@ impl UnackedFrames {
         self.entries.iter_mut().find(|entry| entry.key.0 == id)
     }
 
-    /// Returns the messages to report to the backend, because the connection has ended or its app is suspended. Each is
-    /// returned once.
+    /// Returns the messages to report to the backend, because the connection has ended. Each is returned once. The rest
+    /// of a burst is included, because it may have been lost with the connection.
     pub fn take_missed(&mut self) -> impl Iterator<Item = MissedMessage> {
-        self.entries.iter_mut().filter_map(|entry| {
+        self.take_reportable(0)
+    }
+
+    /// Like [`Self::take_missed`], for an app that is suspended.
+    pub fn take_missed_while_suspended(&mut self) -> impl Iterator<Item = MissedMessage> {
+        self.take_reportable(self.awake_before_ms)
+    }
+
+    fn take_reportable(&mut self, since_ms: u64) -> impl Iterator<Item = MissedMessage> {
+        self.entries.iter_mut().filter(move |entry| entry.first_sent_ms >= since_ms).filter_map(|entry| {
             std::mem::take(&mut entry.report_if_missed).then(|| (entry.key.0, entry.deliver.clone()))
         })
     }
 
-    /// Sending time of the oldest message that may have to be reported to the backend.
+    /// Sending time of the oldest message that [`Self::take_missed_while_suspended`] would return.
     pub fn oldest_reportable_ms(&self) -> Option<u64> {
-        self.entries.iter().find(|entry| entry.report_if_missed).map(|entry| entry.first_sent_ms)
+        let reportable = self.entries.iter().filter(|entry| entry.report_if_missed);
+        reportable.map(|entry| entry.first_sent_ms).find(|sent_ms| *sent_ms >= self.awake_before_ms)
     }
 
     /// Removes the frame that a RECVACK names. Returns its message id, or `None` if no such frame waits.
     pub fn ack(&mut self, key: AckKey) -> Option<MessageId> {
+        let acked = self.remove(key)?;
+        // The RECVACK says nothing about frames that are not sent yet.
+        if let Some(newest) = self.entries.back() {
+            let burst_end_ms = newest.first_sent_ms.min(acked.first_sent_ms + BURST_WINDOW_MS);
+            self.awake_before_ms = self.awake_before_ms.max(burst_end_ms + 1);
+        }
+        Some(acked.key.0)
+    }
+
+    /// Drops the frame of a deleted message.
+    pub fn discard(&mut self, key: AckKey) {
+        self.remove(key);
+    }
+
+    fn remove(&mut self, key: AckKey) -> Option<Entry> {
         // Clients acknowledge in the order of arrival, so the first entry usually matches.
         let entry = self.entries.remove(find_acked(self.entries.iter().map(|entry| entry.key), key)?)?;
         self.bytes -= entry.frame_bytes;
-        Some(entry.key.0)
+        Some(entry)
     }
 
     /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and

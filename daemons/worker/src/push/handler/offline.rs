@@ -55,7 +55,7 @@ impl PushWorker {
                 .is_some_and(|sent_ms| now.mono_ms >= sent_ms.saturating_add(suspend_after_ms))
             {
                 conn.suspended = true;
-                suspended.push((conn.uid.clone(), conn.unacked.take_missed().collect::<Vec<_>>()));
+                suspended.push((conn.uid.clone(), conn.unacked.take_missed_while_suspended().collect::<Vec<_>>()));
             }
         }
         for (uid, missed) in suspended {

@@ -87,7 +87,7 @@ impl PushWorker {
                 continue;
             }
             if stored.deleted {
-                conn.unacked.ack((message_id, deliver.message_seq));
+                conn.unacked.discard((message_id, deliver.message_seq));
                 continue;
             }
             if !stored.record.is_empty()

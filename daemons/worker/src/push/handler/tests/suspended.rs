@@ -1,6 +1,7 @@
 //! Phones whose app is suspended: the connection is open, but acknowledges nothing.
 
 use super::*;
+use crate::limits::BURST_WINDOW_MS;
 
 const SUSPEND_AFTER_MS: u64 = 10_000;
 const PHONE: u64 = 1;
@@ -91,6 +92,37 @@ fn acking_app_is_not_reported() {
     fixture.ack(PHONE, 21);
     fixture.ack(PHONE, 22);
     assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 0);
+}
+
+/// The SDK for Flutter drops a RECVACK while it writes the previous one.
+#[test]
+fn app_that_acks_a_part_of_a_burst_is_not_suspended() {
+    let mut fixture = Fixture::new(Some(SUSPEND_AFTER_MS), &[PHONE]);
+    for id in 1..=10 {
+        fixture.send(id);
+        fixture.notices_within(10);
+    }
+    fixture.ack(PHONE, 2);
+    assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 0);
+    fixture.send(11);
+    assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 1);
+}
+
+#[test]
+fn recvack_does_not_cover_later_frames() {
+    let mut fixture = Fixture::new(Some(SUSPEND_AFTER_MS), &[PHONE]);
+    fixture.send(1);
+    fixture.send(2);
+    fixture.notices_within(10);
+    fixture.ack(PHONE, 1);
+    fixture.send(3);
+    assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 1, "it was sent after the RECVACK");
+    fixture.ack(PHONE, 3);
+    fixture.send(4);
+    fixture.notices_within(BURST_WINDOW_MS + 1);
+    fixture.send(5);
+    fixture.ack(PHONE, 4);
+    assert_eq!(fixture.notices_within(2 * SUSPEND_AFTER_MS), 1, "it was not in the burst");
 }
 
 #[test]

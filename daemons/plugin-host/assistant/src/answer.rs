@@ -36,11 +36,18 @@ impl Question {
             return state.refund(&history.host, &history.packet.from_uid, false).await;
         };
         let mut reply = Reply { history, stream: None };
+        let question_bytes = texts.last().map_or(0, |question| question.content.len());
         match reply.generate(&config, &texts).await {
             Ok(()) => state.reset_failures(&history.host),
             Err(Failure::Truncated) => {
                 state.reset_failures(&history.host);
                 reply.apologize(&config.settings.sorry_cut).await;
+            }
+            // If the instructions take most of the context, the operator has to shorten them.
+            Err(Failure::ContextExceeded) if question_bytes > config.settings.instructions.len() => {
+                log(&format!("a question of {question_bytes} bytes does not fit the context of the model"));
+                state.refund(&history.host, &history.packet.from_uid, false).await;
+                reply.apologize(&config.settings.sorry_long).await;
             }
             Err(failure) => {
                 let may_be_billed = reply.stream.is_some() || failure.may_be_billed();

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::attempt::Attempt;
 use crate::decoder::Decoder;
-use crate::failure::{Failure, error_code, log};
+use crate::failure::{Failure, log};
 use crate::limits::{CONNECT_TIMEOUT, ERROR_BYTES_MAX};
 use crate::memory::Text;
 use crate::relay::Piece;
@@ -105,9 +105,8 @@ impl Endpoint {
         }
         let (status, body) = (response.status().as_u16(), String::from_utf8_lossy(&body));
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        let code = error_code(&serde_json::from_str(&body).unwrap_or_default(), settings.key());
         Err(Refusal {
-            failure: Failure::Status(status, code),
+            failure: Failure::from_status(status, &body, settings.key()),
             retry_after: attempt.after_status(status, retry_after, &body),
         })
     }

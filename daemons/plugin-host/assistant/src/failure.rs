@@ -11,6 +11,18 @@ use crate::limits::{ERROR_CODE_BYTES_MAX, LINE_BYTES_MAX, RESPONSE_BYTES_MAX};
 /// Shortest key that counts as a secret, and the length from which a part of a key does. Unit: bytes.
 const KEY_PART_BYTES: (usize, usize) = (4, 12);
 
+/// Parts of the errors with which endpoints refuse a request that exceeds the model's context. There is no common code.
+const CONTEXT_ERRORS: [&str; 8] = [
+    "context length",
+    "context size",
+    "context window",
+    "input length",
+    "input token count",
+    "input is too long",
+    "prompt is too long",
+    "model token limit",
+];
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// A setting is missing or invalid.
@@ -23,6 +35,8 @@ pub(crate) enum Failure {
     Reported(Option<String>),
     /// The model has stopped before the end of its answer, perhaps with a `finish_reason`.
     Interrupted(Option<String>),
+    /// The request does not fit the model's context, even without the earlier texts.
+    ContextExceeded,
     /// The answer has reached a limit of its length.
     Truncated,
     NoText,
@@ -37,11 +51,24 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// Classifies a response with an error status.
+    pub(crate) fn from_status(status: u16, body: &str, key: &str) -> Self {
+        if status == 413 || matches!(status, 400 | 422) && is_context_error(body) {
+            return Self::ContextExceeded;
+        }
+        Self::Status(status, error_code(&serde_json::from_str(body).unwrap_or_default(), key))
+    }
+
     /// Whether the provider may have generated tokens.
     pub(crate) fn may_be_billed(&self) -> bool {
         !matches!(
             self,
-            Self::Setting(_) | Self::Connection(_) | Self::Status(..) | Self::Reported(_) | Self::Silence(_)
+            Self::Setting(_)
+                | Self::Connection(_)
+                | Self::Status(..)
+                | Self::Reported(_)
+                | Self::Silence(_)
+                | Self::ContextExceeded
         )
     }
 
@@ -76,6 +103,7 @@ impl fmt::Display for Failure {
             }
             Self::Reported(code) => write!(f, "the endpoint reported an error{}", in_brackets(code)),
             Self::Interrupted(reason) => write!(f, "the endpoint did not complete the answer{}", in_brackets(reason)),
+            Self::ContextExceeded => f.write_str("the context of the model is too small: shorten `instructions`"),
             Self::Truncated => f.write_str("the answer is too long"),
             Self::NoText => f.write_str(
                 "the endpoint answered without text: check `address`, or raise `answerTokens` for a reasoning model",
@@ -102,6 +130,11 @@ impl From<wk_plugin::Error> for Failure {
     fn from(err: wk_plugin::Error) -> Self {
         Self::Node(err.to_string())
     }
+}
+
+fn is_context_error(body: &str) -> bool {
+    let body = body.to_lowercase().replace('_', " ");
+    CONTEXT_ERRORS.iter().any(|part| body.contains(part))
 }
 
 /// Returns the most specific code in the body of an error, such as `insufficient_quota` or `1113`.
@@ -146,6 +179,20 @@ mod tests {
         assert_eq!(code(json!({"code": 400, "type": "too_long", "message": "a secret"})).unwrap(), "too_long");
         for error in [json!({"code": "a secret_"}), json!({"code": "bad_my_key"}), json!("a_text"), json!([1])] {
             assert_eq!(code(error), None);
+        }
+    }
+
+    #[test]
+    fn tells_a_full_context_from_other_refusals() {
+        for (status, body, is_exceeded) in [
+            (400, r#"{"error":{"type":"exceed_context_size_error"}}"#, true),
+            (400, r#"{"error":{"code":"context_length_exceeded"}}"#, true),
+            (422, "Prompt is too long", true),
+            (413, "<html>", true),
+            (400, "unknown model", false),
+            (500, "no memory for this context size", false),
+        ] {
+            assert_eq!(Failure::from_status(status, body, "") == Failure::ContextExceeded, is_exceeded, "{body}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Maximum number of answers in progress. Further questions wait.
+/// Default and maximum of the setting `concurrency`, the number of answers in progress. Further questions wait.
 pub(crate) const RUNNING_MAX: usize = 32;
 /// Maximum number of waiting questions. Further users are told to ask again.
 pub(crate) const WAITING_MAX: usize = 256;

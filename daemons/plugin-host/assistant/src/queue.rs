@@ -17,6 +17,7 @@ pub(crate) struct Origin {
 
 #[derive(Debug)]
 pub(crate) struct Queue<T> {
+    pub(crate) running_max: usize,
     running: Vec<Origin>,
     /// Oldest first.
     waiting: VecDeque<Waiting<T>>,
@@ -38,7 +39,7 @@ pub(crate) enum Decision<T> {
 
 impl<T> Queue<T> {
     pub(crate) fn new() -> Self {
-        Self { running: Vec::new(), waiting: VecDeque::new() }
+        Self { running_max: RUNNING_MAX, running: Vec::new(), waiting: VecDeque::new() }
     }
 
     pub(crate) fn push(&mut self, origin: Origin, question: T, now: Instant) {
@@ -79,7 +80,7 @@ impl<T> Queue<T> {
     }
 
     fn first_startable(&self) -> Option<usize> {
-        if self.running.len() >= RUNNING_MAX {
+        if self.running.len() >= self.running_max {
             return None;
         }
         let mut busy_chats: HashSet<_> = self.running.iter().map(|running| &running.chat).collect();

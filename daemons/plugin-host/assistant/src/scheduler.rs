@@ -36,6 +36,7 @@ pub(crate) async fn run(state: Arc<State>, mut question_rx: mpsc::Receiver<Quest
             Some(_) = notices.join_next() => {}
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
         }
+        queue.running_max = state.config().settings.running_max();
         while let Some(decision) = queue.next_decision(Instant::now()) {
             match decision {
                 Decision::Start(origin, question) => {

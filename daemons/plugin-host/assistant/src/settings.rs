@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
 use crate::failure::Failure;
+use crate::limits::RUNNING_MAX;
 
 /// Id of the plugin. The erasure of users knows it too.
 pub(crate) const PLUGIN_NO: &str = "wk.plugin.assistant";
@@ -37,6 +38,9 @@ pub(crate) struct Settings {
     /// 0: no limit.
     #[serde(deserialize_with = "limit")]
     pub(crate) answer_tokens: u32,
+    /// Answers in progress at the same time.
+    #[serde(deserialize_with = "limit")]
+    concurrency: u32,
     /// Further fields of each request, as a JSON object.
     #[serde(deserialize_with = "trimmed")]
     extra_body: String,
@@ -65,6 +69,7 @@ impl Default for Settings {
             daily: 50,
             daily_all: 2_000,
             answer_tokens: 16_000,
+            concurrency: RUNNING_MAX.try_into().unwrap_or_default(),
             extra_body: String::new(),
             sorry: "Sorry, I cannot answer right now.".into(),
             sorry_busy: "Sorry, I am busy. Please ask again in a minute.".into(),
@@ -85,8 +90,15 @@ impl Settings {
         if !self.address.is_empty() {
             self.url()?;
         }
+        if self.concurrency as usize != self.running_max() {
+            return Err(Failure::Setting("`concurrency` must be from 1 to 32"));
+        }
         self.auth_headers()?;
         self.extra_body().map(drop)
+    }
+
+    pub(crate) fn running_max(&self) -> usize {
+        (self.concurrency as usize).clamp(1, RUNNING_MAX)
     }
 
     /// Returns the uid of the assistant.

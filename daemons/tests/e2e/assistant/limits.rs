@@ -4,7 +4,7 @@ use anyhow::ensure;
 use serde_json::json;
 
 use super::endpoint::event;
-use super::fixture::{Fixture, PLUGIN_NO, text};
+use super::fixture::{Fixture, PLUGIN_NO, SORRY, text};
 
 const LIMIT_REACHED: &str = "Sorry, I cannot answer more questions today.";
 
@@ -81,4 +81,32 @@ async fn user_with_many_chats_leaves_room_for_others() -> anyhow::Result<()> {
     fixture.wait_status(&json!({"running": 2, "waiting": 8})).await?;
     fixture.ask("ann", "me too").await?;
     fixture.endpoint.expect(&["user: me too"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn small_local_model_is_not_overloaded_or_reported_as_failing() -> anyhow::Result<()> {
+    let fixture = Fixture::start(&["answerTokens=1000", "concurrency=1", "sorryLong=too long"]).await?;
+    let endpoint = &fixture.endpoint;
+    let ask_too_much = async |uid: &str, reply: &str| {
+        let mut phone = fixture.phone(uid).await?;
+        phone.ask("a long question").await?;
+        let error = json!({"error": {"code": 400, "type": "exceed_context_size_error"}});
+        endpoint.next_call().await?.respond("400 Bad Request", &error).await?;
+        phone.expect(reply).await
+    };
+    for uid in ["ann", "ben", "eve"] {
+        ask_too_much(uid, "too long").await?;
+    }
+    fixture.wait_status(&json!({"running": 0, "questions_today": 0, "last_error": null})).await?;
+
+    fixture.ask("first", "a").await?;
+    let call = endpoint.expect(&["user: a"]).await?;
+    fixture.ask("second", "b").await?;
+    fixture.wait_status(&json!({"running": 1, "waiting": 1})).await?;
+    call.answer("1").await?;
+    endpoint.expect(&["user: b"]).await?.answer("2").await?;
+
+    ensure!(fixture.configure(&["concurrency=0"]).await.is_err());
+    fixture.configure(&["instructions=These fill most of the context."]).await?;
+    ask_too_much("vic", SORRY).await.map(drop)
 }

@@ -115,6 +115,14 @@ impl AtomicFile {
         &self.file
     }
 
+    /// Returns what was written so far.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    pub fn read(&self) -> io::Result<Vec<u8>> {
+        fs::read(&self.temp.path)
+    }
+
     /// Syncs the content, replaces the file, and syncs its folder.
     ///
     /// # Errors

@@ -139,19 +139,22 @@ impl FileReceiver {
         Ok(has_damage)
     }
 
-    /// Replaces or removes a file with `change`, and updates its checksum if it has one.
-    fn change_file(&self, name: &str, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        if !self.files.protected.protects(name) {
-            return change();
-        }
+    /// Replaces a file, or removes it if there is no `replacement`. Updates its checksum if it has one.
+    fn change_file(&self, name: &str, replacement: Option<AtomicFile>) -> io::Result<()> {
         let path = self.path(name)?;
+        let change = |new: Option<AtomicFile>| new.map_or_else(|| file::remove(&path), AtomicFile::commit);
+        if !self.files.protected.protects(name) {
+            return change(replacement);
+        }
+        // Read it before the rename, so that the checksum cannot cover a later change of the file.
+        let content = replacement.as_ref().map(AtomicFile::read).transpose()?;
         let lock = wk_files::Lock::acquire(&path)?;
         lock.remove_checksum()?;
-        change()?;
-        match lock.inspect()?.into_content() {
-            Ok(Some(content)) => lock.accept(&content),
+        change(replacement)?;
+        match (content, lock.inspect()?.into_content()) {
+            (Some(content), Ok(Some(_))) => lock.accept(&content),
             // UNTIL 0.7: a serving node of 0.5 also sends damaged files. Without a checksum they are still reported.
-            Ok(None) | Err(_) => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -160,7 +163,7 @@ impl FileReceiver {
         let Some(state) = part.state else {
             // Files that exist only on this node stay.
             return match self.received.remove(&part.name) {
-                Some(_) => self.change_file(&part.name, || file::remove(&path)),
+                Some(_) => self.change_file(&part.name, None),
                 None => Ok(()),
             };
         };
@@ -175,7 +178,7 @@ impl FileReceiver {
             Some((name, file)) => {
                 file.as_file().write_all_at(&part.data, part.offset)?;
                 if is_complete {
-                    self.change_file(&name, || file.commit())?;
+                    self.change_file(&name, Some(file))?;
                 } else {
                     self.partial = Some((name, file));
                 }

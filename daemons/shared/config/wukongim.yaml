@@ -75,6 +75,7 @@ trace:
 channel:
   subscriberCompressOfCount: 0    # a longer list of receivers is compressed in webhooks; 0: never
   streamTimeout: 10m              # the node ends a stream that has had no event for this long; 0: never
+  omitOpenStreams: false          # true: the backend API leaves growing messages out of histories, as phones need
 conversation:
   on: true
   syncInterval: 1m                # no effect yet

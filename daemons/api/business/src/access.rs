@@ -31,7 +31,7 @@ pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiErr
 }
 
 /// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed
-/// with one of the `user_token_keys`.
+/// with one of the `user_token_keys`. Returns the lowest device class for which it is valid.
 ///
 /// # Errors
 /// [`ErrorCode::Unauthorized`], [`ErrorCode::Banned`] or [`ErrorCode::Unavailable`].
@@ -40,7 +40,7 @@ pub async fn authenticate_user(
     uid: &str,
     token: &str,
     user_token_keys: &UserTokenKeys,
-) -> Result<(), ApiError> {
+) -> Result<DeviceFlag, ApiError> {
     let unauthorized = || ApiError::Coded(ErrorCode::Unauthorized, INVALID_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
         return Err(unauthorized());
@@ -57,7 +57,8 @@ pub async fn authenticate_user(
     let ban_row = found.next().unwrap_or_default();
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
-    let (mut is_valid, mut cause) = (false, TokenRefusal::FlagMismatch);
+    let mut valid_for = None;
+    let mut cause = TokenRefusal::FlagMismatch;
     for (device_flag, value) in DeviceFlag::STANDARD.into_iter().zip(found) {
         let device = pb::DeviceRow::decode(&*value).ok_or_report_row("device row", uid);
         let Some(pb::DeviceRow { token: stored, quit_ms, .. }) = device else { continue };
@@ -66,17 +67,16 @@ pub async fn authenticate_user(
             user_token_keys.verify_login(token, &LoginAttempt { uid, device_flag, signed_out_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
         cause = signature_check.err().filter(|refusal| *refusal != TokenRefusal::FlagMismatch).unwrap_or(cause);
-        is_valid |=
+        let is_valid =
             signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
+        valid_for = valid_for.or(is_valid.then_some(device_flag));
     }
-    if !is_valid && user_token_keys.may_have_signed(token) {
+    if valid_for.is_none() && user_token_keys.may_have_signed(token) {
         cause.log(uid);
         return Err(ApiError::Coded(ErrorCode::Unauthorized, format!("{INVALID_TOKEN} ({cause})").into()));
     }
-    if !is_valid {
-        return Err(unauthorized());
-    }
-    check_ban(uid, &ban_row)
+    let device_flag = valid_for.ok_or_else(unauthorized)?;
+    check_ban(uid, &ban_row).map(|()| device_flag)
 }
 
 /// Checks a user in whose name a backend asks. It is [`authenticate_user`] without the token.

@@ -56,6 +56,8 @@ pub struct Config {
     pub conversations_max: usize,
     /// `conversation.exact`.
     pub exact_conversations: bool,
+    /// `channel.omitOpenStreams`.
+    pub omit_open_streams: bool,
     /// `disableCMDMessageSync`: users get no offline commands.
     pub offline_commands_disabled: bool,
     /// `alerts`: receivers of alerts for operators.
@@ -179,6 +181,7 @@ impl Config {
             before_send: wk_config::BeforeSend { secret: Vec::new(), ..config.hooks.before_send.clone() },
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
             exact_conversations: config.conversation.exact,
+            omit_open_streams: config.channel.omit_open_streams,
             offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
             node: NodeId(config.cluster.node_id.id),

@@ -7,6 +7,7 @@ mod permits;
 mod positions;
 pub mod readers;
 mod selection;
+mod streams;
 mod sync;
 mod unread;
 

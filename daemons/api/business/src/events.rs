@@ -4,6 +4,7 @@
 
 pub mod append;
 pub mod idle;
+pub(crate) mod open_streams;
 pub mod stream_state;
 
 /// Bit of the setting byte: stream message.

@@ -9,10 +9,11 @@ use crate::channel_log::{
 };
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
+use crate::events::open_streams::take_open_streams;
 use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
 use crate::history_start;
 use crate::infra::memory_budget;
-use crate::limits::{READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
+use crate::limits::{OPEN_STREAM_REFILL_MAX, READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
 
@@ -105,6 +106,16 @@ impl PageQuery {
         })
     }
 
+    /// Removes the messages beyond the limit, at the end towards which the client reads.
+    fn truncate(self, messages: &mut Vec<MessageResp>) {
+        let Some(range) = self.to_range() else { return };
+        let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
+        if range.from_newest {
+            messages.drain(..messages.len().saturating_sub(limit));
+        }
+        messages.truncate(limit);
+    }
+
     /// COMPAT: true means that there may be more messages. It is also true for a page that is exactly full, and for a
     /// request without a limit.
     fn has_more(self, message_count: usize) -> bool {
@@ -137,28 +148,53 @@ pub async fn sync_for_view(
 async fn sync_page(
     node: &dyn Node,
     request: MessageSync,
-    ChannelView { channel, deleted_seq }: &ChannelView,
+    view: &ChannelView,
     include_private: bool,
 ) -> Result<SyncedMessages, ApiError> {
     let page = PageQuery::from_request(&request);
-    let read = async {
-        // Read both in parallel. For most users `hidden_seq` is 0, so the page need not be read again.
-        let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel);
-        match tokio::join!(hidden_seq, read_page(node, channel, page, *deleted_seq)) {
-            (Ok(hidden_seq), result) if hidden_seq <= *deleted_seq => result,
-            (hidden_seq, _) => read_page(node, channel, page, hidden_seq?).await,
+    let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
+    let mut refill = 0;
+    let (mut messages, more) = loop {
+        let larger = PageQuery { limit: page.limit + refill, ..page };
+        let (mut messages, more) =
+            read_with_streams(node, &request, view, larger, include_private).await.map_err(to_api_error)?;
+        if request.omit_open_streams != Some(true) {
+            break (messages, more);
         }
+        let open = take_open_streams(node, &view.channel, &mut messages).await.map_err(to_api_error)?;
+        let open_count = i64::try_from(open.len()).unwrap_or(i64::MAX);
+        // The SDKs take a short page for the end of the history, so other messages replace the open streams.
+        if !more || open_count <= refill || page.has_more(messages.len()) || refill == OPEN_STREAM_REFILL_MAX {
+            page.truncate(&mut messages);
+            let more = more || page.has_more(messages.len());
+            break (messages, more);
+        }
+        refill = open_count.saturating_mul(2).min(OPEN_STREAM_REFILL_MAX);
     };
-    let (mut messages, is_truncated) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
-    let streams = select_stream_messages(channel, &mut messages).collect();
-    fill_stream_state_with(node, streams, &request.event_summary_mode, include_private)
-        .await
-        .map_err(|err| internal_error(READ_FAILED, &err))?;
     if request.uid == request.login_uid {
         set_channel_id(&mut messages, &request.channel_id);
     }
-    let more = is_truncated || page.has_more(messages.len());
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
+}
+
+/// Reads a page with the state of its streams. Also returns whether there may be more messages.
+async fn read_with_streams(
+    node: &dyn Node,
+    request: &MessageSync,
+    ChannelView { channel, deleted_seq }: &ChannelView,
+    page: PageQuery,
+    include_private: bool,
+) -> Result<(Vec<MessageResp>, bool), NodeError> {
+    // Read both in parallel. For most users `hidden_seq` is 0, so the page need not be read again.
+    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel);
+    let (mut messages, is_truncated) = match tokio::join!(hidden_seq, read_page(node, channel, page, *deleted_seq)) {
+        (Ok(hidden_seq), result) if hidden_seq <= *deleted_seq => result?,
+        (hidden_seq, _) => read_page(node, channel, page, hidden_seq?).await?,
+    };
+    let streams = select_stream_messages(channel, &mut messages).collect();
+    fill_stream_state_with(node, streams, &request.event_summary_mode, include_private).await?;
+    let more = is_truncated || page.has_more(messages.len());
+    Ok((messages, more))
 }
 
 const QUERY_CHANNEL_ID_REQUIRED: &str = "channel_id不能为空";

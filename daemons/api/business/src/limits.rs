@@ -163,6 +163,12 @@ pub const FIND_MESSAGES_MAX: usize = 10_000;
 pub const SCAN_PAGE_MEMBERS: u32 = 5000;
 /// Streams that are queried in parallel for a response with messages.
 pub const STREAMS_PER_QUERY: usize = 100;
+/// A stream without an end counts as open for this time. Older ones were imported, or have no timeout.
+pub const OPEN_STREAM_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Maximum number of further messages that are read for a page, to replace its open streams.
+pub const OPEN_STREAM_REFILL_MAX: i64 = 256;
+/// Number of messages below an open stream among which the preview of its conversation is searched.
+pub const PREVIEW_SEARCH_MESSAGES: i64 = 16;
 /// Shortest and longest period of the search for idle streams. Within them, it is a tenth of `channel.streamTimeout`.
 pub const IDLE_STREAMS_PERIOD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Number of streams that this search reads at a time.

@@ -108,7 +108,8 @@ fn requested_channel(user: &DemoUser) -> Result<RequestedChannel, ApiError> {
 /// Returns all conversations with their newest messages and unread counts.
 pub(super) async fn conversations(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
     let channels = NAMES.into_iter().filter(|peer| *peer != user.role).map(|peer| channel_with(&user, peer)).collect();
-    let request = SyncByChannelsRequest { uid: user.uid(), channels, msg_count: DEMO_HISTORY_MAX / 2 };
+    let request =
+        SyncByChannelsRequest { uid: user.uid(), channels, msg_count: DEMO_HISTORY_MAX / 2, omit_open_streams: None };
     Ok(json_response(
         StatusCode::OK,
         &conversations::sync_channels(&*demo.api.node, &demo.api.read_permits, request).await?,

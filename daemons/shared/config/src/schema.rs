@@ -295,6 +295,9 @@ section! {
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount", 0..=u32::MAX => restart(ALL);
         /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never.
         stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24) => restart(ALL);
+        /// Default of `omit_open_streams` in the backend API: histories and conversations leave out messages whose text
+        /// still grows. Phones would keep their empty first version.
+        omit_open_streams: bool = false, "omitOpenStreams" => restart(ALL);
         /// No effect. In the original: channel of commands for online users.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId" => restart(ALL);
     }

@@ -212,8 +212,10 @@ pub fn recipients(kind: ChannelType, channel_id: &str) -> Recipients<'_> {
 pub struct DeviceFlag(pub u8);
 
 impl DeviceFlag {
+    /// An app on a phone.
+    pub const APP: Self = Self(0);
     /// App, web and PC: the classes that `/user/device_quit` signs out with the flag -1.
-    pub const STANDARD: [Self; 3] = [Self(0), Self(1), Self(2)];
+    pub const STANDARD: [Self; 3] = [Self::APP, Self(1), Self(2)];
 }
 
 /// Level of a device: 0 slave, 1 master.

@@ -7,6 +7,7 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::membership::last_visible_seqs;
 use super::selection::{Filter, is_returned, response_version, select_page};
+use super::streams::{MESSAGES_READ_FAILED, with_stream_state};
 use super::{
     CHANNEL_EMPTY, ConversationEntry, ReadPermits, UID_EMPTY, check_uid, head_query, is_chat, next_message_limit,
     read_recent_messages, read_remaining_messages, read_rows, resolve_channel, seq_count, unread_query,
@@ -18,13 +19,13 @@ use crate::dto::{
     SyncByChannelsRequest,
 };
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
+use crate::events::open_streams::take_open_streams;
 use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::infra::memory_budget;
 use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
 use crate::{history, history_start};
 
-const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
 const ROWS_READ_FAILED: &str = "获取会话失败！";
 /// Default number of messages for each channel.
 const MESSAGE_COUNT_DEFAULT: u32 = 15;
@@ -48,19 +49,20 @@ pub async fn sync(
     entries.retain(is_returned);
     let removed: Vec<_> = entries.extract_if(.., |entry| entry.last_seq == 0).collect();
     let conversations = read_messages(node, uid, entries, limit).await;
-    let mut conversations: Vec<_> = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
-    conversations.retain(|(_, conversation)| !conversation.recents.is_empty());
+    let conversations = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
+    let mut conversations =
+        with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await?;
+    conversations.retain(|conversation| !conversation.recents.is_empty());
     conversations.extend(removed.into_iter().filter_map(|entry| to_removal(uid, entry)));
-    if node.has_exact_conversations() {
-        let version = response_version(request.page, now_ms);
-        conversations.iter_mut().for_each(|(_, conversation)| conversation.version = version);
+    for conversation in &mut conversations {
+        if node.has_exact_conversations() {
+            conversation.version = response_version(request.page, now_ms);
+        }
+        if request.login_uid == request.uid {
+            set_channel_id(&mut conversation.recents, &conversation.channel_id);
+        }
     }
-    if request.login_uid == request.uid {
-        conversations
-            .iter_mut()
-            .for_each(|(_, conversation)| set_channel_id(&mut conversation.recents, &conversation.channel_id));
-    }
-    with_stream_state(node, conversations).await
+    Ok(conversations)
 }
 
 /// Number of messages for each channel. `None`: no messages are wanted.
@@ -70,15 +72,14 @@ fn parse_message_limit(count: i64) -> Option<u32> {
 }
 
 /// Builds the response for a conversation that has left the list.
-fn to_removal(uid: &str, entry: pb::SyncEntry) -> Option<(ChannelKey, Conversation)> {
+fn to_removal(uid: &str, entry: pb::SyncEntry) -> Option<Conversation> {
     let (channel, row) = with_channel_key(entry.conversation?)?;
-    let conversation = Conversation {
+    Some(Conversation {
         channel_id: user_facing_id(uid, &channel.id, channel.kind).to_owned(),
         channel_type: channel.kind.0,
         removed: Some(if is_chat(&row) { Removal::Deleted } else { Removal::Left }),
         ..Conversation::default()
-    };
-    Some((channel, conversation))
+    })
 }
 
 /// Builds the responses for the changed conversations. Reads the messages that the entries do not contain yet.
@@ -105,19 +106,6 @@ async fn read_messages(
     changed.into_iter().zip(&recents).map(|((entry, _), recent)| to_conversation(uid, entry, recent)).collect()
 }
 
-/// Adds the current state of stream messages to these conversations.
-async fn with_stream_state(
-    node: &dyn Node,
-    mut conversations: Vec<(ChannelKey, Conversation)>,
-) -> Result<Vec<Conversation>, ApiError> {
-    let messages = conversations
-        .iter_mut()
-        .flat_map(|(channel, conversation)| select_stream_messages(channel, &mut conversation.recents))
-        .collect();
-    fill_stream_state(node, messages, "").await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
-    Ok(conversations.into_iter().map(|(_, conversation)| conversation).collect())
-}
-
 /// Builds the response for one conversation. The head in `recent` is newer than the head in `entry`, so it is
 /// preferred.
 fn to_conversation(
@@ -128,25 +116,17 @@ fn to_conversation(
     let mut recents = decode_messages(&entry.channel, &recent.records)?;
     recents.reverse();
     let (position, head) = (entry.position(), recent.head.unwrap_or(entry.head));
-    let newest = recents.first();
-    let timestamp = newest.map_or(0, |message| i64::from(message.timestamp));
-    let conversation = Conversation {
+    let time_ms = recents.first().map_or(entry.row.updated_at_ms, |newest| i64::from(newest.timestamp) * 1000);
+    let mut conversation = Conversation {
         channel_id: user_facing_id(uid, &entry.channel.id, entry.channel.kind).to_owned(),
         channel_type: entry.channel.kind.0,
         unread: position.unread_count(&head),
-        timestamp,
-        last_msg_seq: newest.map_or(0, |message| u32::try_from(message.message_seq).unwrap_or(u32::MAX)),
-        last_client_msg_no: newest.map_or_else(String::new, |message| message.client_msg_no.clone()),
-        offset_msg_seq: 0,
         readed_to_msg_seq: position.reported_read_seq(&head),
-        version: if newest.is_some() {
-            timestamp.saturating_mul(1_000_000_000)
-        } else {
-            entry.row.updated_at_ms.saturating_mul(1_000_000)
-        },
+        version: time_ms.saturating_mul(1_000_000),
         recents,
-        removed: None,
+        ..Conversation::default()
     };
+    conversation.describe_newest_message();
     Ok((entry.channel, conversation))
 }
 
@@ -194,7 +174,8 @@ pub async fn sync_channels(
         read_recent_messages(node, &entries, |(query, _)| query.clone(), limit).await.map_err(to_api_error)?;
     let conversations =
         entries.into_iter().zip(&recents).map(|((_, entry), recent)| to_conversation(uid, entry, recent));
-    with_stream_state(node, conversations.collect::<Result<_, _>>().map_err(to_api_error)?).await
+    let conversations = conversations.collect::<Result<_, _>>().map_err(to_api_error)?;
+    with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await
 }
 
 /// `POST /conversation/syncMessages`: returns messages of channels, from a given sequence on. Channels are named by
@@ -250,6 +231,9 @@ pub async fn sync_messages(
         fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), "")
             .await
             .map_err(to_api_error)?;
+        if request.omit_open_streams == Some(true) {
+            take_open_streams(node, channel, &mut messages).await.map_err(to_api_error)?;
+        }
         response.push(RecentMessages {
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,

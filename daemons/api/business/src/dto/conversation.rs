@@ -34,6 +34,8 @@ request! {
         /// With `conversation.exact` and a `version`: also return conversations that were deleted or left, with
         /// `removed`.
         include_removed: bool,
+        /// Leave out messages whose text still grows, as phones need. Default: `channel.omitOpenStreams`.
+        omit_open_streams: Option<bool>,
     }
 }
 
@@ -63,6 +65,8 @@ request! {
         channels: Vec<RequestedChannel>,
         /// Number of newest messages to return for each channel. 0 means 15.
         msg_count: i64,
+        /// Leave out messages whose text still grows, as phones need. Default: `channel.omitOpenStreams`.
+        omit_open_streams: Option<bool>,
     }
 }
 
@@ -94,6 +98,8 @@ request! {
         msg_count: i64,
         /// 1: return the newest messages, newest first. Otherwise return the oldest ones.
         order_by_last: i64,
+        /// Leave out messages whose text still grows, as phones need. Default: `channel.omitOpenStreams`.
+        omit_open_streams: Option<bool>,
     }
 }
 
@@ -219,6 +225,16 @@ pub struct Conversation {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(inline, nullable = false)]
     pub removed: Option<Removal>,
+}
+
+impl Conversation {
+    /// Sets the fields that repeat those of the newest message in `recents`.
+    pub(crate) fn describe_newest_message(&mut self) {
+        let newest = self.recents.first();
+        self.timestamp = newest.map_or(0, |message| message.timestamp.into());
+        self.last_msg_seq = newest.map_or(0, |message| u32::try_from(message.message_seq).unwrap_or(u32::MAX));
+        self.last_client_msg_no = newest.map_or_else(String::new, |message| message.client_msg_no.clone());
+    }
 }
 
 /// `deleted`: the user has deleted the conversation, or no message is left. `left`: the user was removed from the

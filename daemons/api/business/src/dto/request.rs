@@ -296,6 +296,8 @@ request! {
         pull_mode: i64 as "api.PullMode",
         /// `full` or `basic`.
         event_summary_mode: String,
+        /// Leave out messages whose text still grows, as phones need. Default: `channel.omitOpenStreams`.
+        omit_open_streams: Option<bool>,
     }
 }
 

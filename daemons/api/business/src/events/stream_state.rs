@@ -112,7 +112,7 @@ fn is_overwritten_by_edit(message: &MessageResp, fields: &StreamFields) -> bool 
     message.version.is_some() && has_ended(fields) && !serde_json::from_slice(&message.payload).is_ok_and(matches_text)
 }
 
-fn has_ended(fields: &StreamFields) -> bool {
+pub(super) fn has_ended(fields: &StreamFields) -> bool {
     fields.end != 0 || fields.event_meta.completed
 }
 

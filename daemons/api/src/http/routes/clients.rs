@@ -48,9 +48,11 @@ use crate::limits::{
     CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, LIST_MEMBER_CACHE_TTL,
 };
 
+mod client_kind;
 mod failed_logins;
 mod rate_limit;
 
+use client_kind::ClientKind;
 use failed_logins::FailedLogins;
 use rate_limit::{InFlightLimiter, RateLimiter};
 
@@ -154,7 +156,11 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
             .into_response();
     }
     match authenticate_user(&*api.node, &uid, &token, &auth.keys).await {
-        Ok(()) => auth.failed_logins.record(address, (&uid, &token), true),
+        Ok(device_flag) => {
+            auth.failed_logins.record(address, (&uid, &token), true);
+            let kind = ClientKind::detect(device_flag, request.headers());
+            request.extensions_mut().insert(kind);
+        }
         Err(err) => {
             if matches!(err, ApiError::Coded(ErrorCode::Unauthorized, _)) {
                 auth.failed_logins.record(address, (&uid, &token), false);
@@ -212,6 +218,7 @@ fn mark_if_clamped(requested: i64, max: i64, count: usize) {
 pub(super) async fn sync_conversations(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
+    Extension(kind): Extension<ClientKind>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
@@ -219,6 +226,7 @@ pub(super) async fn sync_conversations(
         login_uid: uid.clone(),
         uid: uid.clone(),
         msg_count: params.msg_count.min(CLIENT_RECENT_MESSAGES_MAX),
+        omit_open_streams: params.omit_open_streams.or(Some(kind == ClientKind::Phone)),
         page: params.page.max(1),
         page_size: clamp_page_size(params.page_size),
         ..params
@@ -243,9 +251,11 @@ pub(super) async fn sync_conversations(
 pub(super) async fn sync_messages(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
+    Extension(kind): Extension<ClientKind>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
-    let params: MessageSync = parse_body(&body).await?;
+    let mut params: MessageSync = parse_body(&body).await?;
+    params.omit_open_streams.get_or_insert(kind == ClientKind::Phone);
     read_history(&api, MessageSync { login_uid: uid, limit: clamp_page_size(params.limit), ..params }).await
 }
 

@@ -15,8 +15,9 @@ use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
     request_body = ConversationSync,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, parse_body(&body).await?)
-        .await?)
+    let mut request: ConversationSync = parse_body(&body).await?;
+    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?)
 }
 
 /// Conversations of a user with the given channels, in the order of the request.
@@ -24,14 +25,17 @@ pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> Ha
     request_body = SyncByChannelsRequest,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync_by_channels(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    ok(&conversations::sync_channels(&*api.node, &api.read_permits, parse_body(&body).await?).await?)
+    let mut request: SyncByChannelsRequest = parse_body(&body).await?;
+    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    ok(&conversations::sync_channels(&*api.node, &api.read_permits, request).await?)
 }
 
 /// Messages of channels by their internal ids.
 #[utoipa::path(post, path = "/conversation/syncMessages", tag = "conversation", request_body = RecentMessagesRequest,
     responses((status = 200, body = Vec<RecentMessages>), (status = 400, body = Problem)))]
 pub(super) async fn sync_messages(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let request = parse_or_malformed(&body).await?;
+    let mut request: RecentMessagesRequest = parse_or_malformed(&body).await?;
+    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
     ok(&conversations::sync_messages(&*api.node, &api.read_permits, request).await?)
 }
 

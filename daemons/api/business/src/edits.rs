@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use wk_base::clock::unix_ms;
 use wk_link::item::{Deliver, EditNotice, Receivers};
 use wk_link::record::StoredMessage;
@@ -18,8 +19,8 @@ use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 use crate::access::to_unavailable;
 use crate::channel_log::{ChannelView, decode_messages, resolve_channel_strict, set_channel_id};
 use crate::dto::{
-    Blob, DataResponse, ListUpdatesRequest, MessageSend, MessageUpdate, RequestedId, SendHeader, UpdatedMessage,
-    UpdatedMessages,
+    Blob, DataResponse, ListUpdatesRequest, MessageResp, MessageSend, MessageUpdate, RequestedId, SendHeader,
+    UpdatedMessage, UpdatedMessages,
 };
 use crate::error::{ApiError, ErrorCode};
 use crate::events::SETTING_STREAM;
@@ -96,14 +97,14 @@ impl Recall {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct Fields {
-            r#type: serde_json::Value,
-            revoke: serde_json::Value,
-            revoker: serde_json::Value,
+            r#type: Box<RawValue>,
+            revoke: Box<RawValue>,
+            revoker: Box<RawValue>,
         }
         let fields = serde_json::from_slice::<Fields>(payload)
             .ok()
-            .filter(|fields| fields.r#type == Self::TYPE || fields.revoke == 1)?;
-        Some(Self { revoker: fields.revoker.as_str().unwrap_or_default().to_owned() })
+            .filter(|fields| fields.r#type.get().parse() == Ok(Self::TYPE) || fields.revoke.get() == "1")?;
+        Some(Self { revoker: serde_json::from_str(fields.revoker.get()).unwrap_or_default() })
     }
 
     /// Encodes the payload.
@@ -124,6 +125,14 @@ struct EditTarget {
     error_unless_retry: Option<ApiError>,
     /// `client_msg_no` and state of the message's stream.
     stream: Option<(String, pb::Events)>,
+}
+
+/// Edited messages, in the order of their last edits.
+pub(crate) struct EditedPage {
+    pub(crate) messages: Vec<MessageResp>,
+    /// Cursor for the next page. Unit: ms since 1970.
+    pub(crate) last_ms: i64,
+    pub(crate) has_more: bool,
 }
 
 /// `POST /message/update`. `author`: `None` for a backend, which may edit all messages.
@@ -346,21 +355,39 @@ pub async fn list(node: &dyn Node, request: ListUpdatesRequest) -> Result<Update
 pub async fn list_for_view(
     node: &dyn Node,
     request: ListUpdatesRequest,
-    ChannelView { channel, deleted_seq }: &ChannelView,
+    view: &ChannelView,
 ) -> Result<UpdatedMessages, ApiError> {
     // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup
     // lacks.
     let epoch = node.content_epoch();
     let client_cursor = request.update_cursor;
-    let to_api_error = to_unavailable(READ_FAILED);
     let cursor =
         client_cursor.after_ms.filter(|_| client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch));
     let after_ms = i64::try_from(cursor.unwrap_or(0)).unwrap_or(i64::MAX);
-    let limit = match (cursor, request.limit) {
-        (None, _) => 0,
-        (_, 0) => UPDATES_LIMIT_DEFAULT,
-        (_, limit) => limit.min(UPDATES_LIMIT_MAX),
-    };
+    let limit = cursor.map_or(0, |_| updates_limit(request.limit));
+    let EditedPage { messages: mut updates, last_ms, has_more } =
+        read_edited(node, &request.login_uid, view, after_ms, limit).await?;
+    fill_stream_state(node, select_stream_messages(&view.channel, &mut updates).collect(), "")
+        .await
+        .map_err(to_unavailable(READ_FAILED))?;
+    set_channel_id(&mut updates, &request.channel_id);
+    let next_update_cursor = format!("{last_ms}.{epoch}");
+    Ok(UpdatedMessages { updates, next_update_cursor, more: has_more, reset_required: cursor.is_none() })
+}
+
+pub(crate) fn updates_limit(requested: u32) -> u32 {
+    if requested == 0 { UPDATES_LIMIT_DEFAULT } else { requested.min(UPDATES_LIMIT_MAX) }
+}
+
+/// Reads up to `limit` messages that were edited after a time, and keeps those that `uid` sees.
+pub(crate) async fn read_edited(
+    node: &dyn Node,
+    uid: &str,
+    ChannelView { channel, deleted_seq }: &ChannelView,
+    after_ms: i64,
+    limit: u32,
+) -> Result<EditedPage, ApiError> {
+    let to_api_error = to_unavailable(READ_FAILED);
     let edited_request = pb::EditedRequest { channel: Some(channel_ref(channel)), after_ms, limit };
     let reply = if node.feature_level() < LEVEL_EDITS {
         pb::EditedReply { last_ms: after_ms, ..pb::EditedReply::default() }
@@ -372,15 +399,10 @@ pub async fn list_for_view(
         .await
         .map_err(&to_api_error)?
     };
-    let mut updates = decode_messages(channel, &reply.records).map_err(&to_api_error)?;
-    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel).await.map_err(&to_api_error)?;
-    updates.retain(|message| message.message_seq > u64::from(hidden_seq.max(*deleted_seq)));
-    fill_stream_state(node, select_stream_messages(channel, &mut updates).collect(), "")
-        .await
-        .map_err(&to_api_error)?;
-    set_channel_id(&mut updates, &request.channel_id);
-    let next_update_cursor = format!("{}.{epoch}", reply.last_ms);
-    Ok(UpdatedMessages { updates, next_update_cursor, more: reply.more, reset_required: cursor.is_none() })
+    let mut messages = decode_messages(channel, &reply.records).map_err(&to_api_error)?;
+    let hidden_seq = history_start::hidden_seq(node, uid, channel).await.map_err(&to_api_error)?;
+    messages.retain(|message| message.message_seq > u64::from(hidden_seq.max(*deleted_seq)));
+    Ok(EditedPage { messages, last_ms: reply.last_ms, has_more: reply.more })
 }
 
 #[cfg(test)]

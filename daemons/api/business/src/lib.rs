@@ -29,6 +29,7 @@ pub mod erasure_steps;
 pub mod erasures;
 pub mod error;
 pub mod events;
+pub mod extras;
 pub mod fault_injection;
 pub mod history;
 pub mod history_start;

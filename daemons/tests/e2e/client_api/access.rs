@@ -19,10 +19,11 @@ use super::{assert_no_token_in_logs, user_token};
 
 /// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the
 /// caller.
-const CHANNEL_ROUTES: [&str; 8] = [
+const CHANNEL_ROUTES: [&str; 9] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
+    "/message/extra/sync",
     "/message/readers",
     "/message/update",
     "/conversations/clearUnread",

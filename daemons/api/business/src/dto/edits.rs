@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::decode::{Decode, DecodeError, FieldPath, request};
 use super::scan::Node;
-use super::{Blob, MessageResp, RequestedId};
+use super::{Blob, Json, MessageResp, RequestedId};
 
 /// Number that is a string in responses. In requests it may be a string or a number. `None`: it is missing, or an empty
 /// text.
@@ -131,6 +131,48 @@ pub struct UpdatedMessages {
     /// True if the request had no cursor, or a cursor from before a backup was restored. The client must then reload
     /// the history.
     pub reset_required: bool,
+}
+
+request! {
+    /// `POST /message/extra/sync`.
+    #[schema(example = json!({"channel_id": "group1", "channel_type": 2, "extra_version": 0}))]
+    ExtraSync as "" {
+        /// User who reads. For a person channel (type 1), `channel_id` is the other user.
+        login_uid: String,
+        /// Channel; for type 1 the other user.
+        #[schema(min_length = 1)]
+        channel_id: String,
+        /// Channel type.
+        #[schema(minimum = 1)]
+        channel_type: u8,
+        /// Largest `extra_version` that the phone has stored for this channel. 0: it has none.
+        #[schema(value_type = u64)]
+        extra_version: NumericString,
+        /// Maximum number of rows, at most 200. 0 means 100.
+        limit: u32,
+    }
+}
+
+/// The last edit of a message, in the form in which the SDKs for phones store it.
+#[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
+pub struct MessageExtra {
+    /// Message id; may exceed 2^53.
+    pub message_id: i64,
+    /// The id as text.
+    pub message_id_str: String,
+    /// Position of the message in the log of the channel.
+    pub message_seq: u64,
+    /// Grows with each edit in the channel.
+    pub extra_version: i64,
+    /// Time of the edit, or 0 if it only completed a stream. Unit: s since 1970.
+    pub edited_at: i64,
+    /// The new payload. It is empty if the payload is not a JSON object.
+    #[schema(value_type = Object)]
+    pub content_edit: Json,
+    /// 1: the message was recalled.
+    pub revoke: u8,
+    /// User who has recalled the message, or empty.
+    pub revoker: String,
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use wk_business::access::{authenticate_user, authorize_write, retain_readable};
 use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
-    Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
+    Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation, ExtraSync,
     ListUpdatesRequest, MessageResp, MessageSearch, MessageSend, MessageSync, MessageUpdate, SendHeader, SetUnread,
     Status,
 };
@@ -30,7 +30,7 @@ use wk_business::error::{ApiError, ErrorCode};
 use wk_business::infra::memory_budget;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
-use wk_business::{offline_commands, plugins, sending};
+use wk_business::{extras, offline_commands, plugins, sending};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
 use wk_types::{ChannelKey, ChannelType};
@@ -114,7 +114,7 @@ fn user_routes(config: &wk_config::Clients) -> Router<Api> {
     ENDPOINTS.iter().fold(Router::new(), |router, Endpoint { method, path, policy }| {
         let method = if *method == Some(Method::GET) { MethodFilter::GET } else { MethodFilter::POST };
         match policy.callers {
-            Callers::Clients(handler) | Callers::ClientList(handler) if !config.deny.contains(path) => {
+            Callers::Clients(handler) | Callers::ClientList(handler) if !config.denies(path) => {
                 router.route(path, handler(method))
             }
             // An edit has its own limit, because a payload may be large.
@@ -269,6 +269,20 @@ pub(super) async fn list_updates(
         let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
         let request = ListUpdatesRequest { login_uid: uid, limit: params.limit.min(CLIENT_PAGE_SIZE_MAX), ..params };
         edits::list_for_view(&*api.node, request, &view).await
+    };
+    ok(&result.await.map_err(ApiError::with_code)?)
+}
+
+pub(super) async fn sync_extras(
+    State(api): State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    body: Result<Utf8Body, ApiError>,
+) -> HandlerResult {
+    let result = async {
+        let params: ExtraSync = parse_body(&body?.0).await?;
+        let view = authorize_channel_read(&api, &uid, &params.channel_id, params.channel_type).await?;
+        let request = ExtraSync { login_uid: uid, limit: params.limit.min(CLIENT_PAGE_SIZE_MAX), ..params };
+        extras::sync(&*api.node, &request, &view).await
     };
     ok(&result.await.map_err(ApiError::with_code)?)
 }

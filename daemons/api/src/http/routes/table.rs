@@ -97,6 +97,7 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     // An edit may ask the plugin host.
     edits::update                      => Serving, Pool,        Idempotent, No,  ClientEdit(update_message);
     edits::list                        => Any,     Pool,        Idempotent, No,  Clients(list_updates);
+    edits::sync_extras                 => Any,     Pool,        Idempotent, No,  Clients(sync_extras);
     message::readers                   => Any,     Pool,        Idempotent, No,  Clients(count_readers);
     search::search                     => Any,     Pool,        Idempotent, No,  Clients(search_messages);
     retention::delete                  => Serving, Pool,        Idempotent, Yes, Backends;

@@ -27,8 +27,17 @@ section! {
     }
 }
 
+impl Clients {
+    /// Whether `deny` closes a path. `/channel/messageupdates` also closes the other route that returns edited texts.
+    pub fn denies(&self, path: &str) -> bool {
+        self.deny
+            .iter()
+            .any(|denied| denied == path || denied == "/channel/messageupdates" && path == "/message/extra/sync")
+    }
+}
+
 /// Paths of the port for clients that need a token.
-pub const CLIENT_PATHS: [&str; 11] = [
+pub const CLIENT_PATHS: [&str; 12] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
@@ -36,6 +45,7 @@ pub const CLIENT_PATHS: [&str; 11] = [
     "/conversations/clearUnread",
     "/conversations/delete",
     "/conversations/setUnread",
+    "/message/extra/sync",
     "/message/readers",
     "/message/search",
     "/message/sync",

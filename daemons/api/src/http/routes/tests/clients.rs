@@ -12,13 +12,14 @@ use wk_business::direct_node::DirectNode;
 use wk_testkit::fake_cluster::FakeCluster;
 
 /// Routes that name a channel.
-const CHANNEL_PATHS: [&str; 7] = [
+const CHANNEL_PATHS: [&str; 8] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
     "/conversations/clearUnread",
     "/conversations/setUnread",
     "/conversations/delete",
+    "/message/extra/sync",
     "/message/readers",
 ];
 

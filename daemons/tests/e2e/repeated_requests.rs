@@ -12,7 +12,7 @@ use wk_testkit::node::{Node, NodeOptions};
 const READ_ROUTES: &str = "/route/batch /manager/login /user/onlinestatus /user/access /user/messagesync /message \
     /messages /message/eventsync /message/readers /message/search /channel/messagesync /channel/messageupdates \
     /conversation/sync /conversation/syncByChannels /conversation/syncMessages /conversation/channels \
-    /message/extra/sync";
+    /conversation/list /message/extra/sync";
 /// Prefixes of the routes that the load balancer does not repeat.
 const UNREPEATED_PREFIXES: &str = "/message/event /message/syncack /conversations/setUnread /channel/messages/clear \
     /user/erase /conn/ /cluster/ /plugin";

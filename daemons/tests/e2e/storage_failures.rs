@@ -34,7 +34,7 @@ const RETRYING: &str = "/user/systemuids_add_to_cache /user/systemuids_remove_fr
 const READING_POSTS: &str = "/channel/messagesync /channel/messageupdates /user/messagesync /user/access /messages \
     /message /message/search /message/readers /message/eventsync /conversation/sync /conversation/syncByChannels \
     /conversation/syncMessages /conversation/channels /cluster/message/eventsync /cluster/channel/status \
-    /message/extra/sync";
+    /conversation/list /message/extra/sync";
 
 struct Fixture {
     node: Node,

@@ -2,6 +2,7 @@
 //!
 //! Only positions are stored. Unread messages are counted for each request.
 
+mod list;
 mod membership;
 mod permits;
 mod positions;
@@ -30,6 +31,7 @@ use crate::limits::{
 use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
 
+pub use list::list;
 pub use permits::ReadPermits;
 pub use positions::{clear_unread, delete, delete_for_user, set_unread, set_unread_for_user};
 pub use readers::{count_readers, list_readers};

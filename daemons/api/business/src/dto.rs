@@ -113,6 +113,15 @@ pub struct SendResult {
     /// The message that was sent or refused. Missing when a command was sent to a list of users.
     #[schema(required = false)]
     pub data: SentMessage,
+    /// Id of the message; may exceed 2^53. Present together with `data`.
+    #[schema(required = false)]
+    pub message_id: i64,
+    /// Position in the log of the channel; 0: not stored. Present together with `data`.
+    #[schema(required = false)]
+    pub message_seq: u64,
+    /// Reason code, as in SENDACK; 1: the message was accepted. Present together with `data`.
+    #[schema(required = false)]
+    pub reason: u8,
 }
 
 /// Message in the response of `/message/send`.

@@ -11,7 +11,7 @@ use wk_types::channel::{
     CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_special_chars, internal_id, split_person_id,
 };
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
-use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
+use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, MessageSeq, Reason, SYSTEM_UID};
 
 use self::batch_msg_nos::BatchMsgNos;
 use crate::channels::set_temp_members;
@@ -59,6 +59,19 @@ impl SendResponse {
             Self::Subscribers(_) => None,
         }
     }
+}
+
+/// Response of a channel's owner to a message.
+#[derive(Debug, Clone, Copy)]
+struct Outcome {
+    /// For a repetition with the same number and payload, id and sequence are those of the first message.
+    message_id: MessageId,
+    message_seq: MessageSeq,
+    reason: Reason,
+}
+
+impl Outcome {
+    const NO_RECEIVERS: Self = Self { message_id: 0, message_seq: 0, reason: Reason::SUCCESS };
 }
 
 /// Message that is ready to be sent.
@@ -119,8 +132,8 @@ pub async fn send_idempotent(
 ) -> Result<SendResponse, ApiError> {
     match plan_delivery(request, default_msg_no)? {
         DeliveryPlan::Channel(message) => {
-            let (message_id, reason) = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
-            if message.setting & SETTING_STREAM != 0 && reason.is_none() {
+            let sent = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
+            if message.setting & SETTING_STREAM != 0 && sent.reason.is_success() {
                 let needs_idle_timeout =
                     message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content_field(&message.payload);
                 let register = register_stream(
@@ -128,12 +141,12 @@ pub async fn send_idempotent(
                     &message.channel,
                     &message.from_uid,
                     &message.client_msg_no,
-                    message_id,
+                    sent.message_id,
                     needs_idle_timeout,
                 );
                 register.await.map_err(|err| send_error(&err))?;
             }
-            Ok(channel_response(message.client_msg_no, message_id, reason))
+            Ok(channel_response(message.client_msg_no, sent))
         }
         DeliveryPlan::Subscribers { temp_channel_id, members, message } => {
             set_temp_members(node, &temp_channel_id, &members).await?;
@@ -142,8 +155,8 @@ pub async fn send_idempotent(
         }
         DeliveryPlan::Tagged { tag, message } => {
             let receivers = normalize_receivers(read_receivers(node, &tag).await?);
-            let (message_id, reason) = dispatch_chunked(node, &message, &receivers).await?;
-            Ok(channel_response(message.client_msg_no, message_id, reason))
+            let sent = dispatch_chunked(node, &message, &receivers).await?;
+            Ok(channel_response(message.client_msg_no, sent))
         }
         DeliveryPlan::Online { receivers, message } => {
             let sent = dispatch_chunked(node, &message, &receivers).await?;
@@ -152,17 +165,18 @@ pub async fn send_idempotent(
     }
 }
 
-fn channel_response(client_msg_no: String, message_id: i64, reason: Option<u8>) -> SendResponse {
-    let data = SentMessage { client_msg_no, message_id, message_idstr: message_id.to_string(), reason };
-    SendResponse::Channel(SendResult { status: 200, data })
+fn channel_response(client_msg_no: String, Outcome { message_id, message_seq, reason }: Outcome) -> SendResponse {
+    let refusal = (!reason.is_success()).then_some(reason.0);
+    let data = SentMessage { client_msg_no, message_id, message_idstr: message_id.to_string(), reason: refusal };
+    SendResponse::Channel(SendResult { status: 200, data, message_id, message_seq, reason: reason.0 })
 }
 
-/// COMPAT: the response about a command to users has no `data`, except when the command was refused.
-fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId, Option<u8>)) -> SendResponse {
-    if reason.is_some() {
-        channel_response(client_msg_no, message_id, reason)
-    } else {
+/// COMPAT: the response about a command to users has only a status, except when the command was refused.
+fn subscribers_response(client_msg_no: String, outcome: Outcome) -> SendResponse {
+    if outcome.reason.is_success() {
         SendResponse::Subscribers(Status::OK)
+    } else {
+        channel_response(client_msg_no, outcome)
     }
 }
 
@@ -352,17 +366,11 @@ pub fn new_client_msg_no() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members. Returns
-/// the stored id, and the reason if the message was refused. For a repetition with the same number and payload, the
-/// stored id is that of the first message.
-async fn dispatch(
-    node: &dyn Node,
-    outgoing: &OutgoingMessage,
-    receivers: &[String],
-) -> Result<(MessageId, Option<u8>), NodeError> {
+/// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members.
+async fn dispatch(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[String]) -> Result<Outcome, NodeError> {
     let message_id = node.next_message_id().await?;
     let ack = node.send(outgoing.channel.bucket(), message_id, encode(outgoing, message_id, receivers)).await?;
-    Ok((ack.stored_id, (!ack.reason.is_success()).then_some(ack.reason.0)))
+    Ok(Outcome { message_id: ack.stored_id, message_seq: ack.message_seq, reason: ack.reason })
 }
 
 /// Sends a message that is not stored to these users, in parts of limited size. Returns a refusal if a part was
@@ -371,11 +379,11 @@ async fn dispatch_chunked(
     node: &dyn Node,
     outgoing: &OutgoingMessage,
     receivers: &[String],
-) -> Result<(MessageId, Option<u8>), ApiError> {
+) -> Result<Outcome, ApiError> {
     let sent = try_join_all(split_receivers(receivers).into_iter().map(|chunk| dispatch(node, outgoing, chunk))).await;
     let sent = sent.map_err(|err| send_error(&err))?;
-    let refusal = sent.iter().find(|(_, reason)| reason.is_some());
-    Ok(refusal.or(sent.first()).copied().unwrap_or_default())
+    let refusal = sent.iter().find(|outcome| !outcome.reason.is_success());
+    Ok(refusal.or(sent.first()).copied().unwrap_or(Outcome::NO_RECEIVERS))
 }
 
 /// Encodes the item for the channel's owner.

@@ -148,6 +148,7 @@ def comparable(result: Result) -> Result:
         return {**result, "body": body, "type": result["type"] if body else ""}
     if result["step"].startswith("POST /message/send ") and isinstance(body, dict) and "data" in body:  # http.md §6
         data = {name: value for name, value in body["data"].items() if name != "message_idstr"}
+        body = {name: value for name, value in body.items() if name not in ("message_id", "message_seq", "reason")}
         return {**result, "body": {**body, "data": data}}
     if "frames" in result:
         return {**result, "frames": [without_additions(without_empty_members(frame)) for frame in result["frames"]]}

@@ -20,6 +20,13 @@ const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 const NS_PER_MS: i64 = 1_000_000;
 
+/// A part of a user's conversations. It may be short or empty although more follow.
+#[derive(Debug, Default)]
+pub(super) struct Page<T> {
+    pub(super) items: Vec<T>,
+    pub(super) has_more: bool,
+}
+
 /// The conversations that a request wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Filter {
@@ -90,7 +97,7 @@ pub(super) async fn select_page(
     request: &ConversationSync,
     filter: Filter,
     message_limit: u32,
-) -> Result<Vec<pb::SyncEntry>, NodeError> {
+) -> Result<Page<pb::SyncEntry>, NodeError> {
     let excluded_types = &request.exclude_channel_types.0;
     let since_ms = if let Filter::ChangedSince(since_ms) = filter { since_ms } else { 0 };
     let range_for = |count| page_range(count, request.page, request.page_size);
@@ -121,10 +128,11 @@ pub(super) async fn select_page(
         query.channels = order.get(range_for(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
         let entries = if query.channels.is_empty() { Vec::new() } else { next_sync_batch(node, &mut query).await? };
         // A chat may have been read since the order was cached.
-        return match filter {
-            Filter::Unread => keep_most_needed(node, &query.uid, entries, filter, conversations_max).await,
-            _ => Ok(entries),
+        let items = match filter {
+            Filter::Unread => keep_most_needed(node, &query.uid, entries, filter, conversations_max).await?,
+            _ => entries,
         };
+        return Ok(Page { items, has_more: range_for(order.len()).end < order.len() });
     }
     let mut entries = matching_entries(node, query, filter, conversations_max).await?;
     let range = range_for(entries.len());
@@ -135,7 +143,7 @@ pub(super) async fn select_page(
         let order = if is_only_page { Vec::new() } else { channels.map(to_channel_key).collect() };
         permits.cache_order(&cache_key(), order);
     }
-    Ok(entries.drain(range).collect())
+    Ok(Page { has_more: range.end < entries.len(), items: entries.drain(range).collect() })
 }
 
 /// Reads all batches of a query, and returns at most `count` entries that match the filter, newest first.

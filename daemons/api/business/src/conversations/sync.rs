@@ -6,7 +6,7 @@ use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::membership::last_visible_seqs;
-use super::selection::{Filter, is_returned, response_version, select_page};
+use super::selection::{Filter, Page, is_returned, response_version, select_page};
 use super::streams::{MESSAGES_READ_FAILED, with_stream_state};
 use super::{
     CHANNEL_EMPTY, ConversationEntry, ReadPermits, UID_EMPTY, check_uid, head_query, is_chat, next_message_limit,
@@ -37,15 +37,24 @@ pub async fn sync(
     conversations_max: usize,
     request: ConversationSync,
 ) -> Result<Vec<Conversation>, ApiError> {
+    Ok(sync_page(node, permits, conversations_max, request).await?.items)
+}
+
+pub(super) async fn sync_page(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    conversations_max: usize,
+    request: ConversationSync,
+) -> Result<Page<Conversation>, ApiError> {
     let uid = request.uid.as_str();
     check_uid(uid, UID_EMPTY)?;
-    let Some(limit) = parse_message_limit(request.msg_count) else { return Ok(Vec::new()) };
+    let Some(limit) = parse_message_limit(request.msg_count) else { return Ok(Page::default()) };
     let _permit = permits.acquire(uid).await;
     // Taken before the read, so that a change during the read is newer than the version.
     let now_ms = node.clock().now_ms();
     let filter = Filter::new(&request, node.has_exact_conversations(), now_ms);
-    let entries = select_page(node, permits, conversations_max, &request, filter, limit).await;
-    let mut entries = entries.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
+    let page = select_page(node, permits, conversations_max, &request, filter, limit).await;
+    let Page { items: mut entries, has_more } = page.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     entries.retain(is_returned);
     let removed: Vec<_> = entries.extract_if(.., |entry| entry.last_seq == 0).collect();
     let conversations = read_messages(node, uid, entries, limit).await;
@@ -62,7 +71,7 @@ pub async fn sync(
             set_channel_id(&mut conversation.recents, &conversation.channel_id);
         }
     }
-    Ok(conversations)
+    Ok(Page { items: conversations, has_more })
 }
 
 /// Number of messages for each channel. `None`: no messages are wanted.

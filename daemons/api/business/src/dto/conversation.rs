@@ -40,6 +40,20 @@ request! {
 }
 
 request! {
+    /// `POST /conversation/list`.
+    #[schema(example = json!({"uid": "u1", "limit": 200}))]
+    ListConversations as "" {
+        /// User.
+        #[schema(min_length = 1)]
+        uid: String,
+        /// `next_cursor` of the previous page. Empty: the first page.
+        cursor: String,
+        /// Conversations on a page, at most 500. 0 means 100. Later pages have the size of the first.
+        limit: u32,
+    }
+}
+
+request! {
     /// A channel, with the uid of the other user for type 1.
     #[schema(as = ChannelName)]
     RequestedChannel as "channelReq" {
@@ -244,6 +258,45 @@ impl Conversation {
 pub enum Removal {
     Deleted,
     Left,
+}
+
+/// A page of `/conversation/list`.
+#[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
+pub struct ConversationList {
+    /// Newest first.
+    pub conversations: Vec<ListedConversation>,
+    /// Always empty, because each list is complete.
+    #[schema(value_type = Vec<Object>)]
+    pub deletes: [(); 0],
+    /// `cursor` for the next page. Missing on the last one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub next_cursor: String,
+    /// This is the last page.
+    pub done: bool,
+}
+
+/// A conversation in `/conversation/list`.
+#[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
+pub struct ListedConversation {
+    /// Channel; for type 1 the other user.
+    pub channel_id: String,
+    /// Channel type.
+    pub channel_type: u8,
+    /// Number of unread messages.
+    pub unread: u32,
+    /// Time of the newest message, in whole seconds. Unit: ns since 1970.
+    pub active_at: i64,
+    /// The newest message.
+    pub last_message: ListedMessage,
+}
+
+/// A message in `/conversation/list`.
+#[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
+pub struct ListedMessage {
+    #[serde(flatten)]
+    pub message: MessageResp,
+    /// `timestamp` in another unit: ms since 1970.
+    pub server_timestamp_ms: i64,
 }
 
 /// A channel by its internal id.

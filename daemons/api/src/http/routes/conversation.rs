@@ -3,8 +3,9 @@
 use axum::extract::State;
 use wk_business::conversations;
 use wk_business::dto::{
-    ClearUnread, Conversation, ConversationSync, DeleteConversation, InternalChannel, ListChannelsRequest,
-    RecentMessages, RecentMessagesRequest, SetUnread, Status, SyncByChannelsRequest,
+    ClearUnread, Conversation, ConversationList, ConversationSync, DeleteConversation, InternalChannel,
+    ListChannelsRequest, ListConversations, RecentMessages, RecentMessagesRequest, SetUnread, Status,
+    SyncByChannelsRequest,
 };
 use wk_business::error::Problem;
 
@@ -18,6 +19,14 @@ pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> Ha
     let mut request: ConversationSync = parse_body(&body).await?;
     request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
     ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?)
+}
+
+/// Conversations of a user with their last messages, in the form of version 3 of the original.
+#[utoipa::path(post, path = "/conversation/list", operation_id = "list_user_conversations", tag = "conversation",
+    request_body = ListConversations,
+    responses((status = 200, body = ConversationList), (status = 400, body = Problem)))]
+pub(super) async fn list(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
+    ok(&conversations::list(&*api.node, &api.read_permits, &api.config, parse_body(&body).await?).await?)
 }
 
 /// Conversations of a user with the given channels, in the order of the request.

@@ -112,6 +112,7 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     system::migrate_result             => Serving, Pool,        Idempotent, No,  Backends;
     manager::login                     => Serving, Pool,        Idempotent, No,  Backends;
     conversation::sync                 => Unpaged, InlineFirst, Idempotent, No,  ClientList(sync_conversations);
+    conversation::list                 => Serving, Pool,        Idempotent, No,  Backends;
     conversation::sync_by_channels     => Any,     Pool,        Idempotent, No,  Backends;
     conversation::sync_messages        => Any,     Pool,        Idempotent, No,  Backends;
     conversation::channels             => Any,     Pool,        Idempotent, No,  Backends;

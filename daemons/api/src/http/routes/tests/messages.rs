@@ -155,7 +155,10 @@ async fn id_may_be_string_and_ambiguous_rounding_is_rejected() {
 async fn messages_are_sent() {
     let server = test_server(test_config());
     let body = r#"{"header":{"red_dot":1},"from_uid":"u1","channel_id":"u2","channel_type":1,"client_msg_no":"n","payload":"aGk="}"#;
-    let response = r#"{"status":200,"data":{"client_msg_no":"n","message_id":1,"message_idstr":"1"}}"#;
+    let response = concat!(
+        r#"{"status":200,"data":{"client_msg_no":"n","message_id":1,"message_idstr":"1"},"#,
+        r#""message_id":1,"message_seq":1,"reason":1}"#
+    );
     assert_eq!(server.post("/message/send", body).await, (200, response.into()));
     let sent = server.node.sent_items.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
@@ -165,9 +168,15 @@ async fn messages_are_sent() {
     );
 
     let duplicate = body.replace(r#""n""#, r#""twice""#);
-    let first = r#"{"status":200,"data":{"client_msg_no":"twice","message_id":9,"message_idstr":"9"}}"#;
+    let first = concat!(
+        r#"{"status":200,"data":{"client_msg_no":"twice","message_id":9,"message_idstr":"9"},"#,
+        r#""message_id":9,"message_seq":1,"reason":1}"#
+    );
     assert_eq!(server.post("/message/send", &duplicate).await, (200, first.into()));
-    let refused = r#"{"status":200,"data":{"client_msg_no":"n","message_id":3,"message_idstr":"3","reason":11}}"#;
+    let refused = concat!(
+        r#"{"status":200,"data":{"client_msg_no":"n","message_id":3,"message_idstr":"3","reason":11},"#,
+        r#""message_id":3,"message_seq":1,"reason":11}"#
+    );
     assert_eq!(server.post("/message/send", &body.replace("aGk=", "c3BhbQ==")).await, (200, refused.into()));
     server.node.sent_items.lock().clear();
 

@@ -15,6 +15,14 @@ use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_types::Reason;
 
+async fn stall_storage(node: &Node) -> anyhow::Result<()> {
+    // The supervisor would replace a daemon that does not respond.
+    for pid in [node.status().await?.supervisor_pid, node.instance("cluster@0").await?.pid] {
+        kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGSTOP)?;
+    }
+    Ok(())
+}
+
 /// Starts a node, and freezes its cluster daemon with an append of the returned client in flight.
 async fn freeze_append(extra_yaml: &str) -> anyhow::Result<(Node, Client, u32)> {
     let node = Node::start(&NodeOptions { extra_yaml: extra_yaml.into() }).await?;
@@ -22,10 +30,7 @@ async fn freeze_append(extra_yaml: &str) -> anyhow::Result<(Node, Client, u32)> 
     // The first message fills the caches, so that the second needs no lookup.
     let first = ann.send("ben", 1, "first", b"1").await?;
     assert!(ann.wait_ack(first).await?.reason.is_success());
-    // The supervisor would replace a daemon that does not respond.
-    for pid in [node.status().await?.supervisor_pid, node.instance("cluster@0").await?.pid] {
-        kill(Pid::from_raw(i32::try_from(pid)?), Signal::SIGSTOP)?;
-    }
+    stall_storage(&node).await?;
     let second = ann.send("ben", 1, "second", b"2").await?;
     Ok((node, ann, second))
 }
@@ -62,6 +67,20 @@ async fn connection_is_closed_without_a_frame_if_the_outcome_stays_unknown() -> 
     assert_eq!((ack.reason, ack.message_seq), (Reason::SUCCESS, 2));
     assert_eq!(node.api().await?.history("ann", "ben", 1).await?.len(), 2);
     Ok(())
+}
+
+/// The SDK for Flutter does not notice a closed socket, so it would never try again.
+#[tokio::test]
+async fn first_login_waits_through_a_stall() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions::default()).await?;
+    let addr = node.tcp_addr().await?;
+    stall_storage(&node).await?;
+    let phone = Login { version: 4, ..Login::new("ann") };
+    let mut login = std::pin::pin!(Client::connect(addr, &phone));
+    let early = tokio::time::timeout(Duration::from_secs(7), &mut login).await;
+    node.signal_all(Signal::SIGCONT)?;
+    assert!(early.is_err(), "the login has ended during the stall");
+    login.await.map(drop)
 }
 
 #[tokio::test]

@@ -32,25 +32,43 @@ impl JsonClient {
     /// # Errors
     /// Socket errors, a closed connection, an error answer.
     pub async fn connect(ws_url: &str, login: &Login) -> anyhow::Result<Self> {
-        let (stream, _) =
-            tokio::time::timeout(TEST_TIMEOUT, tokio_tungstenite::connect_async_with_config(ws_url, None, true))
-                .await??;
-        let mut client = Self { stream, client_seq: 0, pending_events: VecDeque::new(), auto_ack: true };
+        let mut client = Self::open(ws_url).await?;
         let params = json!({
             "uid": login.uid, "token": login.token, "deviceId": login.device_id, "deviceFlag": login.device_flag,
                 "clientTimestamp": 1_700_000_000_000_u64,
         });
-        client.write_json(&json!({"jsonrpc": "2.0", "id": "connect", "method": "connect", "params": params})).await?;
-        let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-        let response = client
-            .read_json(deadline)
-            .await?
-            .context("no answer to connect")?
-            .context("closed before the answer to connect")?;
+        let response = client.call("connect", &params).await?;
         if response["result"]["reasonCode"] != 1 {
             bail!("login of {} refused: {response}", login.uid);
         }
         Ok(client)
+    }
+
+    /// Connects without logging in.
+    ///
+    /// # Errors
+    /// Socket errors.
+    pub async fn open(ws_url: &str) -> anyhow::Result<Self> {
+        let connect = tokio_tungstenite::connect_async_with_config(ws_url, None, true);
+        let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, connect).await??;
+        Ok(Self { stream, client_seq: 0, pending_events: VecDeque::new(), auto_ack: true })
+    }
+
+    /// Sends a request, and returns the next text of the server.
+    ///
+    /// # Errors
+    /// The connection ended, or there was no text within [`TEST_TIMEOUT`].
+    pub async fn call(&mut self, method: &str, params: &Value) -> anyhow::Result<Value> {
+        self.write_json(&json!({"jsonrpc": "2.0", "id": method, "method": method, "params": params})).await?;
+        self.next_text().await.with_context(|| format!("no answer to {method}"))
+    }
+
+    /// Returns the next text of the server as it is.
+    ///
+    /// # Errors
+    /// Same as [`Self::call`].
+    pub async fn next_text(&mut self) -> anyhow::Result<Value> {
+        self.read_json(tokio::time::Instant::now() + TEST_TIMEOUT).await?.context("timeout")?.context("closed")
     }
 
     /// Sends a message and returns its `client_seq`. `client_msg_no` may be empty.

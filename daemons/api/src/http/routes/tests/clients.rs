@@ -449,3 +449,9 @@ async fn client_edit_requires_write_access_and_no_send_hook() {
         client_port.call_as("ann", "/message/update", &json!({"channel_id": "ben", "channel_type": 1})).await;
     assert_eq!((status, &response["code"]), (403, &json!("may_not_write")));
 }
+
+#[tokio::test]
+async fn denying_the_list_of_edits_also_denies_extras() {
+    let port = ClientPort::start(&["/channel/messageupdates"]).await;
+    assert_eq!(port.call_as("ann", "/message/extra/sync", &json!({})).await.0, 404);
+}

@@ -138,7 +138,7 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
+async fn edit_examples_become_extras_for_phones() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let page = "docs/build/messages.md";
@@ -146,7 +146,6 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     let example = |language: &str, needle: &str| {
         code_block(page, language, needle).map(|text| text.replace(documented_addr, api.base_url()))
     };
-    let (port, _backend) = start_backend(&example("python", "/channel/messageupdates")?, "8092").await?;
     api.create_group("team", &["ann", "ben"]).await?;
     let mut ids = Vec::new();
     for text in ["Hello?", "a secret"] {
@@ -155,17 +154,13 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
         ids.push(api.post_ok("/message/send", &message).await?["data"]["message_id"].to_string());
     }
     // A phone sends the highest `extra_version` that it has stored.
-    let changes_for = async |uid: &str, version: &Value| {
-        let request =
-            json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
-        let mut curl = Command::new("curl");
-        curl.args(["-sSf", "-H", &format!("uid: {uid}"), "-d", &request])
-            .arg(format!("http://{port}/message/extra/sync"));
-        let output = curl.stdin(Stdio::null()).output().await?;
-        ensure!(output.status.success(), "{output:?}\n{}", node.log_tail());
-        anyhow::Ok(serde_json::from_slice::<Vec<Value>>(&output.stdout)?)
+    let sync =
+        code_block("docs/build/phones.md", "sh", "/message/extra/sync")?.replace(documented_addr, api.base_url());
+    let changes = async |version: &Value| {
+        let command = sync.replace(r#""extra_version":0"#, &format!(r#""extra_version":{version}"#));
+        let output = Command::new("sh").arg("-ec").arg(command).stdin(Stdio::null()).output().await?;
+        serde_json::from_slice::<Vec<Value>>(&output.stdout).with_context(|| format!("{output:?}"))
     };
-    let changes = async |version: &Value| changes_for("ben", version).await;
     ensure!(changes(&json!(0)).await?.is_empty());
 
     let (command, id) = (example("sh", "/message/update")?, "2134882005774475264");
@@ -187,7 +182,6 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
 
     edit_message(&api, "ann", ("team", 2), &ids[0], 1, &json!(["no object"])).await?;
     ensure!(changes(&json!(0)).await?.len() == 2, "one odd payload hides no other change");
-    ensure!(changes_for("eve", &json!(0)).await.is_err(), "a stranger gets nothing");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use wk_types::Daemon;
 
 /// Every key accepts one of these values, and does not have it already.
 const VALUES: &str = "7 true false 7s 77MiB 127.0.0.1:7 a=77MiB release zh slack epoll required refuse legacy \
-    subscribers never kill proxy";
+    subscribers never kill proxy v3";
 
 /// Settings without which other keys are ignored.
 const FEATURES_ON: &str = r#"{

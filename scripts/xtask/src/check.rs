@@ -65,7 +65,9 @@ pub fn check(options: &Options) -> anyhow::Result<()> {
     if is_selected(CheckGroup::Rustdoc) {
         let args = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
         steps.run("documentation", || {
-            run_quiet(cargo_for(&root, Profile::Dev)?.args(args).env("RUSTDOCFLAGS", "-D warnings"))
+            let mut command = cargo_for(&root, Profile::Dev)?;
+            command.env("RUSTDOC", root.join(".cargo/rustdoc-check")).env("RUSTDOCFLAGS", "-D warnings");
+            run_quiet(command.args(args))
         });
     }
     steps.finish()

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::owners::Owners;
 use wk_lifecycle::{Context, DaemonSpec, Failure, ReplicatedFiles};
 use wk_manager::alerts::{Alerts, ProblemSource};
 use wk_types::Daemon;
 
 use crate::follower::Follower;
+use crate::http::outage::local_owners;
 
 mod components;
 mod early_probes;
@@ -101,8 +101,7 @@ fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
     };
     let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
     if alerts.is_enabled() {
-        let source =
-            ProblemSource::Isolated(Owners::new(context.node_table(), metrics.owner_retries.clone()), config.node);
+        let source = ProblemSource::Isolated(local_owners(context, metrics), config.node);
         context.tasks().spawn(
             context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
         );

@@ -12,11 +12,13 @@ use wk_lifecycle::Context;
 use wk_manager::pages::outage::OutageFallback;
 use wk_rpc::table::{NODE_SOCKET, watch};
 
+/// Reaches the daemons of this node. After a start without a quorum, the table of the whole cluster stays empty.
+pub(crate) fn local_owners(context: &Context, metrics: &ApiMetrics) -> Owners {
+    Owners::new(watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0), metrics.owner_retries.clone())
+}
+
 pub(crate) fn with_outage_page(router: Router, context: &Context, metrics: &ApiMetrics) -> Router {
-    // After a start without a quorum, the table of the whole cluster stays empty.
-    let local_table = watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0);
-    let owners = Owners::new(local_table, metrics.owner_retries.clone());
-    let fallback = OutageFallback::new(context.config(), context.runtime_dir(), owners);
+    let fallback = OutageFallback::new(context.config(), context.runtime_dir(), local_owners(context, metrics));
     router.layer(middleware::from_fn_with_state(Arc::new(fallback), serve))
 }
 

@@ -1,13 +1,16 @@
-//! The manager of a node that starts without a quorum. `three-nodes.test.mjs` covers a node that loses it.
+//! The manager and the alert of a node that starts without a quorum. `three-nodes.test.mjs` covers one that loses it.
 
 use nix::sys::signal::Signal;
+use wk_testkit::webhook_sink::WebhookSink;
 
 use super::*;
+use crate::alerts::{ALERT_EVENT, receiver_config};
 
 #[tokio::test]
 async fn node_that_starts_alone_explains_the_outage() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
-    let mut nodes = start_three_nodes_with_env("", [&[]; 3]).await?;
+    let sink = WebhookSink::start().await?;
+    let mut nodes = start_three_nodes_with_env(&receiver_config(&sink), [&[]; 3]).await?;
     for node in &nodes {
         node.signal_all(Signal::SIGSTOP)?;
     }
@@ -26,6 +29,8 @@ async fn node_that_starts_alone_explains_the_outage() -> anyhow::Result<()> {
             Ok(())
         };
         POLL.retry(check_page).await.with_context(|| node.log_tail())?;
+        let is_outage = |event: &Value| event["began"][0]["key"] == "majority";
+        sink.wait_events(ALERT_EVENT, |events| events.iter().any(is_outage)).await?;
         node.kill_all().await?;
     }
     Ok(())

@@ -135,6 +135,9 @@ async fn start_aged() -> anyhow::Result<(Node, u64)> {
         ensure!(send(&api, "late", seq).await? == 200);
         create_backup(&node, &node.dir().join("backup.tar"), &[]).await?;
     }
+    // This one is only in an older log file, even if the next file begins at once.
+    seq += 1;
+    ensure!(send(&api, "late", seq).await? == 200);
     let newest_before = log_files(&node).pop();
     let mut has_switched = false;
     while !has_switched {
@@ -161,7 +164,7 @@ async fn wait_reported(node: &Node, command: &[&str], file: &Path) -> anyhow::Re
 }
 
 /// Waits for a line of the metrics that begins with `name`, and satisfies `predicate`.
-async fn wait_metric(node: &Node, name: &str, predicate: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+pub(crate) async fn wait_metric(node: &Node, name: &str, predicate: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     let manager = node.manager_api().await?;
     wait_until(name, async || {
         Ok(manager.get("/metrics").await?.1.lines().any(|line| line.starts_with(name) && predicate(line)).then_some(()))

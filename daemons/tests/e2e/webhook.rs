@@ -11,6 +11,8 @@ use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::sdk;
 use wk_testkit::webhook_sink::{self, RecordedRequest, WebhookSink};
 
+use crate::damage::wait_metric;
+
 #[tokio::test]
 async fn every_stored_message_reaches_the_webhook() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
@@ -144,6 +146,8 @@ async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result
         anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success(), "{client_msg_no}");
         if client_msg_no == "read" {
             assert_eq!(phone.next_message().await?.client_msg_no, client_msg_no);
+            // Until the push worker has the RECVACK, further messages belong to the same burst.
+            wait_metric(&node, "app_recvack_packet_count_total", |line| line.ends_with(" 1")).await?;
         }
         let events = sink
             .wait_events(OFFLINE_EVENT, |events| notified_msg_nos(events).len() >= expected_msg_nos.len())

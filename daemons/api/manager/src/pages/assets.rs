@@ -36,6 +36,7 @@ pub use asset;
 
 const ASSETS: &[Asset] = &[
     asset!("style.css", "text/css; charset=utf-8"),
+    asset!("manager.css", "text/css; charset=utf-8"),
     asset!("live.js", "text/javascript; charset=utf-8"),
     asset!("chart-tooltip.js", "text/javascript; charset=utf-8"),
     asset!("outage.js", "text/javascript; charset=utf-8"),

@@ -100,6 +100,7 @@ webhook:
   msgNotifyEventRetryMaxCount: 5
   # focusEvents: [msg.offline]    # default: msg.notify, msg.offline, user.onlinestatus; there is also msg.updated
   batch: false                    # true: httpAddr or grpcAddr gets msg.offline as an array
+  mutedUids: false                # true: its msg.offline names the receivers who have muted the chat
   concurrency: 100                # requests in flight to an endpoint, for each event
   # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 1s to 3m
   # endpoints:                    # further backends, each with a queue of its own
@@ -109,6 +110,7 @@ webhook:
   #     channelTypes: [1, 2]      # default: all
   #     secret: whsec_...         # signs each request; two while you change it
   #     batch: false              # true: msg.offline is an array
+  #     mutedUids: false          # true: msg.offline has muted_uids
   #     concurrency: 100          # default: as above
   #     keepFor: 7d               # how long messages wait for this backend
   # replayFor: 1h                 # how far back messages can be sent again

@@ -3,8 +3,8 @@
 use wk_testkit::load::plan::Rng;
 
 use crate::steps::{
-    Badge, ConversationChange, Filter, Group, LEVELS, List, ListRoute, MemberRoute, MessageChange, Paging, Port, Side,
-    Source, Step, Target, USERS, User,
+    Badge, ConversationChange, FUTURE_S, Filter, Group, LEVELS, List, ListRoute, MemberRoute, MessageChange, PAST_S,
+    Paging, Port, Side, Source, Step, Target, USERS, User,
 };
 
 const INSTANCES: [&str; 6] = ["api@0", "cluster@0", "gateway@0", "worker.user@0", "worker.channel@0", "worker.push@0"];
@@ -15,6 +15,7 @@ const KINDS: &[(usize, MakeStep)] = &[
     (9, Generator::members),
     (8, Generator::list),
     (14, Generator::conversation),
+    (6, Generator::settings),
     (6, Generator::message),
     (9, |g| Step::Command(g.side())),
     (2, |g| Step::Connect(g.user(), g.pick(&LEVELS))),
@@ -99,6 +100,13 @@ impl Generator {
         let count = self.pick(&[0, 1, 1, 2, 3, 7]);
         let change = self.pick(&[ClearUnread, SetUnread(count), MarkUnread(count), ReadAllBut(count), Delete]);
         Step::Conversation(self.side(), self.port(), change)
+    }
+
+    fn settings(&mut self) -> Step {
+        let mute = Some(self.pick(&[0, 0, PAST_S, FUTURE_S, -1]));
+        let pin = Some(self.pick(&[0, 0, 1, PAST_S]));
+        let (muted_until, pinned_at) = self.pick(&[(mute, None), (None, pin), (mute, pin)]);
+        Step::Settings(self.side(), self.port(), muted_until, pinned_at)
     }
 
     fn message(&mut self) -> Step {

@@ -2,6 +2,7 @@
 
 mod commands;
 mod conversation;
+mod settings;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +11,7 @@ use wk_types::Reason;
 
 use self::commands::Commands;
 use self::conversation::Conversation;
+pub(crate) use self::settings::{ChatSettings, SettingsList};
 pub(crate) use self::views::{ChatList, Entry, RECENTS_MAX, Receipt, Recent};
 use crate::steps::{
     Badge, ConversationChange, Group, List, ListRoute, MemberRoute, MessageChange, Side, Target, USERS, User,
@@ -37,6 +39,7 @@ pub(crate) struct Model {
     left_seqs: BTreeMap<Side, usize>,
     /// Newest message that was ever sent with the uid. It counts as read even after a deletion or an erasure.
     sent_seqs: BTreeMap<Side, usize>,
+    settings: BTreeMap<User, SettingsList>,
     pub(crate) commands: Commands,
 }
 
@@ -206,6 +209,7 @@ impl Model {
             }
         }
         self.lists.retain(|(owner, _), _| *owner != Target::Person(user));
+        self.settings.remove(&user);
         self.commands.erase(user);
     }
 }

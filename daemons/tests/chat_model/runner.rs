@@ -7,6 +7,7 @@ mod commands;
 mod connections;
 mod lists;
 mod receipts;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -105,6 +106,7 @@ impl<'a> Runner<'a> {
             Step::Send(side, source, badge) => self.send(side, source, badge).await?,
             Step::Command(side) => self.send_command(side).await?,
             Step::Conversation(side, port, change) => self.change_conversation(side, port, change).await?,
+            Step::Settings(side, port, mute, pin) => self.change_settings(side, port, mute, pin).await?,
             Step::Message(side, change, newer_count) => self.change_message(side, change, newer_count).await?,
             Step::Connect(user, level) => self.connect(user, level).await?,
             Step::Disconnect(user, level) => self.disconnect(user, level).await?,
@@ -132,14 +134,17 @@ impl<'a> Runner<'a> {
                 vec![user]
             }
             Step::Erase(_) | Step::Kill { .. } | Step::CheckAll => return self.check_all().await,
+            Step::Settings(Side(user, _), ..) => vec![user],
             _ => return Ok(()),
         };
+        self.check_unread_totals().await?;
         self.check_list(users[self.number % users.len()], Filter::All, Port::Backend, Paging::Whole).await
     }
 
     async fn check_all(&self) -> anyhow::Result<()> {
         for user in USERS {
             self.check_list(user, Filter::All, Port::Backend, Paging::Whole).await?;
+            self.read_settings(user, Port::Backend).await?;
             self.check_channels(user).await?;
             self.check_named_chats(user).await?;
             for side in user.sides().filter(|side| *side == side.chat()) {
@@ -147,7 +152,7 @@ impl<'a> Runner<'a> {
                 self.check_reader_counts(side).await?;
             }
         }
-        Ok(())
+        self.check_unread_totals().await
     }
 
     /// Syncs every device, and compares everything.

@@ -3,6 +3,9 @@
 pub(crate) const USERS: [User; 4] = [User::Ann, User::Ben, User::Cat, User::Dan];
 pub(crate) const GROUPS: [Group; 2] = [Group::Team, Group::Club];
 pub(crate) const LEVELS: [Level; 2] = [Level::Master, Level::Slave];
+/// Ends of mutes. Unit: s since 1970.
+pub(crate) const PAST_S: i64 = 1_500_000_000;
+pub(crate) const FUTURE_S: i64 = 9_000_000_000;
 
 /// A step with its position among all steps of its seed.
 pub(crate) type NumberedStep = (usize, Step);
@@ -16,6 +19,8 @@ pub(crate) enum Step {
     Command(Side),
     /// The user changes their conversation.
     Conversation(Side, Port, ConversationChange),
+    /// The user sets `muted_until`, `pinned_at`, or both.
+    Settings(Side, Port, Option<i64>, Option<i64>),
     /// The backend changes the message that has this many newer ones.
     Message(Side, MessageChange, usize),
     /// The device logs in, and syncs.

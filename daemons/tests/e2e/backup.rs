@@ -66,6 +66,7 @@ pub(crate) async fn populate(api: &Api) -> anyhow::Result<()> {
         ("/messages/delete", group_body(json!({"login_uid": "ann", "message_seqs": [3]}))),
         ("/conversations/clearUnread", group_body(json!({"uid": "ben"}))),
         ("/conversations/setUnread", group_body(json!({"uid": "cat", "unread": 4}))),
+        ("/conversations/settings", group_body(json!({"uid": "cat", "muted_until": -1, "pinned_at": 7}))),
     ] {
         api.post_ok(path, &body).await?;
     }
@@ -108,6 +109,8 @@ pub(crate) async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>>
         let requests = [
             ("/conversation/sync", json!({"uid": uid, "msg_count": 5})),
             ("/conversation/channels", json!({"uid": uid})),
+            ("/conversations/settings/list", json!({"uid": uid})),
+            ("/conversations/unread", json!({"uids": [uid]})),
             ("/message/sync", json!({"uid": uid, "limit": 100})),
         ];
         for (path, body) in requests {

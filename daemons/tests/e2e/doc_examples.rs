@@ -13,6 +13,7 @@ use wk_config::Env;
 use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::webhook_sink::WebhookSink;
 
 use crate::backup::create_backup;
 use crate::edits::edit_message;
@@ -90,6 +91,11 @@ async fn start_backend(script: &str, documented_port: &str) -> anyhow::Result<(R
     let port = ReservedPort::new()?;
     ensure!(script.contains(documented_port), "{script}");
     let script = script.replace(documented_port, &port.addr().port().to_string());
+    let child = run_backend(&script, &port).await?;
+    Ok((port, child))
+}
+
+async fn run_backend(script: &str, port: &ReservedPort) -> anyhow::Result<tokio::process::Child> {
     let child = Command::new("python3")
         .arg("-c")
         .arg(script)
@@ -98,7 +104,7 @@ async fn start_backend(script: &str, documented_port: &str) -> anyhow::Result<(R
         .kill_on_drop(true)
         .spawn()?;
     wk_testkit::wait_until("the backend", async || Ok(TcpStream::connect(port.addr()).await.ok())).await?;
-    Ok((port, child))
+    Ok(child)
 }
 
 #[tokio::test]
@@ -134,6 +140,47 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
     ben.wait_message("eggs").await?;
     let texts: Vec<_> = ben.pending_events("message").into_iter().map(|message| &message["text"]).collect();
     ensure!(texts == ["ham"], "{texts:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn push_recipe_skips_muted_chats_and_sets_the_badge() -> anyhow::Result<()> {
+    let page = "docs/build/push.md";
+    let gateway = WebhookSink::start().await?;
+    let port = ReservedPort::new()?;
+    let extra_yaml = code_block(page, "yaml", "mutedUids")?.replace("127.0.0.1:8081", &port.to_string());
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let api = node.api().await?;
+    let example = |language, needle| {
+        anyhow::Ok(code_block(page, language, needle)?.replace("http://127.0.0.1:5001", api.base_url()))
+    };
+    let script = example("python", "muted_uids")?.replace("8081), Hook", &format!("{}), Hook", port.addr().port()));
+    let script = script.replace("http://127.0.0.1:8088/api/push", &format!("{}?event=push", gateway.url()));
+    let _backend = run_backend(&script, &port).await?;
+
+    api.create_group("team", &["ann", "ben", "cat", "without-phone"]).await?;
+    // This creates the personal chat. A busy node could report its first message before that.
+    api.post_ok("/channel/whitelist_add", &json!({"channel_id": "ben", "channel_type": 1, "uids": ["ann"]})).await?;
+    let output = Command::new("sh").arg("-ec").arg(example("sh", "muted_until")?).output().await?;
+    ensure!(String::from_utf8_lossy(&output.stdout).contains(r#""muted_until":-1"#), "{output:?}");
+    for (index, (channel_id, channel_type, payload, expected)) in [
+        ("team", 2, &br#"{"type":1,"content":"Lunch?"}"#[..], json!([["token-of-cat"], "Lunch?", 1])),
+        ("ben", 1, r#"{"type":1,"content":"你好"}"#.as_bytes(), json!([["token-of-ben"], "你好", 1])),
+        ("ben", 1, b"\xff is no JSON", json!([["token-of-ben"], "New message", 2])),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        for header in [json!({"no_persist": 1, "red_dot": 1}), json!({"red_dot": 1})] {
+            let message = json!({"from_uid": "ann", "channel_id": channel_id, "channel_type": channel_type,
+                "header": header, "payload": STANDARD.encode(payload)});
+            api.post_ok("/message/send", &message).await?;
+        }
+        let requests = gateway.wait_events("push", |requests| requests.len() > index).await?;
+        let pushes = requests[index]["notifications"].as_array().context("notifications")?;
+        let summaries = pushes.iter().map(|push| json!([push["tokens"], push["message"], push["badge"]]));
+        assert_eq!(Vec::from_iter(summaries), [expected]);
+    }
     Ok(())
 }
 

@@ -277,7 +277,7 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn sdk_edits_converge_across_failover() -> anyhow::Result<()> {
+async fn edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
@@ -285,12 +285,16 @@ async fn sdk_edits_converge_across_failover() -> anyhow::Result<()> {
         let ids = send_five_messages(&api).await?;
         let mut ben = EditingUser::login(&third_api, &third.ws_url().await?, "ben").await?;
         ben.open_chat(("g", GROUP)).await?;
+        let mute = json!({"uid": "ben", "channel_id": "g", "channel_type": GROUP, "muted_until": -1});
+        let settings = first.api().await?.post_ok("/conversations/settings", &mute).await?;
         let faults = async {
             first.kill_all().await?;
             wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
             first.restart().await
         };
         let texts = edit_during(&api, &ids, faults).await?;
+        let list = async || api.post_ok("/conversations/settings/list", &json!({"uid": "ben"})).await;
+        assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(list).await?, json!([settings]));
         assert_texts(&texts, &mut ben, &[first.api().await?, api, third_api]).await
     };
     run.await.map_err(|err: anyhow::Error| err.context(format!("{}{}", second.log_tail(), third.log_tail())))

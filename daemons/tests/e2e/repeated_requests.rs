@@ -12,7 +12,7 @@ use wk_testkit::node::{Node, NodeOptions};
 const READ_ROUTES: &str = "/route/batch /manager/login /user/onlinestatus /user/access /user/messagesync /message \
     /messages /message/eventsync /message/readers /message/search /channel/messagesync /channel/messageupdates \
     /conversation/sync /conversation/syncByChannels /conversation/syncMessages /conversation/channels \
-    /conversation/list /message/extra/sync";
+    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread";
 /// Prefixes of the routes that the load balancer does not repeat.
 const UNREPEATED_PREFIXES: &str = "/message/event /message/syncack /conversations/setUnread /channel/messages/clear \
     /user/erase /conn/ /cluster/ /plugin";
@@ -136,6 +136,8 @@ async fn repeat_message_changes(node: &Node, repeater: &mut Repeater) -> anyhow:
     }
     repeater.repeat("/message/sendbatch", to_users("notice", &["eve", "tom"])).await?;
     repeater.repeat("/messages/delete", in_team(json!({"message_seqs": [2]}))).await?;
+    let settings = in_team(json!({"uid": "ben", "muted_until": -1, "pinned_at": 1}));
+    repeater.repeat("/conversations/settings", settings).await?;
     for path in ["/message/sync", "/conversations/clearUnread", "/conversations/delete"] {
         repeater.repeat(path, in_team(json!({"uid": "ben"}))).await?;
         repeater.repeat_on(&client_api, path, in_team(json!({}))).await?;

@@ -16,7 +16,7 @@ mod manager;
 
 /// Kinds of requests to the cluster daemon, for `WK_FAULT_REQUESTS`.
 const READS: &str = "Lookup Read Find Scan Rows Channels Newest Search TextSearch Conversations ConversationSync \
-    Recent Readers Events Edited ChannelUsage";
+    Recent Readers Events Edited ChannelUsage UnreadTotals";
 const WRITES: &str = "Append Propose Edit Delete Clear";
 
 /// Routes that need no stored messages or rows.
@@ -34,7 +34,7 @@ const RETRYING: &str = "/user/systemuids_add_to_cache /user/systemuids_remove_fr
 const READING_POSTS: &str = "/channel/messagesync /channel/messageupdates /user/messagesync /user/access /messages \
     /message /message/search /message/readers /message/eventsync /conversation/sync /conversation/syncByChannels \
     /conversation/syncMessages /conversation/channels /cluster/message/eventsync /cluster/channel/status \
-    /conversation/list /message/extra/sync";
+    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread";
 
 struct Fixture {
     node: Node,

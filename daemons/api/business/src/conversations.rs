@@ -1,13 +1,16 @@
 //! Conversations of a user: the list, unread messages, and changes by the user (`docs/reference/http.md` §8).
 //!
-//! Only positions are stored. Unread messages are counted for each request.
+//! Only positions and settings are stored. Unread messages are counted for each request.
 
+mod badges;
+pub mod devices;
 mod list;
 mod membership;
 mod permits;
 mod positions;
 pub mod readers;
 mod selection;
+pub mod settings;
 mod streams;
 mod sync;
 mod unread;
@@ -15,6 +18,7 @@ mod unread;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_types::channel::person_channel_id;
+use wk_types::features::{LEVEL_CHAT_STATE, level_required};
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
@@ -31,6 +35,7 @@ use crate::limits::{
 use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
 
+pub use badges::unread_totals;
 pub use list::list;
 pub use permits::ReadPermits;
 pub use positions::{clear_unread, delete, delete_for_user, set_unread, set_unread_for_user};
@@ -87,12 +92,14 @@ pub(crate) struct ConversationPager<'a> {
     uid: &'a str,
     after: Option<pb::ChannelRef>,
     has_more: bool,
+    /// The caller needs only settings, so most other conversations are left out.
+    only_with_settings: bool,
 }
 
 impl<'a> ConversationPager<'a> {
     pub(crate) fn new(node: &'a dyn Node, uid: &'a str) -> Self {
         // COMPAT: no user can have an invalid uid, so its list is empty.
-        Self { node, uid, after: None, has_more: (1..=ID_BYTES_MAX).contains(&uid.len()) }
+        Self { node, uid, after: None, has_more: (1..=ID_BYTES_MAX).contains(&uid.len()), only_with_settings: false }
     }
 
     /// Returns the next page. `None`: all pages were read.
@@ -100,14 +107,22 @@ impl<'a> ConversationPager<'a> {
         if !self.has_more {
             return Ok(None);
         }
-        let page = self.node.conversations(self.uid, self.after.take(), CONVERSATIONS_PAGE_SIZE).await?;
+        let request = pb::ConversationsRequest {
+            uid: self.uid.to_owned(),
+            after: self.after.take(),
+            limit: CONVERSATIONS_PAGE_SIZE,
+            only_with_settings: self.only_with_settings,
+        };
+        let page = self.node.conversations(request).await?;
         if page.conversations.len() > INLINE_CONVERSATIONS_MAX {
             move_to_pool().await;
         }
         self.after = page.conversations.last().and_then(|row| row.channel.clone());
         self.has_more = page.more && self.after.is_some();
         let mut rows: Vec<_> = page.conversations.into_iter().filter_map(with_channel_key).collect();
-        history_start::hide_erased_messages(self.node, self.uid, &mut rows).await?;
+        if !self.only_with_settings {
+            history_start::hide_erased_messages(self.node, self.uid, &mut rows).await?;
+        }
         Ok(Some(rows))
     }
 
@@ -328,6 +343,21 @@ pub(crate) async fn newest_views(
         }
     }
     Ok((rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect(), has_more))
+}
+
+fn require_chat_state_level(node: &dyn Node, feature: &str) -> Result<(), ApiError> {
+    if node.feature_level() < LEVEL_CHAT_STATE {
+        return Err(ApiError::Refused(level_required(feature, LEVEL_CHAT_STATE).into()));
+    }
+    Ok(())
+}
+
+/// Checks a uid on a route that the original does not have.
+fn check_uid_field(field: &str, uid: &str) -> Result<(), ApiError> {
+    if uid.trim().is_empty() || uid.len() > ID_BYTES_MAX {
+        return Err(ApiError::Refused(format!("{field}: expected a uid of 1 to {ID_BYTES_MAX} bytes").into()));
+    }
+    Ok(())
 }
 
 fn check_uid(uid: &str, error_text: &'static str) -> Result<(), ApiError> {

@@ -57,13 +57,11 @@ impl<C: std::fmt::Debug + Send + Sync + 'static> Node for DirectNode<C> {
     async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
         call!(self, Read(request))
     }
-    async fn conversations(
-        &self,
-        uid: &str,
-        after: Option<pb::ChannelRef>,
-        limit: u32,
-    ) -> Result<pb::ConversationsReply, NodeError> {
-        call!(self, Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }))
+    async fn conversations(&self, request: pb::ConversationsRequest) -> Result<pb::ConversationsReply, NodeError> {
+        call!(self, Conversations(request))
+    }
+    async fn unread_totals(&self, request: pb::UnreadTotalsRequest) -> Result<pb::UnreadTotalsReply, NodeError> {
+        call!(self, UnreadTotals(request))
     }
     async fn sync_conversations(
         &self,

@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod conversation;
+mod conversation_settings;
 pub mod decode;
 mod edits;
 mod erase;
@@ -27,6 +28,7 @@ mod tag;
 pub use access::*;
 pub use cluster::*;
 pub use conversation::*;
+pub use conversation_settings::*;
 pub use decode::{Blob, Decode, DecodeError, FieldPath, decode, decode_base64};
 pub use edits::*;
 pub use erase::*;

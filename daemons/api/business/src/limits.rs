@@ -142,6 +142,11 @@ pub const CONCURRENT_SYNCS_MAX: usize = 64;
 /// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts
 /// such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;
+/// Users whose unread messages are added up at the same time. Further requests wait here, and not in the queue that
+/// they share with the lists of chats in the cluster daemon.
+pub const CONCURRENT_UNREAD_TOTALS_MAX: usize = 2 * wk_types::limits::UNREAD_TOTALS_MAX;
+/// Chats that a user can have muted or pinned. One response lists them all.
+pub const CONVERSATION_SETTINGS_MAX: usize = 1_000;
 /// Conversations in one response of the cluster.
 pub const CONVERSATIONS_PAGE_SIZE: u32 = 10_000;
 /// Channels in one query for their last messages.

@@ -99,13 +99,16 @@ pub trait Node: Send + Sync + 'static {
     async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
     /// Number of members who have read each of these messages.
     async fn count_readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError>;
-    /// Conversations of a user that follow `after`, in key order.
+    /// A page of the conversations of a user, in key order.
     async fn conversations(
         &self,
-        uid: &str,
-        after: Option<cluster::ChannelRef>,
-        limit: u32,
+        request: cluster::ConversationsRequest,
     ) -> Result<cluster::ConversationsReply, NodeError>;
+    /// Counts the unread messages of users.
+    async fn unread_totals(
+        &self,
+        request: cluster::UnreadTotalsRequest,
+    ) -> Result<cluster::UnreadTotalsReply, NodeError>;
     /// Compares the conversations of a user with their channels.
     async fn sync_conversations(
         &self,
@@ -235,11 +238,16 @@ impl Node for LiveNode {
 
     async fn conversations(
         &self,
-        uid: &str,
-        after: Option<cluster::ChannelRef>,
-        limit: u32,
+        request: cluster::ConversationsRequest,
     ) -> Result<cluster::ConversationsReply, NodeError> {
-        Ok(self.cluster_client.list_conversations(uid, after, limit).await?)
+        Ok(self.cluster_client.list_conversations(request).await?)
+    }
+
+    async fn unread_totals(
+        &self,
+        request: cluster::UnreadTotalsRequest,
+    ) -> Result<cluster::UnreadTotalsReply, NodeError> {
+        Ok(self.cluster_client.unread_totals(request).await?)
     }
 
     async fn sync_conversations(

@@ -203,9 +203,13 @@ impl Target {
         let mut all: Vec<pb::Conversation> = Vec::new();
         loop {
             let after = all.last().and_then(|row| row.channel.clone());
-            let page = self
-                .with_retries(|| self.cluster.list_conversations(uid, after.clone(), CONVERSATIONS_PAGE_SIZE))
-                .await?;
+            let request = pb::ConversationsRequest {
+                uid: uid.to_owned(),
+                after,
+                limit: CONVERSATIONS_PAGE_SIZE,
+                ..Default::default()
+            };
+            let page = self.with_retries(|| self.cluster.list_conversations(request.clone())).await?;
             let more = page.more && !page.conversations.is_empty();
             all.extend(page.conversations);
             if !more {

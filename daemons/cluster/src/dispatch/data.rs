@@ -15,7 +15,7 @@ use wk_cluster_state::messages::response::ChannelResult;
 use wk_cluster_state::messages::{command as channel_command, read as channel_read};
 use wk_cluster_state::metadata::conversation_sync::{find_changed, sync_conversations};
 use wk_cluster_state::metadata::read_receipts::ReadPositionCache;
-use wk_cluster_state::metadata::{read as shard_read, stream_events};
+use wk_cluster_state::metadata::{read as shard_read, stream_events, unread_totals};
 use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -177,7 +177,13 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 query::list_edited(db, &request).map(ReplyResult::Edited)
             }),
-            Op::Search(_) | Op::TextSearch(_) | Op::Newest(_) | Op::Channels(_) | Op::LoadCursors(_) | Op::Spool(_) => {
+            Op::Search(_)
+            | Op::TextSearch(_)
+            | Op::Newest(_)
+            | Op::Channels(_)
+            | Op::LoadCursors(_)
+            | Op::Spool(_)
+            | Op::UnreadTotals(_) => {
                 self.list(self.shards.db().clone(), op, responder);
             }
             Op::Find(request) => {
@@ -201,6 +207,12 @@ impl Dispatcher {
                     read_positions.count_readers(db, &request, Instant::now()).map(ReplyResult::Readers)
                 });
             }
+            Op::Current(request) => {
+                let now_ms = self.shards.conditions().clock().now_ms();
+                self.submit_read(&self.slow_read_pool, responder, move |db| {
+                    query::revalidate(db, &request, now_ms).map(ReplyResult::Current)
+                });
+            }
             Op::Events(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 stream_events::read(db, request).map(ReplyResult::Events)
             }),
@@ -216,6 +228,13 @@ impl Dispatcher {
             Op::Spool(request) => {
                 let clocks_differ = self.shards.conditions().clocks_differ();
                 self.submit_read(&self.slow_read_pool, responder, move |_| reads::spool(&db, &request, clocks_differ));
+            }
+            Op::UnreadTotals(request) => {
+                let cache = Arc::clone(&self.last_seq_cache);
+                let now_ms = self.shards.conditions().clock().now_ms();
+                self.submit_read(&self.slow_read_pool, responder, move |_| {
+                    unread_totals::count(&db, &cache, &request, now_ms).map(ReplyResult::UnreadTotals)
+                });
             }
             Op::Search(_) => self.submit_search(&self.search_pool, db, responder, op),
             Op::TextSearch(request) => self.search_text(&db, request, responder),

@@ -5,6 +5,7 @@
 //! | about one channel; the journal of one shard | not at all |
 //! | lookups, newest messages of many channels | by item; the responses are put back in order |
 //! | conversations | this node reads them, and the nodes with their channels return the new messages |
+//! | totals of unread messages | each node counts in its channels; the counts are added |
 //! | lists of channels, searches | a page from each node; the merged page ends where the first incomplete one ends |
 //!
 //! While a home is not available, the read is repeated for 10 s.

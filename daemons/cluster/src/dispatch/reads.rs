@@ -43,7 +43,6 @@ pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
         Op::PendingUpdates(request) => shard_read::pending_updates(db, &request).map(ReplyResult::PendingUpdates),
         Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
         Op::Rows(request) => query::list_rows(db, &request).map(ReplyResult::Rows),
-        Op::Current(request) => query::revalidate(db, &request).map(ReplyResult::Current),
         Op::DeadLetters(request) => dead_letters::read(db, &request).map(ReplyResult::DeadLetters),
         _ => Err(Refusal::rejected("request is not a read")),
     }

@@ -138,6 +138,7 @@ impl Dispatcher {
                             | Op::Newest(_)
                             | Op::LoadCursors(_)
                             | Op::Spool(_)
+                            | Op::UnreadTotals(_)
                     );
                     let scope = is_list.then(|| {
                         self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))

@@ -40,6 +40,7 @@ pub(super) enum RequestKind {
     ConversationSync,
     Current,
     TextSearch,
+    UnreadTotals,
 }
 
 impl From<&Op> for RequestKind {
@@ -75,6 +76,7 @@ impl From<&Op> for RequestKind {
             Op::ConversationSync(_) | Op::Changed(_) => Self::ConversationSync,
             Op::Current(_) => Self::Current,
             Op::TextSearch(_) => Self::TextSearch,
+            Op::UnreadTotals(_) => Self::UnreadTotals,
         }
     }
 }

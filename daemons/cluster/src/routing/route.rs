@@ -176,6 +176,7 @@ impl Route {
             Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::DeadLetters(_) => metadata(all()),
             // The most that a sync can read. Its barrier usually covers less metadata.
             Op::ConversationSync(_) => with_all_metadata(all()),
+            Op::UnreadTotals(_) => with_all_metadata(all()),
             Op::Readers(request) => with_all_metadata(vec![shard(&request.channel)]),
             Op::Current(request) => {
                 let receivers = request.messages.iter().flat_map(|copy| &copy.receivers);

@@ -5,6 +5,7 @@
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::limits::RESPONSE_BYTES_MAX;
 use wk_cluster_state::metadata::conversation_sync::{decode_changes, encode_changes};
+use wk_cluster_state::metadata::unread_totals;
 use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -106,6 +107,10 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
             let items = replies!(parts, Changed).map(|(shards, reply)| (shards, decode_changes(reply)));
             ReplyResult::Changed(encode_changes(interleave(&item_shards, items, |_| 0)))
         }
+        Op::UnreadTotals(request) => ReplyResult::UnreadTotals(unread_totals::merge(
+            request,
+            replies!(parts, UnreadTotals).map(|(_, reply)| reply),
+        )?),
         Op::LoadCursors(_) => {
             let mut merged = pb::LoadCursorsReply { applied: vec![0; shard_count.into()], ..Default::default() };
             for (_, reply) in replies!(parts, LoadCursors) {

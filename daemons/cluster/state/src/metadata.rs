@@ -9,6 +9,7 @@ pub mod conversation;
 pub mod conversation_sync;
 pub mod dead_letters;
 pub mod expiry;
+mod history_start;
 pub mod keys;
 mod member_changes;
 mod overlay;
@@ -18,5 +19,6 @@ pub mod rows;
 pub mod spool;
 pub mod state_machine;
 pub mod stream_events;
+pub mod unread_totals;
 
 pub use state_machine::MetadataStateMachine;

@@ -13,8 +13,8 @@ use wk_cluster_state::messages::command::{
 use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
 use wk_cluster_state::metadata::command::SlotCommand;
 use wk_cluster_state::metadata::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
-use wk_cluster_state::metadata::expiry;
 use wk_cluster_state::metadata::read::conversations;
+use wk_cluster_state::metadata::{expiry, unread_totals};
 use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -228,7 +228,7 @@ impl Fixture {
 /// Computes the expected entries from all conversations and the heads of their channels.
 fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::SyncEntry> {
     let uid = request.uid.as_str();
-    let list_request = pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 };
+    let list_request = pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100, only_with_settings: false };
     let mut rows = conversations(db, &list_request).expect("conversations are read").conversations;
     if !request.channels.is_empty() {
         let row_of = |channel| rows.iter().find(|row| row.channel.as_ref() == Some(channel)).cloned();
@@ -325,6 +325,7 @@ proptest! {
             if step_index % 4 > 0 {
                 continue;
             }
+            assert_totals_match_lists(&fixture.machines.db, &last_seq_cache);
             for request in (0..USERS).flat_map(|user| request_variants(&format!("u{user}"))) {
                 let db = &fixture.machines.db;
                 let entries = sync_conversations(db, &last_seq_cache, &request, u32::MAX).unwrap().entries;
@@ -339,6 +340,42 @@ proptest! {
             }
         }
     }
+}
+
+/// The totals are the sums over the lists, also if two nodes each count a part of the channels.
+fn assert_totals_match_lists(db: &DataDb, cache: &LastSeqCache) {
+    let request =
+        pb::UnreadTotalsRequest { uids: (0..USERS).map(|user| format!("u{user}")).collect(), red_dot_only: false };
+    let count_part = |parity| {
+        let part = db.with_scope(|bucket| bucket.index() % 2 == parity);
+        unread_totals::count(&part, cache, &request, NOW_MS).expect("rows are read")
+    };
+    let reply = unread_totals::merge(&request, (0..2).map(count_part)).expect("replies of equal length");
+    for (uid, total) in request.uids.iter().zip(reply.totals) {
+        let mut expected = 0;
+        for entry in naive_sync(db, &chats_request(uid, 100)) {
+            let read_seq = entry.conversation.expect("a row").read;
+            let recent = entry.recent.expect("messages");
+            let floor = read_seq.max(recent.head.expect("a head").last_sent_seq);
+            let messages = StoredMessage::read_all(&recent.records).expect("records");
+            expected += messages.iter().filter(|message| message.message_seq > floor.into()).count() as u64;
+        }
+        let unverified: u32 = total.unverified.iter().map(|chat| chat.unread).sum();
+        assert_eq!(total.unread + u64::from(unverified), expected, "{uid}");
+    }
+}
+
+#[test]
+fn row_without_a_chat_expires_after_its_mute() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let mut mute = pb::ConversationChange { muted_until: Some(NOW_MS / 1000 + 60), ..Default::default() };
+    mute.set_merge_mode(pb::MergeMode::Settings);
+    fixture.change("u0", &channel(3), mute.clone());
+    fixture.change("u0", &channel(4), pb::ConversationChange { pinned_at: Some(1), ..mute });
+    let expired = |before_ms| expiry::conversations(&fixture.machines.db, Bucket::for_key("u0"), before_ms).unwrap();
+    assert_eq!(expired(NOW_MS + 59_999).len(), 0);
+    assert_eq!(expired(NOW_MS + 60_000).len(), 1);
 }
 
 /// A node that lacks the channels finds the same entries. Nodes of 0.5 give it no messages.
@@ -382,7 +419,11 @@ fn only_old_conversations_of_non_members_expire() {
     // The user joins again before the commands are applied.
     set_membership(&mut fixture, pb::Membership::Member);
     commands.into_iter().for_each(|command| fixture.propose(&command.routing_id, command.change.unwrap()));
-    let rows = conversations(&db, &pb::ConversationsRequest { uid: "u0".into(), after: None, limit: 9 }).unwrap();
+    let rows = conversations(
+        &db,
+        &pb::ConversationsRequest { uid: "u0".into(), after: None, limit: 9, only_with_settings: false },
+    )
+    .unwrap();
     let ids: Vec<_> = rows.conversations.into_iter().map(|row| row.channel.unwrap().id).collect();
     assert_eq!(ids, [&*channel(3).id, "g0", "g2"]);
 }
@@ -459,6 +500,16 @@ fn long_list_continues_in_the_next_reply() {
     let second = run_sync(&fixture, &pb::ConversationSyncRequest { after: first.next, ..request });
     assert_eq!(message_counts(&second), [None]);
     assert_eq!(second.next, None);
+
+    let db = &fixture.machines.db;
+    let request = pb::ConversationsRequest { uid: "u0".into(), after: None, limit: 3, only_with_settings: true };
+    let page = conversations(db, &request).unwrap();
+    assert!(page.more);
+    assert_eq!(Vec::from_iter(page.conversations.into_iter().filter_map(|row| row.channel)), [group_channel("g00002")]);
+    let request = pb::UnreadTotalsRequest { uids: vec!["u0".into()], red_dot_only: false };
+    let total = unread_totals::count(db, &LastSeqCache::default(), &request, NOW_MS).unwrap().totals.remove(0);
+    assert_eq!(total.unverified.len(), 2);
+    assert!(total.truncated);
 }
 
 #[tokio::test]

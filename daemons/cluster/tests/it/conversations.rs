@@ -44,7 +44,8 @@ async fn conversations(
     after: Option<&str>,
     limit: u32,
 ) -> (Vec<(String, [u32; 3])>, bool) {
-    let request = pb::ConversationsRequest { uid: uid.into(), after: after.map(group_channel), limit };
+    let request =
+        pb::ConversationsRequest { uid: uid.into(), after: after.map(group_channel), limit, only_with_settings: false };
     let Ok(ReplyResult::Conversations(reply)) = client.call(Op::Conversations(request)).await else {
         unreachable!("no conversations")
     };

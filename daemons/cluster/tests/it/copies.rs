@@ -59,7 +59,12 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         let conversation = pb::ConversationKey { uid: "bob".into(), channel: Some(channel.clone()) };
         [Kind::LastSeq(channel.clone()), Kind::Conversation(conversation), Kind::Head(head_of(channel))]
     });
-    let copy = |channel| pb::MessageCopy { channel: Some(channel), seq: 1, receivers: vec!["ann".into()], version: 0 };
+    let copy = |channel| pb::MessageCopy {
+        channel: Some(channel),
+        seq: 1,
+        receivers: vec!["ann".into()],
+        ..Default::default()
+    };
     let sync = |page_size, last_seq: usize| {
         let last_msg_seqs = all().map(|channel| format!("{}:2:{last_seq}|", channel.id)).collect();
         let (uid, kinds) = ("bob".to_owned(), pb::Kinds::Chat.into());
@@ -84,6 +89,7 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
         }),
         Op::Recent(pb::RecentRequest { channels: all().map(head_of).collect(), limit: 2 }),
         Op::Current(pb::CurrentRequest { messages: all().map(copy).collect() }),
+        Op::UnreadTotals(pb::UnreadTotalsRequest { uids: vec!["ann".into(), "bob".into()], red_dot_only: false }),
         Op::LoadCursors(pb::LoadCursorsRequest { consumer: "dispatch".into(), ..Default::default() }),
         Op::Channels(channels.clone()),
         Op::Channels(pb::ChannelsRequest { newest: true, ..channels.clone() }),
@@ -117,6 +123,12 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
 /// Removes the fields that depend on the node, and returns the request for the next page.
 fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
     match (request, reply) {
+        (_, ReplyResult::UnreadTotals(reply)) => {
+            let chats = &mut reply.totals[1].unverified;
+            assert_eq!(chats.len(), CHANNELS);
+            chats.sort_by_key(|chat| chat.channel.clone().map(|channel| channel.id));
+            None
+        }
         (Op::Search(request), ReplyResult::Search(reply)) => {
             reply.sort_keys.clear();
             reply.next.clone().map(|next| Op::Search(pb::SearchRequest { cursor: Some(next), ..request }))

@@ -364,8 +364,11 @@ impl Scenario<'_> {
         let db = &self.harness.db;
         for user in 0..USERS {
             let uid = self.uid(user);
-            let rows = read::conversations(db, &pb::ConversationsRequest { uid: uid.clone(), after: None, limit: 100 })
-                .expect("rows");
+            let rows = read::conversations(
+                db,
+                &pb::ConversationsRequest { uid: uid.clone(), after: None, limit: 100, only_with_settings: false },
+            )
+            .expect("rows");
             let user_rows = self.model.rows.iter().filter(|((owner, _), _)| *owner == user);
             prop_assert_eq!(rows.conversations.len(), user_rows.clone().count());
             for ((_, channel), row) in user_rows {

@@ -13,7 +13,7 @@ use crate::value::ITEM_TERMINATOR;
 /// Keys and whole sections that affect clients and backends.
 /// Nodes of different releases compare them by index, so add new entries at the end and never remove one. A new
 /// key inside one of these sections would change its fingerprint, and must be left out.
-const SHARED_KEYS: [&str; 59] = [
+const SHARED_KEYS: [&str; 60] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -73,6 +73,7 @@ const SHARED_KEYS: [&str; 59] = [
     "limits.connectionsPerUser",
     "cluster.replaceAfter",
     "channel.omitOpenStreams",
+    "webhook.mutedUids",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
@@ -87,7 +88,11 @@ impl Config {
     /// 255 cases. A difference from the default is always detected.
     pub fn fingerprints(&self) -> Vec<u8> {
         let mut actual = self.normalized().to_map();
-        actual.retain(|path, _| !(path.starts_with("webhook.endpoints.") && path.ends_with(".concurrency")));
+        actual.retain(|path, value| {
+            // A default is left out, so that the endpoints equal those of a release without the key.
+            let is_ignored = path.ends_with(".concurrency") || path.ends_with(".mutedUids") && value == "false";
+            !(path.starts_with("webhook.endpoints.") && is_ignored)
+        });
         let defaults = Self::default().normalized().to_map();
         let fingerprint = |key: &&str| {
             let text = values_under(&actual, key);
@@ -204,6 +209,7 @@ mod tests {
         released[24] = 91;
         assert_eq!(fingerprints(text)[..55], released);
         assert_eq!(fingerprints(&text.replace("name: b", "name: b, concurrency: 400"))[..55], released);
+        assert_ne!(fingerprints(&text.replace("name: b", "name: b, mutedUids: true"))[..55], released);
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub const REMOTE_LINK_FAULT_AFTER: Duration = Duration::from_secs(5);
 pub const STREAM_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of event keys of one stream message. Further keys are refused.
 pub const STREAM_KEYS_MAX: usize = 64;
+/// Maximum number of users in a request for totals of unread messages.
+pub const UNREAD_TOTALS_MAX: usize = 100;
 /// Memory that one `io_uring` of the gateway locks. Unit: bytes.
 pub const IO_URING_LOCKED_BYTES_MAX: u64 = 576 << 10;
 

@@ -13,12 +13,15 @@ use wk_wire::Flags;
 
 use super::{DELIVERY_TIMEOUT, Runner, TOKEN};
 use crate::mismatch::{Mismatch, compare};
+use crate::model::SettingsList;
 use crate::steps::{Badge, LEVELS, Level, Paging, Port, Side, Source, Target, User};
 
 pub(super) struct Connection {
     client: Client,
     /// Numbers of the messages and commands that must still arrive.
     due: BTreeSet<usize>,
+    /// Read after the login, and then changed only by commands.
+    settings: SettingsList,
     kill_count_at_login: usize,
 }
 
@@ -43,7 +46,8 @@ impl Runner<'_> {
         };
         let addr = self.nodes.endpoint(self.number).tcp_addr;
         let client = Poller::DEFAULT.retry(async || Client::connect(addr, &login).await).await?;
-        let connection = Connection { client, due: BTreeSet::new(), kill_count_at_login: self.kill_count };
+        let settings = self.read_settings(user, Port::Backend).await?;
+        let connection = Connection { client, settings, due: BTreeSet::new(), kill_count_at_login: self.kill_count };
         self.connections.insert((user, level), connection);
         self.sync_device(user, level, Port::Backend, Paging::Whole).await
     }
@@ -107,25 +111,27 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Reads all messages that are due, and then up to a PONG, which reveals those that should not have come. If a
-    /// kill has closed the connection, the device is offline afterwards.
+    /// Reads all messages and settings that are due, and then up to a PONG, which reveals those that should not have
+    /// come. If a kill has closed the connection, the device is offline afterwards.
     pub(super) async fn receive(&mut self, user: User, level: Level) -> anyhow::Result<()> {
         let Some(mut connection) = self.connections.remove(&(user, level)) else { return Ok(()) };
         let mut has_pinged = false;
         loop {
-            if connection.due.is_empty() && !has_pinged {
+            if connection.due.is_empty() && connection.settings == self.model.settings(user) && !has_pinged {
                 // If the connection is closed, the next read reports it.
                 connection.client.ping().await.ok();
                 has_pinged = true;
             }
             match connection.client.next_event_within(DELIVERY_TIMEOUT).await? {
                 Some(Event::Pong) => break,
-                Some(Event::Message(message)) => self.apply_live(user, level, &message, &mut connection.due)?,
+                Some(Event::Message(message)) => self.apply_live(user, level, &message, &mut connection)?,
                 Some(Event::Closed | Event::Disconnect(..)) if connection.kill_count_at_login < self.kill_count => {
                     return Ok(());
                 }
                 event => {
-                    let error = anyhow::anyhow!("{user:?} {level:?} waits for {:?}, got {event:?}", connection.due);
+                    let Connection { due, settings, .. } = connection;
+                    let error =
+                        anyhow::anyhow!("{user:?} {level:?} with {settings:?} waits for {due:?}, got {event:?}");
                     return Err(error.context(Mismatch("live messages")));
                 }
             }
@@ -139,16 +145,21 @@ impl Runner<'_> {
         user: User,
         level: Level,
         message: &Message,
-        due: &mut BTreeSet<usize>,
+        connection: &mut Connection,
     ) -> anyhow::Result<()> {
         // The node's own notices of reads and edits are not stored. Syncs must be enough without them.
         if message.message_seq == 0 {
+            let command: serde_json::Value = serde_json::from_slice(&message.payload)?;
+            if command["cmd"] == "conversationSettings" {
+                let (target, settings) = self.parse_settings(&command["param"])?;
+                settings.store_in(&mut connection.settings, target);
+            }
             return Ok(());
         }
         let number = message.client_msg_no.parse()?;
         let delivery = self.deliveries.get(&(user, number)).with_context(|| format!("{user:?} got {message:?}"));
         // A message that is not due is a repetition, or is covered by the sync after the login.
-        let is_due = due.remove(&number);
+        let is_due = connection.due.remove(&number);
         match *delivery.context(Mismatch("receiver"))? {
             Delivery::Command(target) if level == Level::Master => {
                 self.model.commands.recvack(Side(user, target), number)

@@ -42,9 +42,14 @@ async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Resu
     assert!(commands(&api, "banned").await?.is_empty(), "the command is from the absence");
     post(&api, "/channel/subscriber_remove", TEAM, json!({"subscribers": ["banned"]})).await?;
     let mark = json!({"uid": "ann", "channel_id": "team", "channel_type": 2, "unread": 2, "mark_unread": true});
-    let (status, response) = api.post("/conversations/setUnread", &mark).await?;
-    assert_eq!(status, 400);
-    assert!(response.to_string().contains("feature level 10"), "{response}");
+    let mute = json!({"uid": "cleared", "channel_id": "team", "channel_type": 2, "muted_until": -1});
+    let users = json!({"uids": ["reader", "banned", "muted", "cleared", "unmuted"]});
+    for (verb, body) in [("setUnread", &mark), ("settings", &mute), ("unread", &users)] {
+        let (status, response) = api.post(&format!("/conversations/{verb}"), body).await?;
+        assert_eq!(status, 400, "{verb}");
+        assert!(response.to_string().contains("feature level 10"), "{response}");
+    }
+    assert_eq!(api.post_ok("/conversations/settings/list", &json!({"uid": "cleared"})).await?, json!([]));
 
     node.stop().await?;
     node.set_env("WK_FAULT_RAISE_AFTER_MS", "100");
@@ -58,5 +63,8 @@ async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Resu
     assert_repaired(&api).await?;
     api.post_ok("/conversations/setUnread", &mark).await?;
     assert_eq!(chats(&api, "ann").await?, "cat:0 ben:0 team:2");
+    api.post_ok("/conversations/settings", &mute).await?;
+    let totals = api.post_ok("/conversations/unread", &users).await?;
+    assert_eq!(Vec::from_iter((0..5).map(|index| totals[index]["unread"].clone())), [0, 0, 0, 0, 1]);
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::{assert_no_token_in_logs, user_token};
 
 /// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the
 /// caller.
-const CHANNEL_ROUTES: [&str; 9] = [
+const CHANNEL_ROUTES: [&str; 10] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
@@ -28,6 +28,7 @@ const CHANNEL_ROUTES: [&str; 9] = [
     "/message/update",
     "/conversations/clearUnread",
     "/conversations/setUnread",
+    "/conversations/settings",
     "/conversations/delete",
 ];
 
@@ -54,8 +55,9 @@ impl ApiUser {
     /// Sends a request that claims to come from ann, in both URL and body. Returns the status and the text of the
     /// answer. Retries while the user is rate limited.
     async fn request(&self, path: &str, body: &Value) -> anyhow::Result<(u16, String)> {
-        // This route refuses a uid in its URL.
-        let path = if path == "/message/readers" { path.to_owned() } else { format!("{path}?uid=ann&login_uid=ann") };
+        // These routes refuse a uid in their URL.
+        let is_strict = matches!(path, "/message/readers" | "/conversations/settings");
+        let path = if is_strict { path.to_owned() } else { format!("{path}?uid=ann&login_uid=ann") };
         wk_testkit::wait_until("an answer", async || {
             let (status, response) = if path.starts_with("/channel/readers") {
                 let id = body["channel_id"].as_str().context("an id")?;
@@ -82,9 +84,11 @@ impl ApiUser {
             "message_id": message_id, "expected_version": "0", "expected_content_epoch": "", "request_id": "1",
                 "payload": secret_payload(),
         });
+        let settings = json!({"uid": "ann", "channel_id": id, "channel_type": channel_type, "pinned_at": 1});
         let mut reasons = Vec::new();
         for path in CHANNEL_ROUTES {
-            let (status, response) = self.request(path, &body).await?;
+            let body = if path == "/conversations/settings" { &settings } else { &body };
+            let (status, response) = self.request(path, body).await?;
             let context = format!("{} asks {path} for {id} of type {channel_type}: {status} {response}", self.uid);
             let reason =
                 ["not_a_member", "banned"].into_iter().find(|reason| response.contains(&format!("\"{reason}\"")));

@@ -127,9 +127,12 @@ async fn redelivery_and_offline_notice_use_current_text() -> anyhow::Result<()> 
 }
 
 #[tokio::test]
-async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
-    let fixture =
-        Fixture::start(ExtraConfig { webhook: "msgNotifyEventRetryMaxCount: 1,", ..ExtraConfig::default() }).await?;
+async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<()> {
+    let fixture = Fixture::start(ExtraConfig {
+        webhook: "msgNotifyEventRetryMaxCount: 1, mutedUids: true,",
+        ..ExtraConfig::default()
+    })
+    .await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.refuse_containing(Some("poison"));
     let client_seq = ann.send("ben", 1, "poison", &text_payload("old")).await?;
@@ -152,8 +155,12 @@ async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
     .await?;
     fixture.sink.refuse_containing(None);
     ensure!(edit_message(&fixture.api, ("ben", 1), id, 0, "new").await? == EDIT_OK);
+    let mute = json!({"uid": "ben", "channel_id": "ann", "channel_type": 1, "muted_until": -1});
+    fixture.api.post_ok("/conversations/settings", &mute).await?;
     fixture.node.wkctl_ok(&["webhook", "retry-dead", "default"]).await?;
-    ensure!(fixture.wait_webhook("msg.offline", "new").await?["to_uids"] == json!(["ben"]));
+    let event = fixture.wait_webhook("msg.offline", "new").await?;
+    assert_eq!(event["to_uids"], json!(["ben"]));
+    assert_eq!(event["muted_uids"], json!(["ben"]));
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 //! Keeps dead letters of `msg.offline` current. They store the body of their request, whose message may have been
-//! edited, deleted or read since.
+//! edited, deleted or read since, and whose chat may have been muted or unmuted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -29,6 +29,7 @@ struct OfflineNotice {
     to_uids: Vec<String>,
     #[serde(default)]
     compress_to_uids: String,
+    muted_uids: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -82,12 +83,14 @@ pub(super) async fn refresh_body(
         seq: notice.message_seq,
         version: 0,
         receivers: receivers.clone(),
+        skip_readers: false,
+        find_muted: notice.muted_uids.is_some(),
     };
     let Some(current) = dead_letters
         .current_versions(&[query])
         .await?
         .pop()
-        .filter(|current| *current != pb::CurrentMessage::default())
+        .filter(|current| notice.muted_uids.is_some() || *current != pb::CurrentMessage::default())
     else {
         return unchanged();
     };
@@ -106,6 +109,9 @@ pub(super) async fn refresh_body(
         receivers.retain(|uid| readers.next_if_eq(&uid).is_none());
         fields.retain(|name, _| !name.starts_with("compress"));
         fields.insert("to_uids".to_owned(), receivers.into());
+    }
+    if notice.muted_uids.is_some() {
+        fields["muted_uids"] = current.muted.into();
     }
     Ok(serde_json::to_vec(&json).ok())
 }

@@ -52,6 +52,8 @@ pub struct Endpoint {
     pub signing_keys: Vec<Vec<u8>>,
     /// Send `msg.offline` as an array.
     pub batch_offline: bool,
+    /// Add `muted_uids` to `msg.offline`.
+    pub wants_muted_uids: bool,
     /// Maximum number of requests in flight for each event.
     pub concurrency: usize,
     /// Time for which messages are kept when the endpoint does not accept them.
@@ -145,6 +147,7 @@ fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, Conf
         channel_types: ChannelTypeSet::ALL,
         signing_keys: Vec::new(),
         batch_offline: webhook.batch,
+        wants_muted_uids: webhook.muted_uids,
         concurrency: webhook.concurrency as usize,
         retention: WEBHOOK_RETENTION_MAX,
     }))
@@ -171,6 +174,7 @@ fn extra_endpoint(
         // Invalid keys were already refused when the configuration was read.
         signing_keys: endpoint.secret.iter().filter_map(signing::decode_key).collect(),
         batch_offline: endpoint.batch,
+        wants_muted_uids: endpoint.muted_uids,
         concurrency: endpoint.concurrency.unwrap_or(default_concurrency) as usize,
         retention: endpoint.keep_for,
     })

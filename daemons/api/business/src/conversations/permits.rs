@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tokio::sync::{MutexGuard, Semaphore};
+use tokio::sync::{MutexGuard, Semaphore, SemaphorePermit};
 use wk_telemetry::IntCounter;
 use wk_types::{BUCKETS, Bucket, ChannelKey};
 
 use crate::infra::memory_budget;
-use crate::limits::{CONCURRENT_SYNCS_MAX, ORDER_CACHE_CHANNELS_MAX, ORDER_CACHE_TTL};
+use crate::limits::{CONCURRENT_SYNCS_MAX, CONCURRENT_UNREAD_TOTALS_MAX, ORDER_CACHE_CHANNELS_MAX, ORDER_CACHE_TTL};
 
 /// Shared by all requests. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -24,6 +24,8 @@ struct Shared {
     /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number
     /// of users. The last lock is for [`ReadPermits::acquire_for_scan`].
     user_locks: Box<[tokio::sync::Mutex<()>]>,
+    /// One permit for each user whose unread messages are being added up.
+    totals: Semaphore,
     /// Locked for a few instructions only.
     order_cache: Mutex<OrderCache>,
     truncated_reads: IntCounter,
@@ -43,6 +45,7 @@ impl ReadPermits {
         Self(Arc::new(Shared {
             semaphore: Arc::new(Semaphore::new(CONCURRENT_SYNCS_MAX)),
             user_locks,
+            totals: Semaphore::new(CONCURRENT_UNREAD_TOTALS_MAX),
             order_cache: Mutex::default(),
             truncated_reads,
         }))
@@ -63,6 +66,12 @@ impl ReadPermits {
     /// Same as [`ReadPermits::acquire`].
     pub async fn acquire_for_scan(&self) -> ReadPermit<'_> {
         self.acquire_stripe(BUCKETS).await
+    }
+
+    /// Waits until the unread messages of this many users may be added up.
+    pub(super) async fn acquire_for_totals(&self, user_count: usize) -> SemaphorePermit<'_> {
+        let count = u32::try_from(user_count.min(CONCURRENT_UNREAD_TOTALS_MAX)).expect("the limit is small");
+        self.0.totals.acquire_many(count).await.expect("the semaphore is never closed")
     }
 
     async fn acquire_stripe(&self, stripe: u16) -> ReadPermit<'_> {

@@ -6,11 +6,12 @@
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
-use wk_types::features::{LEVEL_CHAT_STATE, level_required};
 use wk_types::{ChannelKey, ChannelType};
 
 use super::unread::{ReadPosition, read_seq_for_unread};
-use super::{UID_EMPTY, check_uid, head_query, is_chat, load_entries, membership, resolve_channel};
+use super::{
+    UID_EMPTY, check_uid, head_query, is_chat, load_entries, membership, require_chat_state_level, resolve_channel,
+};
 use crate::dto::{ClearUnread, DeleteConversation, SetUnread, Status};
 use crate::error::{ApiError, GENERIC_FAILURE, account_write_error};
 use crate::node::queries::{channel_ref, conversation_query, lookup_all};
@@ -89,9 +90,7 @@ async fn move_read_position(
     let mut change = pb::ConversationChange { read: Some(read_seq), ..Default::default() };
     let may_raise = request.mark_unread && node.has_exact_conversations();
     if may_raise && read_seq < ReadPosition::from(&row).reported_read_seq(&head) {
-        if node.feature_level() < LEVEL_CHAT_STATE {
-            return Err(ApiError::Refused(level_required("mark_unread", LEVEL_CHAT_STATE).into()));
-        }
+        require_chat_state_level(node, "mark_unread")?;
         change.mark =
             Some(pb::UnreadMark { expected_read: row.read, expected_mark_count: row.mark_count, last_seq: head.last });
         propose(node, uid, channel, MergeMode::MarkUnread, change).await?;
@@ -146,12 +145,12 @@ async fn read_head_and_row(
     Ok((head, responses.next().and_then(|response| response.conversation)))
 }
 
-async fn propose(
+pub(super) async fn propose(
     node: &dyn Node,
     uid: &str,
     channel: &ChannelKey,
     merge_mode: MergeMode,
-    positions: pb::ConversationChange,
+    values: pb::ConversationChange,
 ) -> Result<(), ApiError> {
     // Naming the kind would show the chat of a denied member again.
     let kinds = if merge_mode == MergeMode::Change { Kinds::Chat } else { Kinds::Unspecified };
@@ -160,7 +159,7 @@ async fn propose(
         channel: Some(channel_ref(channel)),
         kinds: kinds.into(),
         merge_mode: merge_mode.into(),
-        ..positions
+        ..values
     };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };
     node.propose(vec![command]).await.map_err(to_api_error)

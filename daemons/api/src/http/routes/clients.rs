@@ -19,29 +19,29 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wk_business::access::{authenticate_user, authorize_write, retain_readable};
 use wk_business::client_info::PeerAddr;
-use wk_business::conversations::{self, ReadPermits, readers};
+use wk_business::conversations::{self, ReadPermits, devices, readers};
 use wk_business::dto::{
-    Blob, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation, ExtraSync,
-    ListUpdatesRequest, MessageResp, MessageSearch, MessageSend, MessageSync, MessageUpdate, SendHeader, SetUnread,
-    Status,
+    ChangeConversationSettings, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders,
+    DeleteConversation, ExtraSync, ListConversationSettings, ListUpdatesRequest, MessageResp, MessageSearch,
+    MessageSync, MessageUpdate, SetUnread, Status,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, ErrorCode};
 use wk_business::infra::memory_budget;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
-use wk_business::{extras, offline_commands, plugins, sending};
+use wk_business::{extras, offline_commands, plugins};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::access::{authorize_channel_read, read_history};
 use super::addresses::RouteQuery;
-use super::body::StrictJson;
+use super::body::{EnglishJson, StrictJson};
 use super::policy::Callers;
 use super::query::Query;
 use super::registry::{ENDPOINTS, Endpoint, policy_for};
-use super::{Api, ApiState, HandlerResult, Utf8Body, layers, not_found, ok, parse_body, search, system};
+use super::{Api, ApiState, HandlerResult, Utf8Body, conversation, layers, not_found, ok, parse_body, search, system};
 use crate::http::readiness::readiness;
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
@@ -55,9 +55,6 @@ mod rate_limit;
 use client_kind::ClientKind;
 use failed_logins::FailedLogins;
 use rate_limit::{InFlightLimiter, RateLimiter};
-
-/// `type` of a command in the payload of a message.
-const COMMAND_PAYLOAD_TYPE: u8 = 99;
 
 /// Burst of edits, as a multiple of `limits.messagesPerSecond`. Messages have the same.
 const EDIT_BURST_SECONDS: u32 = 5;
@@ -346,30 +343,32 @@ pub(super) async fn set_unread(
     move_read_position(&api, SetUnread { uid, ..params }).await
 }
 
-/// Moves the read position, and notifies all devices of the user.
+/// Moves the read position, and notifies all devices of the user with a command that the mobile SDKs handle.
 async fn move_read_position(api: &Api, request: SetUnread) -> HandlerResult {
     let view = authorize_channel_read(api, &request.uid, &request.channel_id, request.channel_type).await?;
     if let Some(unread) = conversations::set_unread_for_user(&*api.node, &view.channel, &request).await? {
-        notify_devices(api, &request, unread).await;
+        let SetUnread { uid, channel_id, channel_type, .. } = request;
+        let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
+        devices::notify(&*api.node, &uid, "unreadClear", &param).await;
     }
     ok(&Status::OK)
 }
 
-/// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads
-/// its conversations when it reconnects.
-async fn notify_devices(api: &Api, SetUnread { uid, channel_id, channel_type, .. }: &SetUnread, unread: u32) {
-    let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
-    let command = serde_json::json!({ "type": COMMAND_PAYLOAD_TYPE, "cmd": "unreadClear", "param": param });
-    let request = MessageSend {
-        header: SendHeader { no_persist: 1, sync_once: 1, ..SendHeader::default() },
-        from_uid: uid.to_owned(),
-        subscribers: vec![uid.to_owned()],
-        payload: Blob(command.to_string().into_bytes()),
-        ..MessageSend::default()
-    };
-    if let Err(err) = sending::send(&*api.node, request).await {
-        tracing::debug!(%err, uid, "cannot notify the devices of a new read position");
-    }
+pub(super) async fn change_settings(
+    api: State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    EnglishJson(params): EnglishJson<ChangeConversationSettings>,
+) -> HandlerResult {
+    conversation::change_settings(api, EnglishJson(ChangeConversationSettings { uid, ..params })).await
+}
+
+pub(super) async fn list_settings(
+    api: State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    // The body is ignored. It is still read, so that the connection can be reused.
+    _: Utf8Body,
+) -> HandlerResult {
+    conversation::list_settings(api, EnglishJson(ListConversationSettings { uid })).await
 }
 
 /// Edits the user's own message in a channel to which the user may write. If a hook or a plugin checks messages, only

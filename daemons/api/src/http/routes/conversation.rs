@@ -2,13 +2,16 @@
 
 use axum::extract::State;
 use wk_business::conversations;
+use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
-    ClearUnread, Conversation, ConversationList, ConversationSync, DeleteConversation, InternalChannel,
-    ListChannelsRequest, ListConversations, RecentMessages, RecentMessagesRequest, SetUnread, Status,
-    SyncByChannelsRequest,
+    ChangeConversationSettings, ClearUnread, Conversation, ConversationList, ConversationSettings, ConversationSync,
+    DeleteConversation, InternalChannel, ListChannelsRequest, ListConversationSettings, ListConversations,
+    RecentMessages, RecentMessagesRequest, SetUnread, Status, SyncByChannelsRequest, UnreadTotal, UnreadTotalsRequest,
 };
 use wk_business::error::Problem;
 
+use super::access::authorize_channel_read;
+use super::body::EnglishJson;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
 
 /// Conversations of a user with their newest messages, the newest conversation first.
@@ -76,4 +79,40 @@ pub(super) async fn set_unread(State(api): State<Api>, Utf8Body(body): Utf8Body)
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn delete(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&conversations::delete(&*api.node, parse_body(&body).await?).await?)
+}
+
+/// Mutes or pins a chat for a user, and notifies the user's online devices.
+#[utoipa::path(post, path = "/conversations/settings", operation_id = "change_conversation_settings",
+    tag = "conversation", request_body = ChangeConversationSettings,
+    responses((status = 200, body = ConversationSettings), (status = 400, body = Problem),
+        (status = 403, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn change_settings(
+    State(api): State<Api>,
+    EnglishJson(request): EnglishJson<ChangeConversationSettings>,
+) -> HandlerResult {
+    let change = SettingsChange::new(&request)?;
+    let view = authorize_channel_read(&api, &request.uid, &request.channel_id, request.channel_type).await?;
+    ok(&change.apply(&*api.node, &api.read_permits, &view.channel).await?)
+}
+
+/// All chats that a user has muted or pinned.
+#[utoipa::path(post, path = "/conversations/settings/list", operation_id = "list_conversation_settings",
+    tag = "conversation", request_body = ListConversationSettings,
+    responses((status = 200, body = Vec<ConversationSettings>), (status = 400, body = Problem),
+        (status = 503, body = Problem)))]
+pub(super) async fn list_settings(
+    State(api): State<Api>,
+    EnglishJson(request): EnglishJson<ListConversationSettings>,
+) -> HandlerResult {
+    ok(&settings::list(&*api.node, &api.read_permits, &request.uid).await?)
+}
+
+/// Unread messages of up to 100 users, without muted chats, for the badges of push notifications.
+#[utoipa::path(post, path = "/conversations/unread", tag = "conversation", request_body = UnreadTotalsRequest,
+    responses((status = 200, body = Vec<UnreadTotal>), (status = 400, body = Problem), (status = 503, body = Problem)))]
+pub(super) async fn unread_totals(
+    State(api): State<Api>,
+    EnglishJson(request): EnglishJson<UnreadTotalsRequest>,
+) -> HandlerResult {
+    ok(&conversations::unread_totals(&*api.node, &api.read_permits, request).await?)
 }

@@ -119,6 +119,9 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     conversation::clear_unread         => Any,     InlineFirst, Idempotent, No,  Clients(clear_unread);
     conversation::set_unread           => Any,     InlineFirst, UnlessMark, No,  Clients(set_unread);
     conversation::delete               => Any,     InlineFirst, Idempotent, No,  Clients(delete_conversation);
+    conversation::change_settings      => Any,     InlineFirst, Idempotent, No,  Clients(change_settings);
+    conversation::list_settings        => Any,     InlineFirst, Idempotent, No,  ClientList(list_settings);
+    conversation::unread_totals        => Any,     InlineFirst, Idempotent, No,  Backends;
     message::sync_commands             => Any,     InlineFirst, Idempotent, No,  ClientList(sync_commands);
     // A repeated request could acknowledge newer commands.
     message::acknowledge_commands      => Any,     InlineFirst, Never,      No,  Clients(acknowledge_commands);

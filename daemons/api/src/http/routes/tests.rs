@@ -213,12 +213,12 @@ impl Node for FakeNode {
         })
     }
 
-    async fn conversations(
-        &self,
-        _: &str,
-        _: Option<pb::ChannelRef>,
-        _: u32,
-    ) -> Result<pb::ConversationsReply, NodeError> {
+    async fn unread_totals(&self, request: pb::UnreadTotalsRequest) -> Result<pb::UnreadTotalsReply, NodeError> {
+        self.fail_if_set()?;
+        Ok(pb::UnreadTotalsReply { totals: vec![pb::UnreadTotal::default(); request.uids.len()] })
+    }
+
+    async fn conversations(&self, _: pb::ConversationsRequest) -> Result<pb::ConversationsReply, NodeError> {
         self.fail_if_set()?;
         Ok(pb::ConversationsReply::default())
     }

@@ -42,6 +42,29 @@ impl ChannelActivity {
     }
 }
 
+/// Everything besides the channel that determines a user's number of unread messages.
+#[derive(Debug, Clone, Copy, Hash)]
+pub(crate) struct UnreadQuery {
+    pub(crate) uid_hash: u64,
+    /// Sequence up to which the user has read or deleted the chat.
+    pub(crate) after_seq: u32,
+    pub(crate) marked_seq: u32,
+    pub(crate) red_dot_only: bool,
+}
+
+pub(crate) fn count_unread(log: &MessageLog<'_>, query: UnreadQuery) -> Result<u32, StoreError> {
+    let last_sent_seq = last_seq_of_sender(log.db, log.bucket, &log.row, query.uid_hash)?;
+    let floor = u64::from(unread_floor(&log.row, query.after_seq, last_sent_seq, query.marked_seq));
+    let excluded = unread::count_excluded(log, floor + 1, query.red_dot_only)?;
+    Ok(seq_u32(log.row.last_seq.saturating_sub(floor + excluded)))
+}
+
+/// Sequence up to which no message is unread. Writing counts as reading, unless the chat was marked as unread since.
+fn unread_floor(row: &ChannelRow, after_seq: u32, last_sent_seq: u32, marked_seq: u32) -> u32 {
+    let written_seq = if last_sent_seq > marked_seq { last_sent_seq } else { 0 };
+    after_seq.max(written_seq).max(seq_u32(row.first_seq).saturating_sub(1))
+}
+
 /// State of a channel's log, as a user sees it.
 pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal> {
     let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
@@ -54,9 +77,8 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
         if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
     let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
     let log = MessageLog { db, bucket, row: *row };
-    let written_seq = if last_sent_seq > query.marked_seq { last_sent_seq } else { 0 };
     let count_after_seq =
-        query.count_after_seq.unwrap_or(query.after_seq).max(written_seq).max(first_seq.saturating_sub(1));
+        unread_floor(row, query.count_after_seq.unwrap_or(query.after_seq), last_sent_seq, query.marked_seq);
     let missing_count = unread::count_excluded(&log, u64::from(count_after_seq) + 1, query.red_dot_only)?;
     let newest_start_seq = match query.newest_count.into() {
         0 => 0,

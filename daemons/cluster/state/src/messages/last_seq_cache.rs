@@ -1,12 +1,12 @@
-//! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read
-//! channels that have not changed.
+//! Caches the last sequence numbers of recently requested channels, and their unread counts. So a request for
+//! conversations or badges need not read channels that have not changed.
 
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, Hash, RandomState};
 
 use parking_lot::Mutex;
 use wk_store::DataDb;
 
-use super::channel_heads::ChannelActivity;
+use super::channel_heads::{ChannelActivity, UnreadQuery};
 use crate::limits::LAST_SEQ_CACHE_SLOTS;
 
 /// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may
@@ -24,7 +24,7 @@ pub struct LastSeqCache {
 /// Slots that were never written use no physical memory.
 #[derive(Debug)]
 struct Slots {
-    /// Hash (64 bits), version and last sequence number (32 bits each).
+    /// Hash (64 bits), version, and last sequence number or unread count (32 bits each).
     entries: Vec<u128>,
     /// Time of the last change of each entry's channel. Unit: s since 1970.
     changed_s: Vec<u32>,
@@ -38,9 +38,9 @@ impl Default for LastSeqCache {
 }
 
 impl LastSeqCache {
-    /// Returns the slot index of a channel, and the value of its entry without the sequence number.
-    fn locate(&self, channel_key: &[u8], version: u32) -> (usize, u128) {
-        let hash = self.hasher.hash_one(channel_key);
+    /// Returns the slot index of a key, and the value of its entry without the cached number.
+    fn locate(&self, key: impl Hash, version: u32) -> (usize, u128) {
+        let hash = self.hasher.hash_one(key);
         (usize::try_from(hash).unwrap_or(0) % LAST_SEQ_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
     }
 
@@ -60,6 +60,18 @@ impl LastSeqCache {
         if let Some(mut slots) = self.slots.try_lock() {
             slots.entries[slot] = entry_prefix | u128::from(activity.last_seq);
             slots.changed_s[slot] = u32::try_from(activity.changed_ms / 1000).unwrap_or(u32::MAX);
+        }
+    }
+
+    pub(crate) fn unread_count(&self, channel_key: &[u8], version: u32, query: UnreadQuery) -> Option<u32> {
+        let (slot, entry_prefix) = self.locate((channel_key, query), version);
+        u32::try_from(self.slots.try_lock()?.entries[slot] ^ entry_prefix).ok()
+    }
+
+    pub(crate) fn put_unread_count(&self, channel_key: &[u8], version: u32, query: UnreadQuery, count: u32) {
+        let (slot, entry_prefix) = self.locate((channel_key, query), version);
+        if let Some(mut slots) = self.slots.try_lock() {
+            slots.entries[slot] = entry_prefix | u128::from(count);
         }
     }
 }

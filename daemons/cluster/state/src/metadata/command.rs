@@ -119,7 +119,10 @@ fn needs_chat_state_level(command: &pb::Command) -> bool {
     match &command.change {
         Some(Change::Conversation(change)) => {
             change.membership() != pb::Membership::Unspecified
-                || matches!(change.merge_mode(), pb::MergeMode::AckCommands | pb::MergeMode::MarkUnread)
+                || matches!(
+                    change.merge_mode(),
+                    pb::MergeMode::AckCommands | pb::MergeMode::MarkUnread | pb::MergeMode::Settings
+                )
         }
         Some(Change::AddPendingUpdate(update)) => update.membership() != pb::Membership::Unspecified,
         change => matches!(change, Some(Change::RecordMemberChange(_) | Change::ExpireRow(_))),
@@ -280,13 +283,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
             pb::Kinds::try_from(change.kinds).map_err(|_| Refusal::rejected("`kinds` is out of range"))?;
-            let needs_kinds = !matches!(
-                change.merge_mode(),
-                pb::MergeMode::Leave
-                    | pb::MergeMode::IfPresent
-                    | pb::MergeMode::AckCommands
-                    | pb::MergeMode::MarkUnread
-            );
+            let needs_kinds = change.merge_mode() != pb::MergeMode::Leave && !keeps_kinds(change.merge_mode());
             if change.merge_mode() == pb::MergeMode::Unspecified
                 || needs_kinds && change.kinds() == pb::Kinds::Unspecified
             {
@@ -299,14 +296,9 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             check_bucket(&channel.id)?;
             keys::pending_update(channel, 0)?;
             update.uids.iter().try_for_each(|uid| keys::check_uid(uid).map(drop))?;
-            let is_supported = !matches!(
-                update.merge_mode(),
-                pb::MergeMode::Unspecified
-                    | pb::MergeMode::Change
-                    | pb::MergeMode::IfPresent
-                    | pb::MergeMode::AckCommands
-                    | pb::MergeMode::MarkUnread
-            );
+            let mode = update.merge_mode();
+            let is_supported =
+                !matches!(mode, pb::MergeMode::Unspecified | pb::MergeMode::Change) && !keeps_kinds(mode);
             if is_supported {
                 Ok(update.uids.len())
             } else {
@@ -346,6 +338,12 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::ExpireRow(expire) => expiry::check(expire, bucket).map(|()| 0),
         Change::RemoveDeadLetter(key) => dead_letters::key(key).and_then(|_| check_bucket(&key.endpoint)).map(|()| 0),
     }
+}
+
+/// Whether a mode is for changes within a conversation, which need not name its kinds.
+fn keeps_kinds(mode: pb::MergeMode) -> bool {
+    use pb::MergeMode::{AckCommands, IfPresent, MarkUnread, Settings};
+    matches!(mode, IfPresent | AckCommands | MarkUnread | Settings)
 }
 
 fn require_channel(channel: Option<&pb::ChannelRef>) -> Result<&pb::ChannelRef, Refusal> {

@@ -4,6 +4,7 @@
 //! leaving and an unread mark reset a position.
 
 mod membership;
+mod settings;
 mod skipped_commands;
 
 use bytes::BytesMut;
@@ -12,6 +13,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
 use wk_store::StoreError;
 
+pub use self::settings::Settings;
 use crate::messages::rows::{decode_version, len_u32};
 
 const CHAT_FLAG: u8 = Kinds::Chat as u8;
@@ -54,6 +56,7 @@ pub struct ConversationRow {
     /// Commands that do not wait for the user. The ranges are ascending, and touch neither each other nor
     /// `command_seq`.
     pub skipped_commands: Vec<pb::SeqRange>,
+    pub settings: Settings,
 }
 
 impl ConversationRow {
@@ -68,17 +71,24 @@ impl ConversationRow {
         }
         if version >= CHAT_STATE_VERSION {
             (self.membership as u8).encode(&mut out);
-            if self.left_seq != 0 || self.mark_count != 0 || !self.skipped_commands.is_empty() {
+            if self.left_seq != 0 || self.has_rare_fields() {
                 let ranges = self.skipped_commands.iter().flat_map(|range| [range.first, range.last]);
                 let fields = [self.left_seq, self.marked_seq, self.mark_count, len_u32(self.skipped_commands.len())];
                 fields.into_iter().chain(ranges).for_each(|number| number.encode(&mut out));
+            }
+            if !self.settings.is_empty() {
+                [self.settings.muted_until_s, self.settings.pinned_at_s].iter().for_each(|time| time.encode(&mut out));
             }
         }
         out
     }
 
+    fn has_rare_fields(&self) -> bool {
+        self.mark_count != 0 || !self.skipped_commands.is_empty() || !self.settings.is_empty()
+    }
+
     fn lowest_version(&self) -> u8 {
-        if self.membership != Membership::Unspecified || self.mark_count != 0 || !self.skipped_commands.is_empty() {
+        if self.membership != Membership::Unspecified || self.has_rare_fields() {
             CHAT_STATE_VERSION
         } else if (self.receipt_seq, self.joined_seq) != (self.read_seq, 0) {
             RECEIPTS_VERSION
@@ -119,6 +129,9 @@ impl ConversationRow {
                     row.skipped_commands.push(pb::SeqRange { first: r.u32("first")?, last: r.u32("last")? });
                 }
             }
+            if !r.is_empty() {
+                row.settings = Settings { muted_until_s: r.i64("muted_until")?, pinned_at_s: r.i64("pinned_at")? };
+            }
             Ok(row)
         })
     }
@@ -139,6 +152,11 @@ impl ConversationRow {
         self.kinds & COMMANDS_FLAG != 0
     }
 
+    /// Whether the row exists only for its settings. All other changes treat it as missing.
+    pub fn has_only_settings(&self) -> bool {
+        self.kinds == 0 && self.membership == Membership::Unspecified && !self.settings.is_empty()
+    }
+
     /// Converts the row for a reply.
     pub fn to_proto(&self, channel: pb::ChannelRef) -> pb::Conversation {
         pb::Conversation {
@@ -156,6 +174,8 @@ impl ConversationRow {
             skipped_commands: self.skipped_commands.clone(),
             marked: self.marked_seq,
             mark_count: self.mark_count,
+            muted_until: self.settings.muted_until_s,
+            pinned_at: self.settings.pinned_at_s,
         }
     }
 }
@@ -166,6 +186,17 @@ pub fn apply_change(
     change: &pb::ConversationChange,
     now_ms: i64,
 ) -> Option<ConversationRow> {
+    let settings = old.as_ref().map(|row| row.settings).unwrap_or_default().apply(change);
+    let row = match change_state(old.filter(|row| !row.has_only_settings()), change, now_ms) {
+        Some(row) => row,
+        None if settings.is_empty() => return None,
+        None => ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() },
+    };
+    Some(ConversationRow { settings, ..row })
+}
+
+/// Applies a change to everything but the settings.
+fn change_state(old: Option<ConversationRow>, change: &pb::ConversationChange, now_ms: i64) -> Option<ConversationRow> {
     if change.membership() != Membership::Unspecified {
         return membership::apply(old, change, now_ms);
     }
@@ -174,6 +205,7 @@ pub fn apply_change(
             row.acknowledge_commands(change.acked_commands.unwrap_or_default());
             row
         }),
+        MergeMode::Settings => old,
         MergeMode::MarkUnread => old.map(|row| mark_unread(row, change, now_ms)),
         _ => {
             // A change that names kinds replaces a tombstone.

@@ -12,16 +12,14 @@ use std::cmp::Reverse;
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Kinds, Membership};
-use wk_store::keys::{chan, chan_decode, prefix_end};
-use wk_store::{Cf, DataDb, Direction};
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_store::keys::{chan, chan_decode};
+use wk_store::{Cf, DataDb};
 use wk_types::channel::CMD_SUFFIX;
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
-use wk_types::{ChannelType, SYSTEM_UID, history_start};
+use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::conversation::ConversationRow;
-use super::keys;
-use super::read::{self, decode_channel, key_after};
+use super::{history_start, keys, read};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::messages::channel_heads::{ChannelActivity, READ_BATCH_ROWS, recent_for_channel};
@@ -101,7 +99,7 @@ pub fn sync_conversations(
 /// # Errors
 /// The read has failed.
 pub fn is_reused_uid(db: &DataDb, request: &pb::ConversationSyncRequest) -> Result<bool, Refusal> {
-    Ok(request.kinds() != Kinds::Commands && system_row(db, &request.uid, history_start::MARKER_ROW_SUBKEY)?.is_some())
+    Ok(request.kinds() != Kinds::Commands && history_start::is_reused(db, &request.uid)?)
 }
 
 impl<'a> SyncQuery<'a> {
@@ -149,13 +147,9 @@ impl<'a> SyncQuery<'a> {
 
     /// Reads up to [`ROWS_PER_READ_MAX`] conversations in key order.
     fn scan_conversations(&self, selection: Selection, page: &mut CandidatePage) -> Result<(), Refusal> {
-        let prefix = keys::conversations_prefix(&self.request.uid)?;
-        let from = self.request.after.as_ref().map(|after| keys::conversation(&self.request.uid, after).map(key_after));
-        let from = from.transpose()?;
         let mut row_count = 0;
-        let mut visit = |key: &[u8], value: &[u8]| {
-            let (channel_type, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
-            self.add_candidate(page, selection, channel_type, id, ConversationRow::decode(value)?)?;
+        read::scan_conversations(self.db, &self.request.uid, self.request.after.as_ref(), |channel_type, id, row| {
+            self.add_candidate(page, selection, channel_type, id, row)?;
             row_count += 1;
             if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_CHANNEL_READ) {
                 return Err(Refusal::too_large("too many conversations"));
@@ -163,14 +157,7 @@ impl<'a> SyncQuery<'a> {
             page.next = (row_count == ROWS_PER_READ_MAX)
                 .then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() });
             Ok(page.next.is_none())
-        };
-        let mut outcome = Ok(true);
-        let from = from.as_ref().unwrap_or(&prefix);
-        self.db.scan(Cf::Meta, from, &prefix_end(&prefix), Direction::Forward, |key, value| {
-            outcome = visit(key, value);
-            matches!(outcome, Ok(true))
-        })?;
-        outcome.map(drop)
+        })
     }
 
     fn add_candidate(
@@ -192,7 +179,10 @@ impl<'a> SyncQuery<'a> {
                 (command_channel_id.as_str(), Some(row.command_seq))
             }
             Kinds::Chat if row.is_chat() && visible_id != SYSTEM_UID => {
-                row.deleted_seq = row.deleted_seq.max(self.last_erased_seq(kind, id)?);
+                if self.is_reused_uid {
+                    row.deleted_seq =
+                        row.deleted_seq.max(history_start::hidden_seq(self.db, &self.request.uid, kind, id)?);
+                }
                 let lower_bound = self.filter.lower_bound(visible_id, kind, row.read_position());
                 (id, lower_bound.map(|seq| seq.max(row.deleted_seq)))
             }
@@ -218,18 +208,6 @@ impl<'a> SyncQuery<'a> {
             page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq, is_outdated });
         }
         Ok(())
-    }
-
-    /// Last sequence of a channel that belongs to an erased user with the same uid. 0: none.
-    fn last_erased_seq(&self, channel_type: ChannelType, id: &str) -> Result<u32, Refusal> {
-        let subkey = if self.is_reused_uid {
-            history_start::channel_row_subkey(&self.request.uid, channel_type, id)
-        } else {
-            None
-        };
-        let Some(subkey) = subkey else { return Ok(0) };
-        let Some(value) = system_row(self.db, id, subkey)? else { return Ok(0) };
-        Ok(history_start::decode_seq(&value).ok_or_report(Damaged::Row, "start of a history").unwrap_or(0))
     }
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
@@ -287,7 +265,7 @@ impl<'a> SyncQuery<'a> {
 }
 
 /// Reads the rows of channels, and caches their activity. A channel without messages gets an empty row.
-fn read_logs<'a>(
+pub(super) fn read_logs<'a>(
     db: &'a DataDb,
     cache: Option<&LastSeqCache>,
     keys: &[&[u8]],
@@ -305,8 +283,4 @@ fn read_logs<'a>(
         }
     }
     Ok(logs)
-}
-
-fn system_row(db: &DataDb, id: &str, subkey: u32) -> Result<Option<bytes::Bytes>, Refusal> {
-    read::row(db, &pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub: subkey })
 }

@@ -23,7 +23,7 @@ pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec
 }
 
 /// Commands that remove the conversations of non-members that last changed before `before_ms`: tombstones, and rows
-/// that earlier releases have left behind.
+/// that earlier releases have left behind. Rows that have only an ended mute are removed too.
 pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, Refusal> {
     scan(db, bucket, TABLE_CONVERSATIONS, |key, value| {
         let row = ConversationRow::decode(value)?;
@@ -32,7 +32,9 @@ pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<
         }
         let (uid, channel) = split_uid(key).ok_or(StoreError::Malformed { what: "conversation key" })?;
         let (channel_type, id) = read::decode_channel(channel)?;
-        let is_expired = row.membership == Membership::Left || is_stranger(db, uid, ChannelType(channel_type), id)?;
+        let is_expired = row.membership == Membership::Left
+            || row.has_only_settings() && !row.settings.has_effect_at(before_ms)
+            || is_stranger(db, uid, ChannelType(channel_type), id)?;
         Ok(is_expired.then(|| expire_command(uid, key, Some(value))))
     })
 }

@@ -73,30 +73,40 @@ pub fn conversation(db: &DataDb, key: &pb::ConversationKey) -> Result<Option<pb:
 /// Conversations of a user, sorted by key.
 pub fn conversations(db: &DataDb, request: &pb::ConversationsRequest) -> Result<pb::ConversationsReply, Refusal> {
     let limit = check_limit(request.limit)?;
-    let prefix = keys::conversations_prefix(&request.uid)?;
-    let from = match &request.after {
-        Some(channel) => key_after(keys::conversation(&request.uid, channel)?),
-        None => prefix.clone(),
-    };
-    let (mut reply, mut outcome) = (pb::ConversationsReply::default(), Ok(()));
-    db.scan(Cf::Meta, &from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
-        if reply.conversations.len() == limit {
-            reply.more = true;
-            return false;
+    let mut conversations = Vec::new();
+    let mut row_count = 0;
+    scan_conversations(db, &request.uid, request.after.as_ref(), |channel_type, id, row| {
+        row_count += 1;
+        let is_wanted = !request.only_with_settings || !row.settings.is_empty();
+        if row_count == limit || row_count < limit && is_wanted {
+            conversations.push(row.to_proto(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }));
         }
-        match decode_conversation(key.get(prefix.len()..).unwrap_or_default(), value) {
-            Ok(conversation) => reply.conversations.push(conversation),
-            Err(error) => outcome = Err(error),
-        }
-        outcome.is_ok()
+        Ok(row_count <= limit)
     })?;
-    outcome?;
-    Ok(reply)
+    Ok(pb::ConversationsReply { conversations, more: row_count > limit })
 }
 
-fn decode_conversation(key_suffix: &[u8], value: &[u8]) -> Result<pb::Conversation, StoreError> {
-    let (channel_type, id) = decode_channel(key_suffix)?;
-    Ok(ConversationRow::decode(value)?.to_proto(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }))
+/// Passes the type and id of the channel, and the row of each conversation after `after` to `visit`, until it returns
+/// false.
+pub(super) fn scan_conversations(
+    db: &DataDb,
+    uid: &str,
+    after: Option<&pb::ChannelRef>,
+    mut visit: impl FnMut(u8, &str, ConversationRow) -> Result<bool, Refusal>,
+) -> Result<(), Refusal> {
+    let prefix = keys::conversations_prefix(uid)?;
+    let from = after.map(|channel| keys::conversation(uid, channel).map(key_after)).transpose()?;
+    let mut decode_and_visit = |key: &[u8], value: &[u8]| {
+        let (channel_type, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
+        visit(channel_type, id, ConversationRow::decode(value)?)
+    };
+    let mut outcome = Ok(true);
+    let from = from.as_ref().unwrap_or(&prefix);
+    db.scan(Cf::Meta, from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
+        outcome = decode_and_visit(key, value);
+        matches!(outcome, Ok(true))
+    })?;
+    outcome.map(drop)
 }
 
 /// Type and id of the channel in the key of a conversation. `key_suffix`: the key without the prefix of the user.

@@ -1,11 +1,10 @@
 //! Compares copies of messages with the stored ones, so that webhooks and resends never carry a text that was edited or
-//! deleted.
+//! deleted. Also finds the receivers who have read a message, or have muted its chat.
 
 use bytes::BytesMut;
 use wk_link::record::{EditInfo, Message, StoredMessage, decode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
-use wk_types::Bucket;
 use wk_types::channel::CMD_SUFFIX;
 
 use crate::error::Refusal;
@@ -16,10 +15,10 @@ use crate::messages::rows::ChannelRow;
 use crate::metadata::conversation::ConversationRow;
 
 /// Returns the state of each message. Ends early when the response gets too large.
-pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::CurrentReply, Refusal> {
+pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest, now_ms: i64) -> Result<pb::CurrentReply, Refusal> {
     let (mut reply, mut bytes) = (pb::CurrentReply::default(), 0);
     for message in request.messages.iter().take(QUERIES_PER_LOOKUP_MAX) {
-        let state = revalidate_one(db, message)?;
+        let state = revalidate_one(db, message, now_ms)?;
         bytes += state.record.len();
         if bytes > RESPONSE_BYTES_MAX && !reply.messages.is_empty() {
             break;
@@ -29,15 +28,17 @@ pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest) -> Result<pb::Curre
     Ok(reply)
 }
 
-fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::CurrentMessage, StoreError> {
+fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result<pb::CurrentMessage, StoreError> {
     let mut state = pb::CurrentMessage::default();
     let Some(channel_ref) = &message.channel else { return Ok(state) };
     let Ok((bucket, key)) = row_key(channel_ref) else { return Ok(state) };
     let row = db.get(Cf::Chan, key)?.map(|value| ChannelRow::decode(&value)).transpose()?;
     // If nothing is known about the message, its copy stays valid.
-    let Some(row) = row.filter(|row| (1..=row.last_seq).contains(&message.seq)) else { return Ok(state) };
+    let row = row.filter(|row| (1..=row.last_seq).contains(&message.seq));
     // In most channels the row shows that the message is unchanged.
-    if row.last_edit_ms != 0 || message.seq < row.first_seq || message.seq <= u64::from(row.last_tombstone_seq) {
+    if let Some(row) = &row
+        && (row.last_edit_ms != 0 || message.seq < row.first_seq || message.seq <= u64::from(row.last_tombstone_seq))
+    {
         let Some(value) = db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), message.seq))? else {
             return Ok(pb::CurrentMessage { deleted: true, ..state });
         };
@@ -47,9 +48,17 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy) -> Result<pb::CurrentM
             state.record = record.freeze();
         }
     }
-    for uid in message.receivers.iter().filter(|_| !channel_ref.id.ends_with(CMD_SUFFIX)) {
-        if u64::from(last_read_seq(db, channel_ref, (bucket, &row), uid)?) >= message.seq {
+    let row_for_readers = row.filter(|_| !message.skip_readers && !channel_ref.id.ends_with(CMD_SUFFIX));
+    for uid in message.receivers.iter().filter(|_| row_for_readers.is_some() || message.find_muted) {
+        let Ok(key) = crate::metadata::keys::conversation(uid, channel_ref) else { continue };
+        let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
+        let ConversationRow { receipt_seq, settings, .. } = conversation.unwrap_or_default();
+        if let Some(row) = &row_for_readers
+            && u64::from(receipt_seq.max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?)) >= message.seq
+        {
             state.readers.push(uid.clone());
+        } else if message.find_muted && settings.is_muted_at(now_ms) {
+            state.muted.push(uid.clone());
         }
     }
     Ok(state)
@@ -60,16 +69,4 @@ fn edit_version(row: &[u8]) -> Result<u32, StoreError> {
     let (_, bytes) = decode_row(row).map_err(malformed)?;
     let trailer = bytes.get(Message::decode(bytes).map_err(malformed)?.encoded_len()..).unwrap_or_default();
     Ok(EditInfo::read(trailer).map_or(0, |edit_info| edit_info.version))
-}
-
-/// Newest sequence number that the user has read or written.
-fn last_read_seq(
-    db: &DataDb,
-    channel: &pb::ChannelRef,
-    (bucket, row): (Bucket, &ChannelRow),
-    uid: &str,
-) -> Result<u32, StoreError> {
-    let Ok(key) = crate::metadata::keys::conversation(uid, channel) else { return Ok(0) };
-    let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
-    Ok(conversation.map_or(0, |row| row.receipt_seq).max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?))
 }

@@ -37,7 +37,7 @@ impl Clients {
 }
 
 /// Paths of the port for clients that need a token.
-pub const CLIENT_PATHS: [&str; 12] = [
+pub const CLIENT_PATHS: [&str; 14] = [
     "/channel/messagesync",
     "/channel/messageupdates",
     "/channel/readers",
@@ -45,6 +45,8 @@ pub const CLIENT_PATHS: [&str; 12] = [
     "/conversations/clearUnread",
     "/conversations/delete",
     "/conversations/setUnread",
+    "/conversations/settings",
+    "/conversations/settings/list",
     "/message/extra/sync",
     "/message/readers",
     "/message/search",

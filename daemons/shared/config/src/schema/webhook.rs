@@ -28,6 +28,8 @@ section! {
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
         /// True: the endpoint `default` gets `msg.offline` as an array.
         batch: bool = false, "batch" => restart(API);
+        /// True: `msg.offline` for the endpoint `default` has `muted_uids`, the receivers who have muted the chat.
+        muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to an endpoint, for each event.
         concurrency: u32 = 100, "concurrency", 1..=4_096 => restart(API);
         /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
@@ -59,6 +61,8 @@ section! {
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
         /// True: `msg.offline` is sent as an array.
         batch: bool = false, "batch" => restart(API | USER | PUSH);
+        /// True: `msg.offline` has `muted_uids`, the receivers who have muted the chat.
+        muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to this endpoint, for each event; not set: `webhook.concurrency`.
         concurrency: Option<u32> = None, "concurrency", 1..=4_096 => restart(API);
         /// Time for which messages wait for this backend.

@@ -113,5 +113,5 @@ impl Feed {
 
 fn to_message_copy(message: &Message) -> pb::MessageCopy {
     let channel = Some(pb::ChannelRef::clone(&message.channel));
-    pb::MessageCopy { channel, seq: message.seq, version: message.version, receivers: Vec::new() }
+    pb::MessageCopy { channel, seq: message.seq, version: message.version, ..pb::MessageCopy::default() }
 }

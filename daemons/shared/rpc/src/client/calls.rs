@@ -183,21 +183,23 @@ impl ClusterDataClient {
         Ok(reply?.channels)
     }
 
-    /// Returns conversations of a user after `after`, in key order.
+    /// Returns a page of the conversations of a user, in key order.
     ///
     /// # Errors
     /// [`CallError`].
     pub async fn list_conversations(
         &self,
-        uid: &str,
-        after: Option<pb::ChannelRef>,
-        limit: u32,
+        request: pb::ConversationsRequest,
     ) -> Result<pb::ConversationsReply, CallError> {
-        call_with_retry!(
-            self,
-            Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }),
-            CONTROL_DEADLINE
-        )
+        call_with_retry!(self, Conversations(request), CONTROL_DEADLINE)
+    }
+
+    /// Counts the unread messages of users.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn unread_totals(&self, request: pb::UnreadTotalsRequest) -> Result<pb::UnreadTotalsReply, CallError> {
+        call_with_retry!(self, UnreadTotals(request), CONTROL_DEADLINE)
     }
 
     /// Compares the conversations of a user with their channels. A cluster daemon of an earlier release refuses it with

@@ -168,6 +168,7 @@ async fn query_all(node: &Node, message_id: &str) -> anyhow::Result<Responses> {
     let mut posts = vec![
         ("/conversation/sync", json!({"uid": "bob", "msg_count": 5})),
         ("/conversation/sync", json!({"uid": "cat", "msg_count": 5, "last_msg_seqs": "g0:2:3|g1:2:1|g2:2:1"})),
+        ("/conversations/unread", json!({"uids": ["bob", "cat"]})),
         ("/message/sync", json!({"uid": "bob", "limit": 100})),
         ("/message/search", json!({"uid": "bob", "limit": 30})),
         ("/message/search", json!({"uid": "bob", "text": "EDIT"})),

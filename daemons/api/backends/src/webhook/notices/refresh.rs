@@ -1,5 +1,5 @@
 //! Keeps `msg.offline` current: a notice that has waited gets the present text, loses the receivers who have read the
-//! message, and is dropped if the message was deleted. Does no I/O.
+//! message, and is dropped if the message was deleted. The same query finds `muted_uids`. Does no I/O.
 
 use std::time::Duration;
 
@@ -48,6 +48,8 @@ pub(super) struct RefreshContext {
     pub last_change_ms: i64,
     /// At most [`UNREAD_WINDOW`], and at most `webhook.offlineAfter`.
     pub unread_window: Duration,
+    /// Every notice needs a query, because workers do not know who has muted a chat.
+    pub wants_muted_uids: bool,
 }
 
 /// Returns what to compare with the stored message before the notice is sent. `None`: the notice is certainly current.
@@ -56,16 +58,19 @@ pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::Mes
         OfflineNotice::decode(body).ok()?;
     let stored_ms = timestamp_s.saturating_mul(1_000);
     let has_waited = u128::from(ctx.now_ms.abs_diff(stored_ms)) >= ctx.unread_window.as_millis();
-    if message_seq == 0 || !has_waited && ctx.last_change_ms < stored_ms {
+    let is_current = message_seq == 0 || !has_waited && ctx.last_change_ms < stored_ms;
+    if is_current && !ctx.wants_muted_uids {
         return None;
     }
     let is_command = message.flags & SYNC_ONCE != 0 && message.client_seq == 0;
-    let receivers = receivers.iter().filter(|_| has_waited).map(str::to_owned).collect();
+    let receivers = receivers.iter().filter(|_| has_waited || ctx.wants_muted_uids).map(str::to_owned).collect();
     Some(pb::MessageCopy {
         channel: Some(resolve_channel(channel_type, channel_id, message.from_uid, is_command)),
         seq: message_seq,
         version: 0,
         receivers,
+        skip_readers: !has_waited,
+        find_muted: ctx.wants_muted_uids,
     })
 }
 

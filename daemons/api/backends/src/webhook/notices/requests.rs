@@ -73,6 +73,8 @@ pub(super) struct Notice {
     pub(super) size: usize,
     /// Last comparison with the stored message.
     pub(super) refreshed: Option<RefreshTime>,
+    /// Receivers who had muted the chat at that time. `None`: the endpoint does not want them.
+    pub(super) muted_uids: Option<Vec<String>>,
 }
 
 /// Notices that are sent together and fail together: the parts of one message, or one event.
@@ -105,6 +107,7 @@ impl Notice {
             ready_at,
             seq: 0,
             refreshed: None,
+            muted_uids: None,
         }
     }
 
@@ -175,14 +178,10 @@ impl RequestRules {
 
     fn build_bodies(self, units: &[&DeliveryUnit], chunk_count: usize) -> Vec<Bytes> {
         let encoded = match self {
-            Self::Offline { compress_above, node, channel_types, batch_size } => {
-                let parts = units.iter().map(|unit| {
-                    unit.iter().filter_map(|notice| OfflineNotice::decode(&notice.body).ok()).collect::<Vec<_>>()
-                });
-                let subscribed = parts
-                    .filter(|parts| parts.first().is_some_and(|first| channel_types.contains(first.channel_type.0)));
+            Self::Offline { compress_above, node, batch_size, .. } => {
+                let wanted = units.iter().filter(|unit| unit.first().is_some_and(|first| self.is_wanted(&first.body)));
                 let payloads: Vec<_> =
-                    subscribed.flat_map(|parts| offline_payloads(&parts, compress_above, node, chunk_count)).collect();
+                    wanted.flat_map(|unit| offline_payloads(unit, compress_above, node, chunk_count)).collect();
                 match batch_size {
                     Some(_) if chunk_count == 1 && !payloads.is_empty() => vec![serde_json::to_vec(&payloads)],
                     Some(_) => payloads.iter().map(|payload| serde_json::to_vec(&[payload])).collect(),
@@ -218,16 +217,19 @@ struct OfflinePayload<'a> {
     compress: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     compress_to_uids: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    muted_uids: Option<Vec<&'a str>>,
     source_id: u64,
 }
 
 /// Divides the receivers into chunks, and returns the message once for each chunk.
 fn offline_payloads<'a>(
-    parts: &[OfflineNotice<'a>],
+    unit: &'a DeliveryUnit,
     compress_above: usize,
     node: NodeId,
     chunk_count: usize,
 ) -> Vec<OfflinePayload<'a>> {
+    let parts: Vec<_> = unit.iter().filter_map(|notice| OfflineNotice::decode(&notice.body).ok()).collect();
     let Some(first) = parts.first() else { return Vec::new() };
     let stored_message = StoredMessage {
         message_seq: first.message_seq,
@@ -238,13 +240,20 @@ fn offline_payloads<'a>(
     let mut seen = HashSet::new();
     let receivers: Vec<&str> =
         parts.iter().flat_map(|part| part.receivers.iter()).filter(|uid| seen.insert(*uid)).collect();
+    let mut muted: Option<HashSet<&str>> = None;
+    for uids in unit.iter().filter_map(|notice| notice.muted_uids.as_ref()) {
+        muted.get_or_insert_default().extend(uids.iter().map(String::as_str));
+    }
     let to_payload = |to_uids: &[&'a str]| {
         let message = MessageResp::from_stored_verbatim(first.channel_id, first.channel_type, &stored_message);
+        let muted_uids =
+            muted.as_ref().map(|muted| to_uids.iter().copied().filter(|uid| muted.contains(uid)).collect());
         let uncompressed = |to_uids| OfflinePayload {
             message,
             to_uids,
             compress: "",
             compress_to_uids: String::new(),
+            muted_uids,
             source_id: u64::from(node.0),
         };
         if to_uids.len() <= compress_above {

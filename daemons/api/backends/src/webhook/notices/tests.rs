@@ -300,7 +300,14 @@ impl Harness {
 }
 
 fn queue_config(rules: RequestRules, concurrency: usize) -> QueueConfig {
-    QueueConfig { rules, concurrency, refusals_max: 3, unread_window: refresh::UNREAD_WINDOW, injected_bug: None }
+    QueueConfig {
+        rules,
+        concurrency,
+        refusals_max: 3,
+        unread_window: refresh::UNREAD_WINDOW,
+        wants_muted_uids: false,
+        injected_bug: None,
+    }
 }
 
 fn ids_upto(upto: u64) -> Vec<u64> {

@@ -211,7 +211,8 @@ async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserDa
                 .await
                 .map(|conversations| (!conversations.is_empty(), conversations));
         }
-        Ok((!pages.node.conversations(uid, None, 1).await?.conversations.is_empty(), Vec::new()))
+        let request = cluster::ConversationsRequest { uid: uid.to_owned(), limit: 1, ..Default::default() };
+        Ok((!pages.node.conversations(request).await?.conversations.is_empty(), Vec::new()))
     };
     let (conns, stored, conversations, (replies, unresponsive_workers)) =
         join!(conns, with_timeout(load_stored(pages, uid)), with_timeout(conversations), refused);

@@ -195,3 +195,41 @@ fn golden_rows_v3() {
     assert_eq!(rows.iter().map(to_hex).collect::<Vec<_>>(), golden);
     assert_eq!(rows.clone().map(|row| ConversationRow::decode(&row.encode()).unwrap()), rows);
 }
+
+fn set(row: Option<ConversationRow>, muted_until: Option<i64>, pinned_at: Option<i64>) -> Option<ConversationRow> {
+    let merge_mode = MergeMode::Settings.into();
+    apply_change(row, &pb::ConversationChange { merge_mode, muted_until, pinned_at, ..Default::default() }, 1)
+}
+
+#[test]
+fn golden_row_v3_with_settings() {
+    let row = set(set(None, Some(i64::MAX), None), None, Some(7)).unwrap();
+    let hex: String = row.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("../../../testdata/rows/v3/conversation-settings.hex").trim());
+    assert_eq!(ConversationRow::decode(&row.encode()).unwrap(), row);
+}
+
+#[test]
+fn settings_and_other_changes_do_not_affect_each_other() {
+    let mut changes = Vec::new();
+    for mode in (1..).map_while(|number| MergeMode::try_from(number).ok()) {
+        for membership in [Membership::Unspecified, Membership::Member, Membership::Denied, Membership::Left] {
+            let to_change =
+                |kinds| pb::ConversationChange { membership: membership.into(), ..change(mode, kinds, 5, 2, 3) };
+            changes.extend([Kinds::Chat, Kinds::Both].map(to_change));
+        }
+    }
+    for first in &changes {
+        for second in &changes {
+            let apply = |row| apply_change(apply_change(row, first, 1), second, 1);
+            assert_eq!(apply(set(None, Some(9), Some(8))), set(apply(None), Some(9), Some(8)), "{first:?} {second:?}");
+        }
+    }
+}
+
+#[test]
+fn erasure_or_reset_of_the_last_setting_removes_the_row() {
+    let muted = set(None, Some(9), None);
+    assert_eq!(set(muted.clone(), Some(0), None), None);
+    assert_eq!(apply_change(muted, &change(MergeMode::Leave, Kinds::Unspecified, 0, 0, 0), 1), None);
+}

@@ -54,6 +54,7 @@ impl NoticeQueue {
         let apply = |notice: &mut Notice| {
             let Some(current) = by_seq.get(&notice.seq) else { return };
             notice.body = refresh::apply_changes(&notice.body, current).unwrap_or_else(|| notice.body.clone());
+            notice.muted_uids = time.ctx.wants_muted_uids.then(|| current.muted.clone());
             notice.refreshed = Some(time);
         };
         for (key, seq) in notices {
@@ -126,6 +127,7 @@ impl NoticeQueue {
             now_ms: now.unix_ms.cast_signed(),
             last_change_ms: now.last_change_ms,
             unread_window: self.config.unread_window,
+            wants_muted_uids: self.config.wants_muted_uids,
         };
         RefreshTime { at: now.instant, ctx, failures: self.failed_requests }
     }

@@ -6,6 +6,7 @@
 
 mod app;
 mod app_launch;
+mod badges;
 mod cgroup;
 mod cluster;
 mod conversations;
@@ -113,6 +114,8 @@ enum Benchmark {
     Groups,
     /// CPU time of `/conversation/sync` for different numbers of conversations
     Conversations,
+    /// CPU time of `/conversations/unread` for 100 users with 200 unread chats each
+    Badges,
     /// CPU time of the requests that an app sends when it is opened: login, conversations, commands, history
     #[command(name = "opening")]
     AppLaunch {
@@ -183,6 +186,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Scrub => bench.scrub(),
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
+        Benchmark::Badges => bench.badges(),
         Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
         Benchmark::Search { other_messages } => bench.search(*other_messages),
         Benchmark::Plugins => bench.plugins(),

@@ -121,6 +121,7 @@ impl Demo {
             .route("/chatdemo/assets/{version}/{name}", get(page::asset))
             .route("/chatdemo/session", post(routes::create_session))
             .route("/chatdemo/conversations", get(routes::conversations))
+            .route("/chatdemo/settings", get(routes::list_settings).post(routes::change_settings))
             .route("/chatdemo/history", get(routes::history))
             .route("/chatdemo/read", post(routes::mark_read))
             .route("/chatdemo/message/update", post(routes::update_message))

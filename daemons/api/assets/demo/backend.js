@@ -41,9 +41,11 @@ export class Backend {
   }
 
   conversations(who) { return this.#request('GET', 'conversations', { who }); }
+  settings(who) { return this.#request('GET', 'settings', { who }); }
   history(who, conversation, from) { return this.#request('GET', 'history', { who, with: conversation, from }); }
   read(who, conversation, to) { return this.#request('POST', 'read', { who, with: conversation, to }); }
-  // These four take the bodies of the HTTP API. The backend adds the user and the channel.
+  // These five take the bodies of the HTTP API. The backend adds the user and the channel.
+  changeSettings(who, conversation, body) { return this.#request('POST', 'settings', { who, with: conversation }, { body }); }
   update(who, conversation, body) { return this.#request('POST', 'message/update', { who, with: conversation }, { body }); }
   updates(who, conversation, body) { return this.#request('POST', 'channel/messageupdates', { who, with: conversation }, { body }); }
   readers(who, conversation, body) { return this.#request('POST', 'message/readers', { who, with: conversation }, { body }); }

@@ -3,6 +3,7 @@
 import { Client, decode, decodeText, encode } from './client.js';
 import { Conversation } from './conversation.js';
 import * as payloads from './payloads.js';
+import { FOREVER, Settings } from './settings.js';
 import { names } from './texts.js';
 
 /** SENDACK: the message was not stored for a temporary reason (section 7 of the client protocol). */
@@ -13,11 +14,11 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(8)), (byte) => byte.toString(16).padStart(2, '0')).join('');
 
 export class User {
-  #session; #backend; #on; #client;
+  #session; #backend; #on; #client; #settings;
   /** Pending messages, oldest first. They survive a reload. */
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
   typing = null;
-  /** Error code of the last edit, if it was refused. */
+  /** Error code of the last edit, mute or pin, if it was refused. */
   refusedEdit = null;
   /** Whether the open chat is visible. A phone shows only one user, and search results cover the chat. */
   isVisible = () => true;
@@ -34,6 +35,7 @@ export class User {
     this.conversations = Object.fromEntries([this.peer, 'team', 'assistant'].map((key) => [key, new Conversation(this.uid)]));
     this.#outbox = JSON.parse(sessionStorage.getItem(`demo.out.${who}`) ?? '[]');
     for (const message of this.#outbox) this.conversations[message.key].addPending(message);
+    this.#settings = new Settings(() => backend.settings(who), on.changed);
     const login = { uid: this.uid, token: backend.key, deviceId: randomId() };
     this.#client = new Client(addresses, login, {
       online: () => this.#onOnline(),
@@ -52,9 +54,18 @@ export class User {
 
   get online() { return this.#client.online; }
   get pendingCount() { return this.#outbox.length; }
-  get unread() { return Object.values(this.conversations).reduce((sum, conversation) => sum + conversation.unread, 0); }
+  get unread() { return Object.entries(this.conversations).reduce((sum, [key, { unread }]) => this.settings(key).isMuted ? sum : sum + unread, 0); }
   connect() { this.#client.open(); }
   disconnect() { this.#client.close(); }
+
+  settings(key) { return this.#settings.get(this.#idFor(key)); }
+  toggleMute(key) { this.#changeSettings(key, { muted_until: this.settings(key).isMuted ? 0 : FOREVER }); }
+  togglePin(key) { this.#changeSettings(key, { pinned_at: this.settings(key).pinnedAt ? 0 : Math.floor(Date.now() / 1000) }); }
+
+  async #changeSettings(key, body) {
+    this.refusedEdit = await this.#backend.changeSettings(this.who, key, body).then(() => null, ({ code }) => code);
+    await this.#settings.reload();
+  }
 
   // Writing.
 
@@ -116,6 +127,7 @@ export class User {
   async #onOnline() {
     this.#on.changed();
     this.#client.tell('event', { type: 'message_updates.enable' });
+    this.#settings.reload();
     this.#flushOutbox();
     for (const { channel_id, last_msg_seq, readed_to_msg_seq, unread, recents } of await this.#backend.conversations(this.who)) {
       const key = this.#conversationKey(channel_id), conversation = this.conversations[key], first = conversation.completeSeq === 0;
@@ -130,6 +142,7 @@ export class User {
 
   #onRecv({ messageSeq: seq, messageId: id, clientMsgNo: no, fromUid: from, timestamp: time, channelId, payload, setting }) {
     const key = this.#conversationKey(channelId), conversation = this.conversations[key], content = decode(payload);
+    if (content.cmd === 'conversationSettings' && from === this.uid) this.#settings.reload();
     if (!conversation) return;
     if (seq) {
       this.#on.record('got', no);

@@ -17,7 +17,7 @@ function setBadge(badge, unread) {
 }
 
 export class View {
-  #panel; #user; #lines = new Map(); #shownConversation; #editing = null; #search;
+  #panel; #user; #lines = new Map(); #shownConversation; #editing = null; #search; #tabs = new Map();
   /** Message that a search has opened: `{key, seq}`. */
   #found = null;
 
@@ -30,11 +30,14 @@ export class View {
     this.#query('h2').textContent = names[user.who];
     this.#input.setAttribute('aria-label', `${names[user.who]}: ${localize('message', '消息')}`);
     this.#query('.line').onclick = () => user.online ? user.disconnect() : user.connect();
+    this.#query('.pin').onclick = () => user.togglePin(user.open);
+    this.#query('.mute').onclick = () => user.toggleMute(user.open);
     this.#query('form').onsubmit = (event) => { event.preventDefault(); this.#submit(); };
     this.#input.oninput = () => { if (this.#input.value) user.notifyTyping(); };
     this.#input.onkeydown = (event) => { if (event.key === 'Escape') this.#setEditing(null); };
     for (const key of Object.keys(user.conversations)) {
-      this.#query('.convs').append(createElement('button', { onclick: () => this.#open(key) }, createElement('span', { textContent: names[key] }), createElement('span', { className: 'count' })));
+      const icons = [...panel.querySelectorAll('.toggles svg')].map((icon) => createElement('span', {}, icon.cloneNode(true)));
+      this.#tabs.set(key, createElement('button', { onclick: () => this.#open(key) }, createElement('span', { textContent: names[key] }), ...icons, createElement('span', { className: 'count' })));
     }
   }
 
@@ -76,18 +79,33 @@ export class View {
     this.#query('.state').className = user.online ? 'state on' : 'state';
     this.#query('.state').textContent = user.online ? localize('connected', '已连接') : localize('offline', '离线');
     this.#query('.line').textContent = user.online ? localize('Go offline', '断开') : localize('Come back', '恢复连接');
-    Object.entries(user.conversations).forEach(([key, { unread }], i) => {
-      const tab = this.#query('.convs').children[i];
-      tab.setAttribute('aria-pressed', key === user.open);
-      // Visible messages are marked read soon.
-      setBadge(tab.lastChild, key === user.open && user.isVisible() ? 0 : unread);
-    });
+    this.#drawTabs();
     setBadge(document.querySelector(`.who [data-view="${user.who}"] .count`), user.isVisible() ? 0 : user.unread);
     const { typing, refusedEdit } = user;
     const isTyping = typing?.key === user.open && user.online;
     const refusal = refusedEdit ? localize(`Not changed: ${refusedEdit}`, `未能修改：${refusedEdit}`) : '';
     this.#query('.typing').textContent = isTyping ? localize(`${names[user.peer]} is typing …`, `${names[user.peer]} 正在输入……`) : refusal;
     this.#drawMessages(conversation);
+  }
+
+  /** Pinned chats come first, the newest pin at the front. */
+  #drawTabs() {
+    const user = this.#user;
+    const list = this.#query('.convs');
+    const tabs = [...this.#tabs].sort(([a], [b]) => user.settings(b).pinnedAt - user.settings(a).pinnedAt);
+    tabs.forEach(([key, tab], index) => {
+      const { isMuted, pinnedAt } = user.settings(key);
+      const [, pinIcon, muteIcon, badge] = tab.children;
+      if (list.children[index] !== tab) list.insertBefore(tab, list.children[index] ?? null);
+      tab.setAttribute('aria-pressed', key === user.open);
+      tab.classList.toggle('is-muted', isMuted);
+      pinIcon.hidden = !pinnedAt;
+      muteIcon.hidden = !isMuted;
+      // Visible messages are marked read soon.
+      setBadge(badge, key === user.open && user.isVisible() ? 0 : user.conversations[key].unread);
+    });
+    this.#query('.pin').setAttribute('aria-pressed', user.settings(user.open).pinnedAt > 0);
+    this.#query('.mute').setAttribute('aria-pressed', user.settings(user.open).isMuted);
   }
 
   /** Updates only changed lines, to keep the selection. */

@@ -26,6 +26,7 @@ const ASSETS: &[Asset] = &[
     asset!("demo/server-panel.js", "text/javascript; charset=utf-8"),
     asset!("demo/outage-timeline.js", "text/javascript; charset=utf-8"),
     asset!("demo/conversation.js", "text/javascript; charset=utf-8"),
+    asset!("demo/settings.js", "text/javascript; charset=utf-8"),
     asset!("demo/texts.js", "text/javascript; charset=utf-8"),
     asset!("demo/view.js", "text/javascript; charset=utf-8"),
 ];
@@ -69,6 +70,8 @@ texts! {
     copy = "Copy", "复制";
     wire_log = "On the wire", "通信帧";
     conversations = "Conversations", "会话";
+    pin_chat = "Pin this chat", "置顶此会话";
+    mute_chat = "Mute this chat", "此会话免打扰";
     search = "Search", "搜索";
     search_messages = "Search messages", "搜索消息";
     search_older = "Search older messages", "搜索更早的消息";

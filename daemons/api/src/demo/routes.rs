@@ -1,5 +1,5 @@
 //! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read
-//! positions, search.
+//! positions, mutes and pins, search.
 //!
 //! User and channel always come from the session of the key, never from the body of a request.
 
@@ -13,15 +13,16 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
+use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
-    CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate, RequestedChannel, SetUnread,
-    SyncByChannelsRequest, decode,
+    ChangeConversationSettings, CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate,
+    RequestedChannel, SetUnread, SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
 use wk_business::limits::REQUEST_DEADLINE;
-use wk_business::{conversations, history};
+use wk_business::{access, conversations, history};
 use wk_manager::lang::Lang;
 use wk_manager::pages::context::RequestInfo;
 use wk_types::ChannelType;
@@ -164,6 +165,21 @@ async fn decode_body<T: Decode>(body: Body) -> Result<T, ApiError> {
     let bytes =
         bytes.map_err(|_| ApiError::Unavailable("the body did not arrive in time"))?.map_err(|_| ApiError::TooLarge)?;
     decode(&bytes).map_err(|err| ApiError::from(err).with_code())
+}
+
+/// `POST /conversations/settings`: mutes or pins a chat.
+pub(super) async fn change_settings(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
+    let request = ChangeConversationSettings { uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
+    let node = &*demo.api.node;
+    let view = access::authorize_read(node, &request.uid, &request.channel_id, channel_type).await?;
+    let settings = SettingsChange::new(&request)?.apply(node, &demo.api.read_permits, &view.channel).await;
+    Ok(json_response(StatusCode::OK, &settings.map_err(ApiError::with_code)?))
+}
+
+/// `POST /conversations/settings/list`.
+pub(super) async fn list_settings(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
+    Ok(json_response(StatusCode::OK, &settings::list(&*demo.api.node, &demo.api.read_permits, &user.uid()).await?))
 }
 
 /// `POST /message/update`: edits or recalls one of the user's own messages.

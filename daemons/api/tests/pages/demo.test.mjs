@@ -442,6 +442,40 @@ test('the phone link opens the session as Ben', async (t) => {
   await panel(local, 'ann').getByText('What happened to my message?').waitFor();
 });
 
+test('mutes and pins follow on the second device of a user', async (t) => {
+  const page = await openDemo(t);
+  const { key, ben, team } = await session(page);
+  const phonePage = await openPage(t, { width: 390, allowedHosts: [node.ws] });
+  await phonePage.goto(`http://${node.demo}/chatdemo/#ben.${key}`);
+  const desktop = panel(page, 'ben');
+  const phone = panel(phonePage, 'ben');
+  const button = (device, name) => device.getByRole('button', { name });
+  const firstTab = (device, name) => device.locator('.convs > :first-child', { hasText: name }).waitFor();
+  await phone.getByText('That is the best kind of release').waitFor();
+
+  await button(desktop, 'Team').click();
+  await button(desktop, 'Pin this chat').click();
+  await firstTab(phone, 'Team');
+  await button(phone, 'Mute this chat').click();
+  await write(page, 'ann', 'muted, but delivered');
+  await desktop.locator('.is-muted .count:text-is("1")').waitFor();
+  await checkAccessibility(page);
+  await checkAccessibility(phonePage);
+
+  await button(phone, 'Go offline').click();
+  await button(desktop, 'Pin this chat').click();
+  await firstTab(desktop, 'Ann');
+  await button(phone, 'Come back').click();
+  await firstTab(phone, 'Ann');
+
+  const mutedTeam = phone.locator('.is-muted', { hasText: 'Team' });
+  const muteTeam = (time) => node.call('/conversations/settings', { uid: ben, channel_id: team, channel_type: 2, muted_until: time });
+  await muteTeam(-1);
+  await mutedTeam.waitFor();
+  await muteTeam(Math.floor(Date.now() / 1000) + 2);
+  await mutedTeam.waitFor({ state: 'detached' });
+});
+
 test('seven tabs of one browser all stay responsive', async (t) => {
   const first = await openDemo(t), tabs = [first];
   while (tabs.length < 7) {

@@ -6,7 +6,7 @@ use super::decode::request;
 
 request! {
     /// `POST /conversations/settings`. A value that is left out stays as it is.
-    #[schema(example = json!({"uid": "u1", "channel_id": "u2", "channel_type": 1, "muted_until": -1}))]
+    #[schema(example = json!({"uid": "u1", "channel_id": "u2", "channel_type": 1, "muted_until": -1, "pinned_at": 0}))]
     ChangeConversationSettings as "" {
         /// User.
         #[schema(min_length = 1)]

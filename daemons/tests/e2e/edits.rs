@@ -277,7 +277,7 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
+async fn sdk_edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::limits::CONSUMER_NAME_BYTES_MAX;
+use wk_cluster_state::messages::activity_cache::ActivityCache;
 use wk_cluster_state::messages::command::{CursorChange, encode_cursors};
-use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
 use wk_cluster_state::messages::response::ChannelResult;
 use wk_cluster_state::messages::{command as channel_command, read as channel_read};
 use wk_cluster_state::metadata::conversation_sync::{find_changed, sync_conversations};
@@ -58,8 +58,7 @@ pub struct Dispatcher {
     pub age_cache: Arc<query::AgeCache>,
     /// Cached read positions of members.
     pub read_positions: Arc<ReadPositionCache>,
-    /// Cached last sequence numbers of channels.
-    pub last_seq_cache: Arc<LastSeqCache>,
+    pub activity_cache: Arc<ActivityCache>,
     pub remover: Remover,
     /// `None`: this node is alone.
     pub barrier: Option<Arc<Barrier>>,
@@ -230,7 +229,7 @@ impl Dispatcher {
                 self.submit_read(&self.slow_read_pool, responder, move |_| reads::spool(&db, &request, clocks_differ));
             }
             Op::UnreadTotals(request) => {
-                let cache = Arc::clone(&self.last_seq_cache);
+                let cache = Arc::clone(&self.activity_cache);
                 let now_ms = self.shards.conditions().clock().now_ms();
                 self.submit_read(&self.slow_read_pool, responder, move |_| {
                     unread_totals::count(&db, &cache, &request, now_ms).map(ReplyResult::UnreadTotals)
@@ -253,15 +252,15 @@ impl Dispatcher {
         &self,
         responder: PendingResponse,
         is_backlogged: bool,
-        compare: impl Fn(&DataDb, &LastSeqCache, u32) -> Result<ReplyResult, Refusal> + Send + 'static,
+        compare: impl Fn(&DataDb, &ActivityCache, u32) -> Result<ReplyResult, Refusal> + Send + 'static,
     ) {
         if !is_backlogged
-            && let Ok(reply) = compare(&self.shards.db().memory_only(), &self.last_seq_cache, INLINE_ROWS_MAX)
+            && let Ok(reply) = compare(&self.shards.db().memory_only(), &self.activity_cache, INLINE_ROWS_MAX)
         {
             return responder.respond(reply);
         }
-        let last_seq_cache = Arc::clone(&self.last_seq_cache);
-        self.submit_read(&self.slow_read_pool, responder, move |db| compare(db, &last_seq_cache, u32::MAX));
+        let activity_cache = Arc::clone(&self.activity_cache);
+        self.submit_read(&self.slow_read_pool, responder, move |db| compare(db, &activity_cache, u32::MAX));
     }
 
     /// Runs a search, unless the request has waited for too long.

@@ -121,7 +121,7 @@ fn start_dispatcher(
         list_pool: ReadPool::start(1, Priority::Low)?,
         age_cache: Arc::default(),
         read_positions: Arc::default(),
-        last_seq_cache: Arc::default(),
+        activity_cache: Arc::default(),
         request_fault: config.request_fault.clone(),
         remover,
         barrier: peers.clone().map(|peers| Arc::new(Barrier::new(shards.clone(), peers, metrics.cluster.clone()))),

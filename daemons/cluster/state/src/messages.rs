@@ -4,12 +4,12 @@
 //! defines the format of commands in the raft log, and [`rows`] defines the format of the database rows. Only
 //! [`reclaim`], which frees disk space in the background, uses a clock.
 
+pub mod activity_cache;
 pub mod cache;
 pub mod changes;
 pub mod channel_heads;
 pub mod command;
 pub mod cursors;
-pub mod last_seq_cache;
 pub mod message_log;
 pub mod newest_id;
 pub mod read;

@@ -5,12 +5,12 @@ use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 use wk_cluster::limits::INLINE_ROWS_MAX;
 use wk_cluster_state::limits::ROWS_PER_READ_MAX;
+use wk_cluster_state::messages::activity_cache::ActivityCache;
 use wk_cluster_state::messages::channel_heads::read_recent;
 use wk_cluster_state::messages::command::{
     Delete, Edit, RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit,
     encode_remove_channel, encode_trims,
 };
-use wk_cluster_state::messages::last_seq_cache::LastSeqCache;
 use wk_cluster_state::metadata::command::SlotCommand;
 use wk_cluster_state::metadata::conversation_sync::{SyncCandidates, find_changed, sync_conversations};
 use wk_cluster_state::metadata::read::conversations;
@@ -319,23 +319,23 @@ proptest! {
     fn batched_query_matches_naive_lookups(steps in prop::collection::vec(step(), 1..100)) {
         let folder = tempfile::tempdir().unwrap();
         let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
-        let last_seq_cache = LastSeqCache::default();
+        let activity_cache = ActivityCache::default();
         for (step_index, (user, channel, step)) in steps.into_iter().enumerate() {
             fixture.apply_step(user, channel, step);
             if step_index % 4 > 0 {
                 continue;
             }
-            assert_totals_match_lists(&fixture.machines.db, &last_seq_cache);
+            assert_totals_match_lists(&fixture.machines.db, &activity_cache);
             for request in (0..USERS).flat_map(|user| request_variants(&format!("u{user}"))) {
                 let db = &fixture.machines.db;
-                let entries = sync_conversations(db, &last_seq_cache, &request, u32::MAX).unwrap().entries;
+                let entries = sync_conversations(db, &activity_cache, &request, u32::MAX).unwrap().entries;
                 prop_assert_eq!(&entries, &naive_sync(db, &request), "step {}, {:?}: {:?}", step_index, step, request);
-                assert_remote_sync_agrees(db, &last_seq_cache, &request);
+                assert_remote_sync_agrees(db, &activity_cache, &request);
                 if request.kinds() == pb::Kinds::Chat {
                     // The conversations have changed at `NOW_MS`, and the channels later.
                     let since_ms = NOW_MS + fixture.next_id % 2 * (fixture.next_id - 3);
                     let incremental = pb::ConversationSyncRequest { since_ms, include_removed: true, ..request };
-                    assert_remote_sync_agrees(db, &last_seq_cache, &incremental);
+                    assert_remote_sync_agrees(db, &activity_cache, &incremental);
                 }
             }
         }
@@ -343,7 +343,7 @@ proptest! {
 }
 
 /// The totals are the sums over the lists, also if two nodes each count a part of the channels.
-fn assert_totals_match_lists(db: &DataDb, cache: &LastSeqCache) {
+fn assert_totals_match_lists(db: &DataDb, cache: &ActivityCache) {
     let request =
         pb::UnreadTotalsRequest { uids: (0..USERS).map(|user| format!("u{user}")).collect(), red_dot_only: false };
     let count_part = |parity| {
@@ -379,7 +379,7 @@ fn row_without_a_chat_expires_after_its_mute() {
 }
 
 /// A node that lacks the channels finds the same entries. Nodes of 0.5 give it no messages.
-fn assert_remote_sync_agrees(db: &DataDb, cache: &LastSeqCache, request: &pb::ConversationSyncRequest) {
+fn assert_remote_sync_agrees(db: &DataDb, cache: &ActivityCache, request: &pb::ConversationSyncRequest) {
     let mut entries = sync_conversations(db, cache, request, u32::MAX).expect("rows are read").entries;
     let candidates = SyncCandidates::find(db, request, u32::MAX).expect("rows are read");
     let changed = find_changed(db, cache, &candidates.to_request(), u32::MAX).expect("channels are read");
@@ -393,7 +393,7 @@ fn assert_remote_sync_agrees(db: &DataDb, cache: &LastSeqCache, request: &pb::Co
 }
 
 fn run_sync(fixture: &Fixture, request: &pb::ConversationSyncRequest) -> pb::ConversationSyncReply {
-    sync_conversations(&fixture.machines.db, &LastSeqCache::default(), request, u32::MAX).expect("rows are read")
+    sync_conversations(&fixture.machines.db, &ActivityCache::default(), request, u32::MAX).expect("rows are read")
 }
 
 #[test]
@@ -507,7 +507,7 @@ fn long_list_continues_in_the_next_reply() {
     assert!(page.more);
     assert_eq!(Vec::from_iter(page.conversations.into_iter().filter_map(|row| row.channel)), [group_channel("g00002")]);
     let request = pb::UnreadTotalsRequest { uids: vec!["u0".into()], red_dot_only: false };
-    let total = unread_totals::count(db, &LastSeqCache::default(), &request, NOW_MS).unwrap().totals.remove(0);
+    let total = unread_totals::count(db, &ActivityCache::default(), &request, NOW_MS).unwrap().totals.remove(0);
     assert_eq!(total.unverified.len(), 2);
     assert!(total.truncated);
 }

@@ -22,8 +22,8 @@ use super::conversation::ConversationRow;
 use super::{history_start, keys, read};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
+use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{ChannelActivity, READ_BATCH_ROWS, recent_for_channel};
-use crate::messages::last_seq_cache::LastSeqCache;
 use crate::messages::message_log::MessageLog;
 use crate::messages::rows::{ChannelRow, len_u32};
 
@@ -46,7 +46,7 @@ struct CandidatePage {
 struct SyncQuery<'a> {
     db: &'a DataDb,
     /// `None`: the channels are read elsewhere.
-    last_seq_cache: Option<&'a LastSeqCache>,
+    activity_cache: Option<&'a ActivityCache>,
     request: &'a pb::ConversationSyncRequest,
     filter: SyncFilter<'a>,
     /// The uid belonged to an erased user, whose messages are hidden.
@@ -60,12 +60,12 @@ struct SyncQuery<'a> {
 /// [`Refusal`]: the request is invalid, it needs more than `rows_max`, or a read has failed.
 pub fn sync_conversations(
     db: &DataDb,
-    last_seq_cache: &LastSeqCache,
+    activity_cache: &ActivityCache,
     request: &pb::ConversationSyncRequest,
     rows_max: u32,
 ) -> Result<pb::ConversationSyncReply, Refusal> {
     let (query, is_chat) =
-        (SyncQuery::new(db, Some(last_seq_cache), request, rows_max)?, request.kinds() != Kinds::Commands);
+        (SyncQuery::new(db, Some(activity_cache), request, rows_max)?, request.kinds() != Kinds::Commands);
     if !is_chat || !request.channels.is_empty() {
         let page = query.find_candidates(Selection::Changed)?;
         return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
@@ -105,7 +105,7 @@ pub fn is_reused_uid(db: &DataDb, request: &pb::ConversationSyncRequest) -> Resu
 impl<'a> SyncQuery<'a> {
     fn new(
         db: &'a DataDb,
-        last_seq_cache: Option<&'a LastSeqCache>,
+        activity_cache: Option<&'a ActivityCache>,
         request: &'a pb::ConversationSyncRequest,
         rows_max: u32,
     ) -> Result<Self, Refusal> {
@@ -118,7 +118,7 @@ impl<'a> SyncQuery<'a> {
         }
         Ok(Self {
             db,
-            last_seq_cache,
+            activity_cache,
             request,
             filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
             is_reused_uid: is_reused_uid(db, request)?,
@@ -139,7 +139,7 @@ impl<'a> SyncQuery<'a> {
                 self.add_candidate(&mut page, selection, channel_type, &channel.id, ConversationRow::decode(&value)?)?;
             }
         }
-        if self.last_seq_cache.is_some() && len_u32(page.candidates.len()) > self.rows_max {
+        if self.activity_cache.is_some() && len_u32(page.candidates.len()) > self.rows_max {
             return Err(Refusal::too_large("too many conversations"));
         }
         Ok(page)
@@ -203,8 +203,8 @@ impl<'a> SyncQuery<'a> {
             _ => row.deleted_seq,
         };
         let channel_key = chan(keys::bucket(channel_id), channel_type, channel_id.as_bytes());
-        let is_unchanged = |cache: &LastSeqCache| cache.is_unchanged(self.db, &channel_key, threshold_seq, since_ms);
-        if is_outdated || !self.last_seq_cache.is_some_and(is_unchanged) {
+        let is_unchanged = |cache: &ActivityCache| cache.is_unchanged(self.db, &channel_key, threshold_seq, since_ms);
+        if is_outdated || !self.activity_cache.is_some_and(is_unchanged) {
             page.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq, is_outdated });
         }
         Ok(())
@@ -214,7 +214,7 @@ impl<'a> SyncQuery<'a> {
     fn read_channels(&self, candidates: &[Candidate]) -> Result<Vec<(pb::SyncEntry, MessageLog<'a>)>, Refusal> {
         let keys: Vec<&[u8]> = candidates.iter().map(|candidate| &candidate.channel_key[..]).collect();
         let mut selected = Vec::with_capacity(candidates.len());
-        for (candidate, (log, activity)) in candidates.iter().zip(read_logs(self.db, self.last_seq_cache, &keys)?) {
+        for (candidate, (log, activity)) in candidates.iter().zip(read_logs(self.db, self.activity_cache, &keys)?) {
             selected.extend(candidate.to_entry(self.request, activity)?.map(|entry| (entry, log)));
         }
         Ok(selected)
@@ -267,7 +267,7 @@ impl<'a> SyncQuery<'a> {
 /// Reads the rows of channels, and caches their activity. A channel without messages gets an empty row.
 pub(super) fn read_logs<'a>(
     db: &'a DataDb,
-    cache: Option<&LastSeqCache>,
+    cache: Option<&ActivityCache>,
     keys: &[&[u8]],
 ) -> Result<Vec<(MessageLog<'a>, ChannelActivity)>, Refusal> {
     let mut logs = Vec::with_capacity(keys.len());

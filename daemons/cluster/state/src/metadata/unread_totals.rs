@@ -15,8 +15,8 @@ use super::conversation_sync::read_logs;
 use super::{history_start, keys, read};
 use crate::error::Refusal;
 use crate::limits::ROWS_PER_READ_MAX;
+use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{UnreadQuery, count_unread};
-use crate::messages::last_seq_cache::LastSeqCache;
 
 /// A chat that may have unread messages.
 struct Chat {
@@ -43,7 +43,7 @@ impl Chat {
 /// [`Refusal`]: the request is invalid, or a read has failed.
 pub fn count(
     db: &DataDb,
-    cache: &LastSeqCache,
+    cache: &ActivityCache,
     request: &pb::UnreadTotalsRequest,
     now_ms: i64,
 ) -> Result<pb::UnreadTotalsReply, Refusal> {
@@ -78,7 +78,7 @@ pub fn merge(
 
 fn count_for_user(
     db: &DataDb,
-    cache: &LastSeqCache,
+    cache: &ActivityCache,
     uid: &str,
     red_dot_only: bool,
     now_ms: i64,

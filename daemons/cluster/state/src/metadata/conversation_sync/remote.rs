@@ -10,8 +10,8 @@ use wk_store::DataDb;
 use super::{Candidate, CandidatePage, Selection, SyncQuery, read_logs};
 use crate::error::Refusal;
 use crate::limits::RESPONSE_BYTES_MAX;
+use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{ChannelActivity, recent_for_channel};
-use crate::messages::last_seq_cache::LastSeqCache;
 use crate::messages::rows::len_u32;
 
 /// The part of a `ChangedReply` that is about one channel.
@@ -140,12 +140,12 @@ impl SyncCandidates {
 /// [`Refusal`]: it needs more than `rows_max`, or a read has failed.
 pub fn find_changed(
     db: &DataDb,
-    last_seq_cache: &LastSeqCache,
+    activity_cache: &ActivityCache,
     request: &pb::ChangedRequest,
     rows_max: u32,
 ) -> Result<pb::ChangedReply, Refusal> {
     let may_have_changed = |(_, (key, after_seq)): &(usize, (&Vec<u8>, &u32))| {
-        !last_seq_cache.is_unchanged(db, key, **after_seq, request.since_ms)
+        !activity_cache.is_unchanged(db, key, **after_seq, request.since_ms)
     };
     let to_read: Vec<_> = request.keys.iter().zip(&request.after_seqs).enumerate().filter(may_have_changed).collect();
     if len_u32(to_read.len()).max(request.message_limit) > rows_max {
@@ -155,7 +155,7 @@ pub fn find_changed(
     let mut changes = vec![ChannelChange::default(); request.keys.len()];
     let mut bytes = 0;
     let mut message_count = 0;
-    for ((index, (_, after_seq)), (log, activity)) in to_read.iter().zip(read_logs(db, Some(last_seq_cache), &keys)?) {
+    for ((index, (_, after_seq)), (log, activity)) in to_read.iter().zip(read_logs(db, Some(activity_cache), &keys)?) {
         let has_new_state = request.since_ms > 0 && activity.changed_ms >= request.since_ms;
         if activity.last_seq <= **after_seq && !has_new_state {
             continue;

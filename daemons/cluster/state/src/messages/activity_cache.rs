@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use wk_store::DataDb;
 
 use super::channel_heads::{ChannelActivity, UnreadQuery};
-use crate::limits::LAST_SEQ_CACHE_SLOTS;
+use crate::limits::ACTIVITY_CACHE_SLOTS;
 
-/// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may
-/// evict the entry of another channel.
+/// Cache by the key of the channel's row. It has a fixed number of slots, so a new entry may evict the entry of another
+/// channel.
 ///
 /// INVARIANT: an entry is valid only while the row has the same version ([`DataDb::channel_version`]) as before the
 /// number was read. The version increases before a message is acknowledged.
 #[derive(Debug)]
-pub struct LastSeqCache {
+pub struct ActivityCache {
     /// Hash function with a random key. Its 64 bits are enough to identify a channel.
     hasher: RandomState,
     slots: Mutex<Slots>,
@@ -30,18 +30,18 @@ struct Slots {
     changed_s: Vec<u32>,
 }
 
-impl Default for LastSeqCache {
+impl Default for ActivityCache {
     fn default() -> Self {
-        let slots = Slots { entries: vec![0; LAST_SEQ_CACHE_SLOTS], changed_s: vec![0; LAST_SEQ_CACHE_SLOTS] };
+        let slots = Slots { entries: vec![0; ACTIVITY_CACHE_SLOTS], changed_s: vec![0; ACTIVITY_CACHE_SLOTS] };
         Self { hasher: RandomState::new(), slots: Mutex::new(slots) }
     }
 }
 
-impl LastSeqCache {
+impl ActivityCache {
     /// Returns the slot index of a key, and the value of its entry without the cached number.
     fn locate(&self, key: impl Hash, version: u32) -> (usize, u128) {
         let hash = self.hasher.hash_one(key);
-        (usize::try_from(hash).unwrap_or(0) % LAST_SEQ_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
+        (usize::try_from(hash).unwrap_or(0) % ACTIVITY_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
     }
 
     /// Whether a channel is known to have no message after `seq`, and no change from `since_ms` on (0: ignore changes).
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn entry_is_valid_until_its_row_changes() {
         let folder = tempfile::tempdir().unwrap();
-        let (db, cache) = (DataDb::open(folder.path(), &Options::default()).unwrap(), LastSeqCache::default());
+        let (db, cache) = (DataDb::open(folder.path(), &Options::default()).unwrap(), ActivityCache::default());
         let activity = ChannelActivity { last_seq: 7, last_ms: 1_000, changed_ms: 2_500 };
         assert!(!cache.is_unchanged(&db, b"a", 7, 0));
         cache.put(b"a", db.channel_version(b"a"), activity);

@@ -19,7 +19,7 @@ export class User {
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
   typing = null;
   /** Error code of the last edit, mute or pin, if it was refused. */
-  refusedEdit = null;
+  changeError = null;
   /** Whether the open chat is visible. A phone shows only one user, and search results cover the chat. */
   isVisible = () => true;
 
@@ -63,7 +63,7 @@ export class User {
   togglePin(key) { this.#changeSettings(key, { pinned_at: this.settings(key).pinnedAt ? 0 : Math.floor(Date.now() / 1000) }); }
 
   async #changeSettings(key, body) {
-    this.refusedEdit = await this.#backend.changeSettings(this.who, key, body).then(() => null, ({ code }) => code);
+    this.changeError = await this.#backend.changeSettings(this.who, key, body).then(() => null, ({ code }) => code);
     await this.#settings.reload();
   }
 
@@ -84,7 +84,7 @@ export class User {
   /** Replaces the payload of a stored message. The version detects concurrent edits. */
   async edit(key, { id, version }, payload) {
     const body = { message_id: id, expected_version: String(version), request_id: randomId(), payload: encode(payload) };
-    this.refusedEdit = await this.#backend.update(this.who, key, body).then(() => null, ({ code }) => code);
+    this.changeError = await this.#backend.update(this.who, key, body).then(() => null, ({ code }) => code);
     await this.#syncEdits(key);
   }
 
@@ -225,7 +225,7 @@ export class User {
 
   show(key) {
     this.open = key;
-    this.typing = this.refusedEdit = null;
+    this.typing = this.changeError = null;
     // Events are not repeated, so one may have been lost.
     if (this.online) this.#syncEdits(key);
     this.#scheduleRead(key);

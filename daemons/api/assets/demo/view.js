@@ -67,7 +67,7 @@ export class View {
 
   #setEditing(line) {
     this.#editing = line && { ...line, key: this.#user.open };
-    this.#user.refusedEdit = null;
+    this.#user.changeError = null;
     this.#query('form').classList.toggle('editing', Boolean(line));
     this.#input.value = line?.text ?? '';
     if (line) this.#input.focus();
@@ -81,9 +81,9 @@ export class View {
     this.#query('.line').textContent = user.online ? localize('Go offline', '断开') : localize('Come back', '恢复连接');
     this.#drawTabs();
     setBadge(document.querySelector(`.who [data-view="${user.who}"] .count`), user.isVisible() ? 0 : user.unread);
-    const { typing, refusedEdit } = user;
+    const { typing, changeError } = user;
     const isTyping = typing?.key === user.open && user.online;
-    const refusal = refusedEdit ? localize(`Not changed: ${refusedEdit}`, `未能修改：${refusedEdit}`) : '';
+    const refusal = changeError ? localize(`Not changed: ${changeError}`, `未能修改：${changeError}`) : '';
     this.#query('.typing').textContent = isTyping ? localize(`${names[user.peer]} is typing …`, `${names[user.peer]} 正在输入……`) : refusal;
     this.#drawMessages(conversation);
   }

@@ -176,15 +176,7 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 query::list_edited(db, &request).map(ReplyResult::Edited)
             }),
-            Op::Search(_)
-            | Op::TextSearch(_)
-            | Op::Newest(_)
-            | Op::Channels(_)
-            | Op::LoadCursors(_)
-            | Op::Spool(_)
-            | Op::UnreadTotals(_) => {
-                self.list(self.shards.db().clone(), op, responder);
-            }
+            op if reads::is_list(&op) => self.list(self.shards.db().clone(), op, responder),
             Op::Find(request) => {
                 let this = Arc::clone(self);
                 self.submit(&self.slow_read_pool, responder, move |db, responder| {

@@ -36,6 +36,12 @@ pub(super) fn has_channel_head_query(request: &pb::LookupRequest) -> bool {
     request.queries.iter().any(|query| matches!(query.kind, Some(pb::query::Kind::Head(_))))
 }
 
+/// Whether a read goes through all shards. If nodes divide such a read, each must limit it to its own part.
+pub(super) fn is_list(op: &Op) -> bool {
+    use Op::{Channels, LoadCursors, Newest, Search, Spool, TextSearch, UnreadTotals};
+    matches!(op, Search(_) | TextSearch(_) | Newest(_) | Channels(_) | LoadCursors(_) | Spool(_) | UnreadTotals(_))
+}
+
 /// Answers a request that reads many rows. Messages never wait for it.
 pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
     match op {

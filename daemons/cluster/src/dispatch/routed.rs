@@ -130,17 +130,7 @@ impl Dispatcher {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
                 Route::Read(read_set) => {
                     let responder = responder.with_pin(self.shards.pin_replicas());
-                    let is_list = matches!(
-                        op,
-                        Op::Search(_)
-                            | Op::TextSearch(_)
-                            | Op::Channels(_)
-                            | Op::Newest(_)
-                            | Op::LoadCursors(_)
-                            | Op::Spool(_)
-                            | Op::UnreadTotals(_)
-                    );
-                    let scope = is_list.then(|| {
+                    let scope = reads::is_list(&op).then(|| {
                         self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))
                     });
                     let read =

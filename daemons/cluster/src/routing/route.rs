@@ -175,8 +175,7 @@ impl Route {
             Op::Newest(request) if request.table() == pb::Table::Unspecified => messages(all()),
             Op::Newest(_) | Op::Rows(_) | Op::Spool(_) | Op::DeadLetters(_) => metadata(all()),
             // The most that a sync can read. Its barrier usually covers less metadata.
-            Op::ConversationSync(_) => with_all_metadata(all()),
-            Op::UnreadTotals(_) => with_all_metadata(all()),
+            Op::ConversationSync(_) | Op::UnreadTotals(_) => with_all_metadata(all()),
             Op::Readers(request) => with_all_metadata(vec![shard(&request.channel)]),
             Op::Current(request) => {
                 let receivers = request.messages.iter().flat_map(|copy| &copy.receivers);

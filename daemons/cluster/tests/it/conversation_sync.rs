@@ -506,10 +506,10 @@ fn long_list_continues_in_the_next_reply() {
     let page = conversations(db, &request).unwrap();
     assert!(page.more);
     assert_eq!(Vec::from_iter(page.conversations.into_iter().filter_map(|row| row.channel)), [group_channel("g00002")]);
-    let request = pb::UnreadTotalsRequest { uids: vec!["u0".into()], red_dot_only: false };
-    let total = unread_totals::count(db, &ActivityCache::default(), &request, NOW_MS).unwrap().totals.remove(0);
-    assert_eq!(total.unverified.len(), 2);
-    assert!(total.truncated);
+    // The channels of the first user fill a batch.
+    let request = pb::UnreadTotalsRequest { uids: vec!["u0".into(); 2], red_dot_only: false };
+    let totals = unread_totals::count(db, &ActivityCache::default(), &request, NOW_MS).unwrap().totals;
+    assert_eq!(Vec::from_iter(totals.iter().map(|total| (total.unverified.len(), total.truncated))), [(2, true); 2]);
 }
 
 #[tokio::test]

@@ -30,6 +30,12 @@ struct Slots {
     changed_s: Vec<u32>,
 }
 
+impl Slots {
+    fn get(&self, (slot, entry_prefix): (usize, u128)) -> Option<u32> {
+        u32::try_from(self.entries[slot] ^ entry_prefix).ok()
+    }
+}
+
 impl Default for ActivityCache {
     fn default() -> Self {
         let slots = Slots { entries: vec![0; ACTIVITY_CACHE_SLOTS], changed_s: vec![0; ACTIVITY_CACHE_SLOTS] };
@@ -49,7 +55,7 @@ impl ActivityCache {
     pub(crate) fn is_unchanged(&self, db: &DataDb, channel_key: &[u8], seq: u32, since_ms: i64) -> bool {
         let (slot, entry_prefix) = self.locate(channel_key, db.channel_version(channel_key));
         self.slots.try_lock().is_some_and(|slots| {
-            u32::try_from(slots.entries[slot] ^ entry_prefix).is_ok_and(|last_seq| last_seq <= seq)
+            slots.get((slot, entry_prefix)).is_some_and(|last_seq| last_seq <= seq)
                 && (since_ms == 0 || i64::from(slots.changed_s[slot]) < since_ms / 1000)
         })
     }
@@ -63,9 +69,23 @@ impl ActivityCache {
         }
     }
 
-    pub(crate) fn unread_count(&self, channel_key: &[u8], version: u32, query: UnreadQuery) -> Option<u32> {
-        let (slot, entry_prefix) = self.locate((channel_key, query), version);
-        u32::try_from(self.slots.try_lock()?.entries[slot] ^ entry_prefix).ok()
+    /// Returns the known unread counts, for the key and version of each channel. Unlike the other methods, it waits for
+    /// the lock. All slots are read in one loop, so that the processor's cache misses overlap.
+    pub(crate) fn unread_counts<'a>(
+        &self,
+        chats: impl Iterator<Item = (&'a [u8], u32, UnreadQuery)>,
+    ) -> Vec<Option<u32>> {
+        let lookups: Vec<_> = chats
+            .map(|(key, version, query)| {
+                (self.locate(key, version), self.locate((key, query), version), query.after_seq)
+            })
+            .collect();
+        let slots = self.slots.lock();
+        let counts = lookups.into_iter().map(|(channel, count, after_seq)| match slots.get(channel) {
+            Some(last_seq) if last_seq <= after_seq => Some(0),
+            _ => slots.get(count),
+        });
+        counts.collect()
     }
 
     pub(crate) fn put_unread_count(&self, channel_key: &[u8], version: u32, query: UnreadQuery, count: u32) {

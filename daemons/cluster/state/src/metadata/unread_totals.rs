@@ -9,29 +9,35 @@ use wk_store::DataDb;
 use wk_store::keys::{chan, hash_uid};
 use wk_types::limits::UNREAD_TOTALS_MAX;
 use wk_types::sync_filter::user_facing_id;
-use wk_types::{ChannelType, SYSTEM_UID};
+use wk_types::{Bucket, ChannelType, SYSTEM_UID};
 
 use super::conversation_sync::read_logs;
 use super::{history_start, keys, read};
 use crate::error::Refusal;
 use crate::limits::ROWS_PER_READ_MAX;
 use crate::messages::activity_cache::ActivityCache;
-use crate::messages::channel_heads::{UnreadQuery, count_unread};
+use crate::messages::channel_heads::{READ_BATCH_ROWS, UnreadQuery, count_unread};
 
 /// A chat that may have unread messages.
 struct Chat {
+    /// Position of its user in the request.
+    user_index: usize,
+    bucket: Bucket,
     channel_key: Vec<u8>,
     /// Version of the channel before it is read.
     version: u32,
     query: UnreadQuery,
     /// The channel, if the caller has to check its lists.
-    unverified: Option<pb::ChannelRef>,
+    unverified: Option<Box<pb::ChannelRef>>,
 }
 
 impl Chat {
-    fn add_to(self, total: &mut pb::UnreadTotal, unread: u32) {
-        match self.unverified {
-            channel @ Some(_) if unread > 0 => total.unverified.push(pb::UnreadChat { channel, unread }),
+    fn add_to(&self, totals: &mut [pb::UnreadTotal], unread: u32) {
+        let total = &mut totals[self.user_index];
+        match self.unverified.as_deref() {
+            Some(channel) if unread > 0 => {
+                total.unverified.push(pb::UnreadChat { channel: Some(channel.clone()), unread });
+            }
             _ => total.unread += u64::from(unread),
         }
     }
@@ -50,8 +56,26 @@ pub fn count(
     if request.uids.len() > UNREAD_TOTALS_MAX {
         return Err(Refusal::too_large("too many users"));
     }
-    let totals = request.uids.iter().map(|uid| count_for_user(db, cache, uid, request.red_dot_only, now_ms));
-    Ok(pb::UnreadTotalsReply { totals: totals.collect::<Result<_, _>>()? })
+    let mut totals = vec![pb::UnreadTotal::default(); request.uids.len()];
+    let mut uncached = Vec::new();
+    for user_index in 0..totals.len() {
+        let (mut chats, is_truncated) = list_chats(db, request, user_index, now_ms)?;
+        totals[user_index].truncated = is_truncated;
+        // In a loop of their own, the processor's cache misses overlap.
+        chats.iter_mut().for_each(|chat| chat.version = db.channel_version(&chat.channel_key));
+        let counts = cache.unread_counts(chats.iter().map(|chat| (&chat.channel_key[..], chat.version, chat.query)));
+        for (chat, count) in chats.into_iter().zip(counts) {
+            match count {
+                Some(unread) => chat.add_to(&mut totals, unread),
+                None => uncached.push(chat),
+            }
+        }
+        if uncached.len() >= ROWS_PER_READ_MAX as usize || user_index + 1 == totals.len() {
+            count_uncached(db, cache, &mut uncached, &mut totals)?;
+            uncached.clear();
+        }
+    }
+    Ok(pb::UnreadTotalsReply { totals })
 }
 
 /// Adds up the replies of nodes that cover different channels.
@@ -76,22 +100,21 @@ pub fn merge(
     Ok(pb::UnreadTotalsReply { totals })
 }
 
-fn count_for_user(
+/// Returns the chats of a user that count for the badge, without their versions, and whether there may be more.
+fn list_chats(
     db: &DataDb,
-    cache: &ActivityCache,
-    uid: &str,
-    red_dot_only: bool,
+    request: &pb::UnreadTotalsRequest,
+    user_index: usize,
     now_ms: i64,
-) -> Result<pb::UnreadTotal, Refusal> {
+) -> Result<(Vec<Chat>, bool), Refusal> {
+    let uid = &request.uids[user_index];
     let is_reused_uid = history_start::is_reused(db, uid)?;
     let uid_hash = hash_uid(uid);
-    let mut total = pb::UnreadTotal::default();
-    let mut uncached = Vec::new();
+    let mut chats = Vec::new();
     let mut row_count = 0;
     read::scan_conversations(db, uid, None, |channel_type, id, row| {
         row_count += 1;
         if row_count > ROWS_PER_READ_MAX {
-            total.truncated = true;
             return Ok(false);
         }
         let kind = ChannelType(channel_type);
@@ -102,31 +125,37 @@ fn count_for_user(
         }
         let hidden_seq = if is_reused_uid { history_start::hidden_seq(db, uid, kind, id)? } else { 0 };
         let after_seq = row.read_position().max(row.deleted_seq).max(hidden_seq);
-        let channel_key = chan(bucket, channel_type, id.as_bytes());
-        if cache.is_unchanged(db, &channel_key, after_seq, 0) {
-            return Ok(true);
-        }
         let is_unverified = row.membership == Membership::Unspecified && kind != ChannelType::PERSON;
-        let chat = Chat {
-            version: db.channel_version(&channel_key),
-            channel_key,
-            query: UnreadQuery { uid_hash, after_seq, marked_seq: row.marked_seq, red_dot_only },
-            unverified: is_unverified.then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }),
-        };
-        match cache.unread_count(&chat.channel_key, chat.version, chat.query) {
-            Some(unread) => chat.add_to(&mut total, unread),
-            None => uncached.push(chat),
-        }
+        chats.push(Chat {
+            user_index,
+            bucket,
+            channel_key: chan(bucket, channel_type, id.as_bytes()),
+            version: 0,
+            query: UnreadQuery { uid_hash, after_seq, marked_seq: row.marked_seq, red_dot_only: request.red_dot_only },
+            unverified: is_unverified.then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }.into()),
+        });
         Ok(true)
     })?;
-    let channel_keys: Vec<&[u8]> = uncached.iter().map(|chat| &chat.channel_key[..]).collect();
-    let logs = read_logs(db, Some(cache), &channel_keys)?;
-    for (chat, (log, activity)) in uncached.into_iter().zip(logs) {
-        if activity.last_seq > chat.query.after_seq {
-            let unread = count_unread(&log, chat.query)?;
-            cache.put_unread_count(&chat.channel_key, chat.version, chat.query, unread);
-            chat.add_to(&mut total, unread);
+    Ok((chats, row_count > ROWS_PER_READ_MAX))
+}
+
+/// Reads the channels of the chats. It sorts them first, because neighbouring keys are faster to find.
+fn count_uncached(
+    db: &DataDb,
+    cache: &ActivityCache,
+    chats: &mut [Chat],
+    totals: &mut [pb::UnreadTotal],
+) -> Result<(), Refusal> {
+    chats.sort_unstable_by_key(|chat| chat.bucket.index());
+    for batch in chats.chunks(READ_BATCH_ROWS) {
+        let channel_keys: Vec<&[u8]> = batch.iter().map(|chat| &chat.channel_key[..]).collect();
+        for (chat, (log, activity)) in batch.iter().zip(read_logs(db, Some(cache), &channel_keys)?) {
+            if activity.last_seq > chat.query.after_seq {
+                let unread = count_unread(&log, chat.query)?;
+                cache.put_unread_count(&chat.channel_key, chat.version, chat.query, unread);
+                chat.add_to(totals, unread);
+            }
         }
     }
-    Ok(total)
+    Ok(())
 }

@@ -1,17 +1,24 @@
 //! Benchmark of `/conversations/unread` in its worst case: every chat is unread, and no two users share a channel.
+//! Also measures `/conversations/settings/list` for the same users.
+
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
 use xtask::steps::spinner;
 
 use super::Bench;
-use super::procfs::total_cpu_ns;
+use super::http::{HttpClient, READY_TIMEOUT};
+use super::procfs::{Pids, total_cpu_ns};
 use super::report::{as_f64, round};
+use super::startup::sleep;
 
 const USERS: usize = 100;
 const CHATS: usize = 200;
-/// Number of requests after the first one. Each follows a new message for every user.
+/// Number of requests that each follow one new message for every user.
 const REQUESTS: usize = 20;
+/// The node is idle if it uses less than a tenth of a core for this time.
+const IDLE_WINDOW: Duration = Duration::from_millis(200);
 
 impl Bench {
     pub(super) fn badges(&self) -> anyhow::Result<()> {
@@ -26,6 +33,7 @@ impl Bench {
                 };
                 let pids = node.pids();
                 let measure_ms = |expected: usize| {
+                    wait_until_idle(&pids)?;
                     let before = total_cpu_ns(&pids);
                     let response = node.post("/conversations/unread", &json!({"uids": uids}))?;
                     let cpu_ns = total_cpu_ns(&pids) - before;
@@ -35,14 +43,40 @@ impl Bench {
                 };
                 (0..CHATS).try_for_each(send)?;
                 let first_ms = measure_ms(CHATS)?;
-                let mut later_ms = 0.0;
+                (0..CHATS).try_for_each(send)?;
+                let all_changed_ms = measure_ms(2 * CHATS)?;
+                let mut one_changed_ms = 0.0;
                 for peer in 0..REQUESTS {
                     send(peer)?;
-                    later_ms += measure_ms(CHATS + peer + 1)? / as_f64(REQUESTS as u64);
+                    one_changed_ms += measure_ms(2 * CHATS + peer + 1)? / as_f64(REQUESTS as u64);
                 }
+                let mut http = HttpClient::connect(&node.address("api")?)?;
+                let before = total_cpu_ns(&pids);
+                for uid in &uids {
+                    http.post("/conversations/settings/list", &json!({"uid": uid}))?;
+                }
+                let list_us = as_f64(total_cpu_ns(&pids) - before) / as_f64(USERS as u64) / 1e3;
                 progress.finish_and_clear();
-                Ok(json!({"first_cpu_ms": round(first_ms), "later_cpu_ms": round(later_ms)}))
+                Ok(json!({
+                    "first_cpu_ms": round(first_ms),
+                    "all_changed_cpu_ms": round(all_changed_ms),
+                    "one_changed_cpu_ms": round(one_changed_ms),
+                    "settings_list_us": round(list_us),
+                }))
             })
         })
+    }
+}
+
+/// Waits for the work that follows the acknowledgement of messages, so that it is not measured with the next request.
+fn wait_until_idle(pids: &Pids) -> anyhow::Result<()> {
+    let start = Instant::now();
+    loop {
+        let before = total_cpu_ns(pids);
+        sleep(IDLE_WINDOW);
+        if Duration::from_nanos(total_cpu_ns(pids).saturating_sub(before)) < IDLE_WINDOW / 10 {
+            return Ok(());
+        }
+        ensure!(start.elapsed() < READY_TIMEOUT, "the node does not become idle");
     }
 }

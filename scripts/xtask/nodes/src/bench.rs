@@ -25,6 +25,7 @@ mod reexec;
 mod report;
 mod scrub;
 mod search;
+mod settle;
 mod startup;
 mod throughput;
 

@@ -61,7 +61,7 @@ pub fn count(
     for user_index in 0..totals.len() {
         let (mut chats, is_truncated) = list_chats(db, request, user_index, now_ms)?;
         totals[user_index].truncated = is_truncated;
-        // In a loop of their own, the processor's cache misses overlap.
+        // The versions are read in a separate loop, so that the processor's cache misses overlap.
         chats.iter_mut().for_each(|chat| chat.version = db.channel_version(&chat.channel_key));
         let counts = cache.unread_counts(chats.iter().map(|chat| (&chat.channel_key[..], chat.version, chat.query)));
         for (chat, count) in chats.into_iter().zip(counts) {

@@ -1,24 +1,20 @@
 //! Benchmark of `/conversations/unread` in its worst case: every chat is unread, and no two users share a channel.
 //! Also measures `/conversations/settings/list` for the same users.
 
-use std::time::{Duration, Instant};
-
 use anyhow::ensure;
 use serde_json::{Value, json};
 use xtask::steps::spinner;
 
 use super::Bench;
-use super::http::{HttpClient, READY_TIMEOUT};
-use super::procfs::{Pids, total_cpu_ns};
+use super::http::HttpClient;
+use super::procfs::total_cpu_ns;
 use super::report::{as_f64, round};
-use super::startup::sleep;
+use super::settle::wait_until_idle;
 
 const USERS: usize = 100;
 const CHATS: usize = 200;
 /// Number of requests that each follow one new message for every user.
 const REQUESTS: usize = 20;
-/// The node is idle if it uses less than a tenth of a core for this time.
-const IDLE_WINDOW: Duration = Duration::from_millis(200);
 
 impl Bench {
     pub(super) fn badges(&self) -> anyhow::Result<()> {
@@ -33,7 +29,7 @@ impl Bench {
                 };
                 let pids = node.pids();
                 let measure_ms = |expected: usize| {
-                    wait_until_idle(&pids)?;
+                    wait_until_idle(node)?;
                     let before = total_cpu_ns(&pids);
                     let response = node.post("/conversations/unread", &json!({"uids": uids}))?;
                     let cpu_ns = total_cpu_ns(&pids) - before;
@@ -65,18 +61,5 @@ impl Bench {
                 }))
             })
         })
-    }
-}
-
-/// Waits for the work that follows the acknowledgement of messages, so that it is not measured with the next request.
-fn wait_until_idle(pids: &Pids) -> anyhow::Result<()> {
-    let start = Instant::now();
-    loop {
-        let before = total_cpu_ns(pids);
-        sleep(IDLE_WINDOW);
-        if Duration::from_nanos(total_cpu_ns(pids).saturating_sub(before)) < IDLE_WINDOW / 10 {
-            return Ok(());
-        }
-        ensure!(start.elapsed() < READY_TIMEOUT, "the node does not become idle");
     }
 }

@@ -2,9 +2,9 @@
 //! messages. It also measures how searches without a pause delay the SENDs and the searches of other users.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
 use xtask::steps::spinner;
 
@@ -14,7 +14,7 @@ use super::messages::Workload;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
 use super::report::{as_f64, round};
-use super::startup::sleep;
+use super::settle::wait_until_idle;
 
 const CHATS: u64 = 200;
 /// Messages of each language.
@@ -27,9 +27,6 @@ const WRITERS: u64 = 50;
 const READERS: u64 = 24;
 /// Searches in one measurement.
 const REPETITIONS: u64 = 10;
-/// A node that uses less CPU time than this is idle.
-const IDLE_CPU_NS_PER_S: u64 = 50_000_000;
-const IDLE_TIMEOUT_S: u32 = 300;
 /// About 1,000 messages a second.
 const SEND_LOAD: Workload = Workload { connections: 100, pause_ms: 98, ..Workload::SEND };
 
@@ -149,18 +146,6 @@ fn measure_small_search(address: &str) -> anyhow::Result<Value> {
     })?;
     times_ms.sort_by(f64::total_cmp);
     Ok(json!({"median_ms": round(times_ms[times_ms.len() / 2]), "longest_ms": round(times_ms[times_ms.len() - 1])}))
-}
-
-/// Waits for the end of the compactions after the writes, because their CPU time would be counted for the searches.
-fn wait_until_idle(node: &BenchNode) -> anyhow::Result<()> {
-    for _ in 0..IDLE_TIMEOUT_S {
-        let before_ns = total_cpu_ns(&node.pids());
-        sleep(Duration::from_secs(1));
-        if total_cpu_ns(&node.pids()).saturating_sub(before_ns) < IDLE_CPU_NS_PER_S {
-            return Ok(());
-        }
-    }
-    bail!("the node is still busy {IDLE_TIMEOUT_S} s after the last message")
 }
 
 /// Sends the messages with these numbers in each language.

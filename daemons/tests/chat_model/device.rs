@@ -23,12 +23,14 @@ impl Device {
     pub(crate) fn apply_own_message(&mut self, target: Target, seq: usize) {
         if let Some(entry) = self.advance(target, seq) {
             entry.unread = 0;
+            entry.mention_seq = None;
         }
     }
 
-    pub(crate) fn apply_message(&mut self, target: Target, seq: usize, badge: Badge) {
+    pub(crate) fn apply_message(&mut self, target: Target, seq: usize, badge: Badge, is_mention: bool) {
         if let Some(entry) = self.advance(target, seq) {
             entry.unread += usize::from(badge == Badge::RedDot);
+            entry.mention_seq = entry.mention_seq.or(is_mention.then_some(seq));
         }
     }
 

@@ -3,8 +3,8 @@
 use wk_testkit::load::plan::Rng;
 
 use crate::steps::{
-    Badge, ConversationChange, FUTURE_S, Filter, Group, LEVELS, List, ListRoute, MemberRoute, MessageChange, PAST_S,
-    Paging, Port, Side, Source, Step, Target, USERS, User,
+    Badge, ConversationChange, FUTURE_S, Filter, Group, LEVELS, List, ListRoute, MemberRoute, Mention, MessageChange,
+    PAST_S, Paging, Port, Side, Source, Step, Target, USERS, User,
 };
 
 const INSTANCES: [&str; 6] = ["api@0", "cluster@0", "gateway@0", "worker.user@0", "worker.channel@0", "worker.push@0"];
@@ -71,7 +71,12 @@ impl Generator {
             1..4 => Source::Device(self.pick(&LEVELS)),
             _ => Source::Backend,
         };
-        Step::Send(self.side(), source, self.pick(&[Badge::RedDot, Badge::RedDot, Badge::Silent]))
+        Step::Send(self.side(), source, self.pick(&[Badge::RedDot, Badge::RedDot, Badge::Silent]), self.mention())
+    }
+
+    fn mention(&mut self) -> Mention {
+        let named = Mention::Users([self.user(), self.user()]);
+        self.pick(&[Mention::Nobody, Mention::Nobody, named, named, Mention::All])
     }
 
     fn members(&mut self) -> Step {
@@ -111,7 +116,8 @@ impl Generator {
 
     fn message(&mut self) -> Step {
         use MessageChange::{Clear, Delete, Edit};
-        Step::Message(self.side(), self.pick(&[Edit, Edit, Delete, Delete, Delete, Clear]), self.pick(&[0, 0, 1, 2, 4]))
+        let edit = Edit(self.mention());
+        Step::Message(self.side(), self.pick(&[edit, edit, Delete, Delete, Delete, Clear]), self.pick(&[0, 0, 1, 2, 4]))
     }
 
     fn query(&mut self) -> Step {

@@ -14,7 +14,7 @@ use self::conversation::Conversation;
 pub(crate) use self::settings::{ChatSettings, SettingsList};
 pub(crate) use self::views::{ChatList, Entry, RECENTS_MAX, Receipt, Recent};
 use crate::steps::{
-    Badge, ConversationChange, Group, List, ListRoute, MemberRoute, MessageChange, Side, Target, USERS, User,
+    Badge, ConversationChange, Group, List, ListRoute, MemberRoute, Mention, MessageChange, Side, Target, USERS, User,
 };
 
 /// Value of `conversation.exact`.
@@ -59,6 +59,7 @@ pub(crate) struct Message {
     pub(crate) edits: usize,
     sender: User,
     badge: Badge,
+    mention: Mention,
 }
 
 impl Model {
@@ -152,11 +153,11 @@ impl Model {
         self.conversations.get(&side).copied().unwrap_or(new)
     }
 
-    pub(crate) fn store_message(&mut self, side: Side, number: usize, badge: Badge) {
+    pub(crate) fn store_message(&mut self, side: Side, number: usize, badge: Badge, mention: Mention) {
         let log = self.logs.entry(side.chat()).or_default();
         log.last_seq += 1;
         let seq = log.last_seq;
-        log.messages.push(Message { number, seq, edits: 0, sender: side.0, badge });
+        log.messages.push(Message { number, seq, edits: 0, sender: side.0, badge, mention });
         for receiver in self.receivers(side) {
             let mut conversation = self.conversation_or_new(receiver);
             if !self.conversations.contains_key(&receiver) {
@@ -173,7 +174,12 @@ impl Model {
     pub(crate) fn change_message(&mut self, side: Side, change: MessageChange, seq: usize) {
         let Log { messages, cleared_seq, .. } = self.logs.entry(side.chat()).or_default();
         match change {
-            MessageChange::Edit => messages.iter_mut().filter(|m| m.seq == seq).for_each(|m| m.edits += 1),
+            MessageChange::Edit(mention) => {
+                for message in messages.iter_mut().filter(|message| message.seq == seq) {
+                    message.edits += 1;
+                    message.mention = mention;
+                }
+            }
             MessageChange::Delete => messages.retain(|message| message.seq != seq),
             MessageChange::Clear => {
                 messages.retain(|message| message.seq > seq);

@@ -103,7 +103,7 @@ impl<'a> Runner<'a> {
         match *step {
             Step::Members(group, route, ref users) => self.change_members(group, route, users).await?,
             Step::List(owner, list, route, ref users) => self.change_list(owner, list, route, users).await?,
-            Step::Send(side, source, badge) => self.send(side, source, badge).await?,
+            Step::Send(side, source, badge, mention) => self.send(side, source, badge, mention).await?,
             Step::Command(side) => self.send_command(side).await?,
             Step::Conversation(side, port, change) => self.change_conversation(side, port, change).await?,
             Step::Settings(side, port, mute, pin) => self.change_settings(side, port, mute, pin).await?,

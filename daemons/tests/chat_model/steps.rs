@@ -14,7 +14,7 @@ pub(crate) type NumberedStep = (usize, Step);
 pub(crate) enum Step {
     Members(Group, MemberRoute, Vec<User>),
     List(Target, List, ListRoute, Vec<User>),
-    Send(Side, Source, Badge),
+    Send(Side, Source, Badge, Mention),
     /// The backend sends a command in the user's name.
     Command(Side),
     /// The user changes their conversation.
@@ -119,6 +119,14 @@ pub(crate) enum Badge {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mention {
+    Nobody,
+    /// Both may be the same user.
+    Users([User; 2]),
+    All,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Port {
     Backend,
     Client,
@@ -136,7 +144,7 @@ pub(crate) enum ConversationChange {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageChange {
-    Edit,
+    Edit(Mention),
     Delete,
     /// Deletes the message and all older ones.
     Clear,
@@ -159,6 +167,12 @@ impl User {
     /// The user's side of every possible chat.
     pub(crate) fn sides(self) -> impl Iterator<Item = Side> {
         Target::all().filter(move |target| *target != Target::Person(self)).map(move |target| Side(self, target))
+    }
+}
+
+impl Mention {
+    pub(crate) fn includes(self, user: User) -> bool {
+        self == Self::All || matches!(self, Self::Users(users) if users.contains(&user))
     }
 }
 

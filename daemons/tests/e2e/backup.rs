@@ -51,7 +51,7 @@ pub(crate) async fn populate(api: &Api) -> anyhow::Result<()> {
         json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1,
         "header": header, "payload": STANDARD.encode(text)})
     };
-    api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), "hi")).await?;
+    api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), r#"{"mention":{"all":1}}"#)).await?;
     api.post_ok("/message/send", &person_message(json!({"sync_once": 1}), "a command")).await?;
     let group_body = |fields: Value| {
         let mut body = json!({"channel_id": "g1", "channel_type": 2});

@@ -16,6 +16,7 @@ use crate::edits::edit_message;
 mod access;
 pub(crate) mod fixture;
 mod limits;
+mod mentions;
 mod mutes;
 mod phones;
 mod read_receipts;

@@ -277,7 +277,7 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn sdk_edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
+async fn sdk_edits_mutes_and_mentions_survive_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
@@ -287,6 +287,9 @@ async fn sdk_edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
         ben.open_chat(("g", GROUP)).await?;
         let mute = json!({"uid": "ben", "channel_id": "g", "channel_type": GROUP, "muted_until": -1});
         let settings = first.api().await?.post_ok("/conversations/settings", &mute).await?;
+        let mention = json!({"from_uid": "ann", "channel_id": "cat", "channel_type": PERSON,
+            "payload": STANDARD.encode(r#"{"mention":{"uids":["cat"]}}"#)});
+        first.api().await?.post_ok("/message/send", &mention).await?;
         let faults = async {
             first.kill_all().await?;
             wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
@@ -295,6 +298,8 @@ async fn sdk_edits_and_mutes_survive_a_failover() -> anyhow::Result<()> {
         let texts = edit_during(&api, &ids, faults).await?;
         let list = async || api.post_ok("/conversations/settings/list", &json!({"uid": "ben"})).await;
         assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(list).await?, json!([settings]));
+        let sync = async || api.post_ok("/conversation/sync", &json!({"uid": "cat", "msg_count": 1})).await;
+        assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(sync).await?[0]["mention_seq"], 1);
         assert_texts(&texts, &mut ben, &[first.api().await?, api, third_api]).await
     };
     run.await.map_err(|err: anyhow::Error| err.context(format!("{}{}", second.log_tail(), third.log_tail())))

@@ -3,7 +3,7 @@
 //! Only positions and settings are stored. Unread messages are counted for each request.
 
 mod badges;
-pub mod devices;
+mod devices;
 mod list;
 mod membership;
 mod permits;
@@ -38,7 +38,7 @@ use crate::node::{Node, NodeError};
 pub use badges::unread_totals;
 pub use list::list;
 pub use permits::ReadPermits;
-pub use positions::{clear_unread, delete, delete_for_user, set_unread, set_unread_for_user};
+pub use positions::{UnreadState, clear_unread, delete, delete_for_user, set_unread, set_unread_for_user};
 pub use readers::{count_readers, list_readers};
 pub use sync::{sync, sync_channels, sync_messages};
 use unread::ReadPosition;
@@ -190,7 +190,9 @@ async fn load_entries(
     uid: &str,
     rows: Vec<(ChannelKey, pb::Conversation)>,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
-    let heads = read_recent_messages(node, &rows, |(channel, row)| unread_query(node, uid, channel, row), 0).await?;
+    let to_query =
+        |(channel, row): &(_, _)| pb::HeadQuery { find_mention: true, ..unread_query(node, uid, channel, row) };
+    let heads = read_recent_messages(node, &rows, to_query, 0).await?;
     let to_entry = |((channel, row), recent): (_, pb::RecentMessages)| ConversationEntry {
         channel,
         row,

@@ -15,6 +15,7 @@ use wk_types::channel::{Recipients, external_id, recipients};
 use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
+use wk_words::{RECALL_TYPE, is_recall};
 
 use crate::access::to_unavailable;
 use crate::channel_log::{ChannelView, decode_messages, resolve_channel_strict, set_channel_id};
@@ -89,9 +90,6 @@ pub struct Recall {
 }
 
 impl Recall {
-    /// Message type of a recall.
-    const TYPE: u32 = 1999;
-
     /// Reads a payload. `None`: it is no recall.
     pub fn parse(payload: &[u8]) -> Option<Self> {
         #[derive(Default, Deserialize)]
@@ -103,14 +101,14 @@ impl Recall {
         }
         let fields = serde_json::from_slice::<Fields>(payload)
             .ok()
-            .filter(|fields| fields.r#type.get().parse() == Ok(Self::TYPE) || fields.revoke.get() == "1")?;
+            .filter(|fields| is_recall(fields.r#type.get(), fields.revoke.get()))?;
         Some(Self { revoker: serde_json::from_str(fields.revoker.get()).unwrap_or_default() })
     }
 
     /// Encodes the payload.
     pub fn to_payload(&self) -> Vec<u8> {
         let (extra, revoker) = ([serde_json::json!({ "uid": self.revoker, "name": self.revoker })], &self.revoker);
-        let fields = serde_json::json!({ "type": Self::TYPE, "content": "{0} recalled a message", "extra": extra,
+        let fields = serde_json::json!({ "type": RECALL_TYPE, "content": "{0} recalled a message", "extra": extra,
             "revoke": 1, "revoker": revoker });
         fields.to_string().into_bytes()
     }

@@ -56,7 +56,8 @@ impl Dispatcher {
                 row: &row,
             };
             check_edit(&edit)?;
-            encode_edit(&edit)
+            let command = encode_edit(&edit);
+            if change == pb::MessageChange::Unspecified { command } else { self.shards.upgrade_command(command) }
         };
         let group = self.shards.channel_group(check_channel_id(id)?);
         self.shards.wait_until_open(group).await?;

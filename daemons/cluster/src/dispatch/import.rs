@@ -44,6 +44,7 @@ impl Dispatcher {
         }
         let group = self.shards.channel_group(check_channel_id(&channel.id)?);
         self.shards.wait_until_open(group).await?;
-        decode_imported(&group.propose_in_order(encode_import(&import), message_count).await?.response)
+        let command = self.shards.upgrade_command(encode_import(&import));
+        decode_imported(&group.propose_in_order(command, message_count).await?.response)
     }
 }

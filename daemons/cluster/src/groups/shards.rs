@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -15,12 +16,14 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::{GroupPlacement, channel_group_id, shard_of_group, slot_group_id};
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::changes::LastChangeTime;
+use wk_cluster_state::messages::command::with_chat_state;
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::messages::reclaim::{Reclaimer, stored_bytes};
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
 use wk_cluster_state::metadata::MetadataStateMachine;
 use wk_raft::{CommittedMembers, Group, GroupError, Groups, OpenError, StateMachine};
 use wk_store::{DataDb, GroupId, StoreError, abort_process};
+use wk_types::features::LEVEL_CHAT_STATE;
 use wk_types::{Bucket, NodeId};
 
 use super::append::ChannelGroup;
@@ -166,6 +169,11 @@ impl Shards {
     /// Features in use, see [`ClusterState::feature_level`].
     pub fn feature_level(&self) -> u32 {
         self.inner.context.cluster_state.feature_level()
+    }
+
+    /// Applies [`with_chat_state`] to a removal, edit or import, if the feature level allows it.
+    pub fn upgrade_command(&self, command: Bytes) -> Bytes {
+        if self.feature_level() < LEVEL_CHAT_STATE { command } else { with_chat_state(&command, unix_ms()) }
     }
 
     /// Layout and members of the cluster.

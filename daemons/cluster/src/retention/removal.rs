@@ -12,7 +12,6 @@ use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX;
 use wk_cluster_state::messages::command::{
     Delete, DeletedRecords, RemoveChannel, encode_delete, encode_journaled_delete, encode_remove_channel, encode_trims,
-    with_removal_time,
 };
 use wk_cluster_state::messages::message_log::MessageLog;
 use wk_cluster_state::messages::read::{channel_type, read_channel};
@@ -25,7 +24,7 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
-use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
+use wk_types::features::{LEVEL_MESSAGE_CHANGES, LEVEL_RETENTION, level_required};
 
 use super::plan::{PlannedTrim, first_seq_not_before};
 use super::streams::{self, StreamCleanup};
@@ -89,7 +88,7 @@ impl Remover {
         for chunk in planned.chunks(TRIMS_PER_ENTRY_MAX) {
             self.remove_stream_events(chunk.iter().flat_map(|trim| &trim.stream_cleanups)).await?;
             let trims = chunk.iter().map(PlannedTrim::to_command).collect::<Result<Vec<_>, Refusal>>()?;
-            removed += self.propose(group, self.with_time(encode_trims(&trims)), reason).await?;
+            removed += self.propose(group, self.shards.upgrade_command(encode_trims(&trims)), reason).await?;
         }
         Ok(removed)
     }
@@ -122,11 +121,6 @@ impl Remover {
             }
         }
         Ok(removed)
-    }
-
-    /// Lets a removal record its time, so that incremental syncs return the chat.
-    fn with_time(&self, removal: bytes::Bytes) -> bytes::Bytes {
-        if self.shards.feature_level() < LEVEL_CHAT_STATE { removal } else { with_removal_time(&removal, unix_ms()) }
     }
 
     async fn propose(
@@ -210,7 +204,7 @@ impl Remover {
                 let command = if self.shards.feature_level() < LEVEL_MESSAGE_CHANGES {
                     encode_delete(&delete)
                 } else {
-                    self.with_time(encode_journaled_delete(
+                    self.shards.upgrade_command(encode_journaled_delete(
                         &delete,
                         &DeletedRecords { now_ms, records: &deletion.tombstones },
                     ))

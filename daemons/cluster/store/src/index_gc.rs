@@ -117,7 +117,10 @@ impl CompactionFilter for IndexFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keys::{ClientMsgHash, idx_client_msg_no, idx_edited, idx_message_id, idx_sender_seq, idx_tombstone};
+    use crate::keys::{
+        ClientMsgHash, idx_client_msg_no, idx_edited, idx_mention, idx_mention_targets, idx_message_id, idx_sender_seq,
+        idx_tombstone,
+    };
 
     #[test]
     fn drops_only_index_rows_below_flushed_first_seq() {
@@ -133,19 +136,21 @@ mod tests {
                 filter.is_garbage(&idx_message_id(bucket, 5), &location(seq)),
                 filter.is_garbage(&idx_tombstone(bucket, channel, seq), &[0; 8]),
                 filter.is_garbage(&idx_edited(bucket, channel, 99), &seq.to_be_bytes()),
+                filter.is_garbage(&idx_mention(bucket, channel, 9, seq), &[0; 8]),
+                filter.is_garbage(&idx_mention_targets(bucket, channel, seq), &[0; 8]),
                 // The newest message of a user shows what the user has read, so its index row is kept after the message
                 // is removed.
                 filter.is_garbage(&idx_sender_seq(bucket, channel, 9), &seq.to_be_bytes()),
             ]
         };
         index_gc.record_trim(bucket, channel, 10);
-        assert_eq!(garbage_flags(1), [false; 5], "a crash would bring it back");
+        assert_eq!(garbage_flags(1), [false; 7], "a crash would bring it back");
         let failed = index_gc.begin_flush();
         index_gc.abort_flush(failed);
         let durable = index_gc.begin_flush();
         index_gc.commit_flush(durable);
-        assert_eq!(garbage_flags(9), [true, true, true, true, false]);
-        assert_eq!(garbage_flags(10), [false; 5]);
+        assert_eq!(garbage_flags(9), [true, true, true, true, true, true, false]);
+        assert_eq!(garbage_flags(10), [false; 7]);
     }
 
     impl IndexGc {

@@ -106,6 +106,8 @@ const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
 const IDX_SILENT_RUN: u8 = 7;
 const IDX_REFUSAL: u8 = 8;
+const IDX_MENTION: u8 = 9;
+const IDX_MENTION_TARGETS: u8 = 10;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -226,6 +228,21 @@ pub fn idx_silent_run(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 
     key
 }
 
+/// Key of the index row for a mention. `target`: [`hash_uid`] of the user, or 0 for all members. The value is the hash
+/// of the sender.
+pub fn idx_mention(bucket: Bucket, channel: ChannelNumber, target: u64, seq: u64) -> [u8; 27] {
+    let mut key = [0; 27];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_MENTION).u64(channel.0).u64(target).u64(seq);
+    key
+}
+
+/// Key of the index row that lists the targets of a message's [`idx_mention`] rows.
+pub fn idx_mention_targets(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
+    let mut key = [0; 19];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_MENTION_TARGETS).u64(channel.0).u64(seq);
+    key
+}
+
 /// Key of the row with the highest refused id among the messages that hash to `slot`.
 pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
     let mut key = [0; 5];
@@ -234,8 +251,17 @@ pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
 }
 
 /// Prefixes of all index rows of a channel, except those by message id.
-pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 5] {
-    [IDX_CLIENT_MSG_NO, IDX_SENDER_SEQ, IDX_TOMBSTONE, IDX_EDITED, IDX_SILENT_RUN].map(|kind| {
+pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 7] {
+    let kinds = [
+        IDX_CLIENT_MSG_NO,
+        IDX_SENDER_SEQ,
+        IDX_TOMBSTONE,
+        IDX_EDITED,
+        IDX_SILENT_RUN,
+        IDX_MENTION,
+        IDX_MENTION_TARGETS,
+    ];
+    kinds.map(|kind| {
         let mut key = [0; 11];
         Writer(&mut key).u16(bucket.index()).u8(kind).u64(channel.0);
         key
@@ -259,9 +285,10 @@ pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
         IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => {
             (bucket, channel, value.u64()?)
         }
-        IdxKey::Tombstone { bucket, channel, seq } | IdxKey::SilentRun { bucket, channel, seq } => {
-            (bucket, channel, seq)
-        }
+        IdxKey::Tombstone { bucket, channel, seq }
+        | IdxKey::SilentRun { bucket, channel, seq }
+        | IdxKey::Mention { bucket, channel, seq, .. }
+        | IdxKey::MentionTargets { bucket, channel, seq } => (bucket, channel, seq),
         IdxKey::SenderSeq { .. } => return None,
     };
     Some(MessageRef { bucket, channel, seq })
@@ -305,6 +332,10 @@ pub enum IdxKey {
         /// Sequence number of the last of these messages.
         seq: u64,
     },
+    /// See [`idx_mention`].
+    Mention { bucket: Bucket, channel: ChannelNumber, target: u64, seq: u64 },
+    /// See [`idx_mention_targets`].
+    MentionTargets { bucket: Bucket, channel: ChannelNumber, seq: u64 },
     /// Edited messages by the time of their last edit.
     Edited {
         bucket: Bucket,
@@ -331,6 +362,10 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
         IDX_SENDER_SEQ => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
         IDX_TOMBSTONE => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
         IDX_SILENT_RUN => IdxKey::SilentRun { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IDX_MENTION => {
+            IdxKey::Mention { bucket, channel: ChannelNumber(key.u64()?), target: key.u64()?, seq: key.u64()? }
+        }
+        IDX_MENTION_TARGETS => IdxKey::MentionTargets { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
         IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
         _ => return None,
     };

@@ -12,7 +12,7 @@ use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::command::{
     BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel,
     TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
-    encode_record_loss, encode_remove_channel, encode_trims,
+    encode_record_loss, encode_remove_channel, encode_trims, with_chat_state,
 };
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::metadata::MetadataStateMachine;
@@ -26,6 +26,9 @@ use wk_store::{Cf, DataDb, Direction, GroupId, Options};
 use crate::client::{TestMessage, encode_batches};
 
 const PLACEMENT: GroupPlacement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
+
+const PAYLOADS: [&[u8]; 4] =
+    [b"text", br#"{"mention":{"uids":["u1","u2"]}}"#, br#"{"mention":{"all":1}}"#, br#"{"mention":{"uids":["u2"]}}"#];
 
 /// Hash of all rows except the applied record.
 fn state_hash(db: &DataDb) -> u64 {
@@ -95,10 +98,10 @@ fn slot_state_machine(db: DataDb) -> MetadataStateMachine {
 }
 
 fn channel_command() -> impl Strategy<Value = Bytes> {
-    let message = (1..40_i64, 0..7_u8, 0..4_u8, 0..2_u8).prop_map(|(message_id, from, msg_no, payload)| {
+    let message = (1..40_i64, 0..7_u8, 0..4_u8, 0..2_usize).prop_map(|(message_id, from, msg_no, payload)| {
         let msg_no = if msg_no == 0 { String::new() } else { format!("no{msg_no}") };
         let from = if from == 0 { "____system".to_owned() } else { format!("u{from}") };
-        TestMessage::new(message_id, &from, &msg_no, &[payload])
+        TestMessage::new(message_id, &from, &msg_no, PAYLOADS[payload])
     });
     let frame = (0..4_u8, prop::collection::vec(message, 0..4))
         .prop_map(|(channel, messages)| (format!("c{channel}"), messages));
@@ -151,7 +154,7 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
                     seq.cast_signed() + 100,
                     "u1",
                     &if msg_no == 0 { String::new() } else { format!("no{msg_no}") },
-                    &[0],
+                    PAYLOADS[usize::from(msg_no % 2)],
                 );
                 StoredMessage::encode_from_row(&mut records, seq, &encode_row(9, &message.encode()));
             }
@@ -174,10 +177,12 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
                 seq.cast_signed() + 100,
                 "u1",
                 &if msg_no == 0 { String::new() } else { format!("no{msg_no}") },
-                b"new",
+                PAYLOADS[usize::from(msg_no)],
             );
-            let row =
-                encode_row(9, &encode_with_original_hash(&message.as_record(), Some(hash_payload(&[msg_no % 2]))));
+            let row = encode_row(
+                9,
+                &encode_with_original_hash(&message.as_record(), Some(hash_payload(PAYLOADS[usize::from(msg_no % 2)]))),
+            );
             let channel_id = format!("c{channel}");
             encode_edit(&Edit {
                 now_ms: now * 700,
@@ -187,12 +192,17 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
                 expected_version,
                 request_hash: u64::from(msg_no % 2),
                 row: &row,
-                change: pb::MessageChange::Unspecified,
+                change: pb::MessageChange::BackendEdit,
             })
         });
     let loss = (0..9_i64).prop_map(|now| encode_record_loss(now * 700));
-    prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel, 4 => import,
-        6 => edit, 1 => loss]
+    prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel,
+        4 => in_both_versions(import), 6 => in_both_versions(edit), 1 => loss]
+}
+
+fn in_both_versions(command: impl Strategy<Value = Bytes>) -> impl Strategy<Value = Bytes> {
+    (command, 0..9_i64, any::<bool>())
+        .prop_map(|(command, now, is_new)| if is_new { with_chat_state(&command, now * 700) } else { command })
 }
 
 fn slot_command() -> impl Strategy<Value = Bytes> {

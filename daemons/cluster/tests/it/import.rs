@@ -13,7 +13,7 @@ use crate::node::{Node, node_config};
 
 /// Message `n` of the old server.
 fn old_message(n: u32) -> TestMessage {
-    TestMessage::new(i64::from(n) + 1000, "ann", &format!("no{n}"), b"old")
+    TestMessage::new(i64::from(n) + 1000, "ann", &format!("no{n}"), br#"{"mention":{"uids":["ben"]}}"#)
 }
 
 /// Creates a request that continues after the old message `after`. 0: the channel is empty.
@@ -71,6 +71,14 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     let refused = client.append(new_message()).await.unwrap();
     assert_eq!(refused[0].error.as_ref().map(pb::Error::code), Some(Code::Importing));
     assert_eq!(import(&mut client, import_request("g", 0, 1..=200, true)).await, Ok((true, 200)));
+    let query = pb::HeadQuery {
+        channel: Some(group_channel("g")),
+        uid: "ben".into(),
+        after_seq: 7,
+        find_mention: true,
+        ..Default::default()
+    };
+    assert_eq!(client.lookup(Kind::Head(query)).await.head.unwrap().mention_seq, Some(8));
     node.close().await;
 
     // After a restart, the import finds the claimed channels and its position in them.

@@ -5,6 +5,7 @@ mod conversation_model;
 mod edits;
 mod harness;
 mod imports;
+mod mentions;
 mod refusals;
 mod removals;
 mod streams;

@@ -66,8 +66,9 @@ const commands = {
     sdk.config.deviceFlag = device_flag ?? 1
     sdk.connect()
   },
-  async send({ channel_id, channel_type, text }) {
-    const message = await sdk.chatManager.send(new MessageText(text), new Channel(channel_id, channel_type))
+  async send({ channel_id, channel_type, text, mention }) {
+    const content = Object.assign(new MessageText(text), { mention })
+    const message = await sdk.chatManager.send(content, new Channel(channel_id, channel_type))
     say({ event: 'sent', client_seq: message.clientSeq, client_msg_no: message.clientMsgNo })
   },
   backend({ addr, token: own }) {

@@ -1,7 +1,7 @@
 //! Positions of one user in one chat.
 
 use super::{Log, Mode};
-use crate::steps::{Badge, ConversationChange};
+use crate::steps::{Badge, ConversationChange, User};
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Conversation {
@@ -16,7 +16,16 @@ pub(super) struct Conversation {
 
 impl Conversation {
     pub(super) fn unread(&self, log: &Log, mode: Mode) -> usize {
-        counted_seqs(log, mode, self.read_seq.max(self.deleted_seq).max(self.written_seq)).count()
+        counted_seqs(log, mode, self.floor()).count()
+    }
+
+    pub(super) fn first_mention(&self, log: &Log, user: User) -> Option<usize> {
+        let mentions = log.messages.iter().filter(|message| message.sender != user && message.mention.includes(user));
+        mentions.map(|message| message.seq).find(|seq| *seq > self.floor())
+    }
+
+    fn floor(&self) -> usize {
+        self.read_seq.max(self.deleted_seq).max(self.written_seq)
     }
 
     pub(super) fn read_to(&mut self, seq: usize) {

@@ -17,6 +17,7 @@ pub(crate) type ChatList = BTreeMap<Target, Entry>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) unread: usize,
+    pub(crate) mention_seq: Option<usize>,
     /// Newest first.
     pub(crate) recents: Vec<Recent>,
 }
@@ -56,8 +57,12 @@ impl Model {
     }
 
     fn entry(&self, side: Side, after_seq: usize) -> Entry {
-        let unread = self.conversation_or_new(side).unread(self.log(side), self.mode);
-        Entry { unread, recents: self.recents(side, after_seq + 1..) }
+        let conversation = self.conversation_or_new(side);
+        Entry {
+            unread: conversation.unread(self.log(side), self.mode),
+            mention_seq: conversation.first_mention(self.log(side), side.0),
+            recents: self.recents(side, after_seq + 1..),
+        }
     }
 
     /// Lists the chats that have messages above `floor`.
@@ -98,7 +103,7 @@ impl Model {
             return self.entry(side, self.erased_seq(side));
         }
         let left_seq = self.left_seqs.get(&side).copied().unwrap_or(0);
-        Entry { unread: 0, recents: self.recents(side, ..=left_seq) }
+        Entry { unread: 0, mention_seq: None, recents: self.recents(side, ..=left_seq) }
     }
 
     /// `/conversation/channels`.

@@ -14,8 +14,8 @@ use super::connections::Delivery;
 use super::{Runner, TOKEN, array};
 use crate::mismatch::compare;
 use crate::steps::{
-    Badge, ConversationChange, Group, LEVELS, List, ListRoute, MemberRoute, MessageChange, Port, Side, Source, Target,
-    User,
+    Badge, ConversationChange, Group, LEVELS, List, ListRoute, MemberRoute, Mention, MessageChange, Port, Side, Source,
+    Target, User,
 };
 
 /// Erasures wait for each other, and each reads the channels of all runs.
@@ -73,26 +73,43 @@ impl Runner<'_> {
         Ok(())
     }
 
-    pub(super) async fn send(&mut self, side: Side, source: Source, badge: Badge) -> anyhow::Result<()> {
+    pub(super) async fn send(
+        &mut self,
+        side: Side,
+        source: Source,
+        badge: Badge,
+        mention: Mention,
+    ) -> anyhow::Result<()> {
         // The order of chats is undefined if their newest messages have the same time.
         wk_testkit::eventually(|| (unix_ms() > self.last_message_ms).then_some(())).await;
         let flags = if badge == Badge::RedDot { Flags::RED_DOT } else { Flags::NONE };
         let header = json!({"red_dot": u8::from(badge == Badge::RedDot)});
+        let payload = self.payload(mention);
         let message_id = match source {
-            Source::Backend => Some(self.send_from_backend(side, &header).await?),
-            Source::Device(level) => self.send_from_device(side, level, flags).await?,
-            Source::SyncOnce(level) => self.send_from_device(side, level, flags | Flags::SYNC_ONCE).await?,
+            Source::Backend => Some(self.send_from_backend(side, &header, &payload).await?),
+            Source::Device(level) => self.send_from_device(side, level, flags, &payload).await?,
+            Source::SyncOnce(level) => self.send_from_device(side, level, flags | Flags::SYNC_ONCE, &payload).await?,
         };
         let Some(message_id) = message_id else { return Ok(()) };
         self.last_message_ms = unix_ms();
         self.message_ids.insert(self.number, message_id);
-        self.model.store_message(side, self.number, badge);
+        self.model.store_message(side, self.number, badge, mention);
         self.expect_deliveries(side, source, Delivery::Message);
         if let Side(sender, Target::Person(receiver)) = side {
             self.wait_for_personal_chat(sender, receiver).await?;
             self.wait_for_personal_chat(receiver, sender).await?;
         }
         Ok(())
+    }
+
+    fn payload(&self, mention: Mention) -> Vec<u8> {
+        let mut payload = json!({"type": 1, "content": self.number.to_string()});
+        match mention {
+            Mention::Nobody => {}
+            Mention::Users(users) => payload["mention"] = json!({"uids": self.names.uids(&users)}),
+            Mention::All => payload["mention"] = json!({"all": 1}),
+        }
+        payload.to_string().into_bytes()
     }
 
     /// A busy node answers the first message between two users before their conversations exist.
@@ -110,9 +127,9 @@ impl Runner<'_> {
     }
 
     /// Returns the id of the message.
-    pub(super) async fn send_from_backend(&self, side: Side, header: &Value) -> anyhow::Result<i64> {
+    pub(super) async fn send_from_backend(&self, side: Side, header: &Value, payload: &[u8]) -> anyhow::Result<i64> {
         let body =
-            json!({"client_msg_no": self.number.to_string(), "header": header, "payload": STANDARD.encode("text")});
+            json!({"client_msg_no": self.number.to_string(), "header": header, "payload": STANDARD.encode(payload)});
         let response =
             self.post(self.backend(), "/message/send", &self.names.with_side(side, "from_uid", body)).await?;
         compare("reason", side, &response["data"]["reason"], &Value::Null)?;
@@ -129,17 +146,17 @@ impl Runner<'_> {
         let (path, body) = match change {
             MessageChange::Delete => ("/messages/delete", json!({"message_seqs": [message.seq]})),
             MessageChange::Clear => ("/channel/messages/clear", json!({"before_seq": message.seq + 1})),
-            MessageChange::Edit => (
+            MessageChange::Edit(mention) => (
                 "/message/update",
                 json!({
                     "message_id": self.message_ids[&message.number].to_string(),
                     "expected_version": message.edits.to_string(),
                     "request_id": self.number.to_string(),
-                    "payload": STANDARD.encode(format!("edit {}", self.number)),
+                    "payload": STANDARD.encode(self.payload(mention)),
                 }),
             ),
         };
-        if change != MessageChange::Edit {
+        if !matches!(change, MessageChange::Edit(_)) {
             // A deleted message need not be delivered any more.
             self.receive_on_all_devices().await?;
         }

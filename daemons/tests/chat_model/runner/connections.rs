@@ -64,6 +64,7 @@ impl Runner<'_> {
         side: Side,
         level: Level,
         flags: Flags,
+        payload: &[u8],
     ) -> anyhow::Result<Option<i64>> {
         let Side(user, target) = side;
         let channel_id = self.names.channel_id(target);
@@ -73,7 +74,7 @@ impl Runner<'_> {
             self.connect(user, level).await?;
             let client = &mut self.connections.get_mut(&(user, level)).context("not connected")?.client;
             let client_seq =
-                client.send_with_flags(flags, &channel_id, target.channel_type(), &number, b"text").await?;
+                client.send_with_flags(flags, &channel_id, target.channel_type(), &number, payload).await?;
             Ok(match client.wait_ack(client_seq).await {
                 Ok(ack) if ack.reason == Reason::SYSTEM_ERROR => Attempt::Pending(format!("{ack:?}")),
                 result => result.into(),
@@ -147,11 +148,11 @@ impl Runner<'_> {
         message: &Message,
         connection: &mut Connection,
     ) -> anyhow::Result<()> {
+        let payload: serde_json::Value = serde_json::from_slice(&message.payload)?;
         // The node's own notices of reads and edits are not stored. Syncs must be enough without them.
         if message.message_seq == 0 {
-            let command: serde_json::Value = serde_json::from_slice(&message.payload)?;
-            if command["cmd"] == "conversationSettings" {
-                let (target, settings) = self.parse_settings(&command["param"])?;
+            if payload["cmd"] == "conversationSettings" {
+                let (target, settings) = self.parse_settings(&payload["param"])?;
                 settings.store_in(&mut connection.settings, target);
             }
             return Ok(());
@@ -172,7 +173,10 @@ impl Runner<'_> {
                 if message.from_uid == self.names.uid(user) {
                     device.apply_own_message(target, seq);
                 } else {
-                    device.apply_message(target, seq, badge);
+                    let mention = &payload["mention"];
+                    let is_named =
+                        mention["uids"].as_array().into_iter().flatten().any(|uid| *uid == self.names.uid(user));
+                    device.apply_message(target, seq, badge, is_named || mention["all"] == 1);
                 }
             }
             _ => {}

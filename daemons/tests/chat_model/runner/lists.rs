@@ -158,7 +158,8 @@ impl Runner<'_> {
         for element in array(response)? {
             let messages = element["recents"].as_array().into_iter().flatten();
             let recents = messages.map(|m| Recent { seq: integer(&m["message_seq"]), edits: integer(&m["version"]) });
-            let entry = Entry { unread: integer(&element["unread"]), recents: recents.collect() };
+            let mention_seq = element.get("mention_seq").map(integer);
+            let entry = Entry { unread: integer(&element["unread"]), mention_seq, recents: recents.collect() };
             compare("last_msg_seq", element, integer(&element["last_msg_seq"]), entry.last_seq())?;
             elements.push(Element {
                 target: self.names.target(element["channel_id"].as_str().unwrap_or_default())?,

@@ -135,10 +135,11 @@ async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<
     .await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.refuse_containing(Some("poison"));
-    let client_seq = ann.send("ben", 1, "poison", &text_payload("old")).await?;
+    ann.send("eve", 1, "poison 2", br#"{"content":"@Eve","mention":{"uids":["eve"]}}"#).await?;
+    let client_seq = ann.send("ben", 1, "poison", br#"{"content":"old","mention":{"uids":["ben"]}}"#).await?;
     let id = ann.wait_ack(client_seq).await?.message_id;
     let mut filler_count = 0;
-    wait_until("a dead letter of msg.offline", async || {
+    wait_until("both dead letters of msg.offline", async || {
         filler_count += 1;
         fixture
             .api
@@ -150,17 +151,21 @@ async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<
                 ),
             )
             .await?;
-        Ok(fixture.node.wkctl_ok(&["webhook", "dead", "default"]).await?.contains("msg.offline").then_some(()))
+        let dead_letters = fixture.node.wkctl_ok(&["webhook", "dead", "default"]).await?;
+        Ok((dead_letters.matches("msg.offline").count() == 2).then_some(()))
     })
     .await?;
     fixture.sink.refuse_containing(None);
     ensure!(edit_message(&fixture.api, ("ben", 1), id, 0, "new").await? == EDIT_OK);
-    let mute = json!({"uid": "ben", "channel_id": "ann", "channel_type": 1, "muted_until": -1});
-    fixture.api.post_ok("/conversations/settings", &mute).await?;
+    for uid in ["ben", "eve"] {
+        let mute = json!({"uid": uid, "channel_id": "ann", "channel_type": 1, "muted_until": -1});
+        fixture.api.post_ok("/conversations/settings", &mute).await?;
+    }
     fixture.node.wkctl_ok(&["webhook", "retry-dead", "default"]).await?;
     let event = fixture.wait_webhook("msg.offline", "new").await?;
     assert_eq!(event["to_uids"], json!(["ben"]));
     assert_eq!(event["muted_uids"], json!(["ben"]));
+    assert_eq!(fixture.wait_webhook("msg.offline", "@Eve").await?["muted_uids"], json!([]));
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelType;
+use wk_words::Mentions;
 
 use crate::webhook::notices::refresh::resolve_channel;
 
@@ -111,7 +112,9 @@ pub(super) async fn refresh_body(
         fields.insert("to_uids".to_owned(), receivers.into());
     }
     if notice.muted_uids.is_some() {
-        fields["muted_uids"] = current.muted.into();
+        let payload = STANDARD.decode(fields["payload"].as_str().unwrap_or_default()).unwrap_or_default();
+        let mentions = Mentions::parse(&payload);
+        fields["muted_uids"] = current.muted.into_iter().filter(|uid| !mentions.names(uid)).collect();
     }
     Ok(serde_json::to_vec(&json).ok())
 }

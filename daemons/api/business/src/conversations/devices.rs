@@ -11,7 +11,7 @@ const COMMAND_PAYLOAD_TYPE: u8 = 99;
 
 /// Sends a command. It is not stored, because a device reloads its conversations when it reconnects. The user is its
 /// sender, so it causes no `msg.offline`.
-pub async fn notify(node: &dyn Node, uid: &str, command: &str, param: &(impl Serialize + Sync)) {
+pub(super) async fn notify(node: &dyn Node, uid: &str, command: &str, param: &(impl Serialize + Sync)) {
     let payload = serde_json::json!({ "type": COMMAND_PAYLOAD_TYPE, "cmd": command, "param": param });
     let request = MessageSend {
         header: SendHeader { no_persist: 1, sync_once: 1, ..SendHeader::default() },

@@ -51,6 +51,7 @@ fn to_listed(mut conversation: Conversation) -> Option<ListedConversation> {
         channel_id: conversation.channel_id,
         channel_type: conversation.channel_type,
         unread: conversation.unread,
+        mention_seq: conversation.mention_seq,
         active_at: server_timestamp_ms * 1_000_000,
         last_message: ListedMessage { message: conversation.recents.pop()?, server_timestamp_ms },
     })

@@ -3,6 +3,7 @@
 //! They go to the cluster directly, and may arrive in any order and more than once. Positions are merged by maximum,
 //! and an unread mark is a compare-and-set.
 
+use serde::Serialize;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
@@ -10,12 +11,30 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::unread::{ReadPosition, read_seq_for_unread};
 use super::{
-    UID_EMPTY, check_uid, head_query, is_chat, load_entries, membership, require_chat_state_level, resolve_channel,
+    UID_EMPTY, check_uid, devices, head_query, is_chat, load_entries, membership, require_chat_state_level,
+    resolve_channel,
 };
 use crate::dto::{ClearUnread, DeleteConversation, SetUnread, Status};
 use crate::error::{ApiError, GENERIC_FAILURE, account_write_error};
 use crate::node::queries::{channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
+
+/// State of a chat after its read position has moved.
+#[derive(Debug, Serialize)]
+pub struct UnreadState<'a> {
+    channel_id: &'a str,
+    channel_type: u8,
+    pub(super) unread: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mention_seq: Option<u32>,
+}
+
+impl UnreadState<'_> {
+    /// Sends the state to all devices of the user, in a command that the mobile SDKs handle.
+    pub async fn notify_devices(&self, node: &dyn Node, uid: &str) {
+        devices::notify(node, uid, "unreadClear", self).await;
+    }
+}
 
 /// Origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,16 +58,20 @@ pub async fn set_unread(node: &dyn Node, request: SetUnread) -> Result<Status, A
     move_read_position(node, &channel, &request, Caller::Backend).await.map(|_| Status::OK)
 }
 
-/// Like [`set_unread`], for a channel that the user may read. Returns the number of unread messages if the read
-/// position has moved.
-pub async fn set_unread_for_user(
+/// Like [`set_unread`], for a channel that the user may read. `None`: the read position has not moved.
+pub async fn set_unread_for_user<'a>(
     node: &dyn Node,
     channel: &ChannelKey,
-    request: &SetUnread,
-) -> Result<Option<u32>, ApiError> {
+    request: &'a SetUnread,
+) -> Result<Option<UnreadState<'a>>, ApiError> {
     let Some(row) = move_read_position(node, channel, request, Caller::User).await? else { return Ok(None) };
     let entries = load_entries(node, &request.uid, vec![(channel.clone(), row)]).await.map_err(to_api_error)?;
-    Ok(entries.first().map(|entry| entry.position().unread_count(&entry.head)))
+    Ok(entries.first().map(|entry| UnreadState {
+        channel_id: &request.channel_id,
+        channel_type: request.channel_type,
+        unread: entry.position().unread_count(&entry.head),
+        mention_seq: entry.head.mention_seq,
+    }))
 }
 
 /// `POST /conversations/delete`: hides the conversation until there is a newer message.

@@ -54,6 +54,7 @@ async fn omit_open_streams(
         conversation.unread = conversation.unread.saturating_sub(is_counted.into());
     }
     conversation.describe_newest_message();
+    conversation.mention_seq.take_if(|seq| *seq > conversation.last_msg_seq);
     Ok(())
 }
 

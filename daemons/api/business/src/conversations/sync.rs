@@ -109,6 +109,7 @@ async fn read_messages(
     }
     let to_query = |(entry, after_seq): &(ConversationEntry, u32)| pb::HeadQuery {
         after_seq: *after_seq,
+        find_mention: true,
         ..unread_query(node, uid, &entry.channel, &entry.row)
     };
     let recents = read_remaining_messages(node, &changed, recents, to_query, limit).await?;
@@ -130,6 +131,7 @@ fn to_conversation(
         channel_id: user_facing_id(uid, &entry.channel.id, entry.channel.kind).to_owned(),
         channel_type: entry.channel.kind.0,
         unread: position.unread_count(&head),
+        mention_seq: head.mention_seq,
         readed_to_msg_seq: position.reported_read_seq(&head),
         version: time_ms.saturating_mul(1_000_000),
         recents,
@@ -174,7 +176,8 @@ pub async fn sync_channels(
         let mut row = row.unwrap_or_default();
         // Nothing is unread in a chat that is not in the user's list.
         row.deleted = if up_to_seq.is_some() { u32::MAX } else { row.deleted.max(after_seq) };
-        let query = pb::HeadQuery { after_seq, up_to_seq, ..unread_query(node, uid, &channel, &row) };
+        let query =
+            pb::HeadQuery { after_seq, up_to_seq, find_mention: true, ..unread_query(node, uid, &channel, &row) };
         entries.push((query, ConversationEntry { channel, row, head: pb::Head::default() }));
     }
     let limit = parse_message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);

@@ -367,7 +367,7 @@ async fn mark_read_returns_unread_count_only_if_position_moved() {
     (0..3).for_each(|_| cluster.store_message(&person_channel, "ben"));
     let read = async |unread, read_to_msg_seq| {
         let request = SetUnread { uid: "ann".into(), unread, read_to_msg_seq, ..SetUnread::default() };
-        set_unread_for_user(&cluster, &person_channel, &request).await.unwrap()
+        set_unread_for_user(&cluster, &person_channel, &request).await.unwrap().map(|state| state.unread)
     };
     assert_eq!([read(0, Some(1)).await, read(0, Some(1)).await], [Some(3), None], "what was deleted is not unread");
     assert_eq!([read(1, None).await, read(4, None).await, read(0, None).await], [Some(1), None, Some(0)]);

@@ -220,6 +220,10 @@ pub struct Conversation {
     pub channel_type: u8,
     /// Number of unread messages.
     pub unread: u32,
+    /// Sequence of the first unread message that mentions the user or all members. Missing if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub mention_seq: Option<u32>,
     /// Time at which the newest message was stored, or 0 if there is none. Unit: s since 1970.
     pub timestamp: i64,
     /// Sequence of the newest message, or 0 if there is none.
@@ -284,6 +288,10 @@ pub struct ListedConversation {
     pub channel_type: u8,
     /// Number of unread messages.
     pub unread: u32,
+    /// Sequence of the first unread message that mentions the user or all members. Missing if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub mention_seq: Option<u32>,
     /// Time of the newest message, in whole seconds. Unit: ns since 1970.
     pub active_at: i64,
     /// The newest message.

@@ -19,7 +19,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wk_business::access::{authenticate_user, authorize_write, retain_readable};
 use wk_business::client_info::PeerAddr;
-use wk_business::conversations::{self, ReadPermits, devices, readers};
+use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
     ChangeConversationSettings, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders,
     DeleteConversation, ExtraSync, ListConversationSettings, ListUpdatesRequest, MessageResp, MessageSearch,
@@ -343,13 +343,11 @@ pub(super) async fn set_unread(
     move_read_position(&api, SetUnread { uid, ..params }).await
 }
 
-/// Moves the read position, and notifies all devices of the user with a command that the mobile SDKs handle.
+/// Moves the read position, and notifies all devices of the user.
 async fn move_read_position(api: &Api, request: SetUnread) -> HandlerResult {
     let view = authorize_channel_read(api, &request.uid, &request.channel_id, request.channel_type).await?;
-    if let Some(unread) = conversations::set_unread_for_user(&*api.node, &view.channel, &request).await? {
-        let SetUnread { uid, channel_id, channel_type, .. } = request;
-        let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
-        devices::notify(&*api.node, &uid, "unreadClear", &param).await;
+    if let Some(state) = conversations::set_unread_for_user(&*api.node, &view.channel, &request).await? {
+        state.notify_devices(&*api.node, &request.uid).await;
     }
     ok(&Status::OK)
 }

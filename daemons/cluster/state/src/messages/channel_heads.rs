@@ -7,7 +7,7 @@ use wk_types::Bucket;
 use super::message_log::{MessageLog, decode_message, id_time_ms};
 use super::read::{SeqRange, read_channel, read_newest, row_key};
 use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
-use super::{tombstones, unread};
+use super::{mentions, tombstones, unread};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
@@ -73,8 +73,8 @@ pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal
 }
 
 fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQuery) -> Result<pb::Head, StoreError> {
-    let last_sent_seq =
-        if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
+    let uid_hash = keys::hash_uid(&query.uid);
+    let last_sent_seq = if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, uid_hash)? };
     let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
     let log = MessageLog { db, bucket, row: *row };
     let count_after_seq =
@@ -95,6 +95,7 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
         first_ms,
         newest_start_seq: seq_u32(newest_start_seq),
         remaining_ms: (u64::from(activity.last_seq) < row.last_seq).then_some(activity.last_ms),
+        mention_seq: if query.find_mention { mentions::find_first(&log, uid_hash, count_after_seq)? } else { None },
     })
 }
 

@@ -24,8 +24,8 @@ pub const EDIT_VERSION: u8 = 5;
 pub const JOURNALED_CHANGE_VERSION: u8 = 6;
 /// Version of the restart of a group after a forced removal. Used only after the cluster has enabled the feature.
 pub const RECOVERY_VERSION: u8 = 7;
-/// Version of appends that record messages without the red dot, and of removals that record their time. Used only after
-/// the cluster has enabled the feature.
+/// Version of appends, edits and imports that index mentions. Appends also index messages without the red dot, and
+/// removals record their time. Used only after the cluster has enabled the feature.
 pub const CHAT_STATE_VERSION: u8 = 8;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
@@ -257,13 +257,13 @@ pub fn encode_journaled_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>
     out.freeze()
 }
 
-/// Converts an encoded removal to [`CHAT_STATE_VERSION`]. A deletion must be a journaled one.
+/// Converts an encoded command to [`CHAT_STATE_VERSION`]. A deletion or edit must be a journaled one.
 ///
 /// # Panics
-/// `removal` is no encoded command.
-pub fn with_removal_time(removal: &[u8], now_ms: i64) -> Bytes {
-    let ([_, kind, ..], body) = removal.split_first_chunk::<HEADER_BYTES>().expect("a command has a header");
-    let mut out = BytesMut::with_capacity(removal.len());
+/// `command` has no header.
+pub fn with_chat_state(command: &[u8], now_ms: i64) -> Bytes {
+    let ([_, kind, ..], body) = command.split_first_chunk::<HEADER_BYTES>().expect("a command has a header");
+    let mut out = BytesMut::with_capacity(command.len());
     put_header(&mut out, CHAT_STATE_VERSION, *kind, now_ms);
     out.put_slice(body);
     out.freeze()

@@ -110,6 +110,7 @@ impl MessageRemover<'_> {
                 keys::idx_tombstone(bucket, channel_number, *seq),
                 Tombstone::Deleted(*message_id).encode(),
             );
+            self.overlay.mentions.remove(self.db, self.batch, bucket, &row, *seq)?;
             self.overlay.mark_deleted(row.channel_number, *seq, *message_id);
             row.last_tombstone_seq = row.last_tombstone_seq.max(seq_u32(*seq));
             removed.insert(*seq);

@@ -48,12 +48,27 @@ const RECENT_SENDERS_VERSION: u8 = 2;
 const EDITED_VERSION: u8 = 3;
 /// Version of channel rows with the time of the last removal and a [`SilentRun`]. Used only if one of them is set.
 const CHAT_STATE_VERSION: u8 = 4;
+/// Version of channel rows with [`LastMentions`]. Used only if the channel has had a mention.
+const MENTIONS_VERSION: u8 = 5;
 
 /// Consecutive messages without the red dot. Both ends are inclusive. 0: there are none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SilentRun {
     pub first_seq: u32,
     pub last_seq: u32,
+}
+
+/// Upper bounds for the sequences in the index of mentions, so that most chats need no search. 0: there are none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LastMentions {
+    pub named_seq: u32,
+    pub everyone_seq: u32,
+}
+
+impl LastMentions {
+    pub(super) fn newest_seq(self) -> u32 {
+        self.named_seq.max(self.everyone_seq)
+    }
 }
 
 /// State of one channel: value of a `chan` row.
@@ -83,15 +98,17 @@ pub struct ChannelRow {
     pub last_removal_ms: i64,
     /// Newest messages without the red dot. Earlier runs have index rows.
     pub silent_run: SilentRun,
+    pub last_mentions: LastMentions,
 }
 
 impl ChannelRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         debug_assert!(self.last_edit_ms == 0 || self.senders.is_some(), "an edit converts the row");
-        let mut out = Vec::with_capacity(75 + 12 * SENDERS_MAX);
+        let mut out = Vec::with_capacity(83 + 12 * SENDERS_MAX);
         let version = match &self.senders {
             None => VERSION,
+            Some(_) if self.last_mentions.newest_seq() != 0 => MENTIONS_VERSION,
             Some(_) if self.last_removal_ms != 0 || self.silent_run.last_seq != 0 => CHAT_STATE_VERSION,
             Some(_) if self.last_edit_ms == 0 => RECENT_SENDERS_VERSION,
             Some(_) => EDITED_VERSION,
@@ -116,6 +133,10 @@ impl ChannelRow {
             out.put_u32_le(self.silent_run.first_seq);
             out.put_u32_le(self.silent_run.last_seq);
         }
+        if version >= MENTIONS_VERSION {
+            out.put_u32_le(self.last_mentions.named_seq);
+            out.put_u32_le(self.last_mentions.everyone_seq);
+        }
         out
     }
 
@@ -124,7 +145,7 @@ impl ChannelRow {
         let version = value
             .first()
             .copied()
-            .filter(|version| (RECENT_SENDERS_VERSION..=CHAT_STATE_VERSION).contains(version))
+            .filter(|version| (RECENT_SENDERS_VERSION..=MENTIONS_VERSION).contains(version))
             .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
@@ -147,6 +168,10 @@ impl ChannelRow {
                 row.last_removal_ms = reader.i64("last_removal_ms")?;
                 row.silent_run =
                     SilentRun { first_seq: reader.u32("silent_first")?, last_seq: reader.u32("silent_last")? };
+            }
+            if version >= MENTIONS_VERSION {
+                row.last_mentions =
+                    LastMentions { named_seq: reader.u32("named_seq")?, everyone_seq: reader.u32("everyone_seq")? };
             }
             Ok(row)
         })
@@ -423,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_channel_row_v4() {
+    fn golden_channel_rows_v4_and_v5() {
         let row = ChannelRow {
             channel_number: 7,
             last_seq: 9,
@@ -434,6 +459,9 @@ mod tests {
             ..ChannelRow::default()
         };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v4/channel.hex").trim());
+        assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
+        let row = ChannelRow { last_mentions: LastMentions { named_seq: 8, everyone_seq: 2 }, ..row };
+        assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v5/channel.hex").trim());
         assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
     }
 

@@ -304,7 +304,7 @@ impl ChannelStateMachine {
             command: &entry.command,
             now_ms,
             track_senders,
-            track_silent: command::chat_state_time_ms(&entry.command).is_some(),
+            track_chat_state: command::chat_state_time_ms(&entry.command).is_some(),
         }
     }
 

@@ -19,6 +19,7 @@ use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID};
 use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
+use super::mentions::MentionWriter;
 use super::response::{ChannelResult, StoredAt};
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
@@ -73,6 +74,7 @@ pub(super) struct BatchOverlay {
     prefetched: HashMap<(u64, ClientMsgHash), Option<u64>>,
     /// Key of a slot of refusals → its id.
     refused_ids: HashMap<[u8; 5], MessageId>,
+    pub(super) mentions: MentionWriter,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
 }
@@ -85,6 +87,7 @@ impl BatchOverlay {
         self.tombstones.clear();
         self.prefetched.clear();
         self.refused_ids.clear();
+        self.mentions.clear();
         self.change_row = None;
     }
 
@@ -187,8 +190,8 @@ pub(super) struct MessageWriter<'a> {
     pub(super) now_ms: i64,
     /// Whether the rows of channels keep their last senders.
     pub(super) track_senders: bool,
-    /// Whether messages without the red dot are recorded.
-    pub(super) track_silent: bool,
+    /// Whether mentions and messages without the red dot are indexed.
+    pub(super) track_chat_state: bool,
 }
 
 impl MessageWriter<'_> {
@@ -313,8 +316,10 @@ impl MessageWriter<'_> {
             );
             self.put_index(bucket, &row, message, bytes, hash);
             self.put_sender(bucket, &mut row, message.from_uid);
-            if self.track_silent {
+            if self.track_chat_state {
                 unread::record_message(self.batch, bucket, &mut row, message.flags);
+                let seq = row.last_seq;
+                self.overlay.mentions.add(self.batch, bucket, &mut row, seq, message);
             }
             stored.push(StoredAt { message_id: message.message_id, seq: row.last_seq, duplicate: false });
             if !sender_channel_id.is_empty() {

@@ -240,6 +240,7 @@ impl<'a> SyncQuery<'a> {
         let mut head_query = pb::HeadQuery {
             uid: self.request.uid.clone(),
             red_dot_only: self.request.red_dot_only,
+            find_mention: true,
             ..pb::HeadQuery::default()
         };
         let (mut bytes, mut message_count) = (0, 0);

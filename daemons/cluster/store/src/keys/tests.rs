@@ -39,6 +39,9 @@ fn encodes_the_golden_keys() {
 #[test]
 fn later_index_kinds_match_golden_keys() {
     assert_eq!(idx_refusal(bucket(5), 0x0102), [0, 5, 8, 1, 2]);
+    let mention = idx_mention(bucket(5), ChannelNumber(7), 3, 4);
+    assert_eq!(hex(&mention), "000509000000000000000700000000000000030000000000000004");
+    assert_eq!(hex(&idx_mention_targets(bucket(5), ChannelNumber(7), 4)), "00050a00000000000000070000000000000004");
     let sender_seq = idx_sender_seq(bucket(5), ChannelNumber(7), hash_uid("alice"));
     assert_eq!(hex(&sender_seq), include_str!("../../testdata/keys/v2/own.txt").trim());
     assert_eq!(

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 use xtask::steps::spinner;
 
@@ -133,8 +135,8 @@ impl BenchTarget {
         Ok(as_f64(total_cpu_ns(&self.pids).saturating_sub(before)) - self.idle_ns_per_s * start.elapsed().as_secs_f64())
     }
 
-    /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already
-    /// up to date.
+    /// Creates the groups and their messages. Returns the requests to measure. Except for the first syncs, they are
+    /// those of apps that are already up to date.
     fn populate(&mut self) -> anyhow::Result<Requests> {
         for group in 0..GROUP_COUNTS[2] {
             let readers = GROUP_COUNTS.iter().filter(|size| group < **size).map(|size| format!("reader{size}"));
@@ -150,8 +152,8 @@ impl BenchTarget {
             let messages = if group == 0 { HISTORY_MESSAGES } else { 1 };
             (0..messages).try_for_each(|_| self.http.post_with_retry("/message/send", &message))?;
         }
+        let mut requests = self.populate_new_devices()?;
         sleep(SYNC_OVERLAP);
-        let mut requests = Requests::new();
         for size in GROUP_COUNTS {
             let uid = format!("reader{size}");
             let (version, last_seqs) = self.sync_position(&uid, size)?;
@@ -165,6 +167,24 @@ impl BenchTarget {
         requests.insert("history".into(), ("/channel/messagesync", history));
         requests
             .insert("acknowledgement".into(), ("/message/syncack", json!({"uid": "reader20", "last_message_seq": 1})));
+        Ok(requests)
+    }
+
+    /// Returns the first syncs of two users with 200 unread groups. Each group mentions the second user.
+    fn populate_new_devices(&mut self) -> anyhow::Result<Requests> {
+        let mut requests = Requests::new();
+        for (uid, field) in [("plain", "ignored"), ("named", "mention")] {
+            let payload = STANDARD.encode(json!({"type": 1, "content": "hello", field: {"uids": [uid]}}).to_string());
+            for id in (0..GROUP_COUNTS[1]).map(|group| format!("{uid}{group}")) {
+                let group = json!({"channel_id": id, "channel_type": 2, "subscribers": [uid, "speaker"]});
+                self.http.post_with_retry("/channel", &group)?;
+                let message = json!({"header": {"red_dot": 1}, "from_uid": "speaker", "channel_id": id,
+                    "channel_type": 2, "payload": payload});
+                self.http.post_with_retry("/message/send", &message)?;
+            }
+            self.sync_position(uid, GROUP_COUNTS[1])?;
+            requests.insert(format!("first_sync_{uid}"), ("/conversation/sync", json!({"uid": uid, "msg_count": 1})));
+        }
         Ok(requests)
     }
 

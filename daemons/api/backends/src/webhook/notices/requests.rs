@@ -20,6 +20,7 @@ use wk_link::item::{Body as _, OfflineNotice, OnlineNotice};
 use wk_link::record::StoredMessage;
 use wk_telemetry::Damaged;
 use wk_types::{ChannelType, NodeId};
+use wk_words::Mentions;
 
 use super::UnsettledNotice;
 use super::refresh::RefreshTime;
@@ -243,6 +244,10 @@ fn offline_payloads<'a>(
     let mut muted: Option<HashSet<&str>> = None;
     for uids in unit.iter().filter_map(|notice| notice.muted_uids.as_ref()) {
         muted.get_or_insert_default().extend(uids.iter().map(String::as_str));
+    }
+    if let Some(muted) = muted.as_mut().filter(|muted| !muted.is_empty()) {
+        let mentions = Mentions::parse(first.message.payload);
+        muted.retain(|uid| !mentions.names(uid));
     }
     let to_payload = |to_uids: &[&'a str]| {
         let message = MessageResp::from_stored_verbatim(first.channel_id, first.channel_type, &stored_message);

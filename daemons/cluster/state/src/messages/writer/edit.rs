@@ -14,6 +14,7 @@ use super::{MessageWriter, check_message, load_channel};
 use crate::error::Refusal;
 use crate::messages::changes::ChangeRow;
 use crate::messages::command::{Edit, StreamEnd};
+use crate::messages::message_log::decode_message;
 use crate::messages::response::{EditResult, refusal_response};
 use crate::messages::rows::ChannelRow;
 use crate::messages::tombstones;
@@ -75,6 +76,10 @@ impl MessageWriter<'_> {
         self.batch.put(Cf::Idx, keys::idx_edited(bucket, channel_number, edit_info.time_ms), edit.seq.to_be_bytes());
         self.batch.put(Cf::Msg, keys::msg(bucket, channel_number, edit.seq), &message);
         self.overlay.messages.insert((row.channel_number, edit.seq), message.slice(ROW_HEADER_BYTES..));
+        self.overlay.mentions.remove(self.db, self.batch, bucket, &row, edit.seq)?;
+        if self.track_chat_state {
+            self.overlay.mentions.add(self.batch, bucket, &mut row, edit.seq, &decode_message(edit.row)?.1);
+        }
         self.put_row(&key, row);
         if edit.change != MessageChange::Unspecified {
             self.record_change(edit.change, (edit.channel_type, edit.channel_id), &row, edit.seq);

@@ -109,6 +109,9 @@ impl MessageWriter<'_> {
         self.batch.put(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), imported.seq), imported.row);
         self.put_index(bucket, row, message, bytes, dedup_key(&imported.message));
         self.put_sender(bucket, row, message.from_uid);
+        if self.track_chat_state {
+            self.overlay.mentions.add(self.batch, bucket, row, imported.seq, message);
+        }
     }
 
     /// Skips the sequence numbers between the channel's last one and `next`. They are never used.

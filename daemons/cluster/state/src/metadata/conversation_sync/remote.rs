@@ -90,6 +90,7 @@ impl SyncCandidates {
             count_after_seq: Some(candidate.row.read_position().max(candidate.row.deleted_seq)),
             marked_seq: candidate.row.marked_seq,
             red_dot_only: self.request.red_dot_only,
+            find_mention: true,
             ..pb::HeadQuery::default()
         };
         let wants_messages = matches!(self.listing, Listing::Requested | Listing::OnePage);

@@ -41,6 +41,16 @@ async fn write_data(nodes: &[Node]) -> Vec<i64> {
     for (index, id) in ids.iter().enumerate() {
         append_on_leader(&mut clients, &channel(index).id, *id).await;
     }
+    for index in 0..CHANNELS {
+        let mention = pb::EditRequest {
+            channel: Some(channel(index)),
+            message_seq: 2,
+            payload: r#"{"content":"text","mention":{"uids":["bob"]}}"#.into(),
+            change: pb::MessageChange::BackendEdit.into(),
+            ..Default::default()
+        };
+        write(&mut clients[0], Op::Edit(mention)).await;
+    }
     let join = |index| {
         let (uid, kinds, merge_mode) = ("bob".to_owned(), pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
         let change =
@@ -127,6 +137,12 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
             let chats = &mut reply.totals[1].unverified;
             assert_eq!(chats.len(), CHANNELS);
             chats.sort_by_key(|chat| chat.channel.clone().map(|channel| channel.id));
+            None
+        }
+        (_, ReplyResult::ConversationSync(reply)) => {
+            for head in reply.entries.iter().filter_map(|entry| entry.recent.as_ref()?.head) {
+                assert_eq!(head.mention_seq, Some(2));
+            }
             None
         }
         (Op::Search(request), ReplyResult::Search(reply)) => {

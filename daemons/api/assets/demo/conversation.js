@@ -1,5 +1,7 @@
 // One user's view of a conversation, ordered by `messageSeq`. Gaps are filled from the history.
 
+import { isMentioned } from './mentions.js';
+
 /** Older messages leave the page; the server keeps them. */
 const MESSAGES_MAX = 2000;
 /** `type` of payloads. */
@@ -16,6 +18,8 @@ export class Conversation {
   completeSeq = 0;
   /** The user has read up to here. */
   readSeq = 0;
+  /** `mention_seq` of the last sync. Its message may be older than the loaded ones. */
+  syncedMentionSeq = 0;
   /** Response of `/message/readers` for the user's newest message. */
   readers = null;
 
@@ -86,6 +90,12 @@ export class Conversation {
     return count;
   }
 
+  /** Sequence of the first unread mention, or 0. */
+  get mentionSeq() {
+    if (this.syncedMentionSeq > this.readSeq) return this.syncedMentionSeq;
+    return this.lines.find((line) => line.mentionsMe && line.seq > this.readSeq)?.seq ?? 0;
+  }
+
   /** Stored messages with edits and reactions, then pending ones. */
   get lines() {
     const lines = new Map();
@@ -95,7 +105,8 @@ export class Conversation {
         const text = stream?.text || payload.content, recalled = payload.type === RECALL;
         // The end of a stream also raises the version, but is no edit for the reader.
         const edited = version > 0 && !recalled && !stream?.text;
-        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, open: stream?.open ?? false, reactions: {} });
+        const mentionsMe = from !== this.me && !recalled && isMentioned(payload.mention, this.me);
+        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, mentionsMe, open: stream?.open ?? false, reactions: {} });
       } else if (payload.cmd === 'react' && lines.has(payload.param?.no)) lines.get(payload.param.no).reactions[from] = payload.param.sign;
     }
     const pending = [...this.#pending.values()].filter(({ payload }) => isLine(payload));

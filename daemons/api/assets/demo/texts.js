@@ -14,7 +14,7 @@ export const statusTexts = {
 
 /** First line of a conversation. */
 export const hints = {
-  team: localize('A group of Ann, Ben and the assistant.', 'Ann、Ben 和助手的群聊。'),
+  team: localize('A group of Ann, Ben and the assistant. Try @Ann, @Ben or @all.', 'Ann、Ben 和助手的群聊。试试 @Ann、@Ben 或 @所有人。'),
   assistant: localize('Ask something: the answer comes word by word.', '提个问题：回答会逐词出现。'),
 };
 

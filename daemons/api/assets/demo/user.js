@@ -2,6 +2,7 @@
 
 import { Client, decode, decodeText, encode } from './client.js';
 import { Conversation } from './conversation.js';
+import { parseMention } from './mentions.js';
 import * as payloads from './payloads.js';
 import { FOREVER, Settings } from './settings.js';
 import { names } from './texts.js';
@@ -17,6 +18,7 @@ export class User {
   #session; #backend; #on; #client; #settings;
   /** Pending messages, oldest first. They survive a reload. */
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
+  #syncCount = 0;
   typing = null;
   /** Error code of the last edit, mute or pin, if it was refused. */
   changeError = null;
@@ -68,6 +70,8 @@ export class User {
   }
 
   // Writing.
+
+  textPayload(text) { return payloads.text(text, parseMention(text, (who) => this.#idFor(who))); }
 
   /** Stores a message in a conversation: now, or when there is a connection. Returns its `client_msg_no`. */
   sendMessage(key, payload) {
@@ -124,17 +128,25 @@ export class User {
 
   // Reading.
 
-  async #onOnline() {
+  #onOnline() {
     this.#on.changed();
     this.#client.tell('event', { type: 'message_updates.enable' });
     this.#settings.reload();
     this.#flushOutbox();
-    for (const { channel_id, last_msg_seq, readed_to_msg_seq, unread, recents } of await this.#backend.conversations(this.who)) {
+    this.#syncChats();
+  }
+
+  async #syncChats() {
+    const request = ++this.#syncCount;
+    for (const { channel_id, last_msg_seq, readed_to_msg_seq, unread, mention_seq = 0, recents } of await this.#backend.conversations(this.who)) {
       const key = this.#conversationKey(channel_id), conversation = this.conversations[key], first = conversation.completeSeq === 0;
       conversation.readSeq = Math.max(conversation.readSeq, readed_to_msg_seq);
       for (const message of recents.reverse()) conversation.add(fromHistory(message));
       if (first) conversation.markComplete(last_msg_seq); else await this.#fillGaps(key);
+      // A newer request has newer counts.
+      if (request !== this.#syncCount) return;
       conversation.setServerUnread(unread);
+      conversation.syncedMentionSeq = mention_seq;
       this.#scheduleRead(key);
     }
     this.#on.changed();
@@ -143,6 +155,7 @@ export class User {
   #onRecv({ messageSeq: seq, messageId: id, clientMsgNo: no, fromUid: from, timestamp: time, channelId, payload, setting }) {
     const key = this.#conversationKey(channelId), conversation = this.conversations[key], content = decode(payload);
     if (content.cmd === 'conversationSettings' && from === this.uid) this.#settings.reload();
+    if (content.cmd === 'unreadClear' && from === this.uid) this.#onUnreadClear(content.param);
     if (!conversation) return;
     if (seq) {
       this.#on.record('got', no);
@@ -156,6 +169,11 @@ export class User {
       this.#typingTimer = setTimeout(() => { this.typing = null; this.#on.changed(); }, 3000);
     }
     this.#on.changed();
+  }
+
+  /** A device of this user has read a chat. If it was this one, the counts agree. */
+  #onUnreadClear({ channel_id, unread }) {
+    if (this.conversations[this.#conversationKey(channel_id)]?.unread > unread) this.#syncChats();
   }
 
   #onEvent({ type, data }) {
@@ -172,6 +190,8 @@ export class User {
     for (let more = Boolean(conversation); more;) {
       const page = await this.#backend.updates(this.who, key, { update_cursor: conversation.cursor });
       for (const message of page.updates) conversation.edit(fromHistory(message));
+      // An edit can add or remove a mention, also in a message that is not loaded.
+      if (page.updates.some((message) => message.message_seq > conversation.readSeq)) this.#syncChats();
       conversation.cursor = page.reset_required ? '0' : page.next_update_cursor;
       more = page.more || page.reset_required;
     }

@@ -18,7 +18,7 @@ function setBadge(badge, unread) {
 
 export class View {
   #panel; #user; #lines = new Map(); #shownConversation; #editing = null; #search; #tabs = new Map();
-  /** Message that a search has opened: `{key, seq}`. */
+  /** Message that a search or a mention has opened: `{key, seq}`. */
   #found = null;
 
   constructor(panel, user, template) {
@@ -37,7 +37,8 @@ export class View {
     this.#input.onkeydown = (event) => { if (event.key === 'Escape') this.#setEditing(null); };
     for (const key of Object.keys(user.conversations)) {
       const icons = [...panel.querySelectorAll('.toggles svg')].map((icon) => createElement('span', {}, icon.cloneNode(true)));
-      this.#tabs.set(key, createElement('button', { onclick: () => this.#open(key) }, createElement('span', { textContent: names[key] }), ...icons, createElement('span', { className: 'count' })));
+      const mentionBadge = createElement('span', { className: 'mention-badge', textContent: '@', title: localize('Somebody mentioned you', '有人@你') });
+      this.#tabs.set(key, createElement('button', { onclick: () => this.#openTab(key) }, createElement('span', { textContent: names[key] }), ...icons, mentionBadge, createElement('span', { className: 'count' })));
     }
   }
 
@@ -47,6 +48,11 @@ export class View {
   closeSearch() { this.#found = null; this.#search.close(); }
 
   #open(key) { this.closeSearch(); this.#setEditing(null); this.#user.show(key); }
+
+  #openTab(key) {
+    const seq = this.#user.conversations[key].mentionSeq;
+    if (seq) this.#openHit({ key, seq }); else this.#open(key);
+  }
 
   async #openHit({ key, seq }) {
     this.#open(key);
@@ -60,8 +66,8 @@ export class View {
 
   #submit() {
     const text = this.#input.value.trim(), { open } = this.#user;
-    if (text && this.#editing) this.#user.edit(this.#editing.key, this.#editing, payloads.text(text));
-    else if (text) this.#user.sendMessage(open, payloads.text(text));
+    if (text && this.#editing) this.#user.edit(this.#editing.key, this.#editing, this.#user.textPayload(text));
+    else if (text) this.#user.sendMessage(open, this.#user.textPayload(text));
     this.#setEditing(null);
   }
 
@@ -95,14 +101,16 @@ export class View {
     const tabs = [...this.#tabs].sort(([a], [b]) => user.settings(b).pinnedAt - user.settings(a).pinnedAt);
     tabs.forEach(([key, tab], index) => {
       const { isMuted, pinnedAt } = user.settings(key);
-      const [, pinIcon, muteIcon, badge] = tab.children;
+      const [, pinIcon, muteIcon, mentionBadge, badge] = tab.children;
       if (list.children[index] !== tab) list.insertBefore(tab, list.children[index] ?? null);
       tab.setAttribute('aria-pressed', key === user.open);
       tab.classList.toggle('is-muted', isMuted);
       pinIcon.hidden = !pinnedAt;
       muteIcon.hidden = !isMuted;
       // Visible messages are marked read soon.
-      setBadge(badge, key === user.open && user.isVisible() ? 0 : user.conversations[key].unread);
+      const isShown = key === user.open && user.isVisible();
+      setBadge(badge, isShown ? 0 : user.conversations[key].unread);
+      mentionBadge.hidden = isShown || !user.conversations[key].mentionSeq;
     });
     this.#query('.pin').setAttribute('aria-pressed', user.settings(user.open).pinnedAt > 0);
     this.#query('.mute').setAttribute('aria-pressed', user.settings(user.open).isMuted);
@@ -157,6 +165,7 @@ export class View {
     const reactions = line.recalled ? [] : Object.values(line.reactions).filter(Boolean);
     if (reactions.length) text.append(createElement('span', { className: 'sign', textContent: reactions.join('') }));
     const element = createElement('div', { className: isOwn ? 'say own' : 'say' }, text, footer);
+    element.classList.toggle('mentions-me', Boolean(line.mentionsMe));
     Object.assign(element.dataset, { no: line.no, seq: line.seq });
     return element;
   }

@@ -13,10 +13,11 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::time::timeout;
 use wk_base::clock::unix_ms;
+use wk_business::channel_log::resolve_channel_strict;
 use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
     ChangeConversationSettings, CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate,
-    RequestedChannel, SetUnread, SyncByChannelsRequest, decode,
+    RequestedChannel, SetUnread, Status, SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
@@ -156,7 +157,12 @@ async fn read_up_to(
         unread: 0,
         read_to_msg_seq: user.param("to").parse().ok(),
     };
-    Ok(json_response(StatusCode::OK, &conversations::set_unread(&*demo.api.node, request).await?))
+    let node = &*demo.api.node;
+    let channel = resolve_channel_strict(&request.uid, &request.channel_id, channel_type)?;
+    if let Some(state) = conversations::set_unread_for_user(node, &channel, &request).await? {
+        state.notify_devices(node, &request.uid).await;
+    }
+    Ok(json_response(StatusCode::OK, &Status::OK))
 }
 
 /// Decodes a body of the business API. It may be as large as a frame, because an edit carries a whole message.

@@ -77,8 +77,7 @@ const textPayload = (content) => Buffer.from(JSON.stringify({ type: 1, content }
 const disconnectCount = (page) => page.locator('.zero .figure').textContent();
 
 test('a conversation orders early, duplicate and late messages', async () => {
-  const source = readFileSync(new URL('../../assets/demo/conversation.js', import.meta.url), 'base64');
-  const { Conversation } = await import(`data:text/javascript;base64,${source}`);
+  const { Conversation } = await import(new URL('../../assets/demo/conversation.js', import.meta.url).href);
   const conversation = new Conversation('ann'), text = (seq, from, content) => ({ seq, no: `n${seq}`, from, payload: { type: 1, content } });
   for (const message of [text(2, 'ben', 'b'), text(4, 'ben', 'd'), text(1, 'ben', 'a'), text(2, 'ben', 'b')]) conversation.add(message);
   assert.deepEqual([conversation.completeSeq, conversation.hasGap, conversation.unread], [2, true, 3]);
@@ -97,8 +96,7 @@ test('a conversation orders early, duplicate and late messages', async () => {
 });
 
 test('the timeline describes the last message that an outage affected', async () => {
-  const source = readFileSync(new URL('../../assets/demo/outage-timeline.js', import.meta.url), 'base64');
-  const { OutageTimeline } = await import(`data:text/javascript;base64,${source}`);
+  const { OutageTimeline } = await import(new URL('../../assets/demo/outage-timeline.js', import.meta.url).href);
   const timeline = new OutageTimeline(), events = () => timeline.events().map(({ step, name, ms }) => `${name} ${step} ${ms ?? ''}`.trim());
   const steps = (no, ...times) => ['written', 'stored', 'got'].forEach((step, i) => times[i] && timeline.record(step, no, times[i]));
   steps('a', 1, 2, 3);
@@ -457,6 +455,7 @@ test('mutes and pins follow on the second device of a user', async (t) => {
   await button(desktop, 'Pin this chat').click();
   await firstTab(phone, 'Team');
   await button(phone, 'Mute this chat').click();
+  await button(phone, 'Team').click();
   await write(page, 'ann', 'muted, but delivered');
   await desktop.locator('.is-muted .count:text-is("1")').waitFor();
   await checkAccessibility(page);
@@ -474,6 +473,41 @@ test('mutes and pins follow on the second device of a user', async (t) => {
   await mutedTeam.waitFor();
   await muteTeam(Math.floor(Date.now() / 1000) + 2);
   await mutedTeam.waitFor({ state: 'detached' });
+});
+
+test('a mention is shown on both devices until it is read or recalled', async (t) => {
+  const page = await openDemo(t);
+  const { key, ann, team } = await session(page);
+  const teamTab = (device, who = 'ben') => panel(device, who).locator('.convs button', { hasText: 'Team' });
+  const mentionBadge = (device) => teamTab(device).getByTitle('Somebody mentioned you');
+  await teamTab(page, 'ann').click();
+  await write(page, 'ann', 'Ask @Bennet, or mail help@ben.example');
+  await teamTab(page).getByTitle('2 unread').waitFor();
+  assert.equal(await mentionBadge(page).isVisible(), false);
+  await write(page, 'ann', '@all wrong chat');
+  await mentionBadge(page).waitFor();
+  await write(page, 'ann', 'Can you join, @ben?');
+  await teamTab(page).getByTitle('4 unread').waitFor();
+
+  // The phone loads only the messages after the mentions.
+  const filler = { header: { red_dot: 1 }, from_uid: ann, channel_id: team, channel_type: 2, payload: btoa('{"type":1,"content":"more"}') };
+  await Promise.all(Array.from({ length: 51 }, () => node.call('/message/send', filler)));
+  const phone = await openPage(t, { width: 390, allowedHosts: [node.ws] });
+  await phone.goto(`http://${node.demo}/chatdemo/#ben.${key}`);
+  await mentionBadge(phone).waitFor();
+  await checkAccessibility(phone);
+  await teamTab(phone).click();
+  await phone.locator('.say.hit.mentions-me', { hasText: '@all wrong chat' }).waitFor();
+  await phone.locator('.say.mentions-me', { hasText: 'Can you join' }).waitFor();
+  await mentionBadge(page).waitFor({ state: 'hidden' });
+
+  await panel(phone, 'ben').locator('.convs button', { hasText: 'Ann' }).click();
+  await write(page, 'ann', '@Ben never mind');
+  await mentionBadge(page).waitFor();
+  await phone.reload();
+  await mentionBadge(phone).waitFor();
+  await panel(page, 'ann').locator('.say', { hasText: 'never mind' }).getByRole('button', { name: 'Recall' }).click();
+  for (const device of [page, phone]) await mentionBadge(device).waitFor({ state: 'hidden' });
 });
 
 test('seven tabs of one browser all stay responsive', async (t) => {

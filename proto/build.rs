@@ -18,6 +18,7 @@ const FILES: &[&str] = &[
     "wk/cluster/v1/metadata.proto",
     "wk/cluster/v1/nodes.proto",
     "wk/cluster/v1/queries.proto",
+    "wk/cluster/v1/reactions.proto",
     "wk/cluster/v1/spool.proto",
     "wk/cluster/v1/streams.proto",
     "wk/cluster/v1/types.proto",

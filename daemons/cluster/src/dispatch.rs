@@ -7,6 +7,7 @@ mod import;
 mod mark_queue;
 mod outdated;
 mod propose;
+mod reactions;
 mod reads;
 mod routed;
 mod stream;

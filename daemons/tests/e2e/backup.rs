@@ -51,7 +51,10 @@ pub(crate) async fn populate(api: &Api) -> anyhow::Result<()> {
         json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1,
         "header": header, "payload": STANDARD.encode(text)})
     };
-    api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), r#"{"mention":{"all":1}}"#)).await?;
+    let sent = api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), r#"{"mention":{"all":1}}"#)).await?;
+    let reaction = json!({"login_uid": "ben", "channel_id": "ann", "channel_type": 1, "message_id": sent["message_id"],
+        "emoji": "👍"});
+    api.post_ok("/message/react", &reaction).await?;
     api.post_ok("/message/send", &person_message(json!({"sync_once": 1}), "a command")).await?;
     let group_body = |fields: Value| {
         let mut body = json!({"channel_id": "g1", "channel_type": 2});
@@ -111,6 +114,7 @@ pub(crate) async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>>
             ("/conversation/channels", json!({"uid": uid})),
             ("/conversations/settings/list", json!({"uid": uid})),
             ("/conversations/unread", json!({"uids": [uid]})),
+            ("/channel/reactions", json!({"login_uid": uid, "channel_id": "ann", "channel_type": 1})),
             ("/message/sync", json!({"uid": uid, "limit": 100})),
         ];
         for (path, body) in requests {

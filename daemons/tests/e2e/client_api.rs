@@ -19,6 +19,7 @@ mod limits;
 mod mentions;
 mod mutes;
 mod phones;
+mod reactions;
 mod read_receipts;
 mod recalls;
 mod search;

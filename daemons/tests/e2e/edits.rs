@@ -277,7 +277,7 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn sdk_edits_mutes_and_mentions_survive_a_failover() -> anyhow::Result<()> {
+async fn sdk_edits_and_chat_state_survive_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
@@ -289,7 +289,12 @@ async fn sdk_edits_mutes_and_mentions_survive_a_failover() -> anyhow::Result<()>
         let settings = first.api().await?.post_ok("/conversations/settings", &mute).await?;
         let mention = json!({"from_uid": "ann", "channel_id": "cat", "channel_type": PERSON,
             "payload": STANDARD.encode(r#"{"mention":{"uids":["cat"]}}"#)});
-        first.api().await?.post_ok("/message/send", &mention).await?;
+        let sent = first.api().await?.post_ok("/message/send", &mention).await?;
+        let chat = json!({"login_uid": "cat", "channel_id": "ann", "channel_type": PERSON});
+        let mut reaction = chat.clone();
+        reaction["message_id"] = sent["message_id"].clone();
+        reaction["emoji"] = json!("👍");
+        api.post_ok("/message/react", &reaction).await?;
         let faults = async {
             first.kill_all().await?;
             wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
@@ -300,6 +305,8 @@ async fn sdk_edits_mutes_and_mentions_survive_a_failover() -> anyhow::Result<()>
         assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(list).await?, json!([settings]));
         let sync = async || api.post_ok("/conversation/sync", &json!({"uid": "cat", "msg_count": 1})).await;
         assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(sync).await?[0]["mention_seq"], 1);
+        let list = async || third_api.post_ok("/channel/reactions", &chat).await;
+        assert_eq!(wk_testkit::poll::Poller::DEFAULT.retry(list).await?[0]["emoji"], "👍");
         assert_texts(&texts, &mut ben, &[first.api().await?, api, third_api]).await
     };
     run.await.map_err(|err: anyhow::Error| err.context(format!("{}{}", second.log_tail(), third.log_tail())))

@@ -16,7 +16,7 @@ use wk_testkit::node::{Node, NodeOptions};
 pub(crate) fn expected_status(method: &str, path: &str) -> u16 {
     let needs_other_node =
         ["/migrate", "/election", "/start", "/stop", "/nodes/remove"].iter().any(|suffix| path.ends_with(suffix));
-    if path == "/message/update" {
+    if matches!(path, "/message/update" | "/message/react") {
         404
     } else if needs_other_node || path.starts_with("/plugin") && method == "post" || path == "/plugin/log" {
         400

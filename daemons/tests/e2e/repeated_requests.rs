@@ -12,7 +12,7 @@ use wk_testkit::node::{Node, NodeOptions};
 const READ_ROUTES: &str = "/route/batch /manager/login /user/onlinestatus /user/access /user/messagesync /message \
     /messages /message/eventsync /message/readers /message/search /channel/messagesync /channel/messageupdates \
     /conversation/sync /conversation/syncByChannels /conversation/syncMessages /conversation/channels \
-    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread";
+    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread /channel/reactions";
 /// Prefixes of the routes that the load balancer does not repeat.
 const UNREPEATED_PREFIXES: &str = "/message/event /message/syncack /conversations/setUnread /channel/messages/clear \
     /user/erase /conn/ /cluster/ /plugin";
@@ -129,6 +129,9 @@ async fn repeat_message_changes(node: &Node, repeater: &mut Repeater) -> anyhow:
     };
     repeater.repeat_on(&client_api, "/message/update", edit("0", "b25l")).await?;
     repeater.repeat("/message/update", edit("1", "dHdv")).await?;
+    repeater
+        .repeat("/message/react", in_team(json!({"login_uid": "ann", "message_id": message_id, "emoji": "👍"})))
+        .await?;
     for (number, is_stream, sync_once) in [("text", 0, 0), ("stream", 1, 0), ("command", 0, 1)] {
         let message = json!({"client_msg_no": number, "payload": "aGk=", "is_stream": is_stream,
             "header": {"sync_once": sync_once}});

@@ -16,8 +16,8 @@ mod manager;
 
 /// Kinds of requests to the cluster daemon, for `WK_FAULT_REQUESTS`.
 const READS: &str = "Lookup Read Find Scan Rows Channels Newest Search TextSearch Conversations ConversationSync \
-    Recent Readers Events Edited ChannelUsage UnreadTotals";
-const WRITES: &str = "Append Propose Edit Delete Clear";
+    Recent Readers Events Edited ChannelUsage UnreadTotals ReactionChanges MessageReactions";
+const WRITES: &str = "Append Propose Edit React Delete Clear";
 
 /// Routes that need no stored messages or rows.
 const WITHOUT_STORAGE: &str = "/healthz /readyz /route /route/batch /user/onlinestatus /migrate/result /manager/login \
@@ -34,7 +34,7 @@ const RETRYING: &str = "/user/systemuids_add_to_cache /user/systemuids_remove_fr
 const READING_POSTS: &str = "/channel/messagesync /channel/messageupdates /user/messagesync /user/access /messages \
     /message /message/search /message/readers /message/eventsync /conversation/sync /conversation/syncByChannels \
     /conversation/syncMessages /conversation/channels /cluster/message/eventsync /cluster/channel/status \
-    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread";
+    /conversation/list /message/extra/sync /conversations/settings/list /conversations/unread /channel/reactions";
 
 struct Fixture {
     node: Node,
@@ -120,7 +120,7 @@ impl Fixture {
     /// Changes the examples that would store nothing.
     fn adapt(&self, path: &str, body: &mut Value) {
         match path {
-            "/message/update" => body["message_id"] = self.message_id.as_str().into(),
+            "/message/update" | "/message/react" => body["message_id"] = self.message_id.as_str().into(),
             // A delta is answered before it is stored.
             "/message/event" => *body = event("stream.close"),
             "/conversations/setUnread" => body["unread"] = 0.into(),

@@ -347,7 +347,7 @@ pub(crate) async fn newest_views(
     Ok((rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect(), has_more))
 }
 
-fn require_chat_state_level(node: &dyn Node, feature: &str) -> Result<(), ApiError> {
+pub(crate) fn require_chat_state_level(node: &dyn Node, feature: &str) -> Result<(), ApiError> {
     if node.feature_level() < LEVEL_CHAT_STATE {
         return Err(ApiError::Refused(level_required(feature, LEVEL_CHAT_STATE).into()));
     }
@@ -355,9 +355,20 @@ fn require_chat_state_level(node: &dyn Node, feature: &str) -> Result<(), ApiErr
 }
 
 /// Checks a uid on a route that the original does not have.
-fn check_uid_field(field: &str, uid: &str) -> Result<(), ApiError> {
+pub(crate) fn check_uid_field(field: &str, uid: &str) -> Result<(), ApiError> {
     if uid.trim().is_empty() || uid.len() > ID_BYTES_MAX {
         return Err(ApiError::Refused(format!("{field}: expected a uid of 1 to {ID_BYTES_MAX} bytes").into()));
+    }
+    Ok(())
+}
+
+/// Checks `channel_id` and `channel_type` on a route that the original does not have.
+pub(crate) fn check_channel_fields(channel_id: &str, channel_type: u8) -> Result<(), ApiError> {
+    if channel_id.trim().is_empty() || channel_id.len() > ID_BYTES_MAX {
+        return Err(ApiError::Refused(format!("channel_id: expected an id of 1 to {ID_BYTES_MAX} bytes").into()));
+    }
+    if channel_type == 0 {
+        return Err(ApiError::bad_request("channel_type: expected a number from 1 to 255"));
     }
     Ok(())
 }

@@ -6,22 +6,20 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use wk_base::clock::unix_ms;
-use wk_link::item::{Deliver, EditNotice, Receivers};
+use wk_link::item::{EditNotice, Receivers};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::MessageChange;
 use wk_rpc::CallError;
-use wk_types::channel::{Recipients, external_id, recipients};
 use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
-use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
+use wk_types::{ChannelKey, MessageId, MessageSeq};
 use wk_words::{RECALL_TYPE, is_recall};
 
 use crate::access::to_unavailable;
 use crate::channel_log::{ChannelView, decode_messages, resolve_channel_strict, set_channel_id};
 use crate::dto::{
-    Blob, DataResponse, ListUpdatesRequest, MessageResp, MessageSend, MessageUpdate, RequestedId, SendHeader,
-    UpdatedMessage, UpdatedMessages,
+    DataResponse, ListUpdatesRequest, MessageResp, MessageUpdate, RequestedId, UpdatedMessage, UpdatedMessages,
 };
 use crate::error::{ApiError, ErrorCode};
 use crate::events::SETTING_STREAM;
@@ -30,10 +28,11 @@ use crate::events::stream_state::{fill_stream_state, read_stream_status, select_
 use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT_DEFAULT, UPDATES_LIMIT_MAX};
-use crate::message_ids::resolve_ids;
+use crate::message_ids::{find_record, message_not_found};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::sending::{self, SYNC_ONCE};
+use crate::sending::SYNC_ONCE;
+use crate::sync_commands::SyncCommand;
 
 const EDIT_FAILED: &str = "编辑消息失败！";
 const READ_FAILED: &str = "获取消息失败！";
@@ -195,7 +194,7 @@ pub async fn update(
         close_stream(node, &channel, &client_msg_no).await.map_err(to_unavailable(EDIT_FAILED))?;
     }
     if let Some(author) = author {
-        notify_mobile_sdks(node, &channel, author.uid).await;
+        SyncCommand::Extras.send(node, &channel, author.uid).await;
     }
     Ok(DataResponse::new(UpdatedMessage {
         message_id: message_id.to_string(),
@@ -213,47 +212,6 @@ async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str
         node.announce_deletion(&channel_ref(channel));
     }
     Ok(())
-}
-
-/// Sends the command `syncMessageExtra`, after which the mobile SDKs fetch the edits of a channel. It is not stored,
-/// because they also fetch them when a chat is opened. An empty `sender` is the system account.
-pub async fn notify_mobile_sdks(node: &dyn Node, channel: &ChannelKey, sender: &str) {
-    // The two users of a chat know it under different names. An empty list means all members.
-    let commands: Vec<(Vec<String>, &str)> = match recipients(channel.kind, &channel.id) {
-        Recipients::Fixed(uids) => {
-            uids.into_iter().map(|uid| (vec![uid.to_owned()], channel_id_for_user(channel, uid))).collect()
-        }
-        Recipients::Members(_) => vec![(Vec::new(), &channel.id)],
-    };
-    for (subscribers, channel_id) in commands {
-        let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel.kind.0 });
-        let request = MessageSend {
-            header: SendHeader { no_persist: 1, sync_once: 1, ..SendHeader::default() },
-            client_msg_no: format!("{}{}", Deliver::EDIT_COMMAND_PREFIX, sending::new_client_msg_no()),
-            from_uid: sender.to_owned(),
-            channel_id: if subscribers.is_empty() { channel_id.to_owned() } else { String::new() },
-            channel_type: if subscribers.is_empty() { channel.kind.0 } else { 0 },
-            subscribers,
-            payload: Blob(
-                serde_json::json!({ "type": 99, "cmd": "syncMessageExtra", "param": param }).to_string().into_bytes(),
-            ),
-            ..MessageSend::default()
-        };
-        if let Err(err) = sending::send(node, request).await {
-            tracing::debug!(%err, channel_id, "cannot notify phones of an edit");
-        }
-    }
-}
-
-/// Id under which a user knows a chat of two. For an agent channel, that is the agent for its user, and the internal id
-/// for the agent.
-fn channel_id_for_user<'a>(channel: &'a ChannelKey, uid: &str) -> &'a str {
-    let agent = channel
-        .id
-        .strip_prefix(uid)
-        .and_then(|rest| rest.strip_prefix('@'))
-        .filter(|_| channel.kind == ChannelType::AGENT);
-    agent.unwrap_or_else(|| external_id(channel.kind, &channel.id, "", uid))
 }
 
 fn version_conflict(version: u32, expected: u32) -> ApiError {
@@ -279,10 +237,6 @@ fn validate_request(request: &MessageUpdate, requested_id: RequestedId) -> Resul
         .ok_or(ApiError::bad_request("expected_version: expected the version of the message, \"0\" when it has none"))
 }
 
-fn message_not_found() -> ApiError {
-    coded_error(ErrorCode::MessageNotFound, "the channel has no such message")
-}
-
 /// Finds a message, and checks that it can be edited.
 async fn find_editable(
     node: &dyn Node,
@@ -290,19 +244,9 @@ async fn find_editable(
     (requested_id, expected_version): (RequestedId, u32),
     author: Option<Author<'_>>,
 ) -> Result<EditTarget, ApiError> {
-    let ids = resolve_ids(node, channel, &[requested_id], EDIT_FAILED).await;
-    // The cluster did not respond, or the id could mean several messages.
-    let ids = ids.map_err(|err| {
-        if err == ApiError::bad_request(EDIT_FAILED) { coded_error(ErrorCode::Unavailable, EDIT_FAILED) } else { err }
-    })?;
-    let request =
-        pb::FindRequest { channel: Some(channel_ref(channel)), message_ids: ids, ..pb::FindRequest::default() };
+    let records = find_record(node, channel, requested_id, EDIT_FAILED).await?;
     let to_api_error = to_unavailable(EDIT_FAILED);
-    let reply =
-        memory_budget::read(|| node.find_messages(request.clone()), |reply: &pb::FindReply| reply.records.len())
-            .await
-            .map_err(&to_api_error)?;
-    let messages = StoredMessage::read_all(&reply.records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
+    let messages = StoredMessage::read_all(&records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
     let Some(found @ StoredMessage { message_seq, message, .. }) = messages.first() else {
         return Err(message_not_found());
     };

@@ -1,5 +1,5 @@
-//! Erases the data of a user: messages, tokens, entries in lists, read positions. The work may be interrupted at any
-//! point, because every step is idempotent.
+//! Erases the data of a user: messages, reactions, tokens, entries in lists, read positions. The work may be
+//! interrupted at any point, because every step is idempotent.
 //!
 //! Messages of other users are kept, but are hidden from a later user with the same uid ([`history_start`]). A chat
 //! with the system account, an agent or the assistant has no other human reader, so the replies in it are deleted too.
@@ -131,8 +131,8 @@ pub async fn finish(
     erase_user_rows(services, uid, has_hidden_history, deleted).await
 }
 
-/// Deletes the user's messages in channels of this bucket that got new ones since `since_ms`. Messages of other users
-/// are kept, but hidden from a later user with this uid. Returns whether any were hidden.
+/// Deletes the user's reactions in this bucket, and the user's messages in channels that got new ones since `since_ms`.
+/// Messages of other users are kept, but hidden from a later user with this uid. Returns whether any were hidden.
 async fn erase_late_messages(
     services: Services<'_>,
     uid: &str,
@@ -169,6 +169,10 @@ async fn erase_late_messages(
                     &channel_key,
                     response.head.as_ref().map_or(0, |head| head.last),
                 ));
+            }
+            if heads.iter().filter_map(|response| response.head.as_ref()).any(|head| head.has_reactions) {
+                let request = pb::EraseReactionsRequest { channel: Some(channel.clone()), uid: uid.to_owned() };
+                services.node.erase_reactions(request).await?;
             }
             let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.last_sent_seq > 0 || is_alone);
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {

@@ -11,11 +11,11 @@ use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
 use crate::events::open_streams::take_open_streams;
 use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
-use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{OPEN_STREAM_REFILL_MAX, READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
+use crate::{history_start, reactions};
 
 const READ_FAILED: &str = "获取消息失败！";
 
@@ -173,6 +173,9 @@ async fn sync_page(
     };
     if request.uid == request.login_uid {
         set_channel_id(&mut messages, &request.channel_id);
+    }
+    for reaction in messages.iter_mut().flat_map(|message| &mut message.reactions) {
+        reaction.channel_id.clone_from(&request.channel_id);
     }
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
 }
@@ -349,7 +352,10 @@ async fn read_range(
         };
         last_seq = last_seq.max(reply.last_seq);
         bytes = bytes.saturating_add(reply.records.len());
-        let page = decode_messages(channel, &reply.records)?;
+        let mut page = decode_messages(channel, &reply.records)?;
+        if reply.has_reactions {
+            reactions::add_to_page(node, channel, &mut page).await?;
+        }
         let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq))
         else {
             break;

@@ -78,6 +78,19 @@ pub const SYNC_LIMIT_MAX: u64 = 10_000;
 pub const UPDATES_LIMIT_DEFAULT: u32 = 100;
 /// See [`UPDATES_LIMIT_DEFAULT`].
 pub const UPDATES_LIMIT_MAX: u32 = 200;
+/// Longest `emoji` of a reaction. The longest emoji of Unicode has 35. Unit: bytes.
+pub const EMOJI_BYTES_MAX: usize = 64;
+/// Rows of reactions that a history reads for one message.
+pub const MESSAGE_REACTIONS_MAX: usize = 100;
+/// Rows of reactions that the messages of one read share equally.
+pub const PAGE_REACTIONS_MAX: usize = 2_000;
+/// Pause after a notice of reactions to a channel. It is longer than a second, so that a burst of one second causes
+/// only two notices even if its last writes are slow.
+pub const REACTION_NOTICE_INTERVAL: Duration = Duration::from_millis(1_500);
+/// Channels that may be in this pause at once. Further ones get no notice.
+pub const REACTION_NOTICE_CHANNELS_MAX: usize = 10_000;
+/// Time for the last notices of reactions when the process stops.
+pub const REACTION_NOTICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of messages on a page of a search if the request has no `limit`.
 pub const SEARCH_LIMIT_DEFAULT: u32 = 20;
 /// Largest `limit` of `/message/search`.

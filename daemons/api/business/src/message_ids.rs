@@ -2,11 +2,14 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{ChannelKey, MessageId};
 
+use crate::access::to_unavailable;
 use crate::dto::RequestedId;
-use crate::error::{ApiError, internal_error};
+use crate::error::{ApiError, ErrorCode, internal_error};
+use crate::infra::memory_budget;
 use crate::limits::FIND_MESSAGES_MAX;
 use crate::node::Node;
 use crate::node::queries::channel_ref;
@@ -29,6 +32,31 @@ pub async fn resolve_ids(
     let requested: Vec<RequestedId> = requested.iter().map(|requested| requested.primary_range()).collect();
     let candidates = find_candidates(node, channel, &requested, error_text).await?;
     requested.into_iter().map(|requested| select_id(requested, &candidates)).collect()
+}
+
+/// Reads the record of one message, for routes whose errors have a code. It is empty if there is no such message.
+pub(crate) async fn find_record(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    requested: RequestedId,
+    error_text: &'static str,
+) -> Result<Bytes, ApiError> {
+    // The cluster did not respond, or the id could mean several messages.
+    let message_ids = resolve_ids(node, channel, &[requested], error_text).await.map_err(|err| {
+        if err == ApiError::bad_request(error_text) {
+            ApiError::Coded(ErrorCode::Unavailable, error_text.into())
+        } else {
+            err
+        }
+    })?;
+    let request = pb::FindRequest { channel: Some(channel_ref(channel)), message_ids, ..pb::FindRequest::default() };
+    let reply =
+        memory_budget::read(|| node.find_messages(request.clone()), |reply: &pb::FindReply| reply.records.len());
+    Ok(reply.await.map_err(to_unavailable(error_text))?.records)
+}
+
+pub(crate) fn message_not_found() -> ApiError {
+    ApiError::Coded(ErrorCode::MessageNotFound, "the channel has no such message".into())
 }
 
 /// Second attempt for ids that matched no message, and may have been rounded. Maps each such id to a message, if

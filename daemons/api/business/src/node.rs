@@ -141,6 +141,28 @@ pub trait Node: Send + Sync + 'static {
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError>;
     /// Messages of a channel that were edited after a time.
     async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
+    /// Sets or clears a reaction.
+    async fn react(&self, _: cluster::ReactRequest) -> Result<cluster::ReactReply, NodeError> {
+        Err(NodeError::ClusterOutdated)
+    }
+    /// Removes all reactions of a user in a channel.
+    async fn erase_reactions(&self, _: cluster::EraseReactionsRequest) -> Result<(), NodeError> {
+        Err(NodeError::ClusterOutdated)
+    }
+    /// Reactions of a channel that were changed after a position.
+    async fn reaction_changes(
+        &self,
+        _: cluster::ReactionChangesRequest,
+    ) -> Result<cluster::ReactionChangesReply, NodeError> {
+        Err(NodeError::ClusterOutdated)
+    }
+    /// Reactions to a range of messages.
+    async fn message_reactions(
+        &self,
+        _: cluster::MessageReactionsRequest,
+    ) -> Result<cluster::MessageReactionsReply, NodeError> {
+        Err(NodeError::ClusterOutdated)
+    }
     /// Deletes single messages by sequence, id or `client_msg_no`. Returns how many were deleted.
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
@@ -287,6 +309,28 @@ impl Node for LiveNode {
 
     async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
         Ok(self.cluster_client.edited_messages(request).await?)
+    }
+
+    async fn react(&self, request: cluster::ReactRequest) -> Result<cluster::ReactReply, NodeError> {
+        with_retries(&self.owners, || self.cluster_client.react(request.clone())).await
+    }
+
+    async fn erase_reactions(&self, request: cluster::EraseReactionsRequest) -> Result<(), NodeError> {
+        with_retries(&self.owners, || self.cluster_client.erase_reactions(request.clone())).await.map(drop)
+    }
+
+    async fn reaction_changes(
+        &self,
+        request: cluster::ReactionChangesRequest,
+    ) -> Result<cluster::ReactionChangesReply, NodeError> {
+        Ok(self.cluster_client.reaction_changes(request).await?)
+    }
+
+    async fn message_reactions(
+        &self,
+        request: cluster::MessageReactionsRequest,
+    ) -> Result<cluster::MessageReactionsReply, NodeError> {
+        Ok(self.cluster_client.message_reactions(request).await?)
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {

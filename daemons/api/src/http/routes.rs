@@ -23,6 +23,7 @@ mod nodes;
 mod plugins;
 pub(crate) mod policy;
 mod query;
+mod reactions;
 pub(crate) mod registry;
 mod retention;
 mod search;
@@ -51,6 +52,7 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
+use wk_business::reactions::ReactionNotifier;
 use wk_business::search::{SearchBudgets, TypeAhead};
 use wk_manager::history::History;
 use wk_manager::pages::cache::PageCache;
@@ -105,6 +107,8 @@ pub struct ApiState {
     pub search_budgets: SearchBudgets,
     /// Searches on the route of the original's search plugin.
     pub type_ahead: TypeAhead,
+    /// Tells channels that their reactions have changed.
+    pub reaction_notifier: ReactionNotifier,
     /// Plugins of this node.
     pub plugins: PluginHost,
     /// Webhook endpoints, for operators.

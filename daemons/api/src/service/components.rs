@@ -148,6 +148,7 @@ impl Components {
             read_permits: ReadPermits::new(metrics.conversations_truncated.clone()),
             search_budgets: SearchBudgets::default(),
             type_ahead: Default::default(),
+            reaction_notifier: Default::default(),
             plugins: PluginHost::new(context.node_table()),
             webhooks: EndpointService::default(),
             authenticator: Arc::new(Authenticator::new(context.config(), action_text::in_english)),

@@ -62,6 +62,10 @@ pub(super) async fn start(
         components.background_stop.clone(),
     );
     components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
+    let reaction_notifier = components.api.reaction_notifier.clone();
+    running
+        .backends_tasks
+        .spawn(reaction_notifier.run(Arc::clone(&components.api.node), running.backends_stop.clone()));
     let webhook_config = &components.config.webhook;
     let endpoints = webhook_config.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;

@@ -108,9 +108,16 @@ impl Dispatcher {
         permit: mpsc::OwnedPermit<pb::Reply>,
     ) -> PendingResponse {
         let in_flight = match op {
-            Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => {
-                self.metrics.writes_in_flight()
-            }
+            Some(
+                Op::Append(_)
+                | Op::Propose(_)
+                | Op::Clear(_)
+                | Op::Delete(_)
+                | Op::Import(_)
+                | Op::Edit(_)
+                | Op::React(_)
+                | Op::EraseReactions(_),
+            ) => self.metrics.writes_in_flight(),
             _ => self.metrics.others_in_flight(),
         };
         if matches!(op, Some(Op::Lookup(_))) {
@@ -176,6 +183,8 @@ impl Dispatcher {
             Op::Edited(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 query::list_edited(db, &request).map(ReplyResult::Edited)
             }),
+            Op::React(request) => return Some(Arc::clone(self).react(responder, request).boxed()),
+            Op::EraseReactions(request) => return Some(Arc::clone(self).erase_reactions(responder, request).boxed()),
             op if reads::is_list(&op) => self.list(self.shards.db().clone(), op, responder),
             Op::Find(request) => {
                 let this = Arc::clone(self);

@@ -50,6 +50,10 @@ pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
         Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
         Op::Rows(request) => query::list_rows(db, &request).map(ReplyResult::Rows),
         Op::DeadLetters(request) => dead_letters::read(db, &request).map(ReplyResult::DeadLetters),
+        Op::ReactionChanges(request) => query::reactions::list_changes(db, &request).map(ReplyResult::ReactionChanges),
+        Op::MessageReactions(request) => {
+            query::reactions::list_for_messages(db, &request).map(ReplyResult::MessageReactions)
+        }
         _ => Err(Refusal::rejected("request is not a read")),
     }
 }

@@ -41,6 +41,8 @@ pub(super) enum RequestKind {
     Current,
     TextSearch,
     UnreadTotals,
+    React,
+    Reactions,
 }
 
 impl From<&Op> for RequestKind {
@@ -77,6 +79,8 @@ impl From<&Op> for RequestKind {
             Op::Current(_) => Self::Current,
             Op::TextSearch(_) => Self::TextSearch,
             Op::UnreadTotals(_) => Self::UnreadTotals,
+            Op::React(_) | Op::EraseReactions(_) => Self::React,
+            Op::ReactionChanges(_) | Op::MessageReactions(_) => Self::Reactions,
         }
     }
 }

@@ -145,6 +145,8 @@ impl Route {
             }
             Op::SaveCursors(_) | Op::Propose(_) => Self::Split,
             Op::Edit(pb::EditRequest { channel, .. })
+            | Op::React(pb::ReactRequest { channel, .. })
+            | Op::EraseReactions(pb::EraseReactionsRequest { channel, .. })
             | Op::Delete(pb::FindRequest { channel, .. })
             | Op::Clear(pb::ClearRequest { channel, .. })
             | Op::Import(pb::ImportRequest { channel, .. }) => Self::ChannelLeader(shard(channel)),
@@ -155,9 +157,10 @@ impl Route {
                 };
                 Self::Read(ReadSet { metadata: shards(false), messages: shards(true) })
             }
-            Op::Read(pb::ReadRequest { channel, .. }) | Op::Edited(pb::EditedRequest { channel, .. }) => {
-                messages(vec![shard(channel)])
-            }
+            Op::Read(pb::ReadRequest { channel, .. })
+            | Op::Edited(pb::EditedRequest { channel, .. })
+            | Op::ReactionChanges(pb::ReactionChangesRequest { channel, .. })
+            | Op::MessageReactions(pb::MessageReactionsRequest { channel, .. }) => messages(vec![shard(channel)]),
             Op::Find(pb::FindRequest { channel, .. }) | Op::ChannelUsage(pb::ChannelUsageRequest { channel }) => {
                 Self::Read(ReadSet::both(vec![shard(channel)]))
             }

@@ -13,6 +13,7 @@ pub mod cursors;
 mod mentions;
 pub mod message_log;
 pub mod newest_id;
+pub mod reactions;
 pub mod read;
 pub mod reclaim;
 pub mod remove;

@@ -18,6 +18,7 @@ mod list;
 mod merge;
 mod message_filter;
 mod msg_no_lookup;
+pub mod reactions;
 mod revalidate;
 mod sorted_scan;
 mod text_filter;

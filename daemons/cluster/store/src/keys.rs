@@ -108,6 +108,8 @@ const IDX_SILENT_RUN: u8 = 7;
 const IDX_REFUSAL: u8 = 8;
 const IDX_MENTION: u8 = 9;
 const IDX_MENTION_TARGETS: u8 = 10;
+const IDX_REACTION: u8 = 11;
+const IDX_REACTION_CHANGE: u8 = 12;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -243,6 +245,20 @@ pub fn idx_mention_targets(bucket: Bucket, channel: ChannelNumber, seq: u64) -> 
     key
 }
 
+/// Key of the row with a user's reaction to the message `seq`. `uid_hash`: [`hash_uid`].
+pub fn idx_reaction(bucket: Bucket, channel: ChannelNumber, seq: u64, uid_hash: u64) -> [u8; 27] {
+    let mut key = [0; 27];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_REACTION).u64(channel.0).u64(seq).u64(uid_hash);
+    key
+}
+
+/// Key of the index row for the last change of a reaction. The value is `seq` and `uid_hash` of its [`idx_reaction`].
+pub fn idx_reaction_change(bucket: Bucket, channel: ChannelNumber, reaction_seq: u64) -> [u8; 19] {
+    let mut key = [0; 19];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_REACTION_CHANGE).u64(channel.0).u64(reaction_seq);
+    key
+}
+
 /// Key of the row with the highest refused id among the messages that hash to `slot`.
 pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
     let mut key = [0; 5];
@@ -251,7 +267,7 @@ pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
 }
 
 /// Prefixes of all index rows of a channel, except those by message id.
-pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 7] {
+pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 9] {
     let kinds = [
         IDX_CLIENT_MSG_NO,
         IDX_SENDER_SEQ,
@@ -260,6 +276,8 @@ pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]
         IDX_SILENT_RUN,
         IDX_MENTION,
         IDX_MENTION_TARGETS,
+        IDX_REACTION,
+        IDX_REACTION_CHANGE,
     ];
     kinds.map(|kind| {
         let mut key = [0; 11];
@@ -282,12 +300,13 @@ pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
     let mut value = Reader(value);
     let (bucket, channel, seq) = match idx_decode(key)? {
         IdxKey::MessageId { bucket, .. } => (bucket, ChannelNumber(value.u64()?), value.u64()?),
-        IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => {
-            (bucket, channel, value.u64()?)
-        }
+        IdxKey::ClientMsgNo { bucket, channel, .. }
+        | IdxKey::Edited { bucket, channel, .. }
+        | IdxKey::ReactionChange { bucket, channel, .. } => (bucket, channel, value.u64()?),
         IdxKey::Tombstone { bucket, channel, seq }
         | IdxKey::SilentRun { bucket, channel, seq }
         | IdxKey::Mention { bucket, channel, seq, .. }
+        | IdxKey::Reaction { bucket, channel, seq, .. }
         | IdxKey::MentionTargets { bucket, channel, seq } => (bucket, channel, seq),
         IdxKey::SenderSeq { .. } => return None,
     };
@@ -336,6 +355,10 @@ pub enum IdxKey {
     Mention { bucket: Bucket, channel: ChannelNumber, target: u64, seq: u64 },
     /// See [`idx_mention_targets`].
     MentionTargets { bucket: Bucket, channel: ChannelNumber, seq: u64 },
+    /// See [`idx_reaction`].
+    Reaction { bucket: Bucket, channel: ChannelNumber, seq: u64, uid_hash: u64 },
+    /// See [`idx_reaction_change`].
+    ReactionChange { bucket: Bucket, channel: ChannelNumber, reaction_seq: u64 },
     /// Edited messages by the time of their last edit.
     Edited {
         bucket: Bucket,
@@ -366,6 +389,12 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
             IdxKey::Mention { bucket, channel: ChannelNumber(key.u64()?), target: key.u64()?, seq: key.u64()? }
         }
         IDX_MENTION_TARGETS => IdxKey::MentionTargets { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IDX_REACTION => {
+            IdxKey::Reaction { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()?, uid_hash: key.u64()? }
+        }
+        IDX_REACTION_CHANGE => {
+            IdxKey::ReactionChange { bucket, channel: ChannelNumber(key.u64()?), reaction_seq: key.u64()? }
+        }
         IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
         _ => return None,
     };

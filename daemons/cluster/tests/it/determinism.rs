@@ -10,9 +10,10 @@ use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::command::{
-    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel,
-    TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit, encode_import,
-    encode_record_loss, encode_remove_channel, encode_trims, with_chat_state,
+    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, EraseReactions, Import, RETENTION_VERSION, React,
+    RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete, encode_edit,
+    encode_erase_reactions, encode_import, encode_react, encode_record_loss, encode_remove_channel, encode_trims,
+    with_chat_state,
 };
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::metadata::MetadataStateMachine;
@@ -20,15 +21,20 @@ use wk_cluster_state::metadata::command::SlotCommand;
 use wk_link::record::{StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{ApplyContext, Entry, StateMachine};
-use wk_store::keys::{SysKind, hash_payload, hash64};
+use wk_store::keys::{SysKind, hash_payload, hash_uid, hash64};
 use wk_store::{Cf, DataDb, Direction, GroupId, Options};
 
 use crate::client::{TestMessage, encode_batches};
 
 const PLACEMENT: GroupPlacement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
 
-const PAYLOADS: [&[u8]; 4] =
-    [b"text", br#"{"mention":{"uids":["u1","u2"]}}"#, br#"{"mention":{"all":1}}"#, br#"{"mention":{"uids":["u2"]}}"#];
+const PAYLOADS: [&[u8]; 5] = [
+    b"text",
+    br#"{"mention":{"uids":["u1","u2"]}}"#,
+    br#"{"mention":{"all":1}}"#,
+    br#"{"mention":{"uids":["u2"]}}"#,
+    br#"{"revoke":1}"#,
+];
 
 /// Hash of all rows except the applied record.
 fn state_hash(db: &DataDb) -> u64 {
@@ -172,7 +178,7 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     // Most edits expect version 0, which is usually right, because few messages are edited twice.
     let version = prop_oneof![4 => Just(0), 2 => 1..3_u32];
     let edit =
-        (0..4_u8, 1..12_u64, version, 0..9_i64, 0..4_u8).prop_map(|(channel, seq, expected_version, now, msg_no)| {
+        (0..4_u8, 1..12_u64, version, 0..9_i64, 0..5_u8).prop_map(|(channel, seq, expected_version, now, msg_no)| {
             let message = TestMessage::new(
                 seq.cast_signed() + 100,
                 "u1",
@@ -197,7 +203,29 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
         });
     let loss = (0..9_i64).prop_map(|now| encode_record_loss(now * 700));
     prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel,
-        4 => in_both_versions(import), 6 => in_both_versions(edit), 1 => loss]
+        4 => in_both_versions(import), 6 => in_both_versions(edit), 1 => loss, 8 => reaction_command()]
+}
+
+fn reaction_command() -> impl Strategy<Value = Bytes> {
+    let user = prop::sample::select(&["u1", "u2"]);
+    let emoji = prop::option::weighted(0.9, prop::sample::select(&["", "a", "b"]));
+    (0..4_u8, 1..6_u64, user, emoji).prop_map(|(channel, message_seq, uid, emoji)| {
+        let channel_id = &format!("c{channel}");
+        match emoji {
+            Some(emoji) => {
+                encode_react(&React { now_ms: 0, channel_type: 2, channel_id, message_seq, message_id: 1, uid, emoji })
+            }
+            None => {
+                let message_seqs = (1..=message_seq).collect();
+                encode_erase_reactions(&EraseReactions {
+                    channel_type: 2,
+                    channel_id,
+                    uid_hash: hash_uid(uid),
+                    message_seqs,
+                })
+            }
+        }
+    })
 }
 
 fn in_both_versions(command: impl Strategy<Value = Bytes>) -> impl Strategy<Value = Bytes> {

@@ -11,6 +11,6 @@ mod payload;
 mod query;
 
 pub use folding::{fold, fold_into};
-pub use mentions::{Mentions, RECALL_TYPE, is_recall};
+pub use mentions::{Mentions, RECALL_TYPE, is_recall, is_recall_payload};
 pub use payload::{Payload, json_string};
 pub use query::{QUERY_BYTES_MAX, QueryError, Words};

@@ -38,7 +38,7 @@ impl<'a> Mentions<'a> {
         if MENTION_KEY.find(payload).is_none() {
             return Self::default();
         }
-        let fields = RawFields::parse(payload.strip_prefix("\u{feff}".as_bytes()).unwrap_or(payload));
+        let fields = RawFields::parse(payload);
         if is_recall(fields.kind, fields.revoke) {
             return Self::default();
         }
@@ -80,7 +80,7 @@ struct RawFields<'a> {
 
 impl<'a> RawFields<'a> {
     fn parse(json: &'a [u8]) -> Self {
-        let mut reader = serde_json::Deserializer::from_slice(json);
+        let mut reader = serde_json::Deserializer::from_slice(json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json));
         let fields = reader.deserialize_map(Self::default());
         fields.and_then(|fields| reader.end().map(|()| fields)).unwrap_or_default()
     }
@@ -116,6 +116,12 @@ impl<'a> Visitor<'a> for RawFields<'a> {
 /// Whether a payload is a recall, given the JSON of its fields `type` and `revoke`.
 pub fn is_recall(type_json: &str, revoke_json: &str) -> bool {
     type_json.parse() == Ok(RECALL_TYPE) || revoke_json == "1"
+}
+
+/// Whether a payload is a recall.
+pub fn is_recall_payload(payload: &[u8]) -> bool {
+    let fields = RawFields::parse(payload);
+    is_recall(fields.kind, fields.revoke)
 }
 
 /// Backends with numeric user ids may write them without quotes.

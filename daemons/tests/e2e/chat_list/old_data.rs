@@ -50,6 +50,11 @@ async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Resu
         assert!(response.to_string().contains("feature level 10"), "{response}");
     }
     assert_eq!(api.post_ok("/conversations/settings/list", &json!({"uid": "cleared"})).await?, json!([]));
+    let reaction = json!({"login_uid": "ann", "channel_id": "team", "channel_type": 2, "emoji": "👍",
+        "message_id": api.history("ann", "team", 2).await?[0]["message_idstr"]});
+    let (status, response) = api.post("/message/react", &reaction).await?;
+    assert_eq!(status, 400);
+    assert!(response.to_string().contains("feature level 10"), "{response}");
 
     node.stop().await?;
     node.set_env("WK_FAULT_RAISE_AFTER_MS", "100");
@@ -64,6 +69,8 @@ async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Resu
     api.post_ok("/conversations/setUnread", &mark).await?;
     assert_eq!(chats(&api, "ann").await?, "cat:0 ben:0 team:2");
     api.post_ok("/conversations/settings", &mute).await?;
+    api.post_ok("/message/react", &reaction).await?;
+    assert_eq!(api.history("ann", "team", 2).await?[0]["reactions"][0]["emoji"], "👍");
     let totals = api.post_ok("/conversations/unread", &users).await?;
     assert_eq!(Vec::from_iter((0..5).map(|index| totals[index]["unread"].clone())), [0, 0, 0, 0, 1]);
     Ok(())

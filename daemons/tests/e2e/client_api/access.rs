@@ -19,9 +19,10 @@ use super::{assert_no_token_in_logs, user_token};
 
 /// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the
 /// caller.
-const CHANNEL_ROUTES: [&str; 10] = [
+const CHANNEL_ROUTES: [&str; 11] = [
     "/channel/messagesync",
     "/channel/messageupdates",
+    "/channel/reactions",
     "/channel/readers",
     "/message/extra/sync",
     "/message/readers",
@@ -56,7 +57,7 @@ impl ApiUser {
     /// answer. Retries while the user is rate limited.
     async fn request(&self, path: &str, body: &Value) -> anyhow::Result<(u16, String)> {
         // These routes refuse a uid in their URL.
-        let is_strict = matches!(path, "/message/readers" | "/conversations/settings");
+        let is_strict = matches!(path, "/message/readers" | "/conversations/settings" | "/channel/reactions");
         let path = if is_strict { path.to_owned() } else { format!("{path}?uid=ann&login_uid=ann") };
         wk_testkit::wait_until("an answer", async || {
             let (status, response) = if path.starts_with("/channel/readers") {
@@ -85,9 +86,14 @@ impl ApiUser {
                 "payload": secret_payload(),
         });
         let settings = json!({"uid": "ann", "channel_id": id, "channel_type": channel_type, "pinned_at": 1});
+        let reactions = json!({"login_uid": "ann", "channel_id": id, "channel_type": channel_type});
         let mut reasons = Vec::new();
         for path in CHANNEL_ROUTES {
-            let body = if path == "/conversations/settings" { &settings } else { &body };
+            let body = match path {
+                "/conversations/settings" => &settings,
+                "/channel/reactions" => &reactions,
+                _ => &body,
+            };
             let (status, response) = self.request(path, body).await?;
             let context = format!("{} asks {path} for {id} of type {channel_type}: {status} {response}", self.uid);
             let reason =

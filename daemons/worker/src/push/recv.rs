@@ -87,11 +87,16 @@ impl<'a> RecvTemplate<'a> {
         self.deliver.audience == Audience::StreamEnd
     }
 
-    /// True for the command that tells phones of a user's edit.
-    pub fn is_edit_command(&self) -> bool {
+    /// True for the commands that tell online devices to fetch edits or reactions.
+    pub fn is_sync_command(&self) -> bool {
+        self.is_unstored_command(Deliver::EDIT_COMMAND_PREFIX)
+            || self.is_unstored_command(Deliver::REACTION_COMMAND_PREFIX)
+    }
+
+    fn is_unstored_command(&self, msg_no_prefix: &str) -> bool {
         self.flags.no_persist()
             && self.flags.sync_once()
-            && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND_PREFIX)
+            && self.deliver.message.client_msg_no.starts_with(msg_no_prefix)
     }
 
     /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message
@@ -102,7 +107,8 @@ impl<'a> RecvTemplate<'a> {
             Audience::StreamStart => !conn.supports_events(),
             Audience::StreamEnd => conn.supports_events(),
             Audience::AllExcept(sender) => {
-                conn.id == sender && !sender.is_none() || conn.wants_edits && self.is_edit_command()
+                conn.id == sender && !sender.is_none()
+                    || conn.wants_edits && self.is_unstored_command(Deliver::EDIT_COMMAND_PREFIX)
             }
         }
     }

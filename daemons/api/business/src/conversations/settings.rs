@@ -4,10 +4,12 @@
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Membership, MergeMode};
 use wk_types::ChannelKey;
-use wk_types::limits::ID_BYTES_MAX;
 use wk_types::sync_filter::user_facing_id;
 
-use super::{ConversationPager, ReadPermits, check_uid_field, devices, positions, read_rows, require_chat_state_level};
+use super::{
+    ConversationPager, ReadPermits, check_channel_fields, check_uid_field, devices, positions, read_rows,
+    require_chat_state_level,
+};
 use crate::access::to_unavailable;
 use crate::dto::{ChangeConversationSettings, ConversationSettings};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED};
@@ -29,11 +31,8 @@ pub struct SettingsChange<'a>(&'a ChangeConversationSettings);
 impl<'a> SettingsChange<'a> {
     pub fn new(request: &'a ChangeConversationSettings) -> Result<Self, ApiError> {
         check_uid_field("uid", &request.uid)?;
-        if request.channel_id.trim().is_empty() || request.channel_id.len() > ID_BYTES_MAX {
-            return Err(ApiError::Refused(format!("channel_id: expected an id of 1 to {ID_BYTES_MAX} bytes").into()));
-        }
+        check_channel_fields(&request.channel_id, request.channel_type)?;
         let problem = match (request.muted_until, request.pinned_at) {
-            _ if request.channel_type == 0 => "channel_type: expected a number from 1 to 255",
             (None, None) => "expected muted_until, pinned_at, or both",
             (Some(time), _) if !matches!(time, FOREVER | 0 | TIME_MIN_S..=TIME_MAX_S) => {
                 "muted_until: expected a time in seconds since 1970 (not milliseconds, and not a duration), -1 for no \

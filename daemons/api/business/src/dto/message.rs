@@ -7,7 +7,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, SYSTEM_UID};
 
-use super::{Status, StreamFields};
+use super::{Reaction, Status, StreamFields};
 
 /// Header flags, 0 or 1 each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -62,6 +62,12 @@ pub struct MessageResp {
     /// Time of the last edit. Unit: ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updated_at_ms: Option<i64>,
+    /// Current reactions. Only histories have them. Missing if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reactions: Vec<Reaction>,
+    /// True if `reactions` may be incomplete, because the message has many. `/channel/reactions` lists them all.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub more_reactions: bool,
     /// Whether a client sent the message, and not a backend.
     #[serde(skip)]
     pub is_from_client: bool,
@@ -114,6 +120,8 @@ impl MessageResp {
             payload: message.payload.to_vec(),
             version: stored.last_edit.map(|last_edit| last_edit.version.to_string()),
             updated_at_ms: stored.last_edit.map(|last_edit| last_edit.time_ms),
+            reactions: Vec::new(),
+            more_reactions: false,
             is_from_client: message.client_seq != 0,
             change: stored.last_edit.map(|last_edit| last_edit.change).unwrap_or_default(),
         }

@@ -22,14 +22,15 @@ use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
     ChangeConversationSettings, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders,
-    DeleteConversation, ExtraSync, ListConversationSettings, ListUpdatesRequest, MessageResp, MessageSearch,
-    MessageSync, MessageUpdate, SetUnread, Status,
+    DeleteConversation, ExtraSync, ListConversationSettings, ListReactions, ListUpdatesRequest, MessageResp,
+    MessageSearch, MessageSync, MessageUpdate, ReactRequest, SetUnread, Status,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, ErrorCode};
 use wk_business::infra::memory_budget;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
+use wk_business::reactions::{self, ReactionChange};
 use wk_business::{extras, offline_commands, plugins};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
@@ -40,6 +41,7 @@ use super::addresses::RouteQuery;
 use super::body::{EnglishJson, StrictJson};
 use super::policy::Callers;
 use super::query::Query;
+use super::reactions::authorize_change;
 use super::registry::{ENDPOINTS, Endpoint, policy_for};
 use super::{Api, ApiState, HandlerResult, Utf8Body, conversation, layers, not_found, ok, parse_body, search, system};
 use crate::http::readiness::readiness;
@@ -56,8 +58,8 @@ use client_kind::ClientKind;
 use failed_logins::FailedLogins;
 use rate_limit::{InFlightLimiter, RateLimiter};
 
-/// Burst of edits, as a multiple of `limits.messagesPerSecond`. Messages have the same.
-const EDIT_BURST_SECONDS: u32 = 5;
+/// Burst of edits and reactions, as a multiple of `limits.messagesPerSecond`. Messages have the same.
+const WRITE_BURST_SECONDS: u32 = 5;
 
 /// Data that [`authenticate`] uses.
 struct AuthState {
@@ -65,7 +67,7 @@ struct AuthState {
     failed_logins: FailedLogins,
     request_rate: RateLimiter,
     /// `None`: `limits.messagesPerSecond` is not set.
-    edit_rate: Option<RateLimiter>,
+    write_rate: Option<RateLimiter>,
     requests_in_flight: InFlightLimiter,
     lists_in_flight: InFlightLimiter,
 }
@@ -84,9 +86,9 @@ pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
         keys: UserTokenKeys::new(api.config.clients.secret.iter().map(Secret::expose)),
         failed_logins: FailedLogins::default(),
         request_rate: RateLimiter::default(),
-        edit_rate: Duration::from_secs(1)
+        write_rate: Duration::from_secs(1)
             .checked_div(per_second)
-            .map(|interval| RateLimiter::new(interval, per_second.saturating_mul(EDIT_BURST_SECONDS))),
+            .map(|interval| RateLimiter::new(interval, per_second.saturating_mul(WRITE_BURST_SECONDS))),
         requests_in_flight: InFlightLimiter::new(CLIENT_REQUESTS_MAX),
         lists_in_flight: InFlightLimiter::new(CLIENT_LIST_REQUESTS_MAX),
     });
@@ -111,7 +113,9 @@ fn user_routes(config: &wk_config::Clients) -> Router<Api> {
     ENDPOINTS.iter().fold(Router::new(), |router, Endpoint { method, path, policy }| {
         let method = if *method == Some(Method::GET) { MethodFilter::GET } else { MethodFilter::POST };
         match policy.callers {
-            Callers::Clients(handler) | Callers::ClientList(handler) if !config.denies(path) => {
+            Callers::Clients(handler) | Callers::ClientList(handler) | Callers::ClientWrite(handler)
+                if !config.denies(path) =>
+            {
                 router.route(path, handler(method))
             }
             // An edit has its own limit, because a payload may be large.
@@ -167,9 +171,10 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
     }
     let callers = policy_for(&request).callers;
     // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
-    let edit_rate = auth.edit_rate.as_ref().filter(|_| matches!(callers, Callers::ClientEdit(_)));
+    let write_rate =
+        auth.write_rate.as_ref().filter(|_| matches!(callers, Callers::ClientEdit(_) | Callers::ClientWrite(_)));
     let request_guard = (auth.request_rate.try_acquire(&uid)
-        && edit_rate.is_none_or(|edit_rate| edit_rate.try_acquire(&uid)))
+        && write_rate.is_none_or(|write_rate| write_rate.try_acquire(&uid)))
     .then(|| auth.requests_in_flight.try_acquire(&uid))
     .flatten();
     let list_guard = matches!(callers, Callers::ClientList(_)).then(|| auth.lists_in_flight.try_acquire(&uid));
@@ -282,6 +287,28 @@ pub(super) async fn sync_extras(
         extras::sync(&*api.node, &request, &view).await
     };
     ok(&result.await.map_err(ApiError::with_code)?)
+}
+
+pub(super) async fn react(
+    State(api): State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    EnglishJson(params): EnglishJson<ReactRequest>,
+) -> HandlerResult {
+    let request = ReactRequest { login_uid: uid, ..params };
+    let change = ReactionChange::new(&request)?;
+    let view = authorize_change(&api, &request, &change).await?;
+    ok(&change.apply(&*api.node, &api.reaction_notifier, &view).await?)
+}
+
+pub(super) async fn list_reactions(
+    State(api): State<Api>,
+    Extension(AuthUser(uid)): Extension<AuthUser>,
+    EnglishJson(params): EnglishJson<ListReactions>,
+) -> HandlerResult {
+    let request = ListReactions { login_uid: uid, limit: params.limit.min(CLIENT_PAGE_SIZE_MAX), ..params };
+    reactions::check_list_request(&request)?;
+    let view = authorize_channel_read(&api, &request.login_uid, &request.channel_id, request.channel_type).await?;
+    ok(&reactions::list(&*api.node, &request, &view).await?)
 }
 
 pub(super) async fn list_readers(

@@ -60,6 +60,8 @@ pub(crate) enum Callers {
     Clients(ClientHandler),
     /// Like `Clients`, with a lower limit for the requests that one user has in flight.
     ClientList(ClientHandler),
+    /// Like `Clients`, with the rate limit of messages.
+    ClientWrite(ClientHandler),
     /// Also users, if `clients.editFor` is set. The limits are those of messages.
     ClientEdit(ClientHandler),
 }

@@ -137,8 +137,9 @@ mod tests {
     /// The supervisor checks `clients.deny`, and does not link the api.
     #[test]
     fn configuration_knows_the_routes_for_clients() {
-        let can_be_denied =
-            |route: &&Endpoint| matches!(route.policy.callers, Callers::Clients(_) | Callers::ClientList(_));
+        let can_be_denied = |route: &&Endpoint| {
+            matches!(route.policy.callers, Callers::Clients(_) | Callers::ClientList(_) | Callers::ClientWrite(_))
+        };
         let paths: BTreeSet<&str> = ENDPOINTS.iter().filter(can_be_denied).map(|route| route.path.as_str()).collect();
         assert_eq!(paths, wk_config::CLIENT_PATHS.into());
     }

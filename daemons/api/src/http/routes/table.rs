@@ -6,7 +6,7 @@ use utoipa_axum::router::UtoipaMethodRouter;
 use super::policy::{Audit, Callers, Node, RoutePolicy, Thread};
 use super::{
     Api, access, addresses, channel, clients, cluster, connections, conversation, edits, locks, manager, message,
-    nodes, plugins, retention, search, system, tags, user,
+    nodes, plugins, reactions, retention, search, system, tags, user,
 };
 use crate::proxy::Retry;
 
@@ -98,6 +98,9 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     edits::update                      => Serving, Pool,        Idempotent, No,  ClientEdit(update_message);
     edits::list                        => Any,     Pool,        Idempotent, No,  Clients(list_updates);
     edits::sync_extras                 => Any,     Pool,        Idempotent, No,  Clients(sync_extras);
+    // One process limits the rate of the notices to each channel.
+    reactions::react                   => Serving, Pool,        Idempotent, No,  ClientWrite(react);
+    reactions::list                    => Any,     Pool,        Idempotent, No,  Clients(list_reactions);
     message::readers                   => Any,     Pool,        Idempotent, No,  Clients(count_readers);
     search::search                     => Any,     Pool,        Idempotent, No,  Clients(search_messages);
     retention::delete                  => Serving, Pool,        Idempotent, Yes, Backends;

@@ -131,7 +131,7 @@ impl Node for FakeNode {
             payload: b"hi",
         };
         StoredMessage::encode_from_row(&mut records, 2, &encode_row(9, &encode_message(&message)));
-        Ok(pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2 })
+        Ok(pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2, has_reactions: false })
     }
 
     async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
@@ -378,6 +378,7 @@ fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer 
         plugins: PluginHost::new(NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
         search_budgets: SearchBudgets::default(),
         type_ahead: Default::default(),
+        reaction_notifier: Default::default(),
         webhooks: EndpointService::default(),
         authenticator: Arc::new(Authenticator::open(&config_with_operators(), action_text::in_english)),
         metrics_history: History::default(),

@@ -96,6 +96,7 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
         newest_start_seq: seq_u32(newest_start_seq),
         remaining_ms: (u64::from(activity.last_seq) < row.last_seq).then_some(activity.last_ms),
         mention_seq: if query.find_mention { mentions::find_first(&log, uid_hash, count_after_seq)? } else { None },
+        has_reactions: row.last_reaction_seq != 0,
     })
 }
 

@@ -25,7 +25,7 @@ pub const JOURNALED_CHANGE_VERSION: u8 = 6;
 /// Version of the restart of a group after a forced removal. Used only after the cluster has enabled the feature.
 pub const RECOVERY_VERSION: u8 = 7;
 /// Version of appends, edits and imports that index mentions. Appends also index messages without the red dot, and
-/// removals record their time. Used only after the cluster has enabled the feature.
+/// removals record their time. Reactions begin with this version. Used only after the cluster has enabled the feature.
 pub const CHAT_STATE_VERSION: u8 = 8;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
@@ -40,6 +40,8 @@ const KIND_EDIT: u8 = 7;
 const KIND_RECORD_LOSS: u8 = 8;
 const KIND_STREAM_END: u8 = 9;
 const KIND_RECORD_RECOVERY: u8 = 10;
+const KIND_REACT: u8 = 11;
+const KIND_ERASE_REACTIONS: u8 = 12;
 
 /// A decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +74,10 @@ pub enum Command<'a> {
     Edit(Edit<'a>),
     /// Records the end of a stream in the journal, if that has not changed the message.
     StreamEnd(StreamEnd<'a>),
+    /// Sets or clears a reaction.
+    React(React<'a>),
+    /// Removes reactions of a user.
+    EraseReactions(EraseReactions<'a>),
     /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::RestoreHistory::record_loss`].
     RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
@@ -203,6 +209,35 @@ pub struct StreamEnd<'a> {
 
 impl_body!(StreamEnd<'a>: now_ms, channel_type, channel_id, seq);
 
+/// Reaction of a user to a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct React<'a> {
+    /// Clock of the leader. Unit: ms since 1970.
+    pub now_ms: i64,
+    pub channel_type: u8,
+    /// Internal channel id.
+    pub channel_id: &'a str,
+    pub message_seq: u64,
+    pub message_id: i64,
+    pub uid: &'a str,
+    /// Empty: clears the reaction.
+    pub emoji: &'a str,
+}
+
+impl_body!(React<'a>: now_ms, channel_type, channel_id, message_seq, message_id, uid, emoji);
+
+/// Removes the rows of a user's reactions to some messages of a channel.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EraseReactions<'a> {
+    pub channel_type: u8,
+    /// Internal channel id.
+    pub channel_id: &'a str,
+    pub uid_hash: u64,
+    pub message_seqs: Vec<u64>,
+}
+
+impl_body!(EraseReactions<'a>: channel_type, channel_id, uid_hash, message_seqs);
+
 /// Change of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorChange<'a> {
@@ -278,6 +313,16 @@ pub(super) fn chat_state_time_ms(command: &[u8]) -> Option<i64> {
 /// Encodes a command that records the end of a stream.
 pub fn encode_stream_end(end: &StreamEnd<'_>) -> Bytes {
     encode(JOURNALED_CHANGE_VERSION, KIND_STREAM_END, end)
+}
+
+/// Encodes a command that sets or clears a reaction.
+pub fn encode_react(react: &React<'_>) -> Bytes {
+    encode(CHAT_STATE_VERSION, KIND_REACT, react)
+}
+
+/// Encodes a command that removes reactions of a user.
+pub fn encode_erase_reactions(erase: &EraseReactions<'_>) -> Bytes {
+    encode(CHAT_STATE_VERSION, KIND_ERASE_REACTIONS, erase)
 }
 
 /// Encodes a command that removes a channel.
@@ -387,6 +432,10 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
         }
         KIND_STREAM_END if version >= JOURNALED_CHANGE_VERSION => {
             Body::read(reader, "stream end").map(Command::StreamEnd)
+        }
+        KIND_REACT if version >= CHAT_STATE_VERSION => Body::read(reader, "reaction").map(Command::React),
+        KIND_ERASE_REACTIONS if version >= CHAT_STATE_VERSION => {
+            Body::read(reader, "erasure").map(Command::EraseReactions)
         }
         _ => Err(DecodeError::OutOfRange("kind")),
     }

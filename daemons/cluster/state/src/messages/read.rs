@@ -50,7 +50,8 @@ pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadRepl
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::ReadReply::default()) };
     let first = request.first.max(row.first_seq);
     let last = if request.last == 0 { row.last_seq } else { request.last.min(row.last_seq) };
-    let mut reply = pb::ReadReply { last_seq: row.last_seq, ..pb::ReadReply::default() };
+    let mut reply =
+        pb::ReadReply { last_seq: row.last_seq, has_reactions: row.last_reaction_seq != 0, ..pb::ReadReply::default() };
     if first > last {
         return Ok(reply);
     }

@@ -111,6 +111,7 @@ impl MessageRemover<'_> {
                 Tombstone::Deleted(*message_id).encode(),
             );
             self.overlay.mentions.remove(self.db, self.batch, bucket, &row, *seq)?;
+            self.overlay.reactions.remove_message(self.db, self.batch, bucket, &row, *seq)?;
             self.overlay.mark_deleted(row.channel_number, *seq, *message_id);
             row.last_tombstone_seq = row.last_tombstone_seq.max(seq_u32(*seq));
             removed.insert(*seq);

@@ -6,6 +6,7 @@ use wk_link::codec::{Body, DecodeError, Reader, put_text};
 use wk_link::impl_body;
 use wk_proto::cluster::v1::{ChannelAppended, Code, ImportReply};
 
+use super::reactions::ReactionRow;
 use super::rows::{ChannelRow, seq_u32};
 use crate::error::Refusal;
 
@@ -41,6 +42,19 @@ pub fn decode_imported(response: &[u8]) -> Result<ImportReply, Refusal> {
             last_id: reader.i64("message id")?,
         })
     })
+}
+
+/// Encodes the response of a reaction: its state after the command. `None`: the message is deleted or recalled.
+pub fn reacted_response(reaction: Option<&ReactionRow>) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_i32_le(0);
+    reaction.inspect(|reaction| Body::encode(*reaction, &mut out));
+    out.freeze()
+}
+
+/// Decodes the response of [`reacted_response`].
+pub fn decode_reacted(response: &[u8]) -> Result<Option<ReactionRow>, Refusal> {
+    decode_response(response, |reader| (!reader.is_empty()).then(|| Body::read(reader, "reaction")).transpose())
 }
 
 /// Result of an edit.

@@ -1,6 +1,6 @@
 //! Values of the rows of a channel group. Stored format: a version byte, then fixed little-endian fields.
 //!
-//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 4, journal rows 1 to 4). A row of an unknown version is an
+//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 6, journal rows 1 to 4). A row of an unknown version is an
 //! error.
 
 use std::ops::Range;
@@ -50,6 +50,8 @@ const EDITED_VERSION: u8 = 3;
 const CHAT_STATE_VERSION: u8 = 4;
 /// Version of channel rows with [`LastMentions`]. Used only if the channel has had a mention.
 const MENTIONS_VERSION: u8 = 5;
+/// Version of channel rows with the last change of a reaction. Used only if the channel has had one.
+const REACTIONS_VERSION: u8 = 6;
 
 /// Consecutive messages without the red dot. Both ends are inclusive. 0: there are none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,15 +101,18 @@ pub struct ChannelRow {
     /// Newest messages without the red dot. Earlier runs have index rows.
     pub silent_run: SilentRun,
     pub last_mentions: LastMentions,
+    /// Position of the last change of a reaction, even if that reaction is gone. 0: none.
+    pub last_reaction_seq: u64,
 }
 
 impl ChannelRow {
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         debug_assert!(self.last_edit_ms == 0 || self.senders.is_some(), "an edit converts the row");
-        let mut out = Vec::with_capacity(83 + 12 * SENDERS_MAX);
+        let mut out = Vec::with_capacity(91 + 12 * SENDERS_MAX);
         let version = match &self.senders {
             None => VERSION,
+            Some(_) if self.last_reaction_seq != 0 => REACTIONS_VERSION,
             Some(_) if self.last_mentions.newest_seq() != 0 => MENTIONS_VERSION,
             Some(_) if self.last_removal_ms != 0 || self.silent_run.last_seq != 0 => CHAT_STATE_VERSION,
             Some(_) if self.last_edit_ms == 0 => RECENT_SENDERS_VERSION,
@@ -137,6 +142,9 @@ impl ChannelRow {
             out.put_u32_le(self.last_mentions.named_seq);
             out.put_u32_le(self.last_mentions.everyone_seq);
         }
+        if version >= REACTIONS_VERSION {
+            out.put_u64_le(self.last_reaction_seq);
+        }
         out
     }
 
@@ -145,7 +153,7 @@ impl ChannelRow {
         let version = value
             .first()
             .copied()
-            .filter(|version| (RECENT_SENDERS_VERSION..=MENTIONS_VERSION).contains(version))
+            .filter(|version| (RECENT_SENDERS_VERSION..=REACTIONS_VERSION).contains(version))
             .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
@@ -172,6 +180,9 @@ impl ChannelRow {
             if version >= MENTIONS_VERSION {
                 row.last_mentions =
                     LastMentions { named_seq: reader.u32("named_seq")?, everyone_seq: reader.u32("everyone_seq")? };
+            }
+            if version >= REACTIONS_VERSION {
+                row.last_reaction_seq = reader.u64("last_reaction_seq")?;
             }
             Ok(row)
         })
@@ -308,7 +319,8 @@ pub fn decode_number(value: &[u8]) -> Result<u64, StoreError> {
     decode(value, "row with a number", |reader| reader.u64("number"))
 }
 
-/// Encodes an index row by message id. Value: channel number and sequence number.
+/// Encodes an index row by message id. Value: channel number and sequence number. The index of changed reactions uses
+/// the same format for its two numbers.
 pub fn encode_location(channel_number: u64, seq: u64) -> [u8; 16] {
     let mut out = [0; 16];
     let (a, b) = out.split_at_mut(8);
@@ -448,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_channel_rows_v4_and_v5() {
+    fn golden_channel_rows_v4_to_v6() {
         let row = ChannelRow {
             channel_number: 7,
             last_seq: 9,
@@ -462,6 +474,9 @@ mod tests {
         assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
         let row = ChannelRow { last_mentions: LastMentions { named_seq: 8, everyone_seq: 2 }, ..row };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v5/channel.hex").trim());
+        assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
+        let row = ChannelRow { last_reaction_seq: 6, ..row };
+        assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v6/channel.hex").trim());
         assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
     }
 

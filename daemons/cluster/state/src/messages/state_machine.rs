@@ -232,6 +232,14 @@ impl ChannelStateMachine {
                 .writer(state, entry, end.now_ms, true)
                 .end_stream(&end)
                 .map_err(to_error("read rows while ending a stream")),
+            Command::React(react) => self
+                .writer(state, entry, react.now_ms, true)
+                .react(&react)
+                .map_err(to_error("read rows while storing a reaction")),
+            Command::EraseReactions(erase) => self
+                .writer(state, entry, 0, true)
+                .erase_reactions(&erase)
+                .map_err(to_error("read rows while erasing reactions")),
             Command::RecordRecovery { newest_message_ms, at_ms } => {
                 state.restores.record_recovery(newest_message_ms, at_ms);
                 self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());

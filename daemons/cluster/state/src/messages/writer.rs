@@ -2,6 +2,7 @@
 
 mod edit;
 mod import;
+mod react;
 mod refusals;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
 use super::mentions::MentionWriter;
+use super::reactions::ReactionWriter;
 use super::response::{ChannelResult, StoredAt};
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
@@ -75,6 +77,7 @@ pub(super) struct BatchOverlay {
     /// Key of a slot of refusals → its id.
     refused_ids: HashMap<[u8; 5], MessageId>,
     pub(super) mentions: MentionWriter,
+    pub(super) reactions: ReactionWriter,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
 }
@@ -88,6 +91,7 @@ impl BatchOverlay {
         self.prefetched.clear();
         self.refused_ids.clear();
         self.mentions.clear();
+        self.reactions.clear();
         self.change_row = None;
     }
 
@@ -102,6 +106,7 @@ impl BatchOverlay {
             .chain(self.tombstones.keys().map(|(channel, _)| channel))
             .chain(self.messages.keys().map(|(channel, _)| channel))
             .any(|channel| *channel == channel_number)
+            || self.reactions.has_channel(channel_number)
     }
 
     /// Number of sequence numbers in `seqs` whose messages the current batch deletes, or that it skips.

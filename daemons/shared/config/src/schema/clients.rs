@@ -37,9 +37,10 @@ impl Clients {
 }
 
 /// Paths of the port for clients that need a token.
-pub const CLIENT_PATHS: [&str; 14] = [
+pub const CLIENT_PATHS: [&str; 16] = [
     "/channel/messagesync",
     "/channel/messageupdates",
+    "/channel/reactions",
     "/channel/readers",
     "/conversation/sync",
     "/conversations/clearUnread",
@@ -48,6 +49,7 @@ pub const CLIENT_PATHS: [&str; 14] = [
     "/conversations/settings",
     "/conversations/settings/list",
     "/message/extra/sync",
+    "/message/react",
     "/message/readers",
     "/message/search",
     "/message/sync",

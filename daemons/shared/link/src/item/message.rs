@@ -187,6 +187,8 @@ impl Deliver<'_> {
     /// Prefix of the `client_msg_no` of the unstored command that tells phones of a user's edit. Offline receivers are
     /// not reported for it, and connections that get `message_updated` do not get it.
     pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
+    /// Like [`Self::EDIT_COMMAND_PREFIX`], for the command about changed reactions. All connections get it.
+    pub const REACTION_COMMAND_PREFIX: &'static str = "wk.reaction.";
 }
 
 /// Selects the connections that get a [`Deliver`].

@@ -304,6 +304,44 @@ impl ClusterDataClient {
         call_with_retry!(self, Edited(request), CONTROL_DEADLINE)
     }
 
+    /// Sets or clears a reaction. Features: [`wk_types::features::LEVEL_CHAT_STATE`], also for the next three calls.
+    ///
+    /// # Errors
+    /// [`CallError`]. The request can be repeated.
+    pub async fn react(&self, request: pb::ReactRequest) -> Result<pb::ReactReply, CallError> {
+        call!(self, React(request), CONTROL_DEADLINE)
+    }
+
+    /// Removes all reactions of a user in a channel.
+    ///
+    /// # Errors
+    /// [`CallError`]. The request can be repeated.
+    pub async fn erase_reactions(&self, request: pb::EraseReactionsRequest) -> Result<pb::RemovedReply, CallError> {
+        call!(self, EraseReactions(request), CONTROL_DEADLINE)
+    }
+
+    /// Returns the reactions of a channel that were changed after a position.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn reaction_changes(
+        &self,
+        request: pb::ReactionChangesRequest,
+    ) -> Result<pb::ReactionChangesReply, CallError> {
+        call_with_retry!(self, ReactionChanges(request), CONTROL_DEADLINE)
+    }
+
+    /// Returns the reactions to a range of messages.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn message_reactions(
+        &self,
+        request: pb::MessageReactionsRequest,
+    ) -> Result<pb::MessageReactionsReply, CallError> {
+        call_with_retry!(self, MessageReactions(request), CONTROL_DEADLINE)
+    }
+
     /// Returns the disk space that the messages of a channel use, and the limits of the channel.
     ///
     /// # Errors

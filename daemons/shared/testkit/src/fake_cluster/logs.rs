@@ -213,7 +213,7 @@ impl Logs {
         let channel = ref_key(request.channel);
         let last = if request.last == 0 { u32::MAX } else { to_u32(request.last) };
         let (count, records) = self.records(&channel, to_u32(request.first)..=last, request.limit, request.newest);
-        pb::ReadReply { count, records, last_seq: self.last_seq(&channel).into() }
+        pb::ReadReply { count, records, last_seq: self.last_seq(&channel).into(), has_reactions: false }
     }
 
     /// The newest messages after `after_seq`.

@@ -36,7 +36,7 @@ impl<'a> FanOut<'a> {
             message_id: deliver.message.message_id,
             from_uid: deliver.message.from_uid,
             notify_offline: deliver.channel_type != ChannelType::AGENT
-                && !template.is_edit_command()
+                && !template.is_sync_command()
                 && output.wants_offline_notices(),
             body,
             now,

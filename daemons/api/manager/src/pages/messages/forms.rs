@@ -9,6 +9,7 @@ use wk_business::edits::{self, Recall};
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::operators::rights::RESOURCE_USERS;
 use wk_business::retention;
+use wk_business::sync_commands::SyncCommand;
 use wk_types::channel::split_person_id;
 use wk_types::{ChannelKey, ChannelType};
 
@@ -80,7 +81,7 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     };
     match edits::update(&*pages.node, request, None).await {
         Ok(_) => {
-            edits::notify_mobile_sdks(&*pages.node, &ChannelKey::new(channel, ChannelType(kind)), "").await;
+            SyncCommand::Extras.send(&*pages.node, &ChannelKey::new(channel, ChannelType(kind)), "").await;
             form.audit_and_redirect(&action, t.message_recalled())
         }
         Err(err) => form.audit_and_redirect(&action, &t.message_not_recalled(err)),

@@ -274,8 +274,7 @@ async fn deleted_conversation_hides_earlier_messages() {
 
 #[tokio::test]
 async fn every_route_requires_a_current_token() {
-    let client_port = ClientPort::start(&["/channel/readers"]).await;
-    let status = async |credentials: &str, path: &str| {
+    let status = async |client_port: &ClientPort, credentials: &str, path: &str| {
         let response = client_port.send(client_request(credentials, path, &json!({}))).await;
         assert!(!response.headers().contains_key(header::WWW_AUTHENTICATE));
         let (status, body) = status_and_body(response).await;
@@ -286,22 +285,25 @@ async fn every_route_requires_a_current_token() {
     };
     let unauthorized = (401, "unauthorized".to_owned());
     for path in wk_config::CLIENT_PATHS {
+        // On one port, the failed logins of all routes would exceed their limit.
+        let client_port = ClientPort::start(&["/channel/readers"]).await;
         if path == "/channel/readers" {
-            assert_eq!(status("ann:ann-token", path).await.0, 404, "the operator denies it");
+            assert_eq!(status(&client_port, "ann:ann-token", path).await.0, 404, "the operator denies it");
             continue;
         }
         for credentials in ["", "ann", "ann:", "ann:ben-token", "zoe:", "zoe___vstr:"] {
-            assert_eq!(status(credentials, path).await, unauthorized, "{path} {credentials}");
+            assert_eq!(status(&client_port, credentials, path).await, unauthorized, "{path} {credentials}");
         }
-        assert!(matches!(status("ann:ann-token", path).await.0, 200 | 400), "{path}");
+        assert!(matches!(status(&client_port, "ann:ann-token", path).await.0, 200 | 400), "{path}");
         let anonymous = client_port.send(Request::post(path).body(Body::empty()).unwrap()).await;
         assert_eq!(anonymous.status(), StatusCode::UNAUTHORIZED, "{path}");
     }
+    let client_port = ClientPort::start(&[]).await;
     client_port.put_row(pb::Table::Device, ("ann", 1), device_row("new")).await;
-    assert_eq!(status("ann:ann-token", "/conversation/sync").await, unauthorized);
+    assert_eq!(status(&client_port, "ann:ann-token", "/conversation/sync").await, unauthorized);
     let ban = pb::ChannelInfoRow { ban: true, ..pb::ChannelInfoRow::default() };
     client_port.put_row(pb::Table::ChannelInfo, ("ann", 1), ban.encode_to_vec()).await;
-    assert_eq!(status("ann:new", "/conversation/sync").await, (403, "banned".to_owned()));
+    assert_eq!(status(&client_port, "ann:new", "/conversation/sync").await, (403, "banned".to_owned()));
 }
 
 /// A stored user token for the manager's uid is refused, as it is for a CONNECT.

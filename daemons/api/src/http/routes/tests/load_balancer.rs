@@ -41,7 +41,10 @@ fn nginx_repeats_only_idempotent_routes() {
             Retry::Never | Retry::UnlessMark => {
                 assert_ne!(*method, Some(Method::GET), "nginx repeats every GET, also {path}");
                 assert!(!is_repeated(&backend_locations, path), "nginx repeats {path} for backends");
-                if matches!(policy.callers, Callers::Clients(_) | Callers::ClientList(_) | Callers::ClientEdit(_)) {
+                if matches!(
+                    policy.callers,
+                    Callers::Clients(_) | Callers::ClientList(_) | Callers::ClientWrite(_) | Callers::ClientEdit(_)
+                ) {
                     assert!(!is_repeated(&client_locations, &format!("/im{path}")), "nginx repeats {path} for clients");
                 }
             }

@@ -9,6 +9,7 @@ use wk_link::record::{EDIT_INFO_BYTES_MAX, EditInfo, Message, ROW_HEADER_BYTES, 
 use wk_proto::cluster::v1::MessageChange;
 use wk_store::{Cf, ChannelNumber, StoreError, keys};
 use wk_types::Bucket;
+use wk_words::is_recall_payload;
 
 use super::{MessageWriter, check_message, load_channel};
 use crate::error::Refusal;
@@ -77,8 +78,12 @@ impl MessageWriter<'_> {
         self.batch.put(Cf::Msg, keys::msg(bucket, channel_number, edit.seq), &message);
         self.overlay.messages.insert((row.channel_number, edit.seq), message.slice(ROW_HEADER_BYTES..));
         self.overlay.mentions.remove(self.db, self.batch, bucket, &row, edit.seq)?;
+        let (_, edited) = decode_message(edit.row)?;
         if self.track_chat_state {
-            self.overlay.mentions.add(self.batch, bucket, &mut row, edit.seq, &decode_message(edit.row)?.1);
+            self.overlay.mentions.add(self.batch, bucket, &mut row, edit.seq, &edited);
+        }
+        if row.last_reaction_seq != 0 && is_recall_payload(edited.payload) {
+            self.overlay.reactions.remove_message(self.db, self.batch, bucket, &row, edit.seq)?;
         }
         self.put_row(&key, row);
         if edit.change != MessageChange::Unspecified {
@@ -126,7 +131,12 @@ impl MessageWriter<'_> {
     }
 
     /// Last edit of a message. `None`: there is no such message. `Some(None)`: it was never edited.
-    fn last_edit(&self, bucket: Bucket, row: &ChannelRow, seq: u64) -> Result<Option<Option<EditInfo>>, StoreError> {
+    pub(super) fn last_edit(
+        &self,
+        bucket: Bucket,
+        row: &ChannelRow,
+        seq: u64,
+    ) -> Result<Option<Option<EditInfo>>, StoreError> {
         let seqs = seq..seq.saturating_add(1);
         let is_retained = row.channel_number != 0 && (row.first_seq..=row.last_seq).contains(&seq);
         if !is_retained

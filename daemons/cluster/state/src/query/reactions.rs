@@ -1,0 +1,115 @@
+//! Reads the reactions of a channel: by change, by message, or by user.
+
+use wk_proto::cluster::v1 as pb;
+use wk_store::keys::{IdxKey, idx_decode, idx_reaction_change};
+use wk_store::{Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError};
+use wk_types::Bucket;
+
+use crate::error::Refusal;
+use crate::limits::ROWS_PER_READ_MAX;
+use crate::messages::reactions::{ReactionKey, ReactionRow};
+use crate::messages::read::read_channel;
+use crate::messages::rows::{ChannelRow, decode_location, len_u32};
+
+/// Reactions that were changed after a position, in the order of their last changes.
+pub fn list_changes(db: &DataDb, request: &pb::ReactionChangesRequest) -> Result<pb::ReactionChangesReply, Refusal> {
+    if !(1..=ROWS_PER_READ_MAX).contains(&request.limit) {
+        return Err(Refusal::rejected("limit is out of range"));
+    }
+    let mut reply = pb::ReactionChangesReply::default();
+    let (bucket, row) = read_row(db, request.channel.as_ref())?;
+    if request.after_seq >= row.last_reaction_seq {
+        return Ok(reply);
+    }
+    let first_message_seq = request.first_message_seq.max(row.first_seq);
+    let mut scanned = 0;
+    let mut add_change = |key: &[u8], value: &[u8]| {
+        let Some(IdxKey::ReactionChange { reaction_seq, .. }) = idx_decode(key) else {
+            return Err(StoreError::Malformed { what: "key of a changed reaction" });
+        };
+        let (message_seq, uid_hash) = decode_location(value)?;
+        if message_seq >= first_message_seq {
+            // A row that has changed since the scan began would move the reader's cursor past other changes.
+            let reaction = ReactionKey::new(bucket, &row, message_seq, uid_hash).read(db)?;
+            let reaction = reaction.filter(|reaction| reaction.seq == reaction_seq);
+            reply.reactions.extend(reaction.map(|reaction| reaction.into_proto(message_seq)));
+        }
+        scanned += 1;
+        let is_full = len_u32(reply.reactions.len()) == request.limit || scanned == ROWS_PER_READ_MAX;
+        reply.next_seq = is_full.then_some(reaction_seq);
+        Ok(!is_full)
+    };
+    let [from, to] = [request.after_seq + 1, u64::MAX]
+        .map(|seq| idx_reaction_change(bucket, ChannelNumber(row.channel_number), seq));
+    let mut outcome = Ok(true);
+    db.scan(Cf::Idx, &from, &to, Direction::Forward, |key, value| {
+        outcome = add_change(key, value);
+        matches!(outcome, Ok(true))
+    })?;
+    outcome?;
+    Ok(reply)
+}
+
+/// Current reactions to a range of messages. The caller bounds the reply with the range and the limit.
+pub fn list_for_messages(
+    db: &DataDb,
+    request: &pb::MessageReactionsRequest,
+) -> Result<pb::MessageReactionsReply, Refusal> {
+    let (bucket, row) = read_row(db, request.channel.as_ref())?;
+    let from = ReactionKey::new(bucket, &row, request.first_message_seq.max(row.first_seq), 0);
+    let to = ReactionKey::new(bucket, &row, request.last_message_seq, 0).next_message();
+    let mut reply = pb::MessageReactionsReply::default();
+    let mut message_seq = 0;
+    let mut row_count = 0;
+    scan(db, from, to, |key, value| {
+        row_count = if key.message_seq == message_seq { row_count + 1 } else { 1 };
+        message_seq = key.message_seq;
+        if row_count > request.limit {
+            reply.truncated_seqs.push(message_seq);
+            return Ok(ScanStep::Seek(key.next_message().encode().into()));
+        }
+        let reaction = ReactionRow::decode(value)?;
+        if !reaction.emoji.is_empty() {
+            reply.reactions.push(reaction.into_proto(message_seq));
+        }
+        Ok(ScanStep::Next)
+    })?;
+    Ok(reply)
+}
+
+/// Sequences of up to [`ROWS_PER_READ_MAX`] messages, from `first_seq` on, that have a row of this user. Trimmed
+/// messages are included.
+pub fn find_by_user(db: &DataDb, channel: &pb::ChannelRef, uid_hash: u64, first_seq: u64) -> Result<Vec<u64>, Refusal> {
+    let (bucket, row) = read_row(db, Some(channel))?;
+    let [from, to] = [first_seq, u64::MAX].map(|seq| ReactionKey::new(bucket, &row, seq, 0));
+    let mut message_seqs = Vec::new();
+    scan(db, from, to, |key, _| {
+        if key.uid_hash == uid_hash {
+            message_seqs.push(key.message_seq);
+        }
+        Ok(if len_u32(message_seqs.len()) < ROWS_PER_READ_MAX { ScanStep::Next } else { ScanStep::Stop })
+    })?;
+    Ok(message_seqs)
+}
+
+/// Bucket and row of a channel. An unknown channel has the number 0, under which nothing is stored.
+fn read_row(db: &DataDb, channel: Option<&pb::ChannelRef>) -> Result<(Bucket, ChannelRow), Refusal> {
+    let (bucket, row) = read_channel(db, channel.ok_or_else(|| Refusal::rejected("request has no channel"))?)?;
+    Ok((bucket, row.unwrap_or_default()))
+}
+
+fn scan(
+    db: &DataDb,
+    from: ReactionKey,
+    to: ReactionKey,
+    mut on_row: impl FnMut(ReactionKey, &[u8]) -> Result<ScanStep, StoreError>,
+) -> Result<(), StoreError> {
+    let mut outcome = Ok(());
+    db.scan_with_seek(Cf::Idx, &from.encode(), &to.encode(), |key, value| {
+        ReactionKey::decode(key).and_then(|key| on_row(key, value)).unwrap_or_else(|error| {
+            outcome = Err(error);
+            ScanStep::Stop
+        })
+    })?;
+    outcome
+}

@@ -139,6 +139,28 @@ pub const VERIFY_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub const DAMAGED_FILE_SERIES_MAX: usize = 16;
 
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
+/// Longest pause between two checks for expired messages. It is below the shortest `expire`, so that every deadline is
+/// seen in advance.
+pub const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Shortest such pause, so that messages with close deadlines share their log entries.
+pub const EXPIRY_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Pause after a failure to delete expired messages, and for a channel that an import has claimed.
+pub const EXPIRY_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Longest pause before the messages that a gap of the clock has postponed are checked again.
+pub const EXPIRY_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of rows of the expiry index in one read and in one log entry.
+pub const EXPIRY_BATCH_ROWS: usize = 1_000;
+/// Number of buckets of a group, and of channels of each bucket, whose expired messages are deleted in parallel.
+pub const EXPIRY_CONCURRENCY: usize = 4;
+/// Size of the old messages that one read for the backfill of that index covers. Unit: bytes.
+pub const EXPIRY_BACKFILL_READ_BYTES: usize = 1 << 20;
+/// The time of expiry follows smaller jumps of the system clock. Unit: ms.
+pub const EXPIRY_CLOCK_TOLERANCE_MS: i64 = 60_000;
+/// Number of gaps of that clock that are remembered. The time in older ones counts as having passed.
+pub const EXPIRY_CLOCK_GAPS_MAX: usize = 32;
+/// Interval at which the state of that clock is saved. After a reboot, up to this much more counts as downtime.
+pub const EXPIRY_CLOCK_SAVE_INTERVAL: Duration = Duration::from_secs(10);
+
 const _: () =
     assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
 const _: () = assert!(

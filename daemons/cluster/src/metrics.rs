@@ -368,7 +368,7 @@ impl Metrics {
                     "wk_cluster_messages_removed_total",
                     "Messages removed.",
                     "why",
-                    &["limit", "request"],
+                    &["limit", "request", "expire"],
                 ),
                 reclaimable_bytes: registry
                     .gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),

@@ -3,9 +3,10 @@
 //! [`Sweeper`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a
 //! limit. [`Remover`] removes these messages, and messages that a backend asks to delete. It uses the raft log, so that
 //! every replica of a channel loses the same messages. [`wk_cluster_state::messages::reclaim::Reclaimer`] rewrites
-//! files with many removed messages. [`safeguards`] protects messages that no limit may remove. Description for
-//! operators: `docs/operate/retention.md`.
+//! files with many removed messages. [`safeguards`] protects messages that no limit may remove. [`Expirer`] deletes
+//! single messages when their field `expire` has passed. Description for operators: `docs/operate/retention.md`.
 
+mod expiry;
 pub mod plan;
 mod removal;
 pub mod safeguards;
@@ -25,6 +26,7 @@ use wk_types::channel::strip_cmd_suffix;
 
 use crate::config::{RetentionLimits, RetentionSettings};
 
+pub use expiry::Expirer;
 pub use removal::Remover;
 pub use sweeper::Sweeper;
 

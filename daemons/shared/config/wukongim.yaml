@@ -190,6 +190,7 @@ storage:
   scrubEvery: 7d                  # all stored data are read in the background, to find damaged files; 0: never
   scrubRate: 8MB                  # size that the scrub reads each second
 retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/operate/retention.md
+  enforceExpire: false            # true: a message is deleted when its field expire has passed
   # maxAge: 90d                   # older messages are deleted; m means minutes, so six months are 180d
   # maxCount: 10000               # number of messages that each channel keeps
   # maxBytes: 100MB               # disk space for the messages of each channel

@@ -23,6 +23,7 @@ mod doc_examples;
 mod easy_sdks;
 mod edits;
 mod entrypoint;
+mod expiry;
 mod hooks;
 mod http_send;
 mod import;

@@ -14,6 +14,7 @@ use wk_types::Reason;
 
 use crate::client_api::fixture::{SECRET, signed_token};
 use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env, wait_serving_node};
+use crate::expiry::{ENFORCE, send, wait_history};
 use crate::locks::retry;
 use crate::roll_worker::BINARIES;
 
@@ -148,4 +149,27 @@ async fn sign_out_on_one_node_with_a_wrong_clock_locks_nobody_out() -> anyhow::R
         check_new_token_only(&nodes[1], uid, old_token).await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn clock_that_is_ahead_deletes_no_message() -> anyhow::Result<()> {
+    let clock = FakeClock::new()?;
+    let extra_yaml = format!("{ENFORCE}{}", token_config());
+    let mut node = Node::start_with_env(&NodeOptions { extra_yaml }, &clock.env()?).await?;
+    send(&node.api().await?, "team", "lasting", 3_600).await?;
+    // The expiry of a newer message shows that the node has checked the older one.
+    let check = async |node: &Node, text, offset_s| {
+        wait_offset(node, offset_s).await?;
+        send(&node.api().await?, "team", text, 1).await?;
+        wait_history(&node.api().await?, "team", &["lasting"]).await.context(text)
+    };
+    check(&node, "right clock", 0).await?;
+    clock.set_offset(AHEAD)?;
+    check(&node, "after a jump", AHEAD).await?;
+    node.kill_all().await?;
+    clock.set_offset(AHEAD + 7_200)?;
+    node.restart().await?;
+    check(&node, "after a restart", AHEAD + 7_200).await?;
+    clock.set_offset(0)?;
+    check(&node, "after the correction", 0).await
 }

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use wk_base::clock::boot_id;
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
@@ -111,11 +112,6 @@ impl RegistryState {
         state.node = node?;
         Some(state)
     }
-}
-
-/// Identity of the machine's present boot.
-pub fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
 /// Formats each line as a checksum followed by JSON.

@@ -19,12 +19,13 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{SigSet, Signal};
 use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
+use wk_base::clock::boot_id;
 use wk_config::Env;
 
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::os::sys;
 use crate::systemd::notify::PassedFds;
-use crate::takeover::process_registry::{RegistryState, boot_id};
+use crate::takeover::process_registry::RegistryState;
 
 /// Variable with the number of the memfd.
 pub(crate) const HANDOVER_FD_VAR: &str = "WK_REEXEC";

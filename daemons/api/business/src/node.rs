@@ -132,6 +132,10 @@ pub trait Node: Send + Sync + 'static {
     fn has_exact_conversations(&self) -> bool {
         false
     }
+    /// Value of `retention.enforceExpire`.
+    fn enforces_expire(&self) -> bool {
+        false
+    }
     /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was
     /// ever restored.
     fn content_epoch(&self) -> u64 {
@@ -212,6 +216,8 @@ pub struct LiveNode {
     pub cluster_client: ClusterDataClient,
     /// Value of `conversation.exact`.
     pub exact_conversations: bool,
+    /// Value of `retention.enforceExpire`.
+    pub enforce_expire: bool,
     /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
@@ -297,6 +303,10 @@ impl Node for LiveNode {
 
     fn has_exact_conversations(&self) -> bool {
         self.exact_conversations
+    }
+
+    fn enforces_expire(&self) -> bool {
+        self.enforce_expire
     }
 
     fn content_epoch(&self) -> u64 {

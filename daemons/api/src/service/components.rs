@@ -126,6 +126,7 @@ impl Components {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
             exact_conversations: config.exact_conversations,
+            enforce_expire: context.config().retention.enforce_expire,
             owners,
             id_allocator,
             links,

@@ -41,6 +41,12 @@ impl ClockOffsets {
         offsets.get(offsets.len() / 2).copied().filter(|_| self.is_outlier(local_id)).unwrap_or(0)
     }
 
+    /// Offset of the slowest clock of another node. `None`: no such clock is known.
+    pub fn slowest_peer_ms(&self) -> Option<i64> {
+        // Our own clock is the last one.
+        self.0.iter().rev().skip(1).map(|(_, offset_ms)| *offset_ms).min()
+    }
+
     /// Whether a clock differs so much from our own that the age of messages is uncertain.
     pub fn has_large_skew(&self) -> bool {
         self.0.iter().any(|(_, offset_ms)| offset_ms.unsigned_abs() > RETENTION_SKEW_MS_MAX)

@@ -60,6 +60,8 @@ pub struct RetentionSettings {
     pub min_age: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
     pub temp_channel_ttl: Duration,
+    /// Whether messages are deleted when their field `expire` has passed.
+    pub enforce_expire: bool,
 }
 
 impl Default for RetentionSettings {
@@ -93,6 +95,7 @@ impl RetentionSettings {
             total_bytes_max: config.total_bytes.map_or(0, |bytes| bytes.0.0),
             min_age: Duration::from_secs(3600),
             temp_channel_ttl: Duration::from_secs(30 * 86_400),
+            enforce_expire: config.enforce_expire,
         }
     }
 

@@ -17,6 +17,7 @@ use wk_cluster_state::group::{GroupPlacement, channel_group_id, shard_of_group, 
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::changes::LastChangeTime;
 use wk_cluster_state::messages::command::with_chat_state;
+use wk_cluster_state::messages::expiry_index::ExpirySchedule;
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::messages::reclaim::{Reclaimer, stored_bytes};
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
@@ -77,6 +78,7 @@ struct Inner {
     reclaimer: Reclaimer,
     content_epoch: AtomicU64,
     last_change: LastChangeTime,
+    expiry_schedule: ExpirySchedule,
     conditions: Conditions,
     /// Counts the reads that began since the last deletion of a replica.
     readers: Mutex<TaskTracker>,
@@ -138,6 +140,7 @@ impl Shards {
                 reclaimer,
                 content_epoch,
                 last_change,
+                expiry_schedule: ExpirySchedule::default(),
                 conditions: Conditions::new(shard_count),
                 readers: Mutex::default(),
             }),
@@ -151,6 +154,10 @@ impl Shards {
 
     pub fn last_change(&self) -> &LastChangeTime {
         &self.inner.last_change
+    }
+
+    pub fn expiry_schedule(&self) -> &ExpirySchedule {
+        &self.inner.expiry_schedule
     }
 
     pub fn conditions(&self) -> &Conditions {
@@ -291,7 +298,7 @@ impl Shards {
             newest_id,
             metrics,
         )
-        .with_observers(self.reclaimer().clone(), self.last_change().clone());
+        .with_observers(self.reclaimer().clone(), self.last_change().clone(), self.expiry_schedule().clone());
         let group = match context.cluster_state.members().replication() {
             // The group exists on other nodes, even if the node that created the cluster has no trace of it.
             Some(_) => {

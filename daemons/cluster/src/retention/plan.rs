@@ -98,7 +98,8 @@ impl TrimPlanner {
         let overrides = load_overrides(db, bucket)?;
         let bucket_prefix = vec![bucket.index().to_be_bytes().to_vec()];
         let type_prefix = |channel_type: u8| store_keys::chan(bucket, channel_type, &[]);
-        let types = if self.forced_age_limit_s.is_some() { None } else { self.settings.limited_types() };
+        let covers_all = self.forced_age_limit_s.is_some() || self.settings.enforce_expire;
+        let types = if covers_all { None } else { self.settings.limited_types() };
         let prefixes = types.as_ref().map_or(bucket_prefix, |types| types.iter().copied().map(type_prefix).collect());
         let (mut trims, mut outcome) = (Vec::new(), Ok(()));
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -135,22 +136,24 @@ impl TrimPlanner {
         let (bucket, row, channel) = decode_channel(key, value)?;
         let channel_type = keys::stored_channel_type(channel.r#type)?;
         let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
-        if row.claimed_by_import || self.settings.is_exempt(channel_type, overrides) {
+        if row.claimed_by_import {
             return Ok(None);
         }
-        let limits = self.settings.limits_for(channel_type, overrides);
         let message_log = MessageLog { db, bucket, row };
-        let first_retained = self.first_retained_seq(&message_log, limits)?;
-        if first_retained <= row.first_seq {
-            return Ok(None);
+        let mut first_seq = row.first_seq;
+        if !self.settings.is_exempt(channel_type, overrides) {
+            let first_retained =
+                self.first_retained_seq(&message_log, self.settings.limits_for(channel_type, overrides))?;
+            if first_retained > row.first_seq {
+                first_seq = first_retained.min(first_seq_not_before(&message_log, self.cutoff_s)?);
+            }
         }
-        PlannedTrim::below_seq(
-            &message_log,
-            channel,
-            first_retained.min(first_seq_not_before(&message_log, self.cutoff_s)?),
-            self.now_s,
-            &[],
-        )
+        if self.settings.enforce_expire {
+            // Otherwise a chat whose messages all expire would keep index rows for each of them forever.
+            let is_old = |message_id| time_ms(message_id).div_euclid(1000) < self.cutoff_s;
+            first_seq = first_seq.max(tombstones::end_of_deleted_prefix(db, bucket, &row, is_old)?);
+        }
+        PlannedTrim::below_seq(&message_log, channel, first_seq, self.now_s, &[])
     }
 
     /// Sequence number of the first message that the limits keep.

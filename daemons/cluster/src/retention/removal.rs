@@ -44,10 +44,12 @@ pub(super) enum RemovalReason {
     Limit = 0,
     /// A backend has asked for it.
     Request = 1,
+    /// The field `expire` of the messages has passed.
+    Expire = 2,
 }
 
 /// Flag in the `setting` field of a message: it is a stream, so it has events.
-const STREAM_FLAG: u8 = 2;
+pub(super) const STREAM_FLAG: u8 = 2;
 
 /// Removes messages. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -123,7 +125,7 @@ impl Remover {
         Ok(removed)
     }
 
-    async fn propose(
+    pub(super) async fn propose(
         &self,
         group: &Arc<ChannelGroup>,
         command: bytes::Bytes,
@@ -164,6 +166,15 @@ impl Remover {
         Ok(())
     }
 
+    /// Runs a read on a reader thread.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let db = self.shards.db().clone();
+        self.read_pool.read(move || read(&db)).await
+    }
+
     fn check_feature_level(&self) -> Result<(), Refusal> {
         if self.shards.feature_level() < LEVEL_RETENTION {
             return Err(Refusal::not_ready(level_required("deletions", LEVEL_RETENTION)));
@@ -186,8 +197,16 @@ impl Remover {
     ///
     /// # Errors
     /// [`Refusal`]. Some of the messages may be removed.
-    pub async fn delete(&self, mut request: pb::FindRequest) -> Result<pb::RemovedReply, Refusal> {
+    pub async fn delete(&self, request: pb::FindRequest) -> Result<pb::RemovedReply, Refusal> {
         self.check_feature_level()?;
+        self.delete_messages(request, RemovalReason::Request).await
+    }
+
+    pub(super) async fn delete_messages(
+        &self,
+        mut request: pb::FindRequest,
+        reason: RemovalReason,
+    ) -> Result<pb::RemovedReply, Refusal> {
         let mut removed = 0;
         loop {
             let (db, query, now_ms) = (self.shards.db().clone(), request.clone(), unix_ms());
@@ -209,7 +228,7 @@ impl Remover {
                         &DeletedRecords { now_ms, records: &deletion.tombstones },
                     ))
                 };
-                removed += self.propose(self.shards.channel_group(bucket), command, RemovalReason::Request).await?;
+                removed += self.propose(self.shards.channel_group(bucket), command, reason).await?;
             }
             if !drop_handled(&mut request, deletion.handled_count) {
                 return Ok(pb::RemovedReply { messages: removed });

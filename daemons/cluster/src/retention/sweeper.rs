@@ -129,8 +129,10 @@ impl Sweeper {
             let (now_s, min_age_s) =
                 (self.read_clock_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
             let placement = group.placement();
-            let cutoff_s =
-                self.read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?)).await?;
+            let cutoff_s = self
+                .remover
+                .read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?))
+                .await?;
             let planner = TrimPlanner {
                 settings: self.settings.clone(),
                 forced_age_limit_s: self.forced_age_limit_s,
@@ -155,6 +157,7 @@ impl Sweeper {
                     cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
                 );
                 let (trims, unused) = self
+                    .remover
                     .read(move |db| {
                         Ok((
                             planner.plan_bucket(db, bucket)?,
@@ -199,7 +202,7 @@ impl Sweeper {
             }
             Ok(commands)
         };
-        self.remover.propose_metadata(self.read(find_expired).await?).await
+        self.remover.propose_metadata(self.remover.read(find_expired).await?).await
     }
 
     /// Waits for the local replicas. The limits of a channel and its streams are in groups that other nodes may lead.
@@ -208,18 +211,10 @@ impl Sweeper {
         barrier.pass(&ReadSet::with_all_metadata(self.remover.shards.shard_count(), vec![shard]), BARRIER_TIMEOUT).await
     }
 
-    async fn read<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
-        let db = self.remover.shards.db().clone();
-        self.remover.read_pool.read(move || read(&db)).await
-    }
-
     /// Finds the disk space that the previous process still had to free.
     async fn load_reclaim_backlog(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
         for bucket in Bucket::all() {
-            for trimmed in self.read(move |db| Ok(plan::trimmed_channels(db, bucket)?)).await? {
+            for trimmed in self.remover.read(move |db| Ok(plan::trimmed_channels(db, bucket)?)).await? {
                 self.remover.shards.db().record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
                 if trimmed.bytes > 0 {
                     self.remover.shards.reclaimer().add_garbage(trimmed.bucket, trimmed.bytes);
@@ -253,14 +248,14 @@ impl Sweeper {
             let used_bytes = file_bytes.saturating_sub(garbage_bytes);
             Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
         };
-        if limit_bytes == 0 || !self.read(is_over_limit).await? {
+        if limit_bytes == 0 || !self.remover.read(is_over_limit).await? {
             self.forced_age_limit_s = None;
             return Ok(());
         }
         let age_s = match self.forced_age_limit_s {
             Some(age_s) => age_s,
             None => {
-                let oldest = self.read(|db| Ok(plan::oldest_message_time(db)?)).await?;
+                let oldest = self.remover.read(|db| Ok(plan::oldest_message_time(db)?)).await?;
                 let now_s = self.read_clock_s();
                 u64::try_from(now_s - oldest.unwrap_or(now_s)).unwrap_or(0)
             }
@@ -301,7 +296,7 @@ impl Sweeper {
             return Ok(true);
         }
         let is_trusted = self.last_clock_jump_at.elapsed() >= TRUST_CLOCK_AFTER
-            || self.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
+            || self.remover.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
         if !is_trusted && self.clock_trust == ClockTrust::Unknown {
             tracing::warn!(
                 "there are no messages from the last days: is the clock of this machine right? Retention is paused for \

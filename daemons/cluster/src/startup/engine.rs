@@ -38,7 +38,7 @@ use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS};
 use crate::maintenance::{self, Maintenance};
 use crate::metrics::Metrics;
 use crate::read_pool::{Priority, ReadPool};
-use crate::retention::{Remover, Sweeper};
+use crate::retention::{Expirer, Remover, Sweeper};
 use crate::routing::{Barrier, Forwarder};
 use crate::rpc::admin::AdminService;
 use crate::rpc::locks::LocksService;
@@ -368,6 +368,13 @@ fn start_housekeeping(
         metrics.retention.clock_suspect.clone(),
     );
     tasks.spawn(sweeper.run(stop.clone()));
+    let expirer = Expirer {
+        remover: dispatcher.remover.clone(),
+        reconciler: reconciler.cloned(),
+        barrier: dispatcher.barrier.clone(),
+        folder: config.folder.clone(),
+    };
+    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(expirer.run())));
     let delay = config.feature_raise_delay;
     tasks.spawn(maintenance::raise_features(node_group, cluster_state, db.clone(), delay, stop.clone()));
     tasks.spawn(maintenance::flush_loop(groups, db, config.flush_interval, metrics, stop));

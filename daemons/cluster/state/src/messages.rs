@@ -10,6 +10,7 @@ pub mod changes;
 pub mod channel_heads;
 pub mod command;
 pub mod cursors;
+pub mod expiry_index;
 mod mentions;
 pub mod message_log;
 pub mod newest_id;

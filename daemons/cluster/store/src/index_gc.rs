@@ -118,8 +118,8 @@ impl CompactionFilter for IndexFilter {
 mod tests {
     use super::*;
     use crate::keys::{
-        ClientMsgHash, idx_client_msg_no, idx_edited, idx_mention, idx_mention_targets, idx_message_id, idx_sender_seq,
-        idx_tombstone,
+        ClientMsgHash, idx_client_msg_no, idx_edited, idx_expiry, idx_mention, idx_mention_targets, idx_message_id,
+        idx_reaction, idx_reaction_change, idx_sender_seq, idx_tombstone,
     };
 
     #[test]
@@ -138,19 +138,22 @@ mod tests {
                 filter.is_garbage(&idx_edited(bucket, channel, 99), &seq.to_be_bytes()),
                 filter.is_garbage(&idx_mention(bucket, channel, 9, seq), &[0; 8]),
                 filter.is_garbage(&idx_mention_targets(bucket, channel, seq), &[0; 8]),
+                filter.is_garbage(&idx_reaction(bucket, channel, seq, 99), &[]),
+                filter.is_garbage(&idx_reaction_change(bucket, channel, 99), &[seq.to_be_bytes(), [9; 8]].concat()),
+                filter.is_garbage(&idx_expiry(bucket, 99, channel, seq), &[]),
                 // The newest message of a user shows what the user has read, so its index row is kept after the message
                 // is removed.
                 filter.is_garbage(&idx_sender_seq(bucket, channel, 9), &seq.to_be_bytes()),
             ]
         };
         index_gc.record_trim(bucket, channel, 10);
-        assert_eq!(garbage_flags(1), [false; 7], "a crash would bring it back");
+        assert_eq!(garbage_flags(1), [false; 10], "a crash would bring it back");
         let failed = index_gc.begin_flush();
         index_gc.abort_flush(failed);
         let durable = index_gc.begin_flush();
         index_gc.commit_flush(durable);
-        assert_eq!(garbage_flags(9), [true, true, true, true, true, true, false]);
-        assert_eq!(garbage_flags(10), [false; 7]);
+        assert_eq!(garbage_flags(9), [true, true, true, true, true, true, true, true, true, false]);
+        assert_eq!(garbage_flags(10), [false; 10]);
     }
 
     impl IndexGc {

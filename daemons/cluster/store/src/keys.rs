@@ -110,6 +110,8 @@ const IDX_MENTION: u8 = 9;
 const IDX_MENTION_TARGETS: u8 = 10;
 const IDX_REACTION: u8 = 11;
 const IDX_REACTION_CHANGE: u8 = 12;
+const IDX_EXPIRY: u8 = 13;
+const IDX_EXPIRY_BACKFILLED: u8 = 14;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -259,6 +261,20 @@ pub fn idx_reaction_change(bucket: Bucket, channel: ChannelNumber, reaction_seq:
     key
 }
 
+/// Key of the index row for a message with `expire`. `deadline_ms` is in ms since 1970. The value names the channel.
+pub fn idx_expiry(bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq: u64) -> [u8; 27] {
+    let mut key = [0; 27];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_EXPIRY).u64(deadline_ms.max(0).cast_unsigned()).u64(channel.0).u64(seq);
+    key
+}
+
+/// Key of an empty row which says that [`idx_expiry`] also covers the bucket's messages from before feature level 10.
+pub fn idx_expiry_backfilled(bucket: Bucket) -> [u8; 3] {
+    let mut key = [0; 3];
+    Writer(&mut key).u16(bucket.index()).u8(IDX_EXPIRY_BACKFILLED);
+    key
+}
+
 /// Key of the row with the highest refused id among the messages that hash to `slot`.
 pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
     let mut key = [0; 5];
@@ -266,7 +282,7 @@ pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
     key
 }
 
-/// Prefixes of all index rows of a channel, except those by message id.
+/// Prefixes of all index rows of a channel, except those by message id and by expiry.
 pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 9] {
     let kinds = [
         IDX_CLIENT_MSG_NO,
@@ -307,6 +323,7 @@ pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
         | IdxKey::SilentRun { bucket, channel, seq }
         | IdxKey::Mention { bucket, channel, seq, .. }
         | IdxKey::Reaction { bucket, channel, seq, .. }
+        | IdxKey::Expiry { bucket, channel, seq, .. }
         | IdxKey::MentionTargets { bucket, channel, seq } => (bucket, channel, seq),
         IdxKey::SenderSeq { .. } => return None,
     };
@@ -359,6 +376,8 @@ pub enum IdxKey {
     Reaction { bucket: Bucket, channel: ChannelNumber, seq: u64, uid_hash: u64 },
     /// See [`idx_reaction_change`].
     ReactionChange { bucket: Bucket, channel: ChannelNumber, reaction_seq: u64 },
+    /// See [`idx_expiry`].
+    Expiry { bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq: u64 },
     /// Edited messages by the time of their last edit.
     Edited {
         bucket: Bucket,
@@ -395,6 +414,12 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
         IDX_REACTION_CHANGE => {
             IdxKey::ReactionChange { bucket, channel: ChannelNumber(key.u64()?), reaction_seq: key.u64()? }
         }
+        IDX_EXPIRY => IdxKey::Expiry {
+            bucket,
+            deadline_ms: key.u64()?.cast_signed(),
+            channel: ChannelNumber(key.u64()?),
+            seq: key.u64()?,
+        },
         IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
         _ => return None,
     };

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
-use wk_link::record::{ChannelBatch, StoredMessage};
+use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_message};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -302,6 +302,26 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
         async || read_seqs(&mut client, &before).await.is_empty() && read_seqs(&mut client, &after).await.is_empty();
     Poller::new(TIMEOUT).assert("the removal of both channels", are_removed).await;
     assert_eq!(read_seqs(&mut client, "kept").await.len(), 20);
+    node.close().await;
+}
+
+#[tokio::test]
+async fn tombstones_of_expired_messages_are_trimmed() {
+    let folder = tempfile::tempdir().unwrap();
+    let retention =
+        RetentionSettings { enforce_expire: true, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    // More than one page of the index. Only the last message but one stays.
+    let encode = |n| encode_message(&Message { expire: u32::from(n != 1_499), ..test_message(n).as_record() });
+    let messages: Vec<_> = (1..=1_500).map(encode).collect();
+    let mut batches = bytes::BytesMut::new();
+    ChannelBatch::encode(&mut batches, "g", ChannelType::GROUP, messages.iter().map(|message| &message[..]));
+    client.append(pb::AppendRequest { channels: 1, batches: batches.freeze(), owner: None }).await.unwrap();
+    consume_journal(&mut client, u16::MAX).await;
+    let is_trimmed =
+        async || head(&mut client, "g", "", 0).await.first == 1_499 && read_seqs(&mut client, "g").await == [1_499];
+    Poller::new(TIMEOUT).assert("the expiry, and the trim after it", is_trimmed).await;
     node.close().await;
 }
 

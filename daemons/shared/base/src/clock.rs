@@ -11,7 +11,12 @@ pub fn monotonic_ms() -> u64 {
     u64::try_from(read_ms(ClockId::CLOCK_MONOTONIC)).unwrap_or(0)
 }
 
-/// Microseconds of the same clock, for measurements.
+/// Identity of the machine's present boot, within which [`monotonic_ms`] can be compared. Empty: unknown.
+pub fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+/// Microseconds of `CLOCK_MONOTONIC`, for measurements.
 pub fn monotonic_us() -> u64 {
     clock_gettime(ClockId::CLOCK_MONOTONIC)
         .map_or(0, |t| u64::try_from(t.tv_sec() * 1_000_000 + t.tv_nsec() / 1000).unwrap_or(0))

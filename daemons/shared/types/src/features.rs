@@ -20,8 +20,8 @@ pub const LEVEL_DISTRIBUTED: u32 = 8;
 /// Forced removals, zones, the files of operators and plugins in the log, and the running time of locks.
 pub const LEVEL_RECOVERY: u32 = 9;
 /// Memberships, unread marks and settings in conversations, single acknowledgements of commands, positions of member
-/// changes, reactions, the indexes of mentions and of messages without the red dot, refusals in the log, and stored
-/// voters.
+/// changes, reactions, the indexes of mentions, of expiring messages and of messages without the red dot, refusals in
+/// the log, and stored voters.
 pub const LEVEL_CHAT_STATE: u32 = 10;
 /// Newest level that this release knows.
 pub const LEVEL_NEWEST: u32 = LEVEL_CHAT_STATE;

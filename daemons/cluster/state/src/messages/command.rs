@@ -8,6 +8,8 @@ use wk_link::codec::{Body, DecodeError, Reader, put_text};
 use wk_link::impl_body;
 use wk_proto::cluster::v1::MessageChange;
 
+use super::expiry_index::ExpiryIndexChange;
+
 /// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command,
 /// its state would differ from that of the other nodes.
 pub const BASE_VERSION: u8 = 1;
@@ -24,8 +26,9 @@ pub const EDIT_VERSION: u8 = 5;
 pub const JOURNALED_CHANGE_VERSION: u8 = 6;
 /// Version of the restart of a group after a forced removal. Used only after the cluster has enabled the feature.
 pub const RECOVERY_VERSION: u8 = 7;
-/// Version of appends, edits and imports that index mentions. Appends also index messages without the red dot, and
-/// removals record their time. Reactions begin with this version. Used only after the cluster has enabled the feature.
+/// Version of reactions, and of appends, edits and imports that index mentions and expiring messages. Appends also
+/// index messages without the red dot, and removals record their time. Used only after the cluster has enabled the
+/// feature.
 pub const CHAT_STATE_VERSION: u8 = 8;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
@@ -42,6 +45,7 @@ const KIND_STREAM_END: u8 = 9;
 const KIND_RECORD_RECOVERY: u8 = 10;
 const KIND_REACT: u8 = 11;
 const KIND_ERASE_REACTIONS: u8 = 12;
+const KIND_EXPIRY_INDEX: u8 = 13;
 
 /// A decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +82,7 @@ pub enum Command<'a> {
     React(React<'a>),
     /// Removes reactions of a user.
     EraseReactions(EraseReactions<'a>),
+    ChangeExpiryIndex(ExpiryIndexChange),
     /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::RestoreHistory::record_loss`].
     RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
@@ -325,6 +330,11 @@ pub fn encode_erase_reactions(erase: &EraseReactions<'_>) -> Bytes {
     encode(CHAT_STATE_VERSION, KIND_ERASE_REACTIONS, erase)
 }
 
+/// Encodes a command that changes the index of expiring messages.
+pub fn encode_expiry_index_change(change: &ExpiryIndexChange) -> Bytes {
+    encode(CHAT_STATE_VERSION, KIND_EXPIRY_INDEX, change)
+}
+
 /// Encodes a command that removes a channel.
 pub fn encode_remove_channel(removal: &RemoveChannel<'_>) -> Bytes {
     encode(RETENTION_VERSION, KIND_REMOVE_CHANNEL, removal)
@@ -436,6 +446,9 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
         KIND_REACT if version >= CHAT_STATE_VERSION => Body::read(reader, "reaction").map(Command::React),
         KIND_ERASE_REACTIONS if version >= CHAT_STATE_VERSION => {
             Body::read(reader, "erasure").map(Command::EraseReactions)
+        }
+        KIND_EXPIRY_INDEX if version >= CHAT_STATE_VERSION => {
+            Body::read(reader, "expiry index").map(Command::ChangeExpiryIndex)
         }
         _ => Err(DecodeError::OutOfRange("kind")),
     }

@@ -13,10 +13,11 @@ use super::cache::ChannelCache;
 use super::changes::LastChangeTime;
 use super::command::{self, Command, CommandError, CursorChange};
 use super::cursors::Cursors;
+use super::expiry_index::{ExpiryIndexChange, ExpirySchedule};
 use super::newest_id::NewestIdTracker;
 use super::reclaim::Reclaimer;
 use super::remove::{MessageRemover, TrimmedChannel};
-use super::response::{ChannelResult, refusal_response};
+use super::response::{ChannelResult, refusal_response, removed_response};
 use super::restore_gap::RestoreHistory;
 use super::rows::{decode_number, encode_journal, encode_number};
 use super::writer::{BatchOverlay, MessageWriter};
@@ -48,6 +49,7 @@ pub struct ChannelStateMachine {
     freed_bytes: Vec<(Bucket, u64)>,
     reclaimer: Option<Reclaimer>,
     last_change: LastChangeTime,
+    expiry_schedule: ExpirySchedule,
     /// Newest journal index that readers can see.
     journal_head: watch::Sender<u64>,
     newest_id: NewestIdTracker,
@@ -95,17 +97,23 @@ impl ChannelStateMachine {
             freed_bytes: Vec::new(),
             reclaimer: None,
             last_change: LastChangeTime::default(),
+            expiry_schedule: ExpirySchedule::default(),
             journal_head,
             newest_id,
             metrics,
         }
     }
 
-    /// Reports the size of removed messages to `reclaimer`, and edits and removals to `last_change`. Every node applies
-    /// them, so every node frees the space and notices the change.
+    /// Reports the size of removed messages to `reclaimer`, edits and removals to `last_change`, and deadlines to
+    /// `expiry_schedule`. Every node applies them, so every node frees the space and notices the change.
     #[must_use]
-    pub fn with_observers(self, reclaimer: Reclaimer, last_change: LastChangeTime) -> Self {
-        Self { reclaimer: Some(reclaimer), last_change, ..self }
+    pub fn with_observers(
+        self,
+        reclaimer: Reclaimer,
+        last_change: LastChangeTime,
+        expiry_schedule: ExpirySchedule,
+    ) -> Self {
+        Self { reclaimer: Some(reclaimer), last_change, expiry_schedule, ..self }
     }
 
     /// Returns the state, which is read from its rows at first use.
@@ -121,6 +129,7 @@ impl ChannelStateMachine {
         let (restores, cursors) = (RestoreHistory::load(&self.db, group)?, Cursors::load(&self.db, group)?);
         self.journal_head.send_replace(cursors.newest_index());
         self.newest_id.queue_scan(self.placement);
+        self.placement.buckets().for_each(|bucket| self.expiry_schedule.add(bucket, 0));
         Ok(State {
             next_channel_number,
             stored_channel_number: next_channel_number,
@@ -165,6 +174,7 @@ impl ChannelStateMachine {
         self.db.write(&self.batch).map_err(to_error("write the batch of a channel group"))?;
         self.metrics.record(entries.len(), self.batch.bytes());
         self.newest_id.record(state.newest_id);
+        self.overlay.expiry.publish(&self.expiry_schedule);
         if has_changes {
             self.last_change.record(unix_ms());
         }
@@ -240,6 +250,7 @@ impl ChannelStateMachine {
                 .writer(state, entry, 0, true)
                 .erase_reactions(&erase)
                 .map_err(to_error("read rows while erasing reactions")),
+            Command::ChangeExpiryIndex(change) => Ok(self.change_expiry_index(&change)),
             Command::RecordRecovery { newest_message_ms, at_ms } => {
                 state.restores.record_recovery(newest_message_ms, at_ms);
                 self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());
@@ -327,6 +338,14 @@ impl ChannelStateMachine {
             freed_bytes: &mut self.freed_bytes,
             shard_and_count: (self.placement.shard, self.placement.shard_count),
         }
+    }
+
+    fn change_expiry_index(&mut self, change: &ExpiryIndexChange) -> Bytes {
+        let Some(bucket) = self.placement.buckets().find(|bucket| bucket.index() == change.bucket) else {
+            return refusal_response(Refusal::rejected("bucket belongs to another shard"));
+        };
+        self.overlay.expiry.apply(&mut self.batch, bucket, change);
+        removed_response(0)
     }
 
     fn save_cursors(&mut self, state: &mut State, index: u64, changes: &[CursorChange<'_>]) -> Bytes {

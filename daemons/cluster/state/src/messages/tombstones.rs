@@ -74,6 +74,24 @@ pub(super) fn count_missing_in_newest(
     Ok(rows.iter().take(RESTORE_SCAN_ROWS_MAX).map(|missing| overlap(missing, seqs)).sum())
 }
 
+/// Sequence number after the deleted messages with which a channel begins, as long as their ids are `is_old`.
+pub fn end_of_deleted_prefix(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    is_old: impl Fn(i64) -> bool,
+) -> Result<u64, StoreError> {
+    let mut end = row.first_seq;
+    scan(db, bucket, row, row.first_seq, Direction::Forward, |tombstone, missing| {
+        let extends_prefix = missing.start <= end && tombstone.deleted_id().is_none_or(&is_old);
+        if extends_prefix {
+            end = missing.end;
+        }
+        extends_prefix
+    })?;
+    Ok(end)
+}
+
 /// Number of sequence numbers that are in both ranges.
 pub(super) fn overlap(left: &Range<u64>, right: &Range<u64>) -> u64 {
     left.end.min(right.end).saturating_sub(left.start.max(right.start))

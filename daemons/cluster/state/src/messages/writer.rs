@@ -20,6 +20,7 @@ use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID};
 use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
+use super::expiry_index::{ExpiryEntry, ExpiryRow, ExpiryWriter};
 use super::mentions::MentionWriter;
 use super::reactions::ReactionWriter;
 use super::response::{ChannelResult, StoredAt};
@@ -78,6 +79,7 @@ pub(super) struct BatchOverlay {
     refused_ids: HashMap<[u8; 5], MessageId>,
     pub(super) mentions: MentionWriter,
     pub(super) reactions: ReactionWriter,
+    pub(super) expiry: ExpiryWriter,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
 }
@@ -195,7 +197,7 @@ pub(super) struct MessageWriter<'a> {
     pub(super) now_ms: i64,
     /// Whether the rows of channels keep their last senders.
     pub(super) track_senders: bool,
-    /// Whether mentions and messages without the red dot are indexed.
+    /// Whether mentions, expiring messages and messages without the red dot are indexed.
     pub(super) track_chat_state: bool,
 }
 
@@ -325,6 +327,7 @@ impl MessageWriter<'_> {
                 unread::record_message(self.batch, bucket, &mut row, message.flags);
                 let seq = row.last_seq;
                 self.overlay.mentions.add(self.batch, bucket, &mut row, seq, message);
+                self.put_expiry(bucket, (frame.channel_type.0, frame.channel_id), &row, message, self.now_ms);
             }
             stored.push(StoredAt { message_id: message.message_id, seq: row.last_seq, duplicate: false });
             if !sender_channel_id.is_empty() {
@@ -446,6 +449,25 @@ impl MessageWriter<'_> {
         self.overlay.seq_by_hash.insert((channel_number, hash), seq);
         // A possible duplicate with this `client_msg_no` is compared with these bytes.
         self.overlay.messages.insert((channel_number, seq), self.command.slice_ref(bytes));
+    }
+
+    /// Indexes the newest message of a channel, if it expires.
+    fn put_expiry(
+        &mut self,
+        bucket: Bucket,
+        (channel_type, channel_id): (u8, &str),
+        row: &ChannelRow,
+        message: &Message<'_>,
+        stored_ms: i64,
+    ) {
+        if message.expire != 0 {
+            let expiry = ExpiryRow { lifetime_s: message.expire, channel_type, channel_id: channel_id.into() };
+            self.overlay.expiry.add(
+                self.batch,
+                bucket,
+                &ExpiryEntry::new(stored_ms, row.channel_number, row.last_seq, expiry),
+            );
+        }
     }
 
     /// Records the sender of the newest message in the channel's row, which is written anyway. The row has space for

@@ -11,6 +11,7 @@ use super::{DecodedMessage, MessageWriter, check_message, dedup_key, load_channe
 use crate::error::Refusal;
 use crate::limits::MESSAGE_SEQ_MAX;
 use crate::messages::command::Import;
+use crate::messages::expiry_index::end_of_second_ms;
 use crate::messages::response::{imported_response, refusal_response};
 use crate::messages::rows::{ChannelRow, Tombstone, seq_u32};
 
@@ -76,7 +77,7 @@ impl MessageWriter<'_> {
             }
             // Converts the row. All programs that support imports can read this version.
             row.senders.get_or_insert_default();
-            messages.iter().for_each(|message| self.put_imported(bucket, &mut row, message));
+            messages.iter().for_each(|message| self.put_imported(bucket, import, &mut row, message));
             self.put_row(&key, row);
         }
         mark_list_changed(self.batch, bucket, &old_row, &row);
@@ -95,7 +96,13 @@ impl MessageWriter<'_> {
         Ok(found.is_some_and(|found| (found.seq, found.message_id) == (imported.seq, imported.message.0.message_id)))
     }
 
-    fn put_imported(&mut self, bucket: Bucket, row: &mut ChannelRow, imported: &ImportedMessage<'_>) {
+    fn put_imported(
+        &mut self,
+        bucket: Bucket,
+        import: &Import<'_>,
+        row: &mut ChannelRow,
+        imported: &ImportedMessage<'_>,
+    ) {
         let (message, bytes) = &imported.message;
         if row.first_seq > row.last_seq {
             // The channel has no older messages.
@@ -111,6 +118,8 @@ impl MessageWriter<'_> {
         self.put_sender(bucket, row, message.from_uid);
         if self.track_chat_state {
             self.overlay.mentions.add(self.batch, bucket, row, imported.seq, message);
+            let stored_ms = end_of_second_ms(imported.time_s.into());
+            self.put_expiry(bucket, (import.channel_type, import.channel_id), row, message, stored_ms);
         }
     }
 

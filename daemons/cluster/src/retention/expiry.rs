@@ -1,0 +1,222 @@
+//! Deletes messages when their field `expire` has passed (`docs/operate/retention.md` §5).
+//!
+//! The leader of each group proposes an ordinary deletion at the deadline. So no reader needs a clock, and all
+//! replicas, caches and waiting events lose the message together. A deletion cannot be undone, so the age of a message
+//! comes from [`clock`], which ignores unconfirmed time.
+
+mod backfill;
+mod clock;
+mod clock_file;
+mod due;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use wk_base::clock::{unix_ms, until_next_tick};
+use wk_cluster_state::error::Refusal;
+use wk_cluster_state::messages::command::encode_expiry_index_change;
+use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange};
+use wk_store::{ChannelNumber, keys};
+use wk_telemetry::LogRateLimiter;
+use wk_types::Bucket;
+use wk_types::features::LEVEL_CHAT_STATE;
+
+use self::clock::{ClockReading, ExpiryClock};
+use self::clock_file::ClockFile;
+use self::due::{DueMessages, find_due};
+use super::removal::{RemovalReason, Remover};
+use crate::control::Reconciler;
+use crate::groups::append::ChannelGroup;
+use crate::limits::{
+    BARRIER_TIMEOUT, EXPIRY_BATCH_INTERVAL, EXPIRY_CLOCK_SAVE_INTERVAL, EXPIRY_CONCURRENCY, EXPIRY_POLL_INTERVAL,
+    EXPIRY_RECHECK_INTERVAL, EXPIRY_RETRY_DELAY,
+};
+use crate::routing::{Barrier, ReadSet};
+
+static FAILURE_WARNINGS: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
+
+/// Deletes the expired messages of the groups that this node leads.
+#[derive(Debug)]
+pub struct Expirer {
+    pub remover: Remover,
+    /// Knows the clocks of the other nodes. `None`: this node is alone.
+    pub reconciler: Option<Reconciler>,
+    /// `None`: this node is alone.
+    pub barrier: Option<Arc<Barrier>>,
+    /// Folder of this daemon.
+    pub folder: PathBuf,
+}
+
+impl Expirer {
+    /// Returns only if `retention.enforceExpire` is off. Cancel-safe: the next process repeats unfinished work.
+    pub async fn run(self) {
+        let file = ClockFile::new(&self.folder);
+        if !self.remover.settings.enforce_expire {
+            return file.remove().await;
+        }
+        let started = ClockReading::now();
+        let clock = loop {
+            let file = file.clone();
+            let started = started.clone();
+            match self.remover.read(move |db| Ok(file.load(db, started)?)).await {
+                Ok(clock) => break Mutex::new(clock),
+                Err(err) => pause_after_failure(&err).await,
+            }
+        };
+        let save_clock = async {
+            loop {
+                file.save(self.read_clock(&clock)).await;
+                sleep(until_next_tick(EXPIRY_CLOCK_SAVE_INTERVAL)).await;
+            }
+        };
+        let groups = self.remover.shards.channel_groups().iter().map(|group| self.run_group(group, &clock));
+        tokio::join!(save_clock, self.run_backfill(), join_all(groups));
+    }
+
+    /// Advances the clock to the present, and returns a copy.
+    fn read_clock(&self, clock: &Mutex<ExpiryClock>) -> ExpiryClock {
+        let slowest_peer_ms =
+            self.reconciler.as_ref().and_then(|reconciler| reconciler.clock_offsets().slowest_peer_ms());
+        let mut clock = clock.lock();
+        if let Some(gap_ms) = clock.observe(ClockReading::now(), slowest_peer_ms) {
+            tracing::warn!(
+                gap_s = gap_ms / 1000,
+                "this node cannot confirm that the clock is right: older messages expire up to this much later"
+            );
+        }
+        clock.clone()
+    }
+
+    fn is_leader(&self, group: &ChannelGroup) -> bool {
+        self.remover.shards.feature_level() >= LEVEL_CHAT_STATE
+            && group.raft_group().is_some_and(|group| group.is_leader())
+    }
+
+    async fn run_group(&self, group: &Arc<ChannelGroup>, clock: &Mutex<ExpiryClock>) {
+        let schedule = self.remover.shards.expiry_schedule();
+        let mut rechecks = HashMap::new();
+        loop {
+            let mut until_due = Duration::MAX;
+            if self.is_leader(group) {
+                self.expire_group(group, clock, &mut rechecks).await;
+                let next_ms = group.placement().buckets().map(|bucket| schedule.next_ms(bucket)).min().unwrap_or(0);
+                until_due = Duration::from_millis(u64::try_from(next_ms.saturating_sub(unix_ms())).unwrap_or(0));
+            }
+            sleep(until_next_tick(EXPIRY_POLL_INTERVAL).min(until_due.max(EXPIRY_BATCH_INTERVAL))).await;
+        }
+    }
+
+    /// Deletes the due messages of a group. `rechecks`: times at which its buckets need a full scan.
+    async fn expire_group(
+        &self,
+        group: &Arc<ChannelGroup>,
+        clock: &Mutex<ExpiryClock>,
+        rechecks: &mut HashMap<Bucket, Instant>,
+    ) {
+        let schedule = self.remover.shards.expiry_schedule();
+        let now = Instant::now();
+        rechecks.extract_if(|_, at| *at <= now).for_each(|(bucket, _)| schedule.add(bucket, 0));
+        let now_ms = unix_ms();
+        let due: Vec<Bucket> =
+            group.placement().buckets().filter(|bucket| schedule.next_ms(*bucket) <= now_ms).collect();
+        let expire = |bucket| async move { (bucket, self.expire_bucket(group, bucket, clock).await) };
+        let mut outcomes = stream::iter(due).map(expire).buffer_unordered(EXPIRY_CONCURRENCY);
+        while let Some((bucket, outcome)) = outcomes.next().await {
+            let recheck_after = outcome.unwrap_or_else(|err| {
+                warn_of_failure(&err);
+                Some(EXPIRY_RETRY_DELAY)
+            });
+            if let Some(at) = recheck_after.map(|delay| Instant::now() + delay) {
+                rechecks.entry(bucket).and_modify(|earlier| *earlier = at.min(*earlier)).or_insert(at);
+            }
+        }
+    }
+
+    /// Deletes the due messages of a bucket. If it has postponed some, it returns the time until the next full scan.
+    /// After an error, the bucket needs a full scan too.
+    async fn expire_bucket(
+        &self,
+        group: &Arc<ChannelGroup>,
+        bucket: Bucket,
+        clock: &Mutex<ExpiryClock>,
+    ) -> Result<Option<Duration>, Refusal> {
+        let _pin = self.remover.shards.pin_replicas();
+        let schedule = self.remover.shards.expiry_schedule();
+        let clock = Arc::new(self.read_clock(clock));
+        let mut from = keys::idx_expiry(bucket, schedule.take(bucket), ChannelNumber(0), 0);
+        let mut postponed_for: Option<Duration> = None;
+        let mut postponed_count = 0;
+        loop {
+            let page_clock = Arc::clone(&clock);
+            let page = self.remover.read(move |db| find_due(db, bucket, &from, &page_clock)).await?;
+            postponed_for = postponed_for.into_iter().chain(page.postponed.iter().copied()).min();
+            postponed_count += page.postponed.len() as u64;
+            self.delete(group, bucket, page.channels).await?;
+            match page.next {
+                Some(next) if next.deadline_ms <= clock.now_ms() => from = next.key(bucket),
+                next => {
+                    next.inspect(|next| schedule.add(bucket, next.deadline_ms));
+                    // Long scans are repeated less often.
+                    let pause = Duration::from_millis(postponed_count);
+                    return Ok(postponed_for.map(|delay| delay.min(EXPIRY_RECHECK_INTERVAL).max(pause)));
+                }
+            }
+        }
+    }
+
+    /// Deletes messages, and then their index rows. A channel that fails does not stop the others.
+    async fn delete(
+        &self,
+        group: &Arc<ChannelGroup>,
+        bucket: Bucket,
+        channels: Vec<DueMessages>,
+    ) -> Result<(), Refusal> {
+        let deletions = stream::iter(channels).map(|due| self.delete_in_channel(group, due));
+        let mut outcomes = deletions.buffer_unordered(EXPIRY_CONCURRENCY);
+        let mut change = ExpiryIndexChange { bucket: bucket.index(), ..ExpiryIndexChange::default() };
+        let mut result = Ok(());
+        while let Some(outcome) = outcomes.next().await {
+            match outcome {
+                Ok(entries) => change.removed.extend(entries),
+                Err(err) => result = Err(err),
+            }
+        }
+        if !change.removed.is_empty() {
+            self.change_index(group, &change).await?;
+        }
+        result
+    }
+
+    async fn delete_in_channel(&self, group: &ChannelGroup, due: DueMessages) -> Result<Vec<ExpiryEntry>, Refusal> {
+        if let Some(barrier) = self.barrier.as_ref().filter(|_| due.has_stream) {
+            // The state of streams is in groups that other nodes may lead.
+            let shards = ReadSet::with_all_metadata(self.remover.shards.shard_count(), vec![group.placement().shard]);
+            barrier.pass(&shards, BARRIER_TIMEOUT).await?;
+        }
+        if !due.request.seqs.is_empty() {
+            self.remover.delete_messages(due.request, RemovalReason::Expire).await?;
+        }
+        Ok(due.entries)
+    }
+
+    async fn change_index(&self, group: &Arc<ChannelGroup>, change: &ExpiryIndexChange) -> Result<(), Refusal> {
+        self.remover.propose(group, encode_expiry_index_change(change), RemovalReason::Expire).await.map(drop)
+    }
+}
+
+fn warn_of_failure(err: &Refusal) {
+    if let Some(suppressed) = FAILURE_WARNINGS.check() {
+        tracing::warn!(%err, suppressed, "expired messages are deleted later");
+    }
+}
+
+async fn pause_after_failure(err: &Refusal) {
+    warn_of_failure(err);
+    sleep(EXPIRY_RETRY_DELAY).await;
+}

@@ -1,0 +1,162 @@
+//! Disappearing messages. The model test of chats combines them with all other changes, and `wrong_clock` has the tests
+//! with wrong clocks.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use wk_base::clock::unix_ms;
+use wk_testkit::http::Api;
+use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::poll::Poller;
+use wk_testkit::webhook_sink::WebhookSink;
+
+use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env, wait_serving_node};
+
+pub(crate) const ENFORCE: &str = "retention: {enforceExpire: true}\n";
+
+fn message(group: &str, text: &str, expire_s: u32) -> Value {
+    let payload = json!({"type": 1, "content": text, "mention": {"all": expire_s == 1}});
+    json!({"from_uid": "ann", "channel_id": group, "channel_type": 2, "client_msg_no": text, "expire": expire_s,
+        "header": {"red_dot": 1}, "payload": STANDARD.encode(payload.to_string())})
+}
+
+/// Sends a text, which is also its `client_msg_no`.
+pub(crate) async fn send(api: &Api, group: &str, text: &str, expire_s: u32) -> anyhow::Result<Value> {
+    api.post_ok("/message/send", &message(group, text, expire_s)).await
+}
+
+fn texts(messages: &[Value]) -> Vec<&str> {
+    messages.iter().filter_map(|message| message["client_msg_no"].as_str()).collect()
+}
+
+/// Waits until a group has exactly these messages.
+pub(crate) async fn wait_history(api: &Api, group: &str, expected: &[&str]) -> anyhow::Result<()> {
+    let check = async || {
+        let history = api.history("ben", group, 2).await?;
+        anyhow::ensure!(texts(&history) == expected, "{group} has {:?}, not {expected:?}", texts(&history));
+        Ok(())
+    };
+    Poller::DEFAULT.retry(check).await
+}
+
+#[tokio::test]
+async fn expired_message_leaves_all_responses_and_waiting_events() -> anyhow::Result<()> {
+    let sink = WebhookSink::start().await?;
+    sink.set_status(503);
+    let events = "[msg.notify, msg.offline, msg.updated]";
+    let extra_yaml = format!("{ENFORCE}webhook: {{httpAddr: '{}', focusEvents: {events}}}", sink.url());
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let api = node.api().await?;
+    api.create_group("team", &["ann", "ben"]).await?;
+    send(&api, "team", "old secret", 0).await?;
+    send(&api, "team", "lasting secret", u32::MAX).await?;
+    let sent_ms = unix_ms();
+    let sent = send(&api, "team", "brief secret", 1).await?;
+    let mut command = message("team", "command", 1);
+    command["header"]["sync_once"] = json!(1);
+    api.post_ok("/message/send", &command).await?;
+    wait_history(&api, "team", &["old secret", "lasting secret"]).await?;
+    assert!(unix_ms() >= sent_ms + 1_000, "the message has lived for its whole time");
+
+    let chat = api.post_ok("/conversation/sync", &json!({"uid": "ben", "msg_count": 1})).await?[0].take();
+    assert_eq!(chat["last_client_msg_no"], "lasting secret");
+    assert_eq!(chat["unread"], 2);
+    assert_eq!(chat.get("mention_seq"), None);
+    assert_eq!(api.post_ok("/conversations/unread", &json!({"uids": ["ben"]})).await?[0]["unread"], 2);
+    let found = api.post_ok("/message/search", &json!({"uid": "ben", "text": "secret"})).await?;
+    assert_eq!(texts(found["messages"].as_array().context("messages")?), ["lasting secret", "old secret"]);
+    assert_eq!(
+        send(&api, "team", "brief secret", 1).await?["message_id"],
+        sent["message_id"],
+        "a retry stores nothing"
+    );
+    let has_no_command = async || Ok(api.post_ok("/message/sync", &json!({"uid": "ben"})).await? == json!([]));
+    Poller::DEFAULT.until_true("the expiry of the command", has_no_command).await?;
+
+    // The kill ends any request that has the old text.
+    node.kill_and_wait_ready("api@0").await?;
+    sink.set_status(200);
+    send(&api, "team", "last", 0).await?;
+    for event in ["msg.offline", "msg.notify"] {
+        let has_all = |events: &[Value]| ["old secret", "last"].iter().all(|text| texts(events).contains(text));
+        let events = sink.wait_events(event, has_all).await?;
+        assert!(!texts(&events).contains(&"brief secret"), "{event}");
+    }
+    sink.wait_events("msg.updated", |events| texts(events).contains(&"brief secret")).await.map(drop)
+}
+
+#[tokio::test]
+async fn expiry_closes_an_open_stream() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions { extra_yaml: ENFORCE.to_owned() }).await?;
+    let api = node.api().await?;
+    let mut stream = message("team", "answer", 2);
+    stream["is_stream"] = json!(1);
+    api.post_ok("/message/send", &stream).await?;
+    let mut event_count = 0;
+    let is_closed = async || {
+        event_count += 1;
+        let delta = json!({"channel_id": "team", "channel_type": 2, "client_msg_no": "answer",
+            "event_id": event_count.to_string(), "event_type": "stream.delta",
+            "payload": {"kind": "text", "delta": "word "}});
+        Ok(api.post("/message/event", &delta).await?.1["msg"] == "stream closed")
+    };
+    Poller::DEFAULT.until_true("the refusal of events", is_closed).await?;
+    wait_history(&api, "team", &[]).await
+}
+
+#[tokio::test]
+async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow::Result<()> {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
+    let config = "mode: test\ncluster: {nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}\n";
+    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: config.to_owned() }, &[]).await?;
+    let api = node.api().await?;
+    // At feature level 9, these get no index rows. Their size needs several reads.
+    for number in 0..8 {
+        let mut large = message("old", &format!("large {number}"), 1);
+        large["payload"] = json!(STANDARD.encode([b'x'; 300_000]));
+        api.post_ok("/message/send", &large).await?;
+    }
+    send(&api, "old", "lasting", 86_400).await?;
+    node.stop().await?;
+    node.set_env("WK_FAULT_RAISE_AFTER_MS", "100");
+    node.restart().await?;
+    let api = node.api().await?;
+    Poller::DEFAULT.retry(async || api.post_ok("/conversations/unread", &json!({"uids": ["ben"]})).await).await?;
+    send(&api, "new", "brief", 1).await?;
+    let expired_ms = unix_ms() + 2_000;
+    Poller::DEFAULT.until_true("the deadline", async || Ok(unix_ms() > expired_ms)).await?;
+    assert_eq!(api.history("ben", "old", 2).await?.len(), 9, "nothing expires by default");
+    assert_eq!(api.history("ben", "new", 2).await?.len(), 1, "nothing expires by default");
+
+    let folder = tempfile::tempdir()?;
+    let backup = folder.path().join("backup.tar");
+    node.wkctl_ok(&["backup", backup.to_str().context("a path")?]).await?;
+    node.stop().await?;
+    let restored = Node::start_restored(&[&backup], &NodeOptions { extra_yaml: format!("{config}{ENFORCE}") }).await?;
+    let api = restored.api().await?;
+    wait_history(&api, "old", &["lasting"]).await?;
+    wait_history(&api, "new", &[]).await
+}
+
+#[tokio::test]
+async fn messages_expire_after_a_failover() -> anyhow::Result<()> {
+    let _machine_lock = MACHINE_LOCK.lock().await;
+    let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &[], &[]]).await?;
+    let api = second.api().await?;
+    let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
+    for group in &groups {
+        Poller::DEFAULT.retry(async || send(&api, group, "lasting", 86_400).await).await?;
+    }
+    for group in &groups {
+        Poller::DEFAULT.retry(async || send(&api, group, "brief", 3).await).await?;
+    }
+    first.kill_all().await?;
+    wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
+    for group in &groups {
+        wait_history(&third.api().await?, group, &["lasting"]).await?;
+    }
+    Ok(())
+}

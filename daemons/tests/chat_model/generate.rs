@@ -17,6 +17,8 @@ const KINDS: &[(usize, MakeStep)] = &[
     (14, Generator::conversation),
     (6, Generator::settings),
     (6, Generator::message),
+    (10, |g| Step::React(g.side(), g.port(), g.pick(&["👍", "👍", "🎉", ""]), g.pick(&[0, 0, 1, 2]))),
+    (1, |g| Step::SendExpiring(g.side(), g.pick(&[Badge::RedDot, Badge::Silent]), g.mention())),
     (9, |g| Step::Command(g.side())),
     (2, |g| Step::Connect(g.user(), g.pick(&LEVELS))),
     (6, |g| Step::Disconnect(g.user(), g.pick(&LEVELS))),
@@ -115,9 +117,13 @@ impl Generator {
     }
 
     fn message(&mut self) -> Step {
-        use MessageChange::{Clear, Delete, Edit};
+        use MessageChange::{Clear, Delete, Edit, Recall};
         let edit = Edit(self.mention());
-        Step::Message(self.side(), self.pick(&[edit, edit, Delete, Delete, Delete, Clear]), self.pick(&[0, 0, 1, 2, 4]))
+        Step::Message(
+            self.side(),
+            self.pick(&[edit, edit, Recall, Delete, Delete, Delete, Clear]),
+            self.pick(&[0, 0, 1, 2, 4]),
+        )
     }
 
     fn query(&mut self) -> Step {

@@ -2,6 +2,7 @@
 
 mod commands;
 mod conversation;
+mod reactions;
 mod settings;
 mod views;
 
@@ -11,6 +12,7 @@ use wk_types::Reason;
 
 use self::commands::Commands;
 use self::conversation::Conversation;
+pub(crate) use self::reactions::Reactions;
 pub(crate) use self::settings::{ChatSettings, SettingsList};
 pub(crate) use self::views::{ChatList, Entry, RECENTS_MAX, Receipt, Recent};
 use crate::steps::{
@@ -49,6 +51,8 @@ pub(crate) struct Log {
     cleared_seq: usize,
     /// Messages that were not deleted, oldest first.
     pub(crate) messages: Vec<Message>,
+    /// Also has the reactions to deleted messages.
+    reactions: Reactions,
 }
 
 #[derive(Clone, Copy)]
@@ -60,6 +64,7 @@ pub(crate) struct Message {
     sender: User,
     badge: Badge,
     mention: Mention,
+    is_recalled: bool,
 }
 
 impl Model {
@@ -157,7 +162,7 @@ impl Model {
         let log = self.logs.entry(side.chat()).or_default();
         log.last_seq += 1;
         let seq = log.last_seq;
-        log.messages.push(Message { number, seq, edits: 0, sender: side.0, badge, mention });
+        log.messages.push(Message { number, seq, edits: 0, sender: side.0, badge, mention, is_recalled: false });
         for receiver in self.receivers(side) {
             let mut conversation = self.conversation_or_new(receiver);
             if !self.conversations.contains_key(&receiver) {
@@ -172,13 +177,15 @@ impl Model {
     }
 
     pub(crate) fn change_message(&mut self, side: Side, change: MessageChange, seq: usize) {
-        let Log { messages, cleared_seq, .. } = self.logs.entry(side.chat()).or_default();
+        let Log { messages, cleared_seq, reactions, .. } = self.logs.entry(side.chat()).or_default();
         match change {
-            MessageChange::Edit(mention) => {
+            MessageChange::Edit(_) | MessageChange::Recall => {
                 for message in messages.iter_mut().filter(|message| message.seq == seq) {
                     message.edits += 1;
-                    message.mention = mention;
+                    message.mention = if let MessageChange::Edit(mention) = change { mention } else { Mention::Nobody };
+                    message.is_recalled = change == MessageChange::Recall;
                 }
+                reactions.retain(|(message_seq, _), _| *message_seq != seq || change != MessageChange::Recall);
             }
             MessageChange::Delete => messages.retain(|message| message.seq != seq),
             MessageChange::Clear => {
@@ -206,6 +213,7 @@ impl Model {
             self.left_seqs.remove(&side);
             let log = self.logs.entry(side.chat()).or_default();
             log.messages.retain(|message| message.sender != user);
+            log.reactions.retain(|(_, owner), _| *owner != user);
             if !side.1.is_group() {
                 self.erased_seqs.insert(side, log.last_seq);
             }

@@ -17,6 +17,7 @@ use crate::model::Mode;
 const SHARD_COUNT: u64 = 4;
 /// The raft timeouts are so long that a busy machine does not lose its leader.
 const CONFIG: &str = "mode: test\ntokenAuthOn: true\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0'}\n\
+                      retention: {enforceExpire: true}\n\
                       raft: {heartbeat: 500ms, electionMin: 2s, electionMax: 5s}\n";
 /// Words for failure, timeout and overload in responses with status 400.
 const TRANSIENT_ERRORS: [&str; 3] = ["失败", "超时", "繁忙"];

@@ -6,6 +6,7 @@ mod changes;
 mod commands;
 mod connections;
 mod lists;
+mod reactions;
 mod receipts;
 mod settings;
 
@@ -18,6 +19,7 @@ use serde_json::Value;
 use wk_testkit::http::Api;
 
 use self::connections::{Connection, Delivery};
+use self::reactions::ReactionTable;
 use crate::device::Device;
 use crate::mismatch::compare;
 use crate::model::Model;
@@ -46,6 +48,8 @@ struct Runner<'a> {
     client_apis: BTreeMap<User, Api>,
     devices: BTreeMap<(User, Level), Device>,
     connections: BTreeMap<(User, Level), Connection>,
+    /// Reactions that each user's phone has fetched.
+    reaction_tables: BTreeMap<Side, ReactionTable>,
     /// Messages and commands that a user may get, by the number of their step.
     deliveries: BTreeMap<(User, usize), Delivery>,
     /// Ids of messages, by the number of their step.
@@ -76,6 +80,7 @@ impl<'a> Runner<'a> {
             client_apis: BTreeMap::new(),
             devices: BTreeMap::new(),
             connections: BTreeMap::new(),
+            reaction_tables: BTreeMap::new(),
             deliveries: BTreeMap::new(),
             message_ids: BTreeMap::new(),
             personal_chats: BTreeSet::new(),
@@ -104,6 +109,8 @@ impl<'a> Runner<'a> {
             Step::Members(group, route, ref users) => self.change_members(group, route, users).await?,
             Step::List(owner, list, route, ref users) => self.change_list(owner, list, route, users).await?,
             Step::Send(side, source, badge, mention) => self.send(side, source, badge, mention).await?,
+            Step::SendExpiring(side, badge, mention) => self.send_expiring(side, badge, mention).await?,
+            Step::React(side, port, emoji, newer_count) => self.react(side, port, emoji, newer_count).await?,
             Step::Command(side) => self.send_command(side).await?,
             Step::Conversation(side, port, change) => self.change_conversation(side, port, change).await?,
             Step::Settings(side, port, mute, pin) => self.change_settings(side, port, mute, pin).await?,
@@ -128,7 +135,11 @@ impl<'a> Runner<'a> {
                     users.clone()
                 }
             }
-            Step::Send(side, ..) | Step::Message(side, ..) => side.all_sides().iter().map(|side| side.0).collect(),
+            Step::Send(side, ..) => side.all_sides().iter().map(|side| side.0).collect(),
+            Step::SendExpiring(side, ..) | Step::React(side, ..) | Step::Message(side, ..) => {
+                self.check_reactions(side).await?;
+                side.all_sides().iter().map(|side| side.0).collect()
+            }
             Step::Conversation(side @ Side(user, _), ..) => {
                 self.check_receipts(side).await?;
                 vec![user]
@@ -150,6 +161,7 @@ impl<'a> Runner<'a> {
             for side in user.sides().filter(|side| *side == side.chat()) {
                 self.check_receipts(side).await?;
                 self.check_reader_counts(side).await?;
+                self.check_reactions(side).await?;
             }
         }
         self.check_unread_totals().await

@@ -15,6 +15,10 @@ pub(crate) enum Step {
     Members(Group, MemberRoute, Vec<User>),
     List(Target, List, ListRoute, Vec<User>),
     Send(Side, Source, Badge, Mention),
+    /// The backend sends a message with the shortest `expire`. The step ends when the message is gone.
+    SendExpiring(Side, Badge, Mention),
+    /// The user reacts to the message that has this many newer ones. An empty emoji clears the reaction.
+    React(Side, Port, &'static str, usize),
     /// The backend sends a command in the user's name.
     Command(Side),
     /// The user changes their conversation.
@@ -145,6 +149,7 @@ pub(crate) enum ConversationChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageChange {
     Edit(Mention),
+    Recall,
     Delete,
     /// Deletes the message and all older ones.
     Clear,

@@ -18,6 +18,8 @@ use crate::steps::{
     Target, User,
 };
 
+/// `expire` of messages that must stay.
+const LONG_EXPIRE_S: u32 = 86_400;
 /// Erasures wait for each other, and each reads the channels of all runs.
 const ERASURE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -86,7 +88,7 @@ impl Runner<'_> {
         let header = json!({"red_dot": u8::from(badge == Badge::RedDot)});
         let payload = self.payload(mention);
         let message_id = match source {
-            Source::Backend => Some(self.send_from_backend(side, &header, &payload).await?),
+            Source::Backend => Some(self.send_from_backend(side, &header, &payload, LONG_EXPIRE_S).await?),
             Source::Device(level) => self.send_from_device(side, level, flags, &payload).await?,
             Source::SyncOnce(level) => self.send_from_device(side, level, flags | Flags::SYNC_ONCE, &payload).await?,
         };
@@ -95,6 +97,26 @@ impl Runner<'_> {
         self.message_ids.insert(self.number, message_id);
         self.model.store_message(side, self.number, badge, mention);
         self.expect_deliveries(side, source, Delivery::Message);
+        self.wait_for_chats(side).await
+    }
+
+    pub(super) async fn send_expiring(&mut self, side: Side, badge: Badge, mention: Mention) -> anyhow::Result<()> {
+        let header = json!({"red_dot": u8::from(badge == Badge::RedDot)});
+        self.send_from_backend(side, &header, &self.payload(mention), 1).await?;
+        self.model.store_message(side, self.number, badge, mention);
+        self.expect_deliveries(side, Source::Backend, Delivery::Message);
+        self.receive_on_all_devices().await?;
+        self.wait_for_chats(side).await?;
+        let seq = self.model.log(side).last_seq;
+        let is_gone = async || {
+            Ok(self.read_history(side, Port::Backend).await?.iter().all(|message| message["message_seq"] != seq))
+        };
+        Poller::DEFAULT.until_true("the expiry", is_gone).await?;
+        self.model.change_message(side, MessageChange::Delete, seq);
+        Ok(())
+    }
+
+    async fn wait_for_chats(&mut self, side: Side) -> anyhow::Result<()> {
         if let Side(sender, Target::Person(receiver)) = side {
             self.wait_for_personal_chat(sender, receiver).await?;
             self.wait_for_personal_chat(receiver, sender).await?;
@@ -127,9 +149,15 @@ impl Runner<'_> {
     }
 
     /// Returns the id of the message.
-    pub(super) async fn send_from_backend(&self, side: Side, header: &Value, payload: &[u8]) -> anyhow::Result<i64> {
-        let body =
-            json!({"client_msg_no": self.number.to_string(), "header": header, "payload": STANDARD.encode(payload)});
+    pub(super) async fn send_from_backend(
+        &self,
+        side: Side,
+        header: &Value,
+        payload: &[u8],
+        expire_s: u32,
+    ) -> anyhow::Result<i64> {
+        let body = json!({"client_msg_no": self.number.to_string(), "header": header, "expire": expire_s,
+            "payload": STANDARD.encode(payload)});
         let response =
             self.post(self.backend(), "/message/send", &self.names.with_side(side, "from_uid", body)).await?;
         compare("reason", side, &response["data"]["reason"], &Value::Null)?;
@@ -143,25 +171,30 @@ impl Runner<'_> {
         newer_count: usize,
     ) -> anyhow::Result<()> {
         let Some(&message) = self.model.log(side).messages.iter().nth_back(newer_count) else { return Ok(()) };
+        let update = |payload: &[u8]| {
+            json!({
+                "message_id": self.message_ids[&message.number].to_string(),
+                "expected_version": message.edits.to_string(),
+                "request_id": self.number.to_string(),
+                "payload": STANDARD.encode(payload),
+            })
+        };
         let (path, body) = match change {
             MessageChange::Delete => ("/messages/delete", json!({"message_seqs": [message.seq]})),
             MessageChange::Clear => ("/channel/messages/clear", json!({"before_seq": message.seq + 1})),
-            MessageChange::Edit(mention) => (
-                "/message/update",
-                json!({
-                    "message_id": self.message_ids[&message.number].to_string(),
-                    "expected_version": message.edits.to_string(),
-                    "request_id": self.number.to_string(),
-                    "payload": STANDARD.encode(self.payload(mention)),
-                }),
-            ),
+            MessageChange::Edit(mention) => ("/message/update", update(&self.payload(mention))),
+            MessageChange::Recall => ("/message/update", update(br#"{"type":1999,"revoke":1}"#)),
         };
-        if !matches!(change, MessageChange::Edit(_)) {
+        if matches!(change, MessageChange::Delete | MessageChange::Clear) {
             // A deleted message need not be delivered any more.
             self.receive_on_all_devices().await?;
         }
         self.post(self.backend(), path, &self.names.with_side(side, "login_uid", body)).await?;
         self.model.change_message(side, change, message.seq);
+        // An app drops the reactions to a recalled message itself.
+        for (_, table) in self.reaction_tables.iter_mut().filter(|(reader, _)| reader.chat() == side.chat()) {
+            table.rows.retain(|(seq, _), _| *seq != message.seq || change != MessageChange::Recall);
+        }
         Ok(())
     }
 
@@ -196,6 +229,8 @@ impl Runner<'_> {
         self.receive_on_all_devices().await?;
         self.connections.retain(|(owner, _), _| *owner != user);
         self.devices.retain(|(owner, _), _| *owner != user);
+        // An erasure leaves no trace, so phones keep the user's reactions until the app removes them.
+        self.reaction_tables.values_mut().for_each(|table| table.rows.retain(|(_, owner), _| *owner != user));
         let uid = self.names.uid(user);
         // Erasing a user who is online takes 5 s longer.
         let is_offline =

@@ -20,7 +20,7 @@ struct Page {
 
 impl Runner<'_> {
     pub(super) async fn send_command(&mut self, side: Side) -> anyhow::Result<()> {
-        self.send_from_backend(side, &json!({"sync_once": 1}), b"{}").await?;
+        self.send_from_backend(side, &json!({"sync_once": 1}), b"{}", 0).await?;
         let receivers = self.model.receivers(side);
         self.model.commands.store(self.number, side.0, &receivers);
         self.expect_deliveries(side, Source::Backend, Delivery::Command);

@@ -44,10 +44,12 @@ export class Backend {
   settings(who) { return this.#request('GET', 'settings', { who }); }
   history(who, conversation, from) { return this.#request('GET', 'history', { who, with: conversation, from }); }
   read(who, conversation, to) { return this.#request('POST', 'read', { who, with: conversation, to }); }
-  // These five take the bodies of the HTTP API. The backend adds the user and the channel.
+  // These take the bodies of the HTTP API. The backend adds the user and the channel.
   changeSettings(who, conversation, body) { return this.#request('POST', 'settings', { who, with: conversation }, { body }); }
   update(who, conversation, body) { return this.#request('POST', 'message/update', { who, with: conversation }, { body }); }
   updates(who, conversation, body) { return this.#request('POST', 'channel/messageupdates', { who, with: conversation }, { body }); }
+  react(who, conversation, body) { return this.#request('POST', 'message/react', { who, with: conversation }, { body }); }
+  reactions(who, conversation, body) { return this.#request('POST', 'channel/reactions', { who, with: conversation }, { body }); }
   readers(who, conversation, body) { return this.#request('POST', 'message/readers', { who, with: conversation }, { body }); }
   search(who, body, options) { return this.#request('POST', 'message/search', { who }, { body, ...options }); }
   markReadByAssistant(to) { return this.#request('POST', 'assistant/read', { to }); }

@@ -1,6 +1,7 @@
 // One user's view of a conversation, ordered by `messageSeq`. Gaps are filled from the history.
 
 import { isMentioned } from './mentions.js';
+import { Reactions } from './reactions.js';
 
 /** Older messages leave the page; the server keeps them. */
 const MESSAGES_MAX = 2000;
@@ -22,6 +23,7 @@ export class Conversation {
   syncedMentionSeq = 0;
   /** Response of `/message/readers` for the user's newest message. */
   readers = null;
+  reactions = new Reactions();
 
   constructor(me) { this.me = me; }
 
@@ -106,11 +108,12 @@ export class Conversation {
         // The end of a stream also raises the version, but is no edit for the reader.
         const edited = version > 0 && !recalled && !stream?.text;
         const mentionsMe = from !== this.me && !recalled && isMentioned(payload.mention, this.me);
-        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, mentionsMe, open: stream?.open ?? false, reactions: {} });
-      } else if (payload.cmd === 'react' && lines.has(payload.param?.no)) lines.get(payload.param.no).reactions[from] = payload.param.sign;
+        const reactions = recalled ? [] : this.reactions.summary(seq, this.me);
+        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, mentionsMe, open: stream?.open ?? false, reactions });
+      }
     }
     const pending = [...this.#pending.values()].filter(({ payload }) => isLine(payload));
-    return [...lines.values(), ...pending.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, reactions: {}, refused }))];
+    return [...lines.values(), ...pending.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, reactions: [], refused }))];
   }
 
   /** Sequence of the user's newest stored message, unless all have read it. */

@@ -6,6 +6,7 @@
 //   user.js          combines these three, and has the outbox
 //   settings.js      mutes and pins
 //   mentions.js      who is mentioned in a message
+//   reactions.js     reactions, fetched with a cursor
 //   search.js        the search field and its results
 //   backend.js       what an application's backend does for its clients
 //   dialogs.js       sample code for your own app, and the QR code for a phone

@@ -2,16 +2,12 @@
 //
 //   stored: in the log of the channel, so every device sees it in the same order, now or later
 //     text      {"type":1,"content":"Hello @Ben","mention":{"all":0,"uids":["…"]}}          `mention` is optional
-//     react     {"type":99,"cmd":"react","param":{"no":"<clientMsgNo>","sign":"♥"}}      without a sign: taken back
 //   passing: `header.noPersist`, for those who are online
 //     typing    {"type":99,"cmd":"typing"}
 //   replaces the payload of a stored message, with `/message/update`
 //     text      the new text
 //     recall    {"type":1999,"content":"{0} recalled a message","extra":[{"uid":"…","name":"Ann"}],"revoke":1,"revoker":"…"}
 
-const command = (cmd, param) => ({ type: 99, cmd, param });
-
 export const text = (content, mention) => ({ type: 1, content, mention });
 export const recall = (uid, name) => ({ type: 1999, content: '{0} recalled a message', extra: [{ uid, name }], revoke: 1, revoker: uid });
-export const react = (no, sign) => command('react', { no, sign });
-export const typing = () => command('typing');
+export const typing = () => ({ type: 99, cmd: 'typing' });

@@ -20,7 +20,7 @@ export class User {
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
   #syncCount = 0;
   typing = null;
-  /** Error code of the last edit, mute or pin, if it was refused. */
+  /** Error code of the last edit, reaction, mute or pin, if it was refused. */
   changeError = null;
   /** Whether the open chat is visible. A phone shows only one user, and search results cover the chat. */
   isVisible = () => true;
@@ -94,6 +94,12 @@ export class User {
 
   recall(key, line) { return this.edit(key, line, payloads.recall(this.uid, names[this.who])); }
 
+  /** An empty emoji clears the user's reaction. */
+  async react(key, { id }, emoji) {
+    this.changeError = await this.#backend.react(this.who, key, { message_id: id, emoji }).then(() => null, ({ code }) => code);
+    await this.#syncReactions(key);
+  }
+
   /** Sends one at a time to keep the order. A retry has the same number, so it is stored once. */
   async #flushOutbox() {
     if (this.#sending) return;
@@ -134,6 +140,7 @@ export class User {
     this.#settings.reload();
     this.#flushOutbox();
     this.#syncChats();
+    for (const key of Object.keys(this.conversations)) this.#syncReactions(key);
   }
 
   async #syncChats() {
@@ -156,6 +163,7 @@ export class User {
     const key = this.#conversationKey(channelId), conversation = this.conversations[key], content = decode(payload);
     if (content.cmd === 'conversationSettings' && from === this.uid) this.#settings.reload();
     if (content.cmd === 'unreadClear' && from === this.uid) this.#onUnreadClear(content.param);
+    if (content.cmd === 'syncMessageReaction') this.#syncReactions(this.#conversationKey(content.param.channel_id));
     if (!conversation) return;
     if (seq) {
       this.#on.record('got', no);
@@ -195,6 +203,11 @@ export class User {
       conversation.cursor = page.reset_required ? '0' : page.next_update_cursor;
       more = page.more || page.reset_required;
     }
+    this.#on.changed();
+  }
+
+  async #syncReactions(key) {
+    await this.conversations[key]?.reactions.sync((seq) => this.#backend.reactions(this.who, key, { seq }));
     this.#on.changed();
   }
 
@@ -247,7 +260,7 @@ export class User {
     this.open = key;
     this.typing = this.changeError = null;
     // Events are not repeated, so one may have been lost.
-    if (this.online) this.#syncEdits(key);
+    if (this.online) { this.#syncEdits(key); this.#syncReactions(key); }
     this.#scheduleRead(key);
     this.#on.changed();
   }

@@ -1,13 +1,12 @@
 // Draws one user. Everything that users write is set as text, never as HTML.
 
 import { createElement } from './dom.js';
-import * as payloads from './payloads.js';
 import { Search } from './search.js';
 import { hints, names, localize, statusTexts } from './texts.js';
 
 /** Messages on the screen; older ones are in the history. */
 const LINES_MAX = 200;
-const LIKE = '♥';
+const EMOJIS = ['👍', '❤️', '🎉'];
 const clock = new Intl.DateTimeFormat(document.documentElement.lang, { timeStyle: 'short', hourCycle: 'h23' });
 
 function setBadge(badge, unread) {
@@ -149,22 +148,24 @@ export class View {
   }
 
   #renderLine(line, state) {
-    const user = this.#user, isOwn = line.from === user.uid, write = (payload) => user.sendMessage(user.open, payload);
+    const user = this.#user, isOwn = line.from === user.uid;
     const text = createElement('p', { textContent: line.text, className: line.open ? 'caret' : '' });
     if (line.recalled) Object.assign(text, { textContent: localize('Message recalled', '消息已撤回'), className: 'gone' });
     const footer = createElement('footer'), actions = createElement('span', { className: 'acts' });
     const addAction = (name, onclick) => actions.append(createElement('button', { type: 'button', textContent: name, onclick }));
     if (line.seq && !line.recalled && !line.open) {
       if (isOwn) { addAction(localize('Edit', '编辑'), () => this.#setEditing(line)); addAction(localize('Recall', '撤回'), () => user.recall(user.open, line)); }
-      else if (user.open !== 'assistant') addAction(line.reactions[user.uid] ? LIKE : '♡', () => write(payloads.react(line.no, line.reactions[user.uid] ? undefined : LIKE)));
+      else if (user.open !== 'assistant') for (const emoji of EMOJIS) addAction(emoji, () => user.react(user.open, line, emoji));
     }
     if (line.time) footer.append(createElement('time', { textContent: clock.format(line.time * 1000) }));
     if (line.edited) footer.append(createElement('span', { textContent: localize('edited', '已编辑') }));
     if (state) footer.append(createElement('span', { className: 'told', textContent: state }));
     footer.append(actions);
-    const reactions = line.recalled ? [] : Object.values(line.reactions).filter(Boolean);
-    if (reactions.length) text.append(createElement('span', { className: 'sign', textContent: reactions.join('') }));
-    const element = createElement('div', { className: isOwn ? 'say own' : 'say' }, text, footer);
+    const reactions = createElement('div', { className: 'reactions' }, ...line.reactions.map(({ emoji, count, isMine }) => {
+      const onclick = () => user.react(user.open, line, isMine ? '' : emoji);
+      return createElement('button', { type: 'button', textContent: `${emoji} ${count}`, ariaPressed: isMine, onclick });
+    }));
+    const element = createElement('div', { className: isOwn ? 'say own' : 'say' }, text, reactions, footer);
     element.classList.toggle('mentions-me', Boolean(line.mentionsMe));
     Object.assign(element.dataset, { no: line.no, seq: line.seq });
     return element;

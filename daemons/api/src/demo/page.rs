@@ -27,6 +27,7 @@ const ASSETS: &[Asset] = &[
     asset!("demo/outage-timeline.js", "text/javascript; charset=utf-8"),
     asset!("demo/conversation.js", "text/javascript; charset=utf-8"),
     asset!("demo/mentions.js", "text/javascript; charset=utf-8"),
+    asset!("demo/reactions.js", "text/javascript; charset=utf-8"),
     asset!("demo/settings.js", "text/javascript; charset=utf-8"),
     asset!("demo/texts.js", "text/javascript; charset=utf-8"),
     asset!("demo/view.js", "text/javascript; charset=utf-8"),

@@ -1,5 +1,5 @@
-//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read
-//! positions, mutes and pins, search.
+//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits,
+//! reactions, read positions, mutes and pins, search.
 //!
 //! User and channel always come from the session of the key, never from the body of a request.
 
@@ -16,13 +16,14 @@ use wk_base::clock::unix_ms;
 use wk_business::channel_log::resolve_channel_strict;
 use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
-    ChangeConversationSettings, CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate,
-    RequestedChannel, SetUnread, Status, SyncByChannelsRequest, decode,
+    ChangeConversationSettings, CountReaders, Decode, ListReactions, ListUpdatesRequest, MessageSearch, MessageSync,
+    MessageUpdate, ReactRequest, RequestedChannel, SetUnread, Status, SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
 use wk_business::limits::REQUEST_DEADLINE;
+use wk_business::reactions::{self, ReactionChange};
 use wk_business::{access, conversations, history};
 use wk_manager::lang::Lang;
 use wk_manager::pages::context::RequestInfo;
@@ -34,6 +35,7 @@ use super::sessions::{AddError, visitor_key};
 use super::users::{ASSISTANT, GROUP_NAME, create_users};
 use super::{Demo, DemoUser, assistant};
 use crate::http::readiness::Phase;
+use crate::http::routes::reactions::authorize_change;
 use crate::http::routes::search_chats;
 use crate::limits::{DEMO_FRAME_BYTES_MAX, DEMO_HISTORY_MAX, DEMO_SESSION_TTL_S};
 
@@ -205,6 +207,26 @@ pub(super) async fn list_updates(State(demo): State<Demo>, user: DemoUser, body:
     let request =
         ListUpdatesRequest { login_uid: user.uid(), channel_id, channel_type, limit: 0, ..decode_body(body).await? };
     Ok(json_response(StatusCode::OK, &edits::list(&*demo.api.node, request).await?))
+}
+
+/// `POST /message/react`.
+pub(super) async fn react(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
+    let request = ReactRequest { login_uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
+    let reaction = async {
+        let change = ReactionChange::new(&request)?;
+        let view = authorize_change(&demo.api, &request, &change).await?;
+        change.apply(&*demo.api.node, &demo.api.reaction_notifier, &view).await
+    };
+    Ok(json_response(StatusCode::OK, &reaction.await.map_err(ApiError::with_code)?))
+}
+
+/// `POST /channel/reactions`.
+pub(super) async fn list_reactions(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
+    let request = ListReactions { login_uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
+    let view = reactions::check_list_request(&request)?;
+    Ok(json_response(StatusCode::OK, &reactions::list(&*demo.api.node, &request, &view).await?))
 }
 
 /// `POST /message/readers`: counts the readers of messages.

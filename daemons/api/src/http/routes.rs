@@ -23,7 +23,7 @@ mod nodes;
 mod plugins;
 pub(crate) mod policy;
 mod query;
-mod reactions;
+pub(crate) mod reactions;
 pub(crate) mod registry;
 mod retention;
 mod search;

@@ -151,10 +151,10 @@ test('edits, likes and recalls reach both sides and survive a reload', async (t)
   await own.getByRole('button', { name: 'Edit' }).click();
   await write(page, 'ann', 'Hello');
   await theirs.getByText('Hello').waitFor();
-  await theirs.getByRole('button', { name: '♡' }).click();
-  await own.locator('.sign').waitFor();
+  await theirs.getByRole('button', { name: '👍' }).click();
+  await own.getByRole('button', { name: '👍 1' }).waitFor();
   await page.reload();
-  await own.getByText('Hello').and(own.locator(':has(.sign)')).waitFor();
+  await own.getByRole('button', { name: '👍 1' }).waitFor();
   await settled();
   await own.getByRole('button', { name: 'Recall' }).click();
   for (const line of [theirs, own]) await line.getByText('Message recalled').waitFor();
@@ -473,6 +473,30 @@ test('mutes and pins follow on the second device of a user', async (t) => {
   await mutedTeam.waitFor();
   await muteTeam(Math.floor(Date.now() / 1000) + 2);
   await mutedTeam.waitFor({ state: 'detached' });
+});
+
+test('reactions follow on the second device of a user', async (t) => {
+  const page = await openDemo(t);
+  const { key } = await session(page);
+  const phone = await openPage(t, { width: 390, allowedHosts: [node.ws] });
+  await phone.goto(`http://${node.demo}/chatdemo/#ben.${key}`);
+  await write(page, 'ann', 'We won');
+  const [ann, ben, benPhone] = [[page, 'ann'], [page, 'ben'], [phone, 'ben']].map(([device, who]) => panel(device, who).locator('.say', { hasText: 'We won' }));
+  const chip = (line, name, pressed) => line.getByRole('button', { name, pressed, exact: true });
+  await chip(benPhone, '👍').click();
+  await chip(ben, '👍 1', true).waitFor();
+  await chip(ann, '👍 1', false).click();
+  await chip(benPhone, '👍 2', true).waitFor();
+  await checkAccessibility(phone);
+
+  // A user has one reaction to a message.
+  await chip(ben, '❤️').click();
+  await chip(benPhone, '❤️ 1', true).waitFor();
+  await chip(benPhone, '👍 1', false).waitFor();
+  await phone.reload();
+  await chip(benPhone, '❤️ 1', true).click();
+  for (const line of [ann, ben]) await chip(line, '❤️ 1').waitFor({ state: 'hidden' });
+  assert.match((await history(page)).at(-1).payload, /We won/, 'a reaction is not a message');
 });
 
 test('a mention is shown on both devices until it is read or recalled', async (t) => {

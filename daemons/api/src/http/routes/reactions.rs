@@ -30,7 +30,7 @@ pub(super) async fn react(State(api): State<Api>, EnglishJson(request): EnglishJ
 }
 
 /// Checks that the user may read the channel. To set a reaction, the user must also be allowed to write.
-pub(super) async fn authorize_change(
+pub(crate) async fn authorize_change(
     api: &Api,
     request: &ReactRequest,
     change: &ReactionChange<'_>,

@@ -21,6 +21,7 @@ mod original;
 mod overload;
 mod plugins;
 mod procfs;
+mod reactions;
 mod reexec;
 mod report;
 mod scrub;
@@ -117,6 +118,8 @@ enum Benchmark {
     Conversations,
     /// CPU time of `/conversations/unread` for 100 users with 200 unread chats each
     Badges,
+    /// Notices to a member while 1,000 others react to one message within a second
+    Reactions,
     /// CPU time of the requests that an app sends when it is opened: login, conversations, commands, history
     #[command(name = "opening")]
     AppLaunch {
@@ -188,6 +191,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
         Benchmark::Badges => bench.badges(),
+        Benchmark::Reactions => bench.reactions(),
         Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
         Benchmark::Search { other_messages } => bench.search(*other_messages),
         Benchmark::Plugins => bench.plugins(),

@@ -220,6 +220,10 @@ async fn edit_examples_become_extras_for_phones() -> anyhow::Result<()> {
         "{first:?}"
     );
 
+    let command = example("sh", "/message/react")?.replace(id, &ids[0]);
+    let output = Command::new("sh").arg("-ec").arg(command).stdin(Stdio::null()).output().await?;
+    ensure!(String::from_utf8_lossy(&output.stdout).matches(r#""emoji":"👍""#).count() == 2, "{output:?}");
+
     let recall = serde_json::from_str(&example("json", r#""revoke":1"#)?)?;
     edit_message(&api, "ann", ("team", 2), &ids[1], 0, &recall).await?;
     let second = changes(&first[0]["extra_version"]).await?;

@@ -44,7 +44,7 @@ async fn write_data(nodes: &[Node]) -> Vec<i64> {
     for index in 0..CHANNELS {
         let mention = pb::EditRequest {
             channel: Some(channel(index)),
-            message_seq: 2,
+            message_seq: 1,
             payload: r#"{"content":"text","mention":{"uids":["bob"]}}"#.into(),
             change: pb::MessageChange::BackendEdit.into(),
             ..Default::default()
@@ -141,7 +141,7 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
         }
         (_, ReplyResult::ConversationSync(reply)) => {
             for head in reply.entries.iter().filter_map(|entry| entry.recent.as_ref()?.head) {
-                assert_eq!(head.mention_seq, Some(2));
+                assert_eq!(head.mention_seq, Some(1));
             }
             None
         }

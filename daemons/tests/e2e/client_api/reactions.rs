@@ -57,7 +57,7 @@ async fn reaction_reaches_both_phones_and_changes_nothing_else() -> anyhow::Resu
 
     // The user in the body is ignored, and the id is rounded.
     let mut request = reaction("eve", ("ann", 1), id, "👍");
-    request["message_id"] = serde_json::from_str(&format!("{:e}", id.to_string().parse::<f64>()?))?;
+    request["message_id"] = json!(id.to_string().parse::<f64>()?);
     let mut expected = ben.post_ok(REACT, &request).await?;
     let created_at = expected["created_at"].clone();
     assert_eq!(

@@ -138,7 +138,6 @@ pub const VERIFY_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of damaged files that the metric names.
 pub const DAMAGED_FILE_SERIES_MAX: usize = 16;
 
-const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
 /// Longest pause between two checks for expired messages. It is below the shortest `expire`, so that every deadline is
 /// seen in advance.
 pub const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -161,6 +160,7 @@ pub const EXPIRY_CLOCK_GAPS_MAX: usize = 32;
 /// Interval at which the state of that clock is saved. After a reboot, up to this much more counts as downtime.
 pub const EXPIRY_CLOCK_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
+const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
 const _: () =
     assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
 const _: () = assert!(

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::stream::{BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use wk_base::backoff::Backoff;
@@ -18,15 +17,6 @@ use crate::framing::{MessageReader, write_messages};
 use crate::limits::{CALLS_IN_FLIGHT_MAX, RECONNECT_BACKOFF};
 use crate::socket::Socket;
 use crate::table::NodeTableWatch;
-
-type Replies = BoxStream<'static, io::Result<pb::Reply>>;
-
-struct OpenStream {
-    requests: mpsc::Sender<pb::Request>,
-    replies: Replies,
-    /// Feature level of the cluster, as it is encoded in replies.
-    features: u32,
-}
 
 /// Runs until its task is aborted.
 pub(super) async fn run(mut table: NodeTableWatch, shared: Arc<Shared>) {
@@ -51,7 +41,12 @@ async fn run_stream(
     shared: &Shared,
     backoff: &mut Backoff,
 ) -> io::Result<()> {
-    let OpenStream { requests, replies, features } = open(socket).await?;
+    let (read, write) = Socket::connect(socket).await?.into_split();
+    let (requests, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
+    // The task is aborted on return, so that no request is sent after the stream was given up.
+    let _writer = AbortOnDropHandle::new(tokio::spawn(write_messages(outgoing, write, DATA_PREFACE)));
+    let mut replies = MessageReader::<pb::Reply>::open(read, DATA_PREFACE).await?;
+    let features = replies.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?.features;
     // Overwrite the known level, because a new cluster process may be a downgrade.
     shared.feature_level.store(from_wire_level(features), Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
@@ -66,21 +61,8 @@ async fn run_stream(
     }
 }
 
-async fn open(socket: &Path) -> io::Result<OpenStream> {
-    let (read, write) = Socket::connect(socket).await?.into_split();
-    let (requests, outgoing) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
-    let writer = AbortOnDropHandle::new(tokio::spawn(write_messages(outgoing, write, DATA_PREFACE)));
-    let mut reader = MessageReader::<pb::Reply>::open(read, DATA_PREFACE).await?;
-    let features = reader.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?.features;
-    // The replies own the writing task, so that no request is sent after the stream was given up.
-    let replies = try_unfold((reader, writer), |(mut reader, writer)| async move {
-        Ok(reader.message().await?.map(|reply| (reply, (reader, writer))))
-    });
-    Ok(OpenStream { requests, replies: replies.boxed(), features })
-}
-
-async fn receive(mut replies: Replies, shared: &Shared) -> io::Result<()> {
-    while let Some(reply) = replies.try_next().await? {
+async fn receive(mut replies: MessageReader<pb::Reply>, shared: &Shared) -> io::Result<()> {
+    while let Some(reply) = replies.message().await? {
         // Replies can overtake each other, but the feature level never decreases.
         shared.feature_level.fetch_max(from_wire_level(reply.features), Ordering::Relaxed);
         shared.disk_low.store(reply.disk_low, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! The port for other nodes, the connections to them, and the thread that runs them.
 //!
-//! - [`dialer`], [`connect`] and [`client`]: outgoing connections; [`acceptor`] and [`server`]: incoming ones;
+//! - [`dialer`], [`parallel_dial`], [`connect`] and [`client`]: outgoing connections;
+//! - [`acceptor`] and [`server`]: incoming connections;
 //! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`] and
 //!   [`tunnel_dialer`]: connections to processes on other nodes;
 //! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id;
@@ -13,6 +14,7 @@ mod connect;
 mod dialer;
 mod duplicate_node;
 pub(crate) mod forwarding;
+mod parallel_dial;
 pub(crate) mod probe;
 mod server;
 mod snapshot;
@@ -41,6 +43,7 @@ use wk_cluster_state::cluster::{ClusterState, Members};
 use wk_config::{ClusterTokens, HostPort, PeerNode};
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, Network};
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_types::NodeId;
 
 use crate::handshake::HandshakeError;
@@ -406,7 +409,7 @@ impl PeerLinks {
         let (shared, advertised) = (Arc::clone(&self.shared), advertised.to_owned());
         let task = self.shared.runtime.spawn(async move {
             let addresses = shared.address_book.borrow().candidates(node, [advertised.clone()]);
-            let found = shared.dial_any(node, Purpose::Join, &addresses).await;
+            let found = shared.dial_any(node, Purpose::Join, &addresses, &RECONNECT_BACKOFF).await;
             let (address, mut conn) =
                 found.map_err(|failures| address_book::describe_failures(&advertised, failures))?;
             Ok((address, shared.advertised_address(&mut conn)))

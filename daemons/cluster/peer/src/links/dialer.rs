@@ -4,11 +4,10 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
+use wk_base::backoff::Backoff;
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1::Purpose;
 use wk_rpc::limits::RECONNECT_BACKOFF;
@@ -16,9 +15,9 @@ use wk_telemetry::read_text_or_report;
 use wk_types::NodeId;
 
 use super::address_book::{self, AddressBook, advertised_address};
+use super::parallel_dial::first_connection;
 use super::{HandshakeLock, LinkSettings, SharedLinkState, client};
 use crate::handshake::HandshakeError;
-use crate::limits::PARALLEL_DIAL_DELAY;
 use crate::tls::PeerStream;
 
 /// Starts dialling new members, and stops dialling removed ones. Never returns.
@@ -53,7 +52,7 @@ async fn dial_loop(shared: Arc<SharedLinkState>, node: NodeId) {
         let addresses = shared.addresses_of(node);
         // Cancel-safe: an interrupted attempt is repeated.
         let attempt = tokio::select! {
-            attempt = shared.dial_any(node, Purpose::Peer, &addresses) => attempt,
+            attempt = shared.dial_any(node, Purpose::Peer, &addresses, &backoff) => attempt,
             () = wait_for_address_change(&shared, node, &addresses, &mut book_rx) => continue,
         };
         match attempt {
@@ -129,34 +128,19 @@ impl SharedLinkState {
         }
     }
 
-    /// Dials all addresses of a node in parallel, each a little later than the one before. Returns the first
-    /// connection, or the errors of all addresses.
+    /// Dials all addresses of a node. See [`first_connection`].
     pub(super) async fn dial_any(
         &self,
         node: NodeId,
         purpose: Purpose,
         addresses: &[String],
+        backoff: &Backoff,
     ) -> Result<(String, Box<dyn PeerStream>), Vec<(String, HandshakeError)>> {
         let handshake_lock = &HandshakeLock::default();
-        let dial = |(index, address): (u32, &String)| {
-            let address = address.clone();
-            async move {
-                sleep(PARALLEL_DIAL_DELAY * index).await;
-                match self.dial(&address, Some(node), (purpose, ""), handshake_lock).await {
-                    Ok((conn, _)) => Ok((address, conn)),
-                    Err(err) => Err((address, err)),
-                }
-            }
-        };
-        let (mut attempts, mut failures) =
-            ((0..).zip(addresses).map(dial).collect::<FuturesUnordered<_>>(), Vec::new());
-        while let Some(result) = attempts.next().await {
-            match result {
-                Ok(found) => return Ok(found),
-                Err(failure) => failures.push(failure),
-            }
-        }
-        Err(failures)
+        first_connection(addresses, backoff, |address| async move {
+            self.dial(address, Some(node), (purpose, ""), handshake_lock).await.map(|(conn, _)| conn)
+        })
+        .await
     }
 }
 

@@ -134,7 +134,8 @@ impl SimulatedDisk {
 
 impl Drop for SimulatedDisk {
     fn drop(&mut self) {
-        drop(run(Command::new("umount").arg(&self.mount_point)));
+        // A process that was just killed may still have a file open.
+        drop(run(Command::new("umount").arg("--lazy").arg(&self.mount_point)));
         drop(std::fs::remove_file(&self.image));
         drop(std::fs::remove_file(self.snapshot_path()));
     }

@@ -14,11 +14,15 @@ use crate::scenarios::ScenarioRun;
 
 /// Mean time between two sends of one connection. The load is light, because nine nodes share the machine.
 const SEND_INTERVAL: Duration = Duration::from_millis(400);
+/// The same with the development profile. More sends would overload two slow cores, so that moves of shards exceed
+/// their timeout and are cancelled.
+const DEV_SEND_INTERVAL: Duration = Duration::from_secs(2);
 /// With nine nodes, no node is the home of more shards than this.
 const HOMES_MAX: u64 = 2;
 
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
-    let plan = LoadPlan { retry_timeout: RETRY_TIMEOUT, send_interval: SEND_INTERVAL, ..LoadPlan::small(run.seed) };
+    let send_interval = if ScenarioRun::is_release_build() { SEND_INTERVAL } else { DEV_SEND_INTERVAL };
+    let plan = LoadPlan { retry_timeout: RETRY_TIMEOUT, send_interval, ..LoadPlan::small(run.seed) };
     let Some(mut storm) = ClusterStorm::start(run, ConfigStyle::NineNodes, plan, false).await? else { return Ok(()) };
     let mut recoveries = Vec::new();
     let failure = grow_and_shrink(&mut storm, &mut recoveries).await.err();

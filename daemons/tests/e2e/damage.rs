@@ -278,6 +278,39 @@ async fn writes_that_need_a_damaged_block_are_refused() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// After a crash, the channel worker reads the messages that were not delivered.
+#[tokio::test]
+async fn damaged_undelivered_messages_stop_only_their_shards() -> anyhow::Result<()> {
+    let mut node = Node::start(&NodeOptions::default()).await?;
+    node.wkctl_ok(&["stop", "worker.push", "--force-alone", "--fast"]).await?;
+    fill_groups(&node.api().await?).await?;
+    // A backup flushes.
+    create_backup(&node, &node.dir().join("backup.tar"), &[]).await?;
+    node.kill_all().await?;
+    let file = damage_table(&node.dir().join(STATE_FOLDER), "msg")?;
+    node.respawn()?;
+    ensure!(node.wait_started().await?, "{}", node.log_tail());
+    wait_reported(&node, &["status"], &file).await?;
+
+    let api = node.api().await?;
+    let mut refused = Vec::new();
+    for group in GROUPS {
+        let status = send(&api, group, MESSAGES_PER_GROUP + 1).await?;
+        ensure!(status == 200 || status == 500, "{status}\n{}", node.log_tail());
+        refused.extend((status == 500).then_some(group));
+    }
+    ensure!((1..GROUPS.len()).contains(&refused.len()), "{refused:?}");
+
+    // The second flip puts the file back.
+    ensure!(damage_table(&node.dir().join(STATE_FOLDER), "msg")? == file);
+    for group in refused {
+        let is_stored = async || Ok((send(&api, group, MESSAGES_PER_GROUP + 1).await? == 200).then_some(()));
+        wait_until("a stored message", is_stored).await.with_context(|| node.log_tail())?;
+    }
+    ensure!(count_unreadable(&api).await? == 0);
+    Ok(())
+}
+
 /// Salvages a stopped node, and returns the new data folder and the report.
 async fn salvage(node: &Node) -> anyhow::Result<(PathBuf, Value)> {
     let (new, config) = (node.dir().join("salvaged"), node.dir().join("wukongim.yaml"));

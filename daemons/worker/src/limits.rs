@@ -116,6 +116,8 @@ pub const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Dura
 pub const LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval at which a worker checks whether it can open the buckets of a shard that had no quorum.
 pub const STOPPED_SHARD_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Interval at which a worker reads a damaged page of a journal again. A read error of a disk can be transient.
+pub const DAMAGED_JOURNAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time limit for one attempt of an append. After it, the outcome counts as unknown.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the response to a first message between two users waits for their conversations. After it, the

@@ -7,6 +7,8 @@
 //! - The takeover writes the cursors to the group's raft log, after everything that an earlier owner has sent. From
 //!   then on, the cluster refuses earlier owners. So all their messages are in the journal at or before the index of
 //!   the takeover, and the appends of this worker come after it.
+//!
+//! If the journal of a shard is damaged, its buckets stay closed and refuse messages. The other shards open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +25,10 @@ use wk_types::{Bucket, InstanceName};
 use super::executor::Control;
 use crate::fault::InjectedBug;
 use crate::inbox::{Event, Inbox};
-use crate::limits::{JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT, LEADER_RETRY_DELAY, STOPPED_SHARD_RETRY_DELAY};
+use crate::limits::{
+    DAMAGED_JOURNAL_RETRY_DELAY, JOURNAL_PAGE_ENTRIES, JOURNAL_READS_IN_FLIGHT, LEADER_RETRY_DELAY,
+    STOPPED_SHARD_RETRY_DELAY,
+};
 
 /// Consumer name of the dispatch cursors.
 pub const CURSOR_CONSUMER: &str = "dispatch";
@@ -37,6 +42,14 @@ enum ActivateError {
     NoGroups,
     #[error("the pool has ended")]
     PoolClosed,
+}
+
+/// A page of a journal that needs a damaged block.
+#[derive(Debug)]
+struct DamagedPage {
+    request: pb::JournalRequest,
+    /// Buckets that cannot open without this page.
+    buckets: Vec<u16>,
 }
 
 /// Buckets that are being opened.
@@ -62,25 +75,33 @@ impl Activation {
     /// pool has ended.
     pub async fn run(self, mut buckets: Vec<u16>) {
         let mut backoff = RECONNECT_BACKOFF;
+        let mut damaged_pages = Vec::new();
         loop {
             self.cluster.ready().await;
+            buckets.extend(self.take_recovered_buckets(&mut damaged_pages).await);
             let table = self.table.get();
             let is_owned = |bucket: &u16| {
                 Bucket::from_index(*bucket).and_then(|bucket| table.owner(self.instance.daemon, bucket))
                     == Some(self.instance.process_addr())
             };
             buckets.retain(is_owned);
+            damaged_pages.retain(|page| page.buckets.iter().any(is_owned));
             if buckets.is_empty() {
-                return;
+                if damaged_pages.is_empty() {
+                    return;
+                }
+                tokio::time::sleep(DAMAGED_JOURNAL_RETRY_DELAY).await;
+                continue;
             }
             // An earlier owner may have used this epoch. In that case, use the newer epoch of the node table.
             let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
-            match self.try_activate(&mut buckets, owner).await {
-                Ok(()) if !buckets.is_empty() => {
+            match self.try_activate(&mut buckets, &mut damaged_pages, owner).await {
+                Ok(()) if buckets.is_empty() => continue,
+                Ok(()) => {
                     tokio::time::sleep(STOPPED_SHARD_RETRY_DELAY).await;
                     continue;
                 }
-                Ok(()) | Err(ActivateError::PoolClosed) => return,
+                Err(ActivateError::PoolClosed) => return,
                 Err(ActivateError::Call(err)) if matches!(err.code(), Code::NotLeader | Code::NoLeader) => {
                     tracing::debug!(%err, "buckets wait until this node leads their groups");
                     tokio::time::sleep(LEADER_RETRY_DELAY).await;
@@ -100,8 +121,26 @@ impl Activation {
         }
     }
 
-    /// Opens the buckets whose shards have a quorum. The others stay in `pending`.
-    async fn try_activate(&self, pending: &mut Vec<u16>, owner: pb::Owner) -> Result<(), ActivateError> {
+    /// Removes the pages that can be read again, and returns their buckets. Repeating the whole activation instead
+    /// would deliver the messages of the earlier pages again each time.
+    async fn take_recovered_buckets(&self, damaged_pages: &mut Vec<DamagedPage>) -> Vec<u16> {
+        let mut recovered = Vec::new();
+        for page in std::mem::take(damaged_pages) {
+            match self.cluster.read_journal(page.request.clone()).await {
+                Err(err) if err.code() == Code::Damaged => damaged_pages.push(page),
+                _ => recovered.extend(page.buckets),
+            }
+        }
+        recovered
+    }
+
+    /// Opens the buckets whose shards have a quorum and a readable journal. Those without a quorum stay in `pending`.
+    async fn try_activate(
+        &self,
+        pending: &mut Vec<u16>,
+        damaged_pages: &mut Vec<DamagedPage>,
+        owner: pb::Owner,
+    ) -> Result<(), ActivateError> {
         let (cluster, inbox) = (&self.cluster, &*self.inbox);
         let mut loaded = cluster.load_cursors(CURSOR_CONSUMER, pending).await?;
         if self.bug == Some(InjectedBug::NoCursor) {
@@ -111,7 +150,7 @@ impl Activation {
         if group_count == 0 {
             return Err(ActivateError::NoGroups);
         }
-        let (stopped, buckets): (Vec<u16>, Vec<u16>) =
+        let (stopped, mut buckets): (Vec<u16>, Vec<u16>) =
             pending.iter().partition(|bucket| loaded.stopped_groups.contains(&(u32::from(**bucket) % group_count)));
         if buckets.is_empty() {
             return Ok(());
@@ -141,7 +180,12 @@ impl Activation {
                 .unwrap_or(0);
             replay_group(cluster, inbox, group, start_indexes, last_index)
         });
-        stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect::<()>().await?;
+        let results: Vec<_> = stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect().await?;
+        for page in results.into_iter().flatten() {
+            buckets.retain(|bucket| !page.buckets.contains(bucket));
+            inbox.push(Event::Control(Control::JournalDamaged(self.id, page.buckets.clone())));
+            damaged_pages.push(page);
+        }
         tracing::info!(buckets = buckets.len(), without_quorum = stopped.len(), group_count, "buckets are open");
         inbox.push(Event::Control(Control::OpenBuckets(self.id, buckets)));
         *pending = stopped;
@@ -175,14 +219,14 @@ fn dispatch_cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {
 
 /// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `start_indexes`
 /// has each bucket with the index after which its distribution continues. For an idle bucket, this index can be far
-/// behind.
+/// behind. Returns the page at which it has stopped, if one is damaged.
 async fn replay_group(
     cluster: &ClusterDataClient,
     inbox: &Inbox<Control>,
     group: u32,
     start_indexes: Vec<(u16, u64)>,
     last_index: u64,
-) -> Result<(), ActivateError> {
+) -> Result<Option<DamagedPage>, ActivateError> {
     let mut after = start_indexes.iter().map(|(_, index)| *index).min().unwrap_or(last_index);
     while after < last_index {
         let buckets = start_indexes.iter().map(|(bucket, _)| u32::from(*bucket)).collect();
@@ -197,7 +241,14 @@ async fn replay_group(
             without_messages: false,
             changes: false,
         };
-        let reply = cluster.read_journal(request).await?;
+        let reply = match cluster.read_journal(request.clone()).await {
+            Err(err) if err.code() == Code::Damaged => {
+                tracing::error!(%err, shard = group, "the journal of a shard is damaged, so its messages are refused");
+                let buckets = start_indexes.iter().map(|(bucket, _)| *bucket).collect();
+                return Ok(Some(DamagedPage { request, buckets }));
+            }
+            result => result?,
+        };
         let next = reply.upto.max(reply.entries.last().map_or(0, |entry| entry.index));
         if !reply.entries.is_empty() {
             let (reply_tx, reply_rx) = oneshot::channel();
@@ -206,11 +257,11 @@ async fn replay_group(
         }
         if next <= after {
             // No more entries up to the applied index.
-            return Ok(());
+            return Ok(None);
         }
         after = next;
     }
-    Ok(())
+    Ok(None)
 }
 
 #[cfg(test)]

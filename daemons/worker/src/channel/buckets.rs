@@ -9,13 +9,23 @@ use super::cursor::CursorTracker;
 use super::cursor_schedule::CursorScope;
 use crate::limits::CURSOR_LAG_MAX;
 
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    /// Its messages wait.
+    #[default]
+    Closed,
+    /// Its journal cannot be read, so its messages are refused.
+    Damaged,
+    /// Its cursor is stored and its journal was read, so its messages are processed.
+    Open,
+}
+
 #[derive(Debug, Default)]
 struct BucketState {
     /// This worker owns the bucket.
     owned: bool,
-    /// Its cursor is stored and its journal was read, so its messages are processed. INVARIANT: only an owned bucket is
-    /// open.
-    open: bool,
+    /// INVARIANT: a bucket that is not owned is closed.
+    phase: Phase,
     /// Id of the activation (an attempt to take buckets over) that may open this bucket.
     activation_id: u64,
     tracker: CursorTracker,
@@ -63,7 +73,11 @@ impl Buckets {
 
     /// True when messages of a bucket are processed.
     pub fn is_open(&self, bucket: Bucket) -> bool {
-        self.states[usize::from(bucket.index())].open
+        self.states[usize::from(bucket.index())].phase == Phase::Open
+    }
+
+    pub fn is_damaged(&self, bucket: Bucket) -> bool {
+        self.states[usize::from(bucket.index())].phase == Phase::Damaged
     }
 
     /// True when this worker owns a bucket.
@@ -73,17 +87,20 @@ impl Buckets {
 
     /// True once every owned bucket is open, except those that cannot be. A worker may own none yet.
     pub fn are_all_open(&self) -> bool {
-        let is_pending =
-            |(bucket, state): (Bucket, &BucketState)| state.owned && !state.open && !self.is_stopped(bucket);
-        self.has_table && !Bucket::all().zip(&self.states).any(is_pending)
+        let is_pending = |bucket| self.is_owned(bucket) && !self.is_open(bucket) && !self.is_stopped(bucket);
+        self.has_table && !Bucket::all().any(is_pending)
     }
 
-    /// True while the shard of a bucket has no quorum.
+    /// True while a bucket can store nothing, because its shard has no quorum or a damaged journal.
     pub fn is_stopped(&self, bucket: Bucket) -> bool {
+        self.lacks_quorum(bucket) || self.is_damaged(bucket)
+    }
+
+    pub fn lacks_quorum(&self, bucket: Bucket) -> bool {
         self.stopped.contains(bucket)
     }
 
-    pub fn has_stopped(&self) -> bool {
+    pub fn any_lacks_quorum(&self) -> bool {
         !self.stopped.is_empty()
     }
 
@@ -101,7 +118,9 @@ impl Buckets {
             if is_owned && !state.owned {
                 gained.push(bucket.index());
             }
-            state.open &= is_owned;
+            if !is_owned {
+                state.phase = Phase::Closed;
+            }
             state.owned = is_owned;
         }
         gained
@@ -114,7 +133,7 @@ impl Buckets {
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
             let activation_id = self.last_activation_id;
             let state = self.state_mut(bucket);
-            (state.open, state.activation_id) = (false, activation_id);
+            (state.phase, state.activation_id) = (Phase::Closed, activation_id);
         }
         self.last_activation_id
     }
@@ -122,7 +141,7 @@ impl Buckets {
     /// Cursor of a bucket, if this activation is still in progress for it.
     pub fn activating_tracker(&mut self, bucket: Bucket, activation_id: u64) -> Option<&mut CursorTracker> {
         Some(self.state_mut(bucket))
-            .filter(|state| state.activation_id == activation_id && !state.open)
+            .filter(|state| state.activation_id == activation_id && state.phase != Phase::Open)
             .map(|state| &mut state.tracker)
     }
 
@@ -141,15 +160,31 @@ impl Buckets {
 
     /// Opens buckets whose journals have been read, if this worker still owns them.
     pub fn open(&mut self, activation_id: u64, buckets: &[u16]) {
+        self.set_phase(activation_id, buckets, Phase::Open);
+    }
+
+    /// Marks buckets whose journals cannot be read, if this worker still owns them.
+    pub fn mark_damaged(&mut self, activation_id: u64, buckets: &[u16]) {
+        self.set_phase(activation_id, buckets, Phase::Damaged);
+    }
+
+    fn set_phase(&mut self, activation_id: u64, buckets: &[u16], phase: Phase) {
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
             let state = self.state_mut(bucket);
-            state.open |= state.owned && state.activation_id == activation_id;
+            if state.owned && state.activation_id == activation_id {
+                state.phase = phase;
+            }
         }
     }
 
-    /// Closes a bucket: its messages wait. Returns false if it was closed already.
+    /// Closes a bucket: its messages wait. Returns false if it was not open.
     pub fn close(&mut self, bucket: Bucket) -> bool {
-        std::mem::take(&mut self.state_mut(bucket).open)
+        let phase = &mut self.state_mut(bucket).phase;
+        let was_open = *phase == Phase::Open;
+        if was_open {
+            *phase = Phase::Closed;
+        }
+        was_open
     }
 
     /// Records that the journal of a group has reached this index.
@@ -172,7 +207,7 @@ impl Buckets {
         let mut cursors = Vec::new();
         for (bucket, state) in Bucket::all().zip(&mut self.states) {
             // One stopped shard would make the save of all cursors fail.
-            if !state.open || self.stopped.contains(bucket) {
+            if state.phase != Phase::Open || self.stopped.contains(bucket) {
                 continue;
             }
             let bucket = u32::from(bucket.index());
@@ -205,8 +240,9 @@ impl Buckets {
 
     /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
     pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
-        let is_busy =
-            |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved_cursor().is_some();
+        let is_busy = |state: &BucketState| {
+            state.phase != Phase::Open || !state.tracker.is_idle() || state.tracker.unsaved_cursor().is_some()
+        };
         !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && is_busy(state))
     }
 }

@@ -43,6 +43,8 @@ pub enum Control {
     ReplayJournal(Vec<pb::JournalEntry>, oneshot::Sender<()>),
     /// Journals are read. Id of the activation, and buckets to open.
     OpenBuckets(u64, Vec<u16>),
+    /// A journal cannot be read. Id of the activation, and buckets that cannot open.
+    JournalDamaged(u64, Vec<u16>),
     /// Save the cursors now, also those of idle buckets. Answered after the attempt.
     SaveCursors(oneshot::Sender<()>),
     /// Read the current state of these streams.
@@ -207,6 +209,7 @@ impl PoolHandler for ChannelPool {
                 self.background.journal_waiters.push(reply_tx);
             }
             Control::OpenBuckets(activation_id, buckets) => self.worker.open_buckets(activation_id, &buckets),
+            Control::JournalDamaged(activation_id, buckets) => self.worker.on_journal_damaged(activation_id, &buckets),
             Control::SaveCursors(reply_tx) => {
                 self.streams.save_now();
                 self.background.next_save_waiters.push(reply_tx);

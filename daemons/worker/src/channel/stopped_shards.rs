@@ -1,5 +1,5 @@
-//! Refuses the messages that need a shard without a quorum. If they waited, their senders could not remove later items
-//! from their outboxes either, and would soon stop sending to all shards.
+//! Refuses the messages that need a shard without a quorum, or with a damaged journal. If they waited, their senders
+//! could not remove later items from their outboxes either, and would soon stop sending to all shards.
 //!
 //! Workers and readers of the journal open shard by shard, and the planner does not move a stopped shard.
 
@@ -24,18 +24,26 @@ impl ChannelWorker {
         }
     }
 
+    /// Refuses the messages of these buckets until their activation opens them.
+    pub fn on_journal_damaged(&mut self, activation_id: u64, buckets: &[u16]) {
+        self.buckets.mark_damaged(activation_id, buckets);
+        self.resume_channels();
+    }
+
     /// Refuses the messages of a channel if they need a stopped shard. Returns whether they do.
     pub(super) fn refuse_if_stopped(&mut self, index: usize, now: Now, output: &mut impl Output) -> bool {
-        let Some(channel) = self.channels.get(index).filter(|_| self.buckets.has_stopped()) else { return false };
+        let Some(channel) = self.channels.get(index) else { return false };
         let is_stopped = self.buckets.is_stopped(channel.bucket);
-        if !is_stopped && !self.lacks_rows_of_stopped_users(channel) {
+        let is_refused = is_stopped || (self.buckets.any_lacks_quorum() && self.lacks_rows_of_stopped_users(channel));
+        if !is_refused {
             return false;
         }
+        let code = if self.buckets.is_damaged(channel.bucket) { Code::Damaged } else { Code::NoLeader };
         if is_stopped {
             self.abandon_append(index, output);
         }
         let Some(channel) = self.channels.get_mut(index) else { return true };
-        let refusal = Verdict::Refuse(Refusal::for_error(Code::NoLeader));
+        let refusal = Verdict::Refuse(Refusal::for_error(code));
         let undecided =
             take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, verdict: refusal });
         let queued = if is_stopped { take(&mut channel.append_queue) } else { VecDeque::new() };
@@ -77,7 +85,7 @@ impl ChannelWorker {
         let lacks_lists = || {
             channel.incoming.front().is_some_and(|front| matches!(self.check_permission(channel, front), Some(Err(_))))
         };
-        user_ids(&channel.key).any(|uid| self.buckets.is_stopped(Bucket::for_key(uid)))
+        user_ids(&channel.key).any(|uid| self.buckets.lacks_quorum(Bucket::for_key(uid)))
             && (lacks_conversations || lacks_lists())
     }
 }

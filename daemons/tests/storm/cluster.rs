@@ -297,6 +297,7 @@ async fn run_round(
         anyhow::bail!("{:.1?} after the fault: {}", injected_at.elapsed(), descriptions.join("\n"));
     }
     cluster.undo(fault, serving, injected_at).await?;
+    cluster.wait_links_confirmed().await?;
     let serving_now = cluster.wait_in_sync().await?;
     if !cluster.has_shared_proxy() {
         for node in (0..cluster.nodes.len()).filter(|node| may_disconnect(*node)) {

@@ -1,7 +1,7 @@
 //! Three or more nodes, each on its own simulated machine, set up as in `docs/operate/cluster.md`.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use futures_util::future::join_all;
@@ -335,6 +335,25 @@ impl TestCluster {
         let ids: Vec<u16> = (0..self.nodes.len()).map(node_id).collect();
         wait_spread(&self.nodes[0], &ids, self.config_style.shard_count()).await?;
         self.wait_in_sync().await
+    }
+
+    /// Waits until every node has confirmed a new message of every other node. After a network fault, a connection
+    /// can wait seconds for a TCP retransmission, and its node would be marked as down during the next fault.
+    pub(super) async fn wait_links_confirmed(&self) -> anyhow::Result<()> {
+        let started = Instant::now();
+        for via in 0..self.nodes.len() {
+            let check = async || {
+                let elapsed = started.elapsed();
+                let status = self.status(via).await?;
+                let is_confirmed =
+                    |node: &Value| node["silent_ms"].as_u64().is_some_and(|ms| Duration::from_millis(ms) < elapsed);
+                let mut others = rows(&status, "nodes").filter(|node| node["id"] != node_id(via));
+                ensure!(others.all(is_confirmed), "a link of node {} is silent: {status}", node_id(via));
+                Ok(())
+            };
+            Poller::new(CLUSTER_TIMEOUT).every(POLL_INTERVAL).retry(check).await?;
+        }
+        Ok(())
     }
 
     /// Waits until one node serves and all have complete replicas. Returns the one that serves.

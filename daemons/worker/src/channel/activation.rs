@@ -8,7 +8,7 @@
 //!   then on, the cluster refuses earlier owners. So all their messages are in the journal at or before the index of
 //!   the takeover, and the appends of this worker come after it.
 //!
-//! If the journal of a shard is damaged, its buckets stay closed and refuse messages. The other shards open.
+//! If the journal of a shard is damaged, its buckets refuse messages. The other shards open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,7 +134,8 @@ impl Activation {
         recovered
     }
 
-    /// Opens the buckets whose shards have a quorum and a readable journal. Those without a quorum stay in `pending`.
+    /// Opens the buckets whose shards have a quorum and a readable journal. Those without a quorum stay in `pending`,
+    /// and those with a damaged journal move to `damaged_pages`.
     async fn try_activate(
         &self,
         pending: &mut Vec<u16>,

@@ -87,20 +87,20 @@ impl Buckets {
 
     /// True once every owned bucket is open, except those that cannot be. A worker may own none yet.
     pub fn are_all_open(&self) -> bool {
-        let is_pending = |bucket| self.is_owned(bucket) && !self.is_open(bucket) && !self.is_stopped(bucket);
+        let is_pending = |bucket| self.is_owned(bucket) && !self.is_open(bucket) && !self.refuses_messages(bucket);
         self.has_table && !Bucket::all().any(is_pending)
     }
 
-    /// True while a bucket can store nothing, because its shard has no quorum or a damaged journal.
-    pub fn is_stopped(&self, bucket: Bucket) -> bool {
-        self.lacks_quorum(bucket) || self.is_damaged(bucket)
+    pub fn refuses_messages(&self, bucket: Bucket) -> bool {
+        self.is_stopped(bucket) || self.is_damaged(bucket)
     }
 
-    pub fn lacks_quorum(&self, bucket: Bucket) -> bool {
+    /// True while the shard of a bucket has no quorum.
+    pub fn is_stopped(&self, bucket: Bucket) -> bool {
         self.stopped.contains(bucket)
     }
 
-    pub fn any_lacks_quorum(&self) -> bool {
+    pub fn has_stopped(&self) -> bool {
         !self.stopped.is_empty()
     }
 

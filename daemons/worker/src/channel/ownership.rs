@@ -4,6 +4,8 @@
 //! activation. It closes when another worker gets it, or when the cluster refuses an append because it knows a newer
 //! owner. After such a refusal, the bucket is activated again if the node table still names this worker. Otherwise its
 //! waiting messages are refused. Other buckets are not affected.
+//!
+//! While the activation cannot read the journal of a bucket, the bucket is *damaged*, and refuses messages.
 
 use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;

@@ -123,7 +123,9 @@ impl ChannelWorker {
         let Some(channel) = self.channels.get_mut(index) else { return };
         match self.refusals.recent.as_ref().map_or(verdict, |recent| recent.resolve(&incoming, verdict)) {
             Verdict::Refuse(refusal) => self.begin_refusal(index, incoming, refusal, now, output),
-            Verdict::ProposeRefusal(pending) if pending.is_overdue(now) || self.buckets.is_stopped(channel.bucket) => {
+            Verdict::ProposeRefusal(pending)
+                if pending.is_overdue(now) || self.buckets.refuses_messages(channel.bucket) =>
+            {
                 self.on_log_unavailable(index, incoming, pending.refusal, output);
             }
             verdict => channel.append_queue.push_back(DecidedMessage { incoming, verdict }),
@@ -147,7 +149,7 @@ impl ChannelWorker {
         if let Some(recent) = &mut self.refusals.recent {
             recent.record(&message, refusal);
         }
-        if message.no_persist() || self.buckets.is_stopped(channel.bucket) {
+        if message.no_persist() || self.buckets.refuses_messages(channel.bucket) {
             return self.on_log_unavailable(index, message, refusal, output);
         }
         // A lookup could miss an append that has not ended, be it this worker's or its predecessor's.

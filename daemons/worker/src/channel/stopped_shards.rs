@@ -30,23 +30,23 @@ impl ChannelWorker {
         self.resume_channels();
     }
 
-    /// Refuses the messages of a channel if they need a stopped shard. Returns whether they do.
+    /// Refuses the messages of a channel if they need a stopped or damaged shard. Returns whether they do.
     pub(super) fn refuse_if_stopped(&mut self, index: usize, now: Now, output: &mut impl Output) -> bool {
         let Some(channel) = self.channels.get(index) else { return false };
-        let is_stopped = self.buckets.is_stopped(channel.bucket);
-        let is_refused = is_stopped || (self.buckets.any_lacks_quorum() && self.lacks_rows_of_stopped_users(channel));
+        let is_unavailable = self.buckets.refuses_messages(channel.bucket);
+        let is_refused = is_unavailable || (self.buckets.has_stopped() && self.lacks_rows_of_stopped_users(channel));
         if !is_refused {
             return false;
         }
         let code = if self.buckets.is_damaged(channel.bucket) { Code::Damaged } else { Code::NoLeader };
-        if is_stopped {
+        if is_unavailable {
             self.abandon_append(index, output);
         }
         let Some(channel) = self.channels.get_mut(index) else { return true };
         let refusal = Verdict::Refuse(Refusal::for_error(code));
         let undecided =
             take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, verdict: refusal });
-        let queued = if is_stopped { take(&mut channel.append_queue) } else { VecDeque::new() };
+        let queued = if is_unavailable { take(&mut channel.append_queue) } else { VecDeque::new() };
         for mut decided in queued.into_iter().chain(undecided) {
             if decided.verdict.is_allowed() {
                 decided.verdict = refusal;
@@ -85,7 +85,7 @@ impl ChannelWorker {
         let lacks_lists = || {
             channel.incoming.front().is_some_and(|front| matches!(self.check_permission(channel, front), Some(Err(_))))
         };
-        user_ids(&channel.key).any(|uid| self.buckets.lacks_quorum(Bucket::for_key(uid)))
+        user_ids(&channel.key).any(|uid| self.buckets.is_stopped(Bucket::for_key(uid)))
             && (lacks_conversations || lacks_lists())
     }
 }

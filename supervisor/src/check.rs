@@ -33,7 +33,7 @@ use deadlines::check_stop_deadlines;
 pub use finding::{Finding, Level};
 use finding::{error, passed, warning};
 use folders::{check_disk_space, check_folders, check_runtime_owner, check_security_settings};
-use kernel::{check_kernel, check_open_files};
+use kernel::{check_kernel, check_open_files, check_processor};
 pub use report::render_report;
 use run_as::{Permission, RunAs};
 
@@ -76,6 +76,7 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
         let text = format!("{TARGET_UNIT} and its sockets were generated from an older configuration");
         findings.push(warning("units", text, "systemctl daemon-reload, before the target is started"));
     }
+    findings.push(check_processor());
     findings.extend(check_kernel());
     findings.extend(io_uring::check(loaded.as_ref().map(|(config, _)| config), &run_as));
     let shards = loaded.as_ref().map_or(0, |(config, _)| config.settings.cluster.slot_group_count);

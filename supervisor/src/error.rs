@@ -6,6 +6,7 @@ use wk_types::Exit;
 
 use crate::config::LoadError;
 use crate::node_dirs::NodeDirsError;
+use crate::os::cpu;
 
 /// The supervisor cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -14,6 +15,8 @@ pub enum ServiceError {
     Load(#[from] LoadError),
     #[error(transparent)]
     NodeDirs(#[from] NodeDirsError),
+    #[error("{0}: {advice}", advice = cpu::ADVICE)]
+    Processor(cpu::MissingFeatures),
     /// One of the supervisor's sockets, or another system resource, failed.
     #[error("{context}")]
     Io {
@@ -26,7 +29,7 @@ pub enum ServiceError {
 impl ServiceError {
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Load(_) => Exit::BadConfig,
+            Self::Load(_) | Self::Processor(_) => Exit::BadConfig,
             Self::NodeDirs(NodeDirsError::Locked { .. }) => Exit::Temporary,
             Self::NodeDirs(NodeDirsError::WrongOwner(_)) => Exit::Denied,
             Self::NodeDirs(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {

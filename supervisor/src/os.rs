@@ -2,6 +2,7 @@
 
 pub(crate) mod blocking;
 pub mod cgroup;
+pub(crate) mod cpu;
 pub mod marker;
 pub mod orphans;
 pub(crate) mod proc;

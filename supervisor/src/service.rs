@@ -39,7 +39,7 @@ use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::observe::events::{EventHub, Journal};
 use crate::observe::logs;
 use crate::os::cgroup::Cgroups;
-use crate::os::{orphans, sys};
+use crate::os::{cpu, orphans, sys};
 use crate::process_table::plan::StartEstimates;
 use crate::process_table::{OpKind, ProcessTable, Request};
 use crate::systemd::notify::{self, Notifier, PassedFds};
@@ -115,20 +115,24 @@ pub fn write_man(command: clap::Command, dir: &Path) -> Result<Exit, ServiceErro
 /// # Errors
 /// The supervisor could not start. No daemon was started. If the output is JSON, the error is its last line instead.
 pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
-    // Block the signals first, so that the thread of the output inherits the mask.
-    let blocked = reexec::block_signals().map_err(io_error("block signals"));
+    let reset = reset_inherited_state();
     let format = LogFormat::from_name(env.get("WK_LOG_FORMAT"));
     let output = Arc::new(Output::new(io::stdout(), format, options.print_logs));
     let panic_output = output.clone();
     crate::panic::abort_on_panic(move |text| panic_output.finish(None, Some(text)));
-    let result = blocked.and_then(|()| run_node(&options, env, &output));
+    let result = reset.and_then(|()| run_node(&options, env, &output));
     let exit = result.as_ref().map_or_else(ServiceError::exit, |exit| *exit);
     output.finish(Some(exit), result.as_ref().err().map(|error| error_chain(error)));
     if output.is_json() { Ok(exit) } else { result }
 }
 
+/// Must run before the thread of the output starts, which inherits the signal mask and opens files.
+fn reset_inherited_state() -> Result<(), ServiceError> {
+    reexec::block_signals().map_err(io_error("block signals"))?;
+    sys::set_cloexec_on_all().map_err(io_error("close inherited descriptors on exec"))
+}
+
 fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, ServiceError> {
-    sys::set_cloexec_on_all().map_err(io_error("close inherited descriptors on exec"))?;
     let mut passed_fds = PassedFds::from_env(env).map_err(io_error("descriptors passed by systemd"))?;
     let invocation = Invocation::current().map_err(io_error("find our own binary"))?;
     let handover = reexec::take_inherited(env, &mut passed_fds).map_err(io_error("state of the previous binary"))?;
@@ -183,6 +187,7 @@ fn record_start(config: &Config, console: &mut Console) {
 /// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present
 /// configuration.
 pub fn reexec_trial(source: &ConfigSource, env: &Env) -> Result<Exit, ServiceError> {
+    cpu::check().map_err(ServiceError::Processor)?;
     let config = reexec::run_trial(source, env).map_err(io_error("state of the running supervisor"))??;
     config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
     Ok(Exit::Success)
@@ -209,6 +214,7 @@ fn prepare(
     passed_fds: &mut PassedFds,
     console: &mut Console,
 ) -> Result<PreparedNode, ServiceError> {
+    cpu::check().map_err(ServiceError::Processor)?;
     let config = match &handover {
         Some(handover) => handover.load_config(&options.source, env)?,
         None => last_config::load(&options.source, env)?,

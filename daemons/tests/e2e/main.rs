@@ -3,7 +3,8 @@
 //!
 //! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions
 //! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), the
-//! modules `prometheus` and `backup::restic`, and the modules `locks::contention` and `wrong_clock` (libfaketime).
+//! modules `prometheus`, `backup::restic` and `platform::processor` (QEMU), and the modules `locks::contention` and
+//! `wrong_clock` (libfaketime).
 
 mod alerts;
 mod assistant;
@@ -35,6 +36,7 @@ mod mobile_sync;
 mod openapi;
 mod overload;
 mod pipeline_settings;
+mod platform;
 mod plugins;
 mod prometheus;
 mod reexec;

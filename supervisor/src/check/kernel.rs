@@ -1,12 +1,20 @@
-//! Checks the features and limits of the kernel.
+//! Checks the features of the processor, and the features and limits of the kernel.
 
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::RunAs;
 use crate::limits::NOFILE_SOFT_LIMIT;
-use crate::os::sys;
+use crate::os::{cpu, sys};
 
 /// An open file limit below this causes a warning.
 const OPEN_FILES_WARN_BELOW: u64 = 65_536;
+
+/// Checks that the cluster daemon can run on this processor.
+pub(super) fn check_processor() -> Finding {
+    match cpu::check() {
+        Ok(()) => passed("processor", "has all features that the programs need"),
+        Err(missing) => error("processor", missing.to_string(), cpu::ADVICE),
+    }
+}
 
 /// Checks the open file limit. Every connection needs a descriptor.
 pub(super) fn check_open_files(run_as: &RunAs) -> Finding {
@@ -42,11 +50,6 @@ pub(super) fn check_kernel() -> Vec<Finding> {
                 "no PIDFD_GET_INFO: the exit status of adopted processes is unknown",
                 "Linux 6.15 has it; everything else works",
             ),
-        ),
-        require(
-            sys::has_close_range(),
-            "close_range",
-            error("kernel", "no close_range: inherited descriptors would leak", upgrade),
         ),
         require(
             crate::engine::sandbox::is_available(),

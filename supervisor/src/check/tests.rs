@@ -196,11 +196,7 @@ fn installed_config_is_checked_with_unit_settings() {
 #[test]
 fn fault_79_probes_kernel_features() {
     let findings = check_kernel();
-    assert!(
-        ["pidfd_open", "PIDFD_GET_INFO", "close_range"]
-            .iter()
-            .all(|w| findings.iter().any(|finding| finding.text.contains(w)))
-    );
+    assert!(["pidfd_open", "PIDFD_GET_INFO"].iter().all(|w| findings.iter().any(|finding| finding.text.contains(w))));
     assert_eq!(expect_finding(&findings, "kernel", "pidfd_open").level, Level::Ok, "the tests themselves need it");
 }
 

@@ -225,11 +225,20 @@ pub(crate) fn take_inherited_fd(raw_fd: i32) -> io::Result<OwnedFd> {
 }
 
 /// Closes every inherited descriptor above 2 on exec, so that daemons get only the descriptors that are meant for them.
-#[expect(unsafe_code, reason = "close_range has no safe wrapper")]
+///
+/// `close_range` can do this only from Linux 5.11 on. Call this before a thread is started that closes descriptors.
+#[expect(unsafe_code, reason = "inherited descriptors are known only by their numbers")]
 pub(crate) fn set_cloexec_on_all() -> io::Result<()> {
-    // SAFETY: CLOSE_RANGE_CLOEXEC only sets a flag and closes nothing. The arguments are plain numbers.
-    let ret = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC.cast_signed()) };
-    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    for entry in std::fs::read_dir("/proc/self/fd")? {
+        let name = entry?.file_name();
+        let raw_fd: i32 = name.to_string_lossy().parse().map_err(io::Error::other)?;
+        if raw_fd > 2 {
+            // SAFETY: the kernel has just listed this descriptor, and no other thread closes it.
+            let fd = unsafe { BorrowedFd::borrow_raw(raw_fd) };
+            rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC)?;
+        }
+    }
+    Ok(())
 }
 
 /// Supplementary groups of the process at the other end of a Unix socket, at the time when it connected
@@ -269,11 +278,6 @@ pub(crate) fn has_pidfd() -> bool {
 pub(crate) fn has_pidfd_info() -> bool {
     let myself = rustix::process::pidfd_open(rustix::process::getpid(), rustix::process::PidfdFlags::empty());
     myself.is_ok_and(|myself| pidfd_info(myself.as_fd()).is_some())
-}
-
-/// Whether the kernel has `close_range` with the flag that only sets close-on-exec.
-pub(crate) fn has_close_range() -> bool {
-    set_cloexec_on_all().is_ok()
 }
 
 /// Whether io_uring can be used. The kernel, a container or a seccomp filter can forbid it.

@@ -197,7 +197,10 @@ mod tests {
     fn reload_reaches_every_key_that_is_read() {
         assert_readers_declared(Daemon::Gateway, |file| {
             let listeners = (file.addr, file.ws_addr, file.wss_addr, file.tls_addr, file.tls_files());
-            format!("{:?}", (Settings::from_config(file, 0, 1).unwrap(), listeners, file.sub_reactors(2), &file.links))
+            format!(
+                "{:?}",
+                (Settings::from_config(file, 0, 1).unwrap(), listeners, file.sub_reactors(2, None), &file.links)
+            )
         });
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use wk_base::memory::ScaledLimit;
-use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX};
+use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX, REACTOR_BUFFER_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
 /// Maximum number of unanswered SENDs of one connection. Why: `docs/internals/delivery.md` §6.
@@ -112,6 +112,12 @@ const IO_URING_BYTES: u64 =
 const _: () = assert!(
     IO_URING_BYTES <= IO_URING_LOCKED_BYTES_MAX,
     "`wksupervisor check` compares the limit with what rings lock"
+);
+const _: () = assert!(
+    IO_URING_BYTES
+        + (RECEIVE_BUFFERS as usize * RECEIVE_BUFFER_BYTES + POOLED_BUFFERS_MAX * POOLED_BUFFER_BYTES_MAX) as u64
+        <= REACTOR_BUFFER_BYTES_MAX,
+    "the default number of reactors follows from their memory"
 );
 
 /// Until its CONNECT is complete, a connection is closed if the client sends nothing for this time. Source:

@@ -125,7 +125,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let metrics = Metrics::new(context.metrics());
     let shared = Arc::new(SharedState::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let reactor_count = u16::try_from(config.sub_reactors(cores)).unwrap_or(u16::MAX);
+    let reactor_count = u16::try_from(config.sub_reactors(cores, wk_base::memory::usable_bytes())).unwrap_or(u16::MAX);
     let wake = Arc::new(Notify::new());
     let waker = Arc::clone(&wake);
     let hub_deps = HubDeps { settings: Arc::clone(&settings), shared: Arc::clone(&shared), metrics: metrics.clone() };

@@ -208,7 +208,7 @@ membership:
   autoJoin: true                  # no effect, accepted for existing files: the cluster chooses its voters itself
 
 gateway:
-  subReactors: 0                  # 0: max(1, cores / 2)
+  subReactors: 0                  # 0: half of the cores, fewer with little memory
   reactor: auto                   # auto: io_uring, or epoll where that is not allowed (Docker); io_uring: no start without it; epoll
   pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. The PONG does not reset connIdleTime
   onSendTimeout: wait             # for a SEND without an outcome after 5s. refuse: reason 15, although it may still be stored

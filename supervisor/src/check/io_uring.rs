@@ -77,7 +77,8 @@ fn parse_release(text: &str) -> (u32, u32) {
 /// Checks permission and memory. Without a configuration, the defaults are used.
 pub(super) fn check(config: Option<&Config>, run_as: &RunAs) -> Vec<Finding> {
     let config = config.map(|c| c.settings.clone()).unwrap_or_default();
-    let sub_reactors = config.sub_reactors(std::thread::available_parallelism().map_or(1, usize::from));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let sub_reactors = config.sub_reactors(cores, run_as.usable_memory());
     // With several reactors, one more ring accepts connections.
     let rings = if sub_reactors > 1 { sub_reactors + 1 } else { 1 };
     evaluate(config.gateway.reactor, rings, KernelSupport::detect(), run_as)

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use wk_types::limits::REACTOR_BUFFER_BYTES_MAX;
+
 use crate::env::Env;
 use crate::load::KeySources;
 use crate::schema::{Config, Mode};
@@ -172,12 +174,15 @@ impl Config {
         }
     }
 
-    /// Number of sub reactors of a gateway on a machine with `cores` cores.
-    pub fn sub_reactors(&self, cores: usize) -> usize {
-        match self.gateway.sub_reactors {
-            0 => (cores / 2).max(1),
-            n => usize::from(n),
+    /// Number of sub reactors of a gateway that may use `cores` cores and `memory_bytes` (`None`: unknown). By default,
+    /// their buffers take at most an eighth of that memory.
+    pub fn sub_reactors(&self, cores: usize, memory_bytes: Option<u64>) -> usize {
+        if self.gateway.sub_reactors > 0 {
+            return usize::from(self.gateway.sub_reactors);
         }
+        let budget_bytes = memory_bytes.unwrap_or(u64::MAX) / 8;
+        let by_memory = usize::try_from(budget_bytes / REACTOR_BUFFER_BYTES_MAX).unwrap_or(usize::MAX);
+        (cores / 2).min(by_memory).max(1)
     }
 
     /// Number of threads for the raft groups on a machine with `cores` cores. The raft groups need a quarter of the CPU
@@ -295,6 +300,18 @@ mod tests {
         assert_eq!(config.raft_path().to_str(), Some("/srv/im/../raft"));
         assert_eq!(config.supervisor.runtime_dir, "/srv/im/run");
         assert!(loaded.warnings.iter().all(|w| !w.contains("means")), "{:?}", loaded.warnings);
+    }
+
+    #[test]
+    fn default_reactors_follow_cores_and_memory() {
+        let default = load_in("/srv/im", "").config;
+        assert_eq!(default.sub_reactors(1, None), 1);
+        assert_eq!(default.sub_reactors(128, None), 64);
+        assert_eq!(default.sub_reactors(128, Some(16 << 30)), 64);
+        assert_eq!(default.sub_reactors(128, Some(512 << 20)), 3);
+        assert_eq!(default.sub_reactors(128, Some(64 << 20)), 1);
+        let explicit = load_in("/srv/im", "gateway: {subReactors: 8}\n").config;
+        assert_eq!(explicit.sub_reactors(2, Some(512 << 20)), 8);
     }
 
     #[test]

@@ -43,6 +43,9 @@ pub const STREAM_KEYS_MAX: usize = 64;
 pub const UNREAD_TOTALS_MAX: usize = 100;
 /// Memory that one `io_uring` of the gateway locks. Unit: bytes.
 pub const IO_URING_LOCKED_BYTES_MAX: u64 = 576 << 10;
+/// Memory that one reactor of the gateway may keep without any client: its ring, its receive buffers and its spare
+/// output buffers. Unit: bytes.
+pub const REACTOR_BUFFER_BYTES_MAX: u64 = 21 << 20;
 
 /// Returns how many file descriptors a gateway may use for clients, if its limit of open files is `fd_limit`. The rest
 /// is reserved for links to other daemons, health checks and files, and for telling clients that the gateway is full.

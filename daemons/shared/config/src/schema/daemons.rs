@@ -149,7 +149,8 @@ section! {
 section! {
     /// Client connections.
     Gateway {
-        /// Number of threads for client sockets; 0: half of the cores, at least 1.
+        /// Number of threads for client sockets; 0: half of the cores, but at most one for each 168MB of memory, and at
+        /// least 1.
         sub_reactors: u16 = 0, "subReactors", 0..=256 => restart(GATEWAY);
         /// System interface for client sockets: `io_uring`, `epoll`, or `auto`, which takes epoll where `io_uring` is
         /// not available.

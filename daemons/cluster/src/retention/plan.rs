@@ -1,6 +1,6 @@
 //! Finds the messages of a bucket that are over a limit. Blocking reads, no changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use wk_cluster_state::error::Refusal;
@@ -83,9 +83,8 @@ impl PlannedTrim {
 #[derive(Debug, Clone)]
 pub struct TrimPlanner {
     pub settings: RetentionSettings,
-    /// Additional age limit for all channels. Set only while the limit for the total size of messages is exceeded.
-    /// Unit: s.
-    pub forced_age_limit_s: Option<u64>,
+    /// Messages that were stored before this second are over the limit for the total size. `None`: no message is.
+    pub size_cutoff_s: Option<i64>,
     /// Current time. Unit: s since 1970.
     pub now_s: i64,
     /// Only messages that were stored before this second may be removed.
@@ -98,7 +97,7 @@ impl TrimPlanner {
         let overrides = load_overrides(db, bucket)?;
         let bucket_prefix = vec![bucket.index().to_be_bytes().to_vec()];
         let type_prefix = |channel_type: u8| store_keys::chan(bucket, channel_type, &[]);
-        let covers_all = self.forced_age_limit_s.is_some() || self.settings.enforce_expire;
+        let covers_all = self.size_cutoff_s.is_some() || self.settings.enforce_expire;
         let types = if covers_all { None } else { self.settings.limited_types() };
         let prefixes = types.as_ref().map_or(bucket_prefix, |types| types.iter().copied().map(type_prefix).collect());
         let (mut trims, mut outcome) = (Vec::new(), Ok(()));
@@ -163,11 +162,11 @@ impl TrimPlanner {
         if let Some(count) = non_zero(limits.count) {
             first_seq = first_seq.max(tombstones::first_seq_of_newest(message_log.db, message_log.bucket, row, count)?);
         }
-        if let Some(age_s) = non_zero(limits.age_s).into_iter().chain(self.forced_age_limit_s).min() {
-            let cutoff_s = self.now_s.saturating_sub_unsigned(age_s);
-            if i64::from(row.first_time_s) < cutoff_s {
-                first_seq = first_seq.max(first_seq_not_before(message_log, cutoff_s)?);
-            }
+        let age_cutoff_s = non_zero(limits.age_s).map(|age_s| self.now_s.saturating_sub_unsigned(age_s));
+        if let Some(cutoff_s) = age_cutoff_s.max(self.size_cutoff_s)
+            && i64::from(row.first_time_s) < cutoff_s
+        {
+            first_seq = first_seq.max(first_seq_not_before(message_log, cutoff_s)?);
         }
         if let Some(bytes) = non_zero(limits.bytes) {
             first_seq = first_seq.max(first_seq_within_bytes(message_log, first_seq, bytes));
@@ -240,26 +239,42 @@ pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrid
     outcome.map(|()| overrides)
 }
 
-/// Approximate size in files of the messages that no limit removes. Unit: bytes.
-pub fn exempt_bytes(db: &DataDb, settings: &RetentionSettings) -> Result<u64, StoreError> {
-    let (mut bytes, mut outcome) = (0, Ok(()));
-    for bucket in Bucket::all() {
-        let (overrides, prefix) = (load_overrides(db, bucket)?, bucket.index().to_be_bytes());
-        let exempt_size = |key: &[u8], value: &[u8]| {
-            let (bucket, row, channel) = decode_channel(key, value)?;
-            let channel_type = keys::stored_channel_type(channel.r#type)?;
-            let overrides = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
-            let is_exempt = row.claimed_by_import || settings.is_exempt(channel_type, overrides);
-            if is_exempt { bytes_below(&MessageLog { db, bucket, row }, row.last_seq + 1) } else { Ok(0) }
-        };
-        db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
-            match exempt_size(key, value) {
-                Ok(size) => bytes += size,
-                Err(error) => outcome = Err(error),
-            }
-            outcome.is_ok()
-        })?;
-    }
+/// Approximate size in files of the messages in `buckets` that were stored before `timestamp_s`. Exempt channels do not
+/// count. Unit: bytes.
+pub(super) fn bytes_before(
+    db: &DataDb,
+    settings: &RetentionSettings,
+    buckets: &BTreeSet<Bucket>,
+    timestamp_s: i64,
+) -> Result<u64, StoreError> {
+    let mut overrides_bucket = None;
+    let mut overrides = LimitOverrides::new();
+    let mut channel_bytes = |key: &[u8], value: &[u8]| {
+        let (bucket, row, channel) = decode_channel(key, value)?;
+        if i64::from(row.first_time_s) >= timestamp_s || row.claimed_by_import || !buckets.contains(&bucket) {
+            return Ok(0);
+        }
+        if overrides_bucket != Some(bucket) {
+            overrides = load_overrides(db, bucket)?;
+            overrides_bucket = Some(bucket);
+        }
+        let channel_type = keys::stored_channel_type(channel.r#type)?;
+        let limits = overrides.get(&(channel_type, strip_cmd_suffix(&channel.id).to_owned())).copied();
+        if settings.is_exempt(channel_type, limits) {
+            return Ok(0);
+        }
+        let message_log = MessageLog { db, bucket, row };
+        bytes_below(&message_log, message_log.end_seq_before(timestamp_s)?)
+    };
+    let mut bytes = 0;
+    let mut outcome = Ok(());
+    db.scan(Cf::Chan, &[], &[u8::MAX; 3], Direction::Forward, |key, value| {
+        match channel_bytes(key, value) {
+            Ok(size) => bytes += size,
+            Err(error) => outcome = Err(error),
+        }
+        outcome.is_ok()
+    })?;
     outcome.map(|()| bytes)
 }
 
@@ -301,21 +316,4 @@ pub fn trimmed_channels(db: &DataDb, bucket: Bucket) -> Result<Vec<TrimmedChanne
         outcome.is_ok()
     })?;
     outcome.map(|()| trimmed)
-}
-
-/// Time at which the oldest of all messages was stored. `None`: there is none, or the time is unknown. Unit: s.
-pub fn oldest_message_time(db: &DataDb) -> Result<Option<i64>, StoreError> {
-    let (mut oldest_s, mut outcome) = (None::<i64>, Ok(()));
-    db.scan(Cf::Chan, &[], &[u8::MAX; 3], Direction::Forward, |key, value| {
-        match decode_channel(key, value) {
-            Ok((_, row, _)) if row.first_seq <= row.last_seq && row.first_time_s > 0 => {
-                let timestamp_s = i64::from(row.first_time_s);
-                oldest_s = Some(oldest_s.map_or(timestamp_s, |oldest_s| oldest_s.min(timestamp_s)));
-            }
-            Ok(_) => {}
-            Err(error) => outcome = Err(error),
-        }
-        outcome.is_ok()
-    })?;
-    outcome.map(|()| oldest_s)
 }

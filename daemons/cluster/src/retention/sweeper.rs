@@ -1,6 +1,7 @@
 //! Periodically checks the channels of the groups that this node leads, and removes messages over a limit. The same
 //! sweep removes expired metadata.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -50,8 +51,8 @@ pub struct Sweeper {
     clock_trust: ClockTrust,
     /// Whether the channels that were trimmed before the start have been found again.
     reclaim_backlog_loaded: bool,
-    /// See [`TrimPlanner::forced_age_limit_s`].
-    forced_age_limit_s: Option<u64>,
+    /// Whether the limit for the total size was exceeded at the start of the last complete sweep.
+    was_over_total_size: bool,
     /// Number of this sweep. It begins at an arbitrary value, so that frequent restarts leave out no bucket.
     round: u64,
 }
@@ -62,6 +63,16 @@ enum ClockTrust {
     Unknown,
     Suspect,
     Trusted,
+}
+
+/// Amount by which the messages of this node exceed the limit for the total size.
+#[derive(Debug)]
+struct Excess {
+    /// Buckets that this node keeps.
+    buckets: Arc<BTreeSet<Bucket>>,
+    bytes: u64,
+    /// Amount that may be removed in addition, which shortens the search for the cutoff.
+    tolerance_bytes: u64,
 }
 
 impl Sweeper {
@@ -83,7 +94,7 @@ impl Sweeper {
             clock_offset_ms: clock_offset_ms(),
             clock_trust,
             reclaim_backlog_loaded: false,
-            forced_age_limit_s: None,
+            was_over_total_size: false,
             round: unix_ms().unsigned_abs(),
         }
     }
@@ -99,8 +110,8 @@ impl Sweeper {
                 () = stop.cancelled() => return,
             }
             delay = match self.sweep(&stop).await {
-                Ok(()) if self.forced_age_limit_s.is_none() => interval,
-                Ok(()) => short_interval,
+                Ok(()) if self.was_over_total_size => short_interval,
+                Ok(()) => interval,
                 Err(err) => {
                     tracing::warn!(%err, "messages over a limit are removed later");
                     short_interval
@@ -119,7 +130,15 @@ impl Sweeper {
         if self.check_clock_skew() {
             return Ok(());
         }
-        self.enforce_total_size().await?;
+        let excess = self.measure_excess().await?;
+        let mut size_cutoff_s = None;
+        // The other limits get one sweep first, because they may free enough space.
+        if let Some(excess) = &excess
+            && self.was_over_total_size
+        {
+            let Some(found) = stop.run_until_cancelled(self.find_size_cutoff(excess)).await else { return Ok(()) };
+            size_cutoff_s = Some(found?);
+        }
         self.round += 1;
         let mut removed = 0;
         for group in self.remover.shards.channel_groups().to_vec() {
@@ -133,12 +152,7 @@ impl Sweeper {
                 .remover
                 .read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?))
                 .await?;
-            let planner = TrimPlanner {
-                settings: self.settings.clone(),
-                forced_age_limit_s: self.forced_age_limit_s,
-                now_s,
-                cutoff_s,
-            };
+            let planner = TrimPlanner { settings: self.settings.clone(), size_cutoff_s, now_s, cutoff_s };
             for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
                 let _pin = self.remover.shards.pin_replicas();
                 if group.raft_group().is_none() {
@@ -177,6 +191,7 @@ impl Sweeper {
                 }
             }
         }
+        self.was_over_total_size = excess.is_some();
         if removed > 0 {
             tracing::info!(messages = removed, "messages over a limit were removed");
         }
@@ -228,40 +243,61 @@ impl Sweeper {
         Ok(())
     }
 
-    /// While the total size of the messages is over its limit, each sweep reduces the age limit by a tenth, so that the
-    /// oldest messages are removed first. A node that keeps only some shards compares them with their share of the
-    /// limit.
-    async fn enforce_total_size(&mut self) -> Result<(), Refusal> {
-        let (shards, settings) = (&self.remover.shards, self.settings.clone());
+    /// Compares the total size of the messages with its limit. `None`: they fit. A node that keeps only some shards
+    /// compares them with their share of the limit.
+    async fn measure_excess(&self) -> Result<Option<Excess>, Refusal> {
+        let shards = &self.remover.shards;
         let kept_groups = shards.channel_groups().iter().filter(|group| shards.keeps(group));
-        let buckets: Vec<Bucket> = kept_groups.flat_map(|group| group.placement().buckets()).collect();
-        let has_all = buckets.len() == usize::from(BUCKETS);
-        let garbage_bytes: u64 = buckets.iter().map(|bucket| shards.reclaimer().garbage_bytes_in(*bucket)).sum();
-        let share = u128::from(settings.total_bytes_max) * buckets.len() as u128 / u128::from(BUCKETS);
+        let buckets: BTreeSet<Bucket> = kept_groups.flat_map(|group| group.placement().buckets()).collect();
+        let share = u128::from(self.settings.total_bytes_max) * buckets.len() as u128 / u128::from(BUCKETS);
         let limit_bytes = u64::try_from(share).unwrap_or(u64::MAX);
-        let is_over_limit = move |db: &DataDb| {
+        if limit_bytes == 0 {
+            return Ok(None);
+        }
+        let garbage_bytes: u64 = buckets.iter().map(|bucket| shards.reclaimer().garbage_bytes_in(*bucket)).sum();
+        let settings = self.settings.clone();
+        let measure = move |db: &DataDb| {
             // The files may still have the rows of deleted replicas.
-            let file_bytes: u64 = match has_all {
+            let file_bytes: u64 = match buckets.len() == usize::from(BUCKETS) {
                 true => [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum(),
                 false => buckets.iter().map(|bucket| stored_bytes(db, *bucket, *bucket)).sum(),
             };
-            let used_bytes = file_bytes.saturating_sub(garbage_bytes);
-            Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
-        };
-        if limit_bytes == 0 || !self.remover.read(is_over_limit).await? {
-            self.forced_age_limit_s = None;
-            return Ok(());
-        }
-        let age_s = match self.forced_age_limit_s {
-            Some(age_s) => age_s,
-            None => {
-                let oldest = self.remover.read(|db| Ok(plan::oldest_message_time(db)?)).await?;
-                let now_s = self.read_clock_s();
-                u64::try_from(now_s - oldest.unwrap_or(now_s)).unwrap_or(0)
+            let mut used_bytes = file_bytes.saturating_sub(garbage_bytes);
+            if used_bytes > limit_bytes {
+                // The files also have exempt channels, and may have more garbage than was estimated.
+                used_bytes = used_bytes.min(plan::bytes_before(db, &settings, &buckets, i64::MAX)?);
             }
+            if used_bytes <= limit_bytes {
+                return Ok(None);
+            }
+            Ok(Some(Excess {
+                buckets: Arc::new(buckets),
+                bytes: used_bytes - limit_bytes,
+                tolerance_bytes: limit_bytes / 10,
+            }))
         };
-        self.forced_age_limit_s = Some((age_s - age_s.div_ceil(10)).max(1));
-        Ok(())
+        self.remover.read(measure).await
+    }
+
+    /// Binary search for a time such that the older messages make up the excess. Messages that must be kept for now
+    /// count too, so that no newer ones are removed in their place. Unit: s since 1970.
+    async fn find_size_cutoff(&self, excess: &Excess) -> Result<i64, Refusal> {
+        let mut low_s = 0;
+        let mut high_s = unix_ms() / 1000;
+        while low_s < high_s {
+            let middle_s = low_s + (high_s - low_s) / 2;
+            let settings = self.settings.clone();
+            let buckets = Arc::clone(&excess.buckets);
+            let bytes = self.remover.read(move |db| Ok(plan::bytes_before(db, &settings, &buckets, middle_s)?)).await?;
+            if bytes < excess.bytes {
+                low_s = middle_s + 1;
+            } else if bytes - excess.bytes > excess.tolerance_bytes {
+                high_s = middle_s;
+            } else {
+                return Ok(middle_s);
+            }
+        }
+        Ok(high_s)
     }
 
     /// Current time, with a check for jumps of the clock. Unit: s since 1970.

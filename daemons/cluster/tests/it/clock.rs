@@ -170,8 +170,7 @@ fn age_limit_spares_recent_messages_with_skewed_timestamps() {
     );
     let age = RetentionLimits { age_s: Some(90 * 86_400), ..RetentionLimits::default() };
     let settings = RetentionSettings { by_type: BTreeMap::from([(2, age)]), ..RetentionSettings::default() };
-    let planner =
-        TrimPlanner { settings, forced_age_limit_s: None, now_s: NOW_MS / 1000, cutoff_s: NOW_MS / 1000 - 3_600 };
+    let planner = TrimPlanner { settings, size_cutoff_s: None, now_s: NOW_MS / 1000, cutoff_s: NOW_MS / 1000 - 3_600 };
     let due = planner.plan_bucket(&db, Bucket::for_key("g")).unwrap();
     assert_eq!(due.iter().map(|due| due.first_seq).collect::<Vec<_>>(), [3]);
 }

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
-use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_message};
+use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_message, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -302,6 +303,39 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
         async || read_seqs(&mut client, &before).await.is_empty() && read_seqs(&mut client, &after).await.is_empty();
     Poller::new(TIMEOUT).assert("the removal of both channels", are_removed).await;
     assert_eq!(read_seqs(&mut client, "kept").await.len(), 20);
+    node.close().await;
+}
+
+#[tokio::test]
+async fn total_size_limit_removes_only_the_excess() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    // 100 messages of 4 kB from two days ago, one each second. Their ages hardly differ.
+    let start_s = unix_ms() / 1000 - 2 * 86_400;
+    let mut records = bytes::BytesMut::new();
+    for seq in 1..=100 {
+        let mut payload = [0; 4_000];
+        getrandom::fill(&mut payload).unwrap();
+        let row = encode_row(start_s + seq, &TestMessage::new(seq, "ann", "", &payload).encode());
+        StoredMessage::encode_from_row(&mut records, seq.cast_unsigned(), &row);
+    }
+    let import =
+        pb::ImportRequest { channel: Some(group_channel("g")), records: records.freeze(), ..Default::default() };
+    client.call(Op::Import(import)).await.unwrap();
+    consume_journal(&mut client, u16::MAX).await;
+    // Restart, so that all messages are in files, where their size is measured.
+    node.close().await;
+    let retention = RetentionSettings {
+        total_bytes_max: 300_000,
+        min_age: Duration::from_millis(600),
+        ..RetentionSettings::default()
+    };
+    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    Poller::new(TIMEOUT).assert("the limit", async || read_seqs(&mut client, "g").await.len() <= 75).await;
+    let kept = read_seqs(&mut client, "g").await.len();
+    assert!(kept >= 60, "only {kept} messages are left");
     node.close().await;
 }
 

@@ -357,7 +357,7 @@ impl Scenario<'_> {
         }
         let limits = RetentionLimits { count: Some(RETAINED_COUNT as u64), ..RetentionLimits::default() };
         let settings = RetentionSettings { by_type: [(2, limits)].into(), ..RetentionSettings::default() };
-        let planner = TrimPlanner { settings, forced_age_limit_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
+        let planner = TrimPlanner { settings, size_cutoff_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
         let due = planner.plan_bucket(&self.harness.db, Bucket::for_key(&id)).expect("a bucket");
         let first = due.iter().find(|due| due.channel.id == id).map(|due| due.first_seq);
         let first_retained =

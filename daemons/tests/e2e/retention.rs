@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use wk_base::clock::unix_ms;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
@@ -78,7 +79,11 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
             );
             send_messages(&api, GROUPS).await?;
         }
-        anyhow::Ok(())
+        // Messages of the same second are removed together, and a fast machine writes more than the limit in a second.
+        // So the messages that must stay get a second of their own.
+        let last_write_s = unix_ms() / 1000;
+        Poller::DEFAULT.until_true("the next second", async || Ok(unix_ms() / 1000 > last_write_s)).await?;
+        send_messages(&api, GROUPS).await
     };
     tokio::pin!(writing);
     loop {

@@ -130,7 +130,10 @@ async fn emptied_first_node_creates_no_second_cluster() -> anyhow::Result<()> {
     // The third node still has the cluster, although it has no majority.
     let emptied = [machines.spawn(0)?, machines.spawn(1)?];
     let waits = format!("{}: has no cluster yet", machines.address(1));
-    let round = POLL.until_true("a complete round of requests", async || Ok(emptied[0].log_tail().contains(&waits)));
+    // The reason is logged once, and the third node's connection attempts soon push it out of the tail.
+    let log_file = emptied[0].dir().join("logs/cluster@0.log");
+    let is_logged = async || Ok(std::fs::read_to_string(&log_file).is_ok_and(|log| log.contains(&waits)));
+    let round = POLL.until_true("a complete round of requests", is_logged);
     round.await.with_context(|| emptied.iter().map(Node::log_tail).collect::<String>())?;
     ensure!(!emptied[0].dir().join("data/cluster/identity").exists(), "{}", emptied[0].log_tail());
     Ok(())

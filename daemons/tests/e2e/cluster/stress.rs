@@ -97,6 +97,13 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
         .await
         .with_context(|| slow.log_tail())?;
     wait_spread(&first, &[1001, 1002], SHARD_COUNT).await.with_context(|| first.log_tail())?;
+    // The slow node may be marked as down while it has a shard or a move waits for it. Its daemons then restart.
+    let is_settled = |node: &Value| node["id"] == 1003 && node["homes"] == 0 && node["down"] == false;
+    for via in [&slow, &first] {
+        POLL.until_true("the end of the move", async || Ok(list_nodes(via).await?.iter().any(is_settled)))
+            .await
+            .with_context(|| via.log_tail())?;
+    }
     slow.wait_state("ready").await?;
     let api = slow.api().await?;
     for path in ["/readyz", "/route"] {

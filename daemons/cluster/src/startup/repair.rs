@@ -18,10 +18,10 @@ use std::time::Instant;
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use wk_base::disk::DiskSpace;
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{Identity, PeerLinks, join};
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
-use wk_config::DiskSpace;
 use wk_proto::peer::v1::{JoinReply, JoinRequest};
 use wk_raft::Group;
 use wk_store::{DataDb, Database, GroupId, Options, RaftDb, holds_data, move_database, remove_database, salvage};

@@ -1,4 +1,4 @@
-//! Utilities for all programs: clocks, backoff, atomic files, error texts, memory limits.
+//! Utilities for all programs: clocks, backoff, atomic files, error texts, and the resources of the machine.
 //!
 //! Not included: async code, logging, and anything that is specific to messaging (crate `wk-types`).
 
@@ -6,6 +6,7 @@
 
 pub mod backoff;
 pub mod clock;
+pub mod disk;
 pub mod error;
 pub mod file;
 pub mod memory;

@@ -5,7 +5,7 @@
 //! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
 //! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, and those that
-//! read the state of the machine, such as [`DiskSpace::for_folder`] and [`runtime_dir`].
+//! read the state of the machine, such as [`machine_ip`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -16,7 +16,6 @@ mod access;
 mod backend_addr;
 mod check;
 mod cluster_nodes;
-mod disk;
 mod encoding;
 mod env;
 pub mod events;
@@ -43,7 +42,6 @@ mod unused;
 mod value;
 
 pub use backend_addr::{is_grpc_addr, is_http_url};
-pub use disk::DiskSpace;
 pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};

@@ -121,8 +121,8 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
         Layer::Contracts | Layer::Foundation => to < from,
         // The journal stores items of links.
         Layer::Framework => to < from || (dependent == "wk-journal" && target == "wk-link"),
-        // State machines use neither sockets nor the configuration.
-        Layer::ClusterLib(_) if dependent == "wk-cluster-state" => {
+        // Storage uses neither sockets nor the configuration, so a new key does not recompile it.
+        Layer::ClusterLib(_) if ["wk-store", "wk-raft", "wk-cluster-state"].contains(&dependent) => {
             to < from && !["wk-config", "wk-lifecycle", "wk-rpc"].contains(&target)
         }
         Layer::ClusterLib(_) | Layer::Simulation => to < from,
@@ -156,6 +156,7 @@ mod tests {
             ("wk-cluster-peer", "wk-cluster-state", false, true),
             ("wk-cluster-state", "wk-cluster-peer", false, false),
             ("wk-cluster-state", "wk-rpc", false, false),
+            ("wk-store", "wk-config", false, false),
             ("wk-config", "wk-rpc", false, false),
             ("wk-types", "wk-proto", false, false),
             ("wk-rpc", "wk-base", false, true),

@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 use wk_backup::{DamagedChannel, LostFile, RESTORE_TEMP_DIR, RestoreMarker, SalvageReport};
 use wk_base::clock::unix_ms_u64;
-use wk_config::{DiskSpace, Env};
+use wk_base::disk::DiskSpace;
+use wk_config::Env;
 use wk_types::Exit;
 
 use super::running_node;

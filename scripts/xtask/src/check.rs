@@ -4,8 +4,8 @@ use std::path::Path;
 
 use crate::build::{Profile, cargo_for};
 use crate::rules::{
-    expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, references, systemd_units,
-    unsafe_code, unused_metrics, url_leaks,
+    expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, references, shared_generics,
+    systemd_units, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, run_quiet, run_verbose};
 use crate::workspace::{Metadata, read_files, read_rust_sources, root};
@@ -82,6 +82,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("import cycles", || module_cycles::check(&sources));
     steps.run("unsafe code", || unsafe_code::check(&sources));
     steps.run("features", || features::check(root));
+    steps.run("optimised dependencies", || shared_generics::check(root));
     steps.run("metrics", || unused_metrics::check(&sources));
     steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
     steps.run("references", || references::check(root, &read_files(root, references::EXTENSIONS)?));

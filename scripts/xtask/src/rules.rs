@@ -7,6 +7,7 @@ pub(crate) mod layers;
 pub(crate) mod line_width;
 pub(crate) mod module_cycles;
 pub(crate) mod references;
+pub(crate) mod shared_generics;
 pub(crate) mod systemd_units;
 pub(crate) mod unsafe_code;
 pub(crate) mod unused_metrics;

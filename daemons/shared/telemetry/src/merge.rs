@@ -13,7 +13,12 @@ struct Family<'a> {
 
 /// Merges Prometheus pages into one valid page. Families are sorted by name, and samples keep the order of the pages.
 /// Each element of `pages` has labels to add to all samples, such as `daemon="api",slot="0"`, and the page.
-pub fn merge_metrics<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
+pub fn merge_metrics<'a>(mut pages: impl Iterator<Item = (String, &'a str)>) -> String {
+    merge(&mut pages)
+}
+
+/// Not generic, so that the profile `dev` optimises it with this crate. Its callers are not optimised.
+fn merge(pages: &mut dyn Iterator<Item = (String, &str)>) -> String {
     let mut families: BTreeMap<&str, Family<'_>> = BTreeMap::new();
     for (labels, page) in pages {
         // Samples of a histogram (`x_bucket`) belong to the family that the last TYPE line named.

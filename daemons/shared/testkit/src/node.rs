@@ -495,18 +495,15 @@ pub(crate) fn log_tail(dir: &Path) -> String {
 
 /// Returns the other processes whose command line or environment names a folder.
 pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
-    let needle = dir.as_os_str().as_encoded_bytes().to_vec();
+    let needle = memchr::memmem::Finder::new(dir.as_os_str().as_encoded_bytes());
     let own_pid = std::process::id();
     let mut pids = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != own_pid) else {
             continue;
         };
-        let text = [entry.path().join("cmdline"), entry.path().join("environ")]
-            .iter()
-            .flat_map(|p| std::fs::read(p).unwrap_or_default())
-            .collect::<Vec<u8>>();
-        if text.windows(needle.len()).any(|w| w == needle) {
+        let has_needle = |file| std::fs::read(entry.path().join(file)).is_ok_and(|text| needle.find(&text).is_some());
+        if has_needle("cmdline") || has_needle("environ") {
             pids.push(pid);
         }
     }

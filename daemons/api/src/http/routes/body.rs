@@ -1,5 +1,7 @@
 //! Reads the bodies of requests: JSON in UTF-8, with any content type (`docs/reference/http.md` §2.2).
 
+use std::any::Any;
+
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request};
 use axum::http::{StatusCode, header};
@@ -125,8 +127,13 @@ pub(super) async fn parse_offloaded<T: Send + 'static>(body: &Bytes, parse: fn(&
     }
     let _permit = PARSE_PERMITS.acquire().await;
     let owned_body = body.clone();
-    // An error means that the process is ending.
-    tokio::task::spawn_blocking(move || parse(&owned_body)).await.unwrap_or_else(|_| parse(body))
+    // Erase the types, so that tokio's task is compiled once, not for each request type.
+    let task: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(move || Box::new(parse(&owned_body)));
+    match tokio::task::spawn_blocking(task).await.map(|parsed| parsed.downcast()) {
+        Ok(Ok(parsed)) => *parsed,
+        // The process is ending.
+        _ => parse(body),
+    }
 }
 
 /// A strictly decoded request, for routes that the original does not have. See [`strict`]. A query parameter with the

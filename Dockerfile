@@ -13,6 +13,7 @@ WORKDIR /src
 COPY --from=manifests /src .
 # dist: the programs of a release. dev: the quick build, whose programs are slower.
 ARG PROFILE=dist
+ENV CARGO_INCREMENTAL=0
 RUN if [ "$PROFILE" = dev ]; then echo scripts/rocksdb --quick; else echo scripts/rocksdb; fi > /rocksdb && sh /rocksdb
 ENV BUILD="cargo build --profile $PROFILE --locked --bins -p wk-supervisor -p wk-cluster -p wk-gateway -p wk-api -p wk-worker -p wk-plugin-host -p wk-assistant"
 RUN eval "$(sh /rocksdb)" && $BUILD

@@ -44,8 +44,7 @@ impl Profile {
 }
 
 /// Builds all programs of a node and `extra_packages`, and returns their folder. It uses one cargo call,
-/// so that features are resolved only once. The development profile builds the whole workspace, as the tests do,
-/// because another selection would compile everything again.
+/// so that features are resolved only once.
 pub fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {
     build(root, profile, extra_packages, &[])?;
     Ok(bin_dir(&target_dir(root), profile))
@@ -56,10 +55,10 @@ pub fn build(root: &Path, profile: Profile, extra_packages: &[&str], env: &[(&st
     let mut command = cargo_for(root, profile)?;
     command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);
+    command.args(NODE_PACKAGES.iter().chain(extra_packages).flat_map(|package| ["--package", package]));
     if profile == Profile::Dev {
-        command.args(["--workspace", "--features", "wk-business/test-util"]);
-    } else {
-        command.args(NODE_PACKAGES.iter().chain(extra_packages).flat_map(|package| ["--package", package]));
+        // The tests enable this feature. With it, they share this build.
+        command.args(["--package", "wk-business", "--features", "wk-business/test-util"]);
     }
     run_verbose(&mut command)
 }

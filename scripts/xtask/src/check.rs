@@ -1,6 +1,7 @@
 //! Commands `check` and `fix`.
 
 use std::path::Path;
+use std::process::Command;
 
 use crate::build::{Profile, cargo_for};
 use crate::rules::{
@@ -49,28 +50,24 @@ pub fn check(options: &Options) -> anyhow::Result<()> {
         steps.run("licences and duplicates", crate::deny::check_dependencies);
     }
     if is_selected(CheckGroup::Clippy) {
-        let args = [
-            "clippy",
-            "--workspace",
-            "--all-targets",
-            "--features",
-            "wk-node-tests/e2e",
-            "--quiet",
-            "--",
-            "-D",
-            "warnings",
-        ];
-        steps.run("clippy", || run_quiet(cargo_for(&root, Profile::Dev)?.args(args)));
+        steps.run("clippy", || run_quiet(cargo_with_clippy(&root, "check")?.arg("--all-targets")));
     }
     if is_selected(CheckGroup::Rustdoc) {
-        let args = ["doc", "--workspace", "--no-deps", "--document-private-items", "--quiet"];
         steps.run("documentation", || {
-            let mut command = cargo_for(&root, Profile::Dev)?;
+            let mut command = cargo_with_clippy(&root, "doc")?;
             command.env("RUSTDOC", root.join(".cargo/rustdoc-check")).env("RUSTDOCFLAGS", "-D warnings");
-            run_quiet(command.args(args))
+            run_quiet(command.args(["--no-deps", "--document-private-items"]))
         });
     }
     steps.finish()
+}
+
+/// Creates a cargo command for the whole workspace. Its subcommands share their results.
+fn cargo_with_clippy(root: &Path, subcommand: &str) -> anyhow::Result<Command> {
+    let mut command = cargo_for(root, Profile::Dev)?;
+    command.env("RUSTC_WORKSPACE_WRAPPER", root.join(".cargo/clippy-wrapper"));
+    command.args([subcommand, "--workspace", "--features", "wk-node-tests/e2e,wk-business/test-util", "--quiet"]);
+    Ok(command)
 }
 
 fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {

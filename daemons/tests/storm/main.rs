@@ -2,10 +2,9 @@
 //! checker compares all records with the history.
 //!
 //! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets
-//! `WK_BIN_DIR`, `WK_STORM_SEED`, `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its
-//! default number of rounds with seed 1. A scenario whose faults are also part of another scenario runs only when it is
-//! named, and so do `copies` and `growth`. `nodes`, `original`, `damage`, `half_broken`, `delays`, `copies`,
-//! `replacement` and `growth` need root. All but the last two take `--fault NAME` and `--limit MS`.
+//! `WK_BIN_DIR`, `WK_STORM_SEED` and `WK_STORM_ROUNDS`. Without them, each scenario runs its default number of rounds
+//! with seed 1. Scenarios with `#[ignore]` run only when they are named. `nodes`, `original`, `damage`, `half_broken`,
+//! `delays`, `copies`, `replacement` and `growth` need root. All but the last two take `--fault NAME` and `--limit MS`.
 //!
 //! The load and its checker are [`wk_testkit::load`]. Beside it, `model_workload` has users whose conversations are
 //! checked against a model, and `sink` records the webhooks. `faults` injects the faults, and `report` prints the
@@ -18,6 +17,7 @@ mod churn;
 mod cluster;
 mod edit_model;
 mod faults;
+mod fixtures;
 mod hook_and_plugin;
 mod injected_bugs;
 mod model_workload;
@@ -46,26 +46,17 @@ fn env_u64(name: &str, default: u64) -> anyhow::Result<u64> {
     }
 }
 
-/// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns
-/// `None` for a scenario that is part of the larger scenario or set `part_of`.
-fn select_run(scenario: &'static str, rounds: usize, part_of: Option<&str>) -> anyhow::Result<Option<ScenarioRun>> {
-    let env = Env::from_process();
-    let requested = env.get("WK_STORM_SCENARIO").filter(|requested| !requested.is_empty());
-    if requested.map_or(part_of.is_some(), |requested| requested != scenario) {
-        return Ok(None);
-    }
-    let rounds = usize::try_from(env_u64("WK_STORM_ROUNDS", rounds as u64)?)?;
-    Ok(Some(ScenarioRun { scenario, seed: env_u64("WK_STORM_SEED", 1)?, rounds }))
+fn run_from_env(scenario: &'static str, default_rounds: u64) -> anyhow::Result<ScenarioRun> {
+    let rounds = usize::try_from(env_u64("WK_STORM_ROUNDS", default_rounds)?)?;
+    Ok(ScenarioRun { scenario, seed: env_u64("WK_STORM_SEED", 1)?, rounds })
 }
 
 macro_rules! scenario {
-    ($name:ident, $rounds:expr) => {
-        scenario!($name, $rounds, None);
-    };
-    ($name:ident, $rounds:expr, $part_of:expr) => {
+    ($name:ident, $rounds:expr $(, ignore = $reason:literal)?) => {
         #[tokio::test]
+        $(#[ignore = $reason])?
         async fn $name() -> anyhow::Result<()> {
-            let Some(run) = select_run(stringify!($name), $rounds, $part_of)? else { return Ok(()) };
+            let run = run_from_env(stringify!($name), $rounds)?;
             let _guard = STORM_LOCK.lock().await;
             run.$name().await.map_err(|e| e.context(format!("repeat with: {}", run.repro_command())))
         }
@@ -73,9 +64,9 @@ macro_rules! scenario {
 }
 
 scenario!(process_faults, 20);
-scenario!(kills, 6, Some("process_faults"));
-scenario!(hangs, 6, Some("process_faults"));
-scenario!(double_kills, 8, Some("process_faults"));
+scenario!(kills, 6, ignore = "`process_faults` has these faults");
+scenario!(hangs, 6, ignore = "`process_faults` has these faults");
+scenario!(double_kills, 8, ignore = "`process_faults` has these faults");
 scenario!(multi_worker, 6);
 scenario!(scale, 9);
 scenario!(churn, 6);
@@ -89,11 +80,10 @@ scenario!(streams, 5);
 scenario!(hook_and_plugin, 6);
 scenario!(reexec, 5);
 scenario!(nodes, 8);
-scenario!(original, 3, Some("nodes"));
+scenario!(original, 3, ignore = "runs in the part `long-storms`");
 scenario!(damage, 3);
 scenario!(half_broken, 5);
 scenario!(delays, 7);
 scenario!(replacement, 1);
-// These are too heavy for every run.
-scenario!(copies, 8, Some("long-storms"));
-scenario!(growth, 1, Some("long-storms"));
+scenario!(copies, 8, ignore = "runs in the part `long-storms`");
+scenario!(growth, 1, ignore = "runs in the part `long-storms`");

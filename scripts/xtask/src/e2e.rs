@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
 use crate::build::{Profile, build_programs, cargo_for};
-use crate::steps::{run_verbose, spinner};
+use crate::steps::{run_verbose, spinner, stdout_of};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -70,9 +70,14 @@ pub fn storm(options: &StormOptions) -> anyhow::Result<()> {
     let numeric_vars =
         [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
     command.envs(numeric_vars.into_iter().filter_map(|(name, n)| Some((name, n?.to_string()))));
-    let text_vars = [("WK_STORM_SCENARIO", &options.scenario), ("WK_STORM_FAULT", &options.fault)];
-    command.envs(text_vars.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?))));
+    command.envs(options.fault.iter().map(|fault| ("WK_STORM_FAULT", fault)));
     command.args(["--test-threads=1", "--nocapture"]);
+    if let Some(scenario) = &options.scenario {
+        let listing = stdout_of(test_command(&root, "storm", options.release)?.arg("--list").stderr(Stdio::inherit()))?;
+        let names: Vec<&str> = listing.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+        ensure!(names.contains(&scenario.as_str()), "there is no scenario {scenario}, only {}", names.join(", "));
+        command.args(["--include-ignored", "--exact", scenario]);
+    }
     run_verbose(&mut command)
 }
 

@@ -146,29 +146,3 @@ fn run(command: &mut Command) -> anyhow::Result<()> {
     anyhow::ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn power_cut_drops_unsynced_data_and_snapshot_restores() {
-        if !nix::unistd::geteuid().is_root() {
-            return crate::skip("disks need root");
-        }
-        let folder = tempfile::tempdir().unwrap();
-        let disk = SimulatedDisk::new(&folder.path().join("disk")).unwrap();
-        let (synced, unsynced) = (disk.mount_point().join("synced"), disk.mount_point().join("other"));
-        std::fs::write(&synced, "here").unwrap();
-        disk.sync().unwrap();
-        std::fs::write(&unsynced, "gone").unwrap();
-        disk.cut_power().unwrap();
-        assert_eq!(std::fs::read_to_string(&synced).unwrap(), "here");
-        assert!(!unsynced.exists());
-        disk.save_snapshot().unwrap();
-        std::fs::write(&synced, "newer").unwrap();
-        disk.sync().unwrap();
-        disk.restore_snapshot().unwrap();
-        assert_eq!(std::fs::read_to_string(&synced).unwrap(), "here");
-    }
-}

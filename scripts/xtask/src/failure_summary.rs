@@ -1,6 +1,7 @@
 //! Summarises failures from the output of all kinds of tests. `scripts/test` ends with this summary, because logs are
 //! often cut to their last lines.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -20,12 +21,44 @@ const LINE_CHARS_MAX: usize = 240;
 pub struct Options {
     /// Output of a part of `scripts/test`
     file: PathBuf,
+    /// Instead, print a filter with which nextest repeats the failed tests
+    #[arg(long)]
+    filter: bool,
 }
 
 /// Prints the failures in a file.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    print_status(&summarize(&read(&options.file)?));
+    let output = read(&options.file)?;
+    if options.filter {
+        writeln!(std::io::stdout(), "{}", failed_tests_filter(&output))?;
+    } else {
+        print_status(&summarize(&output));
+    }
     Ok(())
+}
+
+/// Filter for the failed tests in the summaries of nextest. Empty if a run has not ended, because then other tests are
+/// left too.
+fn failed_tests_filter(output: &str) -> String {
+    let mut tests = Vec::new();
+    let mut in_summary = false;
+    for line in output.lines() {
+        in_summary = has_status(line, "Summary") || (in_summary && !has_status(line, "Starting"));
+        if line.contains("not run due to") {
+            return String::new();
+        }
+        // The status is not listed, because each signal has its own.
+        let has_failed = line.contains("s] ") && !["Summary", "FLAKY", "SLOW"].iter().any(|word| line.contains(word));
+        let mut words = line.split_whitespace().rev();
+        if in_summary
+            && has_failed
+            && let Some(name) = words.next()
+            && let Some(binary) = words.next()
+        {
+            tests.push(format!("binary_id(={binary}) & test(={name})"));
+        }
+    }
+    if in_summary { tests.join(" | ") } else { String::new() }
 }
 
 fn read(file: &Path) -> anyhow::Result<String> {

@@ -3,6 +3,7 @@
 //! `check` only reads, and `fix` writes. Commands that take long show what they are doing. The project's own rules are
 //! in `rules`, one per file.
 
+pub mod affected;
 pub mod archive;
 pub mod boot;
 pub mod browser_tests;

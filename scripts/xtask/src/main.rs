@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
 use xtask::workspace::root;
-use xtask::{boot, browser_tests, chart, check, conformance, deb, deny, e2e, failure_summary, steps};
+use xtask::{affected, boot, browser_tests, chart, check, conformance, deb, deny, e2e, failure_summary, steps};
 
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", about = "Build, check and test driver")]
@@ -53,6 +53,8 @@ enum Command {
     InstallTest(NodesArgs),
     /// Measures a node (profile `dist`) and prints JSON lines
     Bench(NodesArgs),
+    /// Lists the packages whose tests the changes since a commit can affect
+    Affected(affected::Options),
     /// Prints a short summary of the failures in the output of tests
     Failures(failure_summary::Options),
 }
@@ -78,6 +80,7 @@ fn main() -> ExitCode {
         Command::Boot(options) => boot::run(&options),
         Command::Deb(options) => deb::run(&options),
         Command::Chart(options) => chart::run(&options),
+        Command::Affected(options) => affected::run(&options),
         Command::Failures(options) => failure_summary::run(&options),
         Command::Release(_)
         | Command::Container(_)

@@ -87,3 +87,23 @@ fn falls_back_to_compiler_error_or_tail() {
     let many = (0..30).map(|n| format!("  FAIL  {n}\n")).collect::<String>();
     assert!(summarize(&many).ends_with("  FAIL  19\n\n... and 10 more"));
 }
+
+#[test]
+fn filter_names_the_failed_tests_of_all_runs() {
+    let output = "    Starting 4 tests across 2 binaries
+  TRY 1 FAIL [   0.010s] (───) a::it flaky
+     Summary [   0.030s] 4 tests run: 2 passed (1 flaky), 2 failed, 0 skipped
+   FLAKY 2/2 [   0.010s] (1/4) a::it flaky
+  TRY 2 FAIL [   0.010s] (2/4) a::it module::failed
+     SIGKILL [   0.010s] (3/4) a killed
+error: test run failed
+    Starting 1 test across 1 binary
+     Summary [   0.030s] 1 test run: 1 passed, 0 skipped
+";
+    assert_eq!(
+        failed_tests_filter(output),
+        "binary_id(=a::it) & test(=module::failed) | binary_id(=a) & test(=killed)"
+    );
+    assert_eq!(failed_tests_filter(&format!("{output}    Starting 1 test across 1 binary\n")), "");
+    assert_eq!(failed_tests_filter(&format!("{output}warning: 1/2 tests were not run due to signal\n")), "");
+}

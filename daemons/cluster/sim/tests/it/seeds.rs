@@ -1,64 +1,81 @@
 //! Random faults, and tests of the simulation itself.
 
+use std::ops::Range;
+
 use wk_cluster_sim::{Fault, MS, Protection, SECOND, Scenario, Summary, Violation, run, run_seeds};
 use wk_types::{Daemon, NodeId};
 
-/// These runs take about a minute on two cores.
-const SEEDS: u64 = 300;
-const TUNNEL_SEEDS: u64 = 40;
-const REPLACEMENT_SEEDS: u64 = 30;
 /// Maximum number of runs until a missing protection must be detected.
 const DETECTION_RUNS_MAX: u64 = 30;
 
+/// `flag`: option of the program `wk-cluster-sim` that repeats a seed with this kind of scenario.
+fn assert_safe_and_available(seeds: Range<u64>, scenario: fn(u64) -> Scenario, flag: &str) {
+    let mut summary = Summary::default();
+    run_seeds(seeds, scenario, |seed, outcome| summary.add(seed, &outcome));
+    assert!(summary.failures.is_empty(), "{flag}\n{summary}");
+    assert!(summary.checked_runs > summary.runs / 2, "the rule hardly ever applied\n{summary}");
+}
+
 #[test]
 fn fixed_seeds_are_safe_and_available() {
-    let mut summary = Summary::default();
-    run_seeds(0..SEEDS, Scenario::random, |seed, outcome| summary.add(seed, &outcome));
-    assert!(summary.failures.is_empty(), "{summary}");
-    assert!(summary.checked_runs > SEEDS / 2, "the rule hardly ever applied\n{summary}");
+    assert_safe_and_available(0..10, Scenario::random, "");
 }
 
 #[test]
 fn fixed_seeds_with_tunnel_faults_are_safe_and_available() {
-    let mut summary = Summary::default();
-    run_seeds(0..TUNNEL_SEEDS, Scenario::random_with_tunnel_faults, |seed, outcome| summary.add(seed, &outcome));
-    assert!(summary.failures.is_empty(), "with --tunnels:\n{summary}");
-    assert!(summary.checked_runs > TUNNEL_SEEDS / 2, "the rule hardly ever applied\n{summary}");
+    assert_safe_and_available(0..6, Scenario::random_with_tunnel_faults, "--tunnels");
 }
 
 #[test]
 fn fixed_seeds_with_a_replacement_are_safe_and_available() {
-    let mut summary = Summary::default();
-    run_seeds(0..REPLACEMENT_SEEDS, Scenario::random_with_replacement, |seed, outcome| summary.add(seed, &outcome));
-    assert!(summary.failures.is_empty(), "with --replacement:\n{summary}");
-    assert!(summary.checked_runs > REPLACEMENT_SEEDS / 2, "the rule hardly ever applied\n{summary}");
+    assert_safe_and_available(0..6, Scenario::random_with_replacement, "--replacement");
 }
 
-/// Rare cases beyond [`SEEDS`]. A change of the random scenarios or of the model may make them ordinary ones.
-#[test]
-fn rare_cases_recover() {
-    let cases = [
-        (1_055, "a new voter gives two more nodes a majority"),
-        (2_407, "a failover to a broken node"),
-        (2_522, "a shard works again while its follower still reports a stuck disk"),
-        (3_361, "a leader that is down has a slow link to the home"),
-        (3_508, "the node group is idle after a late commit"),
-        (3_618, "the serving node has no majority, and the reporting node has one"),
-        (4_127, "the serving node restarts, and cannot begin its term"),
-        (4_389, "the node with most links has a slow disk"),
-        (4_522, "a failover to a broken serving node"),
-        (4_840, "a node that is up needs the vote of one that is down"),
-        (5_259, "the longest log is on a former voter"),
-        (6_345, "the only voter of the best mesh that the serving node reaches is drained"),
-        (7_097, "a slow disk cannot win an election, and delays the shards of other nodes"),
-        (7_519, "a shard that waits for a stuck disk is idle for a moment"),
-        (7_809, "the best mesh leaves out the serving node"),
-        (9_186, "a leader without a majority has only old states of its successor"),
-        (9_368, "new voters give a majority to a shard whose owner is stuck"),
-        (9_537, "the serving node returns without a majority"),
-    ];
-    for (seed, case) in cases {
-        assert_eq!(run(&Scenario::random(seed)).violation, None, "{case}");
+/// `scripts/test` runs these as the part `seeds`.
+mod further_seeds {
+    use super::*;
+
+    #[test]
+    fn fixed_seeds_are_safe_and_available() {
+        assert_safe_and_available(10..300, Scenario::random, "");
+    }
+
+    #[test]
+    fn fixed_seeds_with_tunnel_faults_are_safe_and_available() {
+        assert_safe_and_available(6..40, Scenario::random_with_tunnel_faults, "--tunnels");
+    }
+
+    #[test]
+    fn fixed_seeds_with_a_replacement_are_safe_and_available() {
+        assert_safe_and_available(6..30, Scenario::random_with_replacement, "--replacement");
+    }
+
+    /// Rare cases beyond the fixed seeds. A change of the random scenarios or of the model may make them ordinary ones.
+    #[test]
+    fn rare_cases_recover() {
+        let cases = [
+            (1_055, "a new voter gives two more nodes a majority"),
+            (2_407, "a failover to a broken node"),
+            (2_522, "a shard works again while its follower still reports a stuck disk"),
+            (3_361, "a leader that is down has a slow link to the home"),
+            (3_508, "the node group is idle after a late commit"),
+            (3_618, "the serving node has no majority, and the reporting node has one"),
+            (4_127, "the serving node restarts, and cannot begin its term"),
+            (4_389, "the node with most links has a slow disk"),
+            (4_522, "a failover to a broken serving node"),
+            (4_840, "a node that is up needs the vote of one that is down"),
+            (5_259, "the longest log is on a former voter"),
+            (6_345, "the only voter of the best mesh that the serving node reaches is drained"),
+            (7_097, "a slow disk cannot win an election, and delays the shards of other nodes"),
+            (7_519, "a shard that waits for a stuck disk is idle for a moment"),
+            (7_809, "the best mesh leaves out the serving node"),
+            (9_186, "a leader without a majority has only old states of its successor"),
+            (9_368, "new voters give a majority to a shard whose owner is stuck"),
+            (9_537, "the serving node returns without a majority"),
+        ];
+        for (seed, case) in cases {
+            assert_eq!(run(&Scenario::random(seed)).violation, None, "{case}");
+        }
     }
 }
 

@@ -13,7 +13,23 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  list:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "jobs=$(.ci/run --list | jq --raw-input --null-input --compact-output '[inputs]')" >> "$GITHUB_OUTPUT"
+
   test:
+    needs: list
+    name: ${{ matrix.job }}
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.list.outputs.jobs) }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     # Debian 12. The tests create namespaces, control groups and loop devices.
@@ -24,16 +40,20 @@ jobs:
       WK_CACHE: /var/cache/wukongim
     steps:
       - uses: actions/checkout@v4
+      # The tests install their tools from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: actions/cache@v4
         with:
           path: |
             /var/cache/wukongim
             /usr/local/cargo/registry
-          key: change-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.config/nextest.toml', '.github/workflows/change.yml') }}
-          restore-keys: change-
-      - run: .ci/run
+          key: change-${{ matrix.job }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'scripts/rocksdb', '.config/nextest.toml', '.github/workflows/change.yml') }}
+          restore-keys: change-${{ matrix.job }}-
+      - run: .ci/run ${{ matrix.job }}
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: test-logs
+          name: test-logs-${{ matrix.job }}
           path: /var/cache/wukongim/target-ci/test-logs

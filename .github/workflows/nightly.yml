@@ -23,6 +23,10 @@ jobs:
       WK_STORM_LOCK_FAULTS: 20
     steps:
       - uses: actions/checkout@v4
+      # The tests install their tools from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: ./scripts/test --all
       - if: always()
         uses: actions/upload-artifact@v4

@@ -30,8 +30,9 @@ jobs:
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          libclang-dev dpkg-dev debootstrap buildah systemd-container iproute2 python3-venv
+          libclang-dev dpkg-dev debootstrap buildah runc systemd-container iproute2 python3-venv
       - run: rustup component add llvm-tools
+      # This also starts a node from each of the three, and runs the requests of the README.
       - run: cargo xtask release --output target/files
       - uses: actions/upload-artifact@v4
         with:

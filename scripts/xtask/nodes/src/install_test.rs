@@ -1,6 +1,6 @@
 //! Tests all ways to install and start a node: from source on a bare machine, from the folder of `cargo install`, and
 //! from the files of a release (package, archive, container image). Each time, two users of the published JavaScript
-//! client chat with each other. Except in the image, the requests of the README are run too.
+//! client chat with each other. The requests of the README are run too.
 //!
 //! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because
 //! speed is not tested.
@@ -94,28 +94,44 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         steps.run(name, || chat_test.run_on(&start_release(&rootfs, &files, script)?));
     }
     steps.run("its image, with Docker's restrictions", || {
-        let [_, _, image, ..] = release::artifact_names();
-        let image = Image::load(&files.join(image))?;
-        let container_node = ContainerNode::start(
-            &image,
-            &RunOptions { volume: work_dir.path().join("volume"), ..RunOptions::default() },
-        )?;
-        chat_test.run_against(&format!("ws://{}:5200", container_node.address())).with_context(|| container_node.log())
+        test_image(&files, |node| {
+            chat_test.run_against(&format!("ws://{}:5200", node.address()))?;
+            run_requests_in_image(node)
+        })
     });
     steps.finish()
 }
 
-/// Installs the package and the archive from the folder of a release, each on a bare Debian that does not see the
-/// checkout, and runs the requests of the README.
+/// Runs the requests of the README with the image, the package and the archive from the folder of a release. The last
+/// two are installed on a bare Debian that does not see the checkout.
 pub(crate) fn check_release(files: &Path) -> anyhow::Result<()> {
     let (files, rootfs) = (files.canonicalize()?, rootfs::ensure_rootfs(MINIMAL_ROOTFS)?);
     let mut steps = Steps::default();
     for (name, script) in RELEASE_SCRIPTS {
         steps.run(&format!("the README's requests with {name}"), || {
-            readme_requests::run_on(&start_release(&rootfs, &files, script)?)
+            run_requests_in(&start_release(&rootfs, &files, script)?)
         });
     }
+    steps.run("the README's requests with its image", || test_image(&files, run_requests_in_image));
     steps.finish()
+}
+
+/// Starts a node from the image in the folder of a release, and calls `test`.
+fn test_image(files: &Path, test: impl FnOnce(&ContainerNode) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let [_, _, image, ..] = release::artifact_names();
+    let image = Image::load(&files.join(image))?;
+    let work_dir = tempfile::tempdir()?;
+    let options = RunOptions { volume: work_dir.path().join("volume"), ..RunOptions::default() };
+    let node = ContainerNode::start(&image, &options)?;
+    test(&node).with_context(|| node.log())
+}
+
+fn run_requests_in_image(node: &ContainerNode) -> anyhow::Result<()> {
+    readme_requests::run_against((node.address(), 5001).into())
+}
+
+fn run_requests_in(container: &NspawnContainer) -> anyhow::Result<()> {
+    readme_requests::run_against(container.api_addr()).with_context(|| container.log())
 }
 
 fn start_release(rootfs: &Path, files: &Path, script: &str) -> anyhow::Result<NspawnContainer> {
@@ -167,7 +183,7 @@ impl ChatTest {
 
     fn run_on(&self, container: &NspawnContainer) -> anyhow::Result<()> {
         self.run_against(&format!("ws://{}", container.ws_addr())).with_context(|| container.log())?;
-        readme_requests::run_on(container)
+        run_requests_in(container)
     }
 
     fn run_against(&self, address: &str) -> anyhow::Result<()> {

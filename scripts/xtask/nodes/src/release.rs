@@ -1,5 +1,5 @@
 //! Creates the files of a release in one folder: Debian package, archive, container image, Helm chart, licences,
-//! checksums. Then it tries the package and the archive on a bare Debian.
+//! checksums. Then it starts a node from the package, the archive and the image.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,8 +22,18 @@ const CHECKSUM_FILE: &str = "SHA256SUMS";
 /// End of the archive's file name.
 const ARCHIVE_SUFFIX: &str = ".tar.gz";
 /// Debian packages that are needed to build a release, in addition to Rust.
-const REQUIRED_PACKAGES: [&str; 8] =
-    ["g++", "make", "libclang-dev", "dpkg-dev", "debootstrap", "buildah", "systemd-container", "curl"];
+const REQUIRED_PACKAGES: [&str; 10] = [
+    "g++",
+    "make",
+    "libclang-dev",
+    "dpkg-dev",
+    "debootstrap",
+    "buildah",
+    "runc",
+    "iproute2",
+    "systemd-container",
+    "curl",
+];
 /// Newest usable C library: Debian 12, which the image uses, has glibc 2.36. Programs that were linked with a newer one
 /// do not start there.
 const GLIBC_MINOR_MAX: u32 = 36;

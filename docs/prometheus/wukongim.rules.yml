@@ -40,6 +40,14 @@ groups:
           summary: "{{ $labels.process }} of {{ $labels.instance }} does not run"
           description: "`wkctl why {{ $labels.process }}` says why. Without gateway clients are not connected, without cluster or workers messages wait."
 
+      - alert: WuKongIMSupervisorDown
+        expr: wk_supervisor_up{job="wukongim"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The supervisor of {{ $labels.instance }} is dead or hangs"
+          description: "The daemons still serve, but none is restarted after a crash. `wkctl status` on the machine says what to do."
+
       - alert: WuKongIMNothingStored
         expr: wk_cluster_spare_nodes{job="wukongim"} == -1 unless on (job, instance) wk_cluster_shards{state="working"} > 0
         for: 1m

@@ -28,6 +28,21 @@ tests:
       - {eval_time: 5m, alertname: WuKongIMNodeDown}
       - {eval_time: 7m, alertname: WuKongIMProcessAway}
 
+  - name: the supervisor is dead for 3 minutes
+    interval: 1m
+    input_series:
+      - {series: 'wk_supervisor_up{job="wukongim", instance="im:5300", id="1001"}', values: "1 1 0 0 0 1 1"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: WuKongIMSupervisorDown}
+      - eval_time: 4m
+        alertname: WuKongIMSupervisorDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001"}
+            exp_annotations:
+              summary: The supervisor of im:5300 is dead or hangs
+              description: "The daemons still serve, but none is restarted after a crash. `wkctl status` on the machine says what to do."
+      - {eval_time: 5m, alertname: WuKongIMSupervisorDown}
+
   - name: a worker goes away for 3 minutes
     interval: 1m
     input_series:

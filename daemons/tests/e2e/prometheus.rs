@@ -147,6 +147,7 @@ async fn rules_of_all_releases_are_silent_on_a_healthy_cluster() -> anyhow::Resu
     prometheus.wait_result("sum(up) == 3").await?;
     prometheus.wait_result(r#"sum(wk_supervisor_instance_ready{daemon="api",slot="0"}) == 3"#).await?;
     prometheus.wait_result(r#"count(wk_supervisor_crash_loops_total{daemon="api",exported_instance=""}) == 3"#).await?;
+    prometheus.wait_result("sum(wk_supervisor_up) == 3").await?;
     prometheus.wait_alerts(&["WuKongIMBackupOld"]).await?;
     // The serving node is the last.
     for node in nodes.iter().rev() {

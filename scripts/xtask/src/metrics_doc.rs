@@ -21,7 +21,14 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Cluster", &["daemons/cluster/src/metrics.rs"]),
     ("API", &["daemons/api/business/src/metrics.rs"]),
     ("Plugin host", &["daemons/plugin-host/src/metrics.rs"]),
-    ("Supervisor", &["supervisor/src/metrics.rs", "supervisor/src/control/metrics_page.rs"]),
+    (
+        "Supervisor",
+        &[
+            "daemons/api/business/src/node/diagnostics.rs",
+            "supervisor/src/metrics.rs",
+            "supervisor/src/control/metrics_page.rs",
+        ],
+    ),
     ("Every process", &["daemons/shared/telemetry/src/process.rs", "daemons/shared/telemetry/src/damaged.rs"]),
 ];
 /// Identifiers that introduce a registration in the code, each with the kind of the metric and its number of labels.

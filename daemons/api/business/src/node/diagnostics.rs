@@ -84,11 +84,12 @@ async fn fetch_page(row: &InstanceRow) -> Result<String, String> {
     Ok(client.metrics(MetricsRequest {}).await.map_err(|e| e.message().to_owned())?.into_inner().text)
 }
 
-/// Reads the series of the supervisor. Empty: the node has none, because systemd runs its daemons.
-async fn fetch_supervisor_page(runtime_dir: &Path) -> Result<String, String> {
+/// Reads the series of the supervisor. `None`: the node has none, because systemd runs its daemons. A supervisor that
+/// was killed has left its socket behind.
+async fn fetch_supervisor_page(runtime_dir: &Path) -> Option<Result<String, String>> {
     let socket = runtime_dir.join("control.sock");
     if !socket.exists() {
-        return Ok(String::new());
+        return None;
     }
     let request = async {
         let channel = dial(&socket).await.map_err(|e| e.to_string())?;
@@ -96,7 +97,14 @@ async fn fetch_supervisor_page(runtime_dir: &Path) -> Result<String, String> {
         let reply = client.metrics(supervisor::MetricsRequest { supervisor_only: true }).await;
         Ok(reply.map_err(|e| e.message().to_owned())?.into_inner().supervisor_text)
     };
-    timeout(METRICS_FETCH_DEADLINE, request).await.map_err(|_| "no answer in time")?
+    Some(timeout(METRICS_FETCH_DEADLINE, request).await.unwrap_or_else(|_| Err("no answer in time".to_owned())))
+}
+
+/// The series that says whether the supervisor has answered.
+fn supervisor_up_series(is_up: bool) -> String {
+    let [name, kind, help] =
+        ["wk_supervisor_up", "gauge", "0 while the supervisor is dead or hangs. Absent with wukongim.target."];
+    format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {}\n", u8::from(is_up))
 }
 
 /// The response to `/metrics`: the pages of the daemons, and the series of the supervisor if it answers in time.
@@ -108,10 +116,12 @@ pub async fn metrics_response(
     let (daemon_pages, supervisor_page) = tokio::join!(daemon_pages, fetch_supervisor_page(runtime_dir));
     let mut page = merge_metrics(&daemon_pages);
     match supervisor_page {
-        Ok(text) => page += &text,
-        Err(err) => {
+        None => {}
+        Some(Ok(text)) => page += &(text + &supervisor_up_series(true)),
+        Some(Err(err)) => {
             metrics.gather_failures.inc();
             tracing::warn!(instance = "supervisor", err, "metrics are missing");
+            page += &supervisor_up_series(false);
         }
     }
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], page).into_response()

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use wk_config::Env;
+use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, Unit};
 use wk_ctl::systemd_mode::{self, SystemdMode};
 use wk_types::Daemon;
@@ -42,10 +43,20 @@ use run_as::{Permission, RunAs};
 /// caller.
 #[must_use]
 pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec<Finding>, Option<Config>) {
+    let (run_as, _) = RunAs::resolve(config_source, Unit::find(unit_dirs, SUPERVISOR_UNIT).as_ref());
+    let env_files = EnvFiles::unapplied(run_as.unit.as_ref().map(Unit::env_files).unwrap_or_default());
+    run_in_node_env(&ConfigSource { env_files, ..config_source.clone() }, &run_as.env(env), unit_dirs)
+}
+
+/// Like [`run`], with the variables that the node has.
+pub(crate) fn run_in_node_env(
+    config_source: &ConfigSource,
+    env: &Env,
+    unit_dirs: &[&Path],
+) -> (Vec<Finding>, Option<Config>) {
     let unit = Unit::find(unit_dirs, SUPERVISOR_UNIT);
     let (run_as, user_error) = RunAs::resolve(config_source, unit.as_ref());
-    let env = run_as.env(env);
-    let (mut findings, loaded) = config_file::load_and_check(config_source, &env, &run_as);
+    let (mut findings, loaded) = config_file::load_and_check(config_source, env, &run_as);
     findings.push(match user_error {
         Some(text) => error("user", text, "create it with systemd-sysusers (as the package does), or correct the unit"),
         None => check_user(&run_as),

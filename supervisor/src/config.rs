@@ -1,42 +1,29 @@
 //! Settings that the supervisor takes from the configuration of the node.
 
-use std::collections::BTreeMap;
+mod exposure;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_base::error::error_chain;
-use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError, Source};
-use wk_ctl::config_loading::{absolute, folder_flags, is_usable_base, short_hash};
+use wk_config::{ConfigError, Env, JsonError, LoadedConfig, Problem, RuntimeError, Source};
+use wk_ctl::config_loading::{EnvFileProblem, Loaded, absolute, is_usable_base, short_hash};
 use wk_ctl::programs::{ProgramLocation, invoked_path};
 use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
+pub(crate) use exposure::opened_addrs;
+pub use wk_ctl::config_loading::ConfigSource;
+
+use crate::config_diff::{apply_pinned, fingerprints, pinned_values};
 use crate::limits::FIRST_START_TIMEOUT_MAX;
 use crate::os::cgroup::CgroupMode;
 use crate::roles::{AccessPolicy, Role};
 use crate::spec::NodeSpec;
-
-/// Where the configuration comes from.
-#[derive(Debug, Clone, Default, clap::Args)]
-pub struct ConfigSource {
-    /// Configuration file
-    #[arg(long = "config", value_name = "FILE")]
-    pub file: Option<PathBuf>,
-    /// Folder for data and logs; overrides rootDir and dataDir
-    #[arg(long, value_name = "DIR")]
-    pub data: Option<PathBuf>,
-    /// Base of the runtime folder; overrides supervisor.runtimeDir
-    #[arg(long, value_name = "DIR")]
-    pub runtime: Option<PathBuf>,
-    /// Treat unknown configuration keys as errors
-    #[arg(skip)]
-    pub strict: bool,
-    /// Treat settings that are unsafe in production as errors of a check
-    #[arg(skip)]
-    pub production: bool,
-}
 
 /// A TCP listener of a daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +67,8 @@ pub struct Config {
     pub hash: String,
     /// Fingerprint of all keys that a daemon reads, for each daemon.
     pub fingerprints: BTreeMap<Daemon, u64>,
+    /// Earlier settings with which processes may still run, by daemon and fingerprint.
+    pub earlier_settings: BTreeMap<(Daemon, u64), Arc<wk_config::Config>>,
     /// One-byte hashes of the settings that must be equal on all nodes of a cluster
     /// ([`wk_config::Config::fingerprints`]).
     pub shared_settings_hash: Vec<u8>,
@@ -112,11 +101,12 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// Invalid values in the file that the node ignores.
     pub ignored_problems: Vec<Problem>,
+    pub env_file_problems: Vec<EnvFileProblem>,
     /// Actions that each user may do on the control socket.
     pub access_policy: AccessPolicy,
     /// Sources of this configuration, for a reload.
     pub source: ConfigSource,
-    /// Environment at the time of loading.
+    /// Environment of the start, with later changes in the files of variables.
     pub env: Env,
 }
 
@@ -149,6 +139,16 @@ pub enum LoadError {
     /// The file has no keys any more, as after a failed save. Using defaults for all keys would start a different node.
     #[error("{} has lost all of its keys, perhaps because saving it failed: write them again", .0.display())]
     EmptyFile(PathBuf),
+    /// The new configuration gives more access, and a variable that would restrict it may be missing.
+    #[error(
+        "{problem}. Without that, the new configuration would {change}. Correct it, or let systemd read the file: \
+         `systemctl restart wukongim`"
+    )]
+    IncompleteVariables {
+        problem: EnvFileProblem,
+        /// For example "open httpAddr = 0.0.0.0:5001".
+        change: String,
+    },
     /// The configuration that an earlier supervisor has left cannot be read.
     #[error("read the configuration that is in use")]
     SavedConfig(#[from] JsonError),
@@ -204,9 +204,8 @@ impl Config {
         is_usable: impl Fn(&Path) -> bool,
         ignored_keys: &[String],
     ) -> Result<Self, LoadError> {
-        let flags = folder_flags(source.data.as_deref(), source.runtime.as_deref());
-        let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: source.strict, ignored_keys };
-        Self::build(source, env, wk_config::load_file(source.file.as_deref(), false, &inputs)?, uid, is_usable)
+        let Loaded { values, source, env, env_file_problems } = source.load(env, ignored_keys)?;
+        Ok(Self { env_file_problems, ..Self::build(&source, &env, values, uid, is_usable)? })
     }
 
     fn build(
@@ -226,7 +225,7 @@ impl Config {
         let json = config.to_json();
         Ok(Self {
             hash: short_hash(&json),
-            fingerprints: crate::config_diff::fingerprints(&config),
+            fingerprints: fingerprints(&config),
             shared_settings_hash: config.fingerprints(),
             data_dir: config.data_path(),
             logs_dir: config.logs_path(),
@@ -251,6 +250,8 @@ impl Config {
                 .collect(),
             warnings,
             ignored_problems: ignored_values,
+            env_file_problems: Vec::new(),
+            earlier_settings: BTreeMap::new(),
             pending_keys: Vec::new(),
             key_sources: sources,
             overridden,
@@ -270,28 +271,74 @@ impl Config {
 
     /// Absolute path of the configuration file, for operators. Empty: there is none.
     pub(crate) fn file_path(&self) -> String {
-        let Some(file) = &self.source.file else { return String::new() };
-        std::path::absolute(file).as_ref().unwrap_or(file).display().to_string()
+        self.source.file.as_deref().map(absolute).unwrap_or_default()
     }
 
-    /// Reads the configuration again, from the same sources. An invalid value in the file is an error here, because an
-    /// operator who changes the file can correct it. Invalid environment variables are still ignored, because those of
-    /// a running process cannot be corrected.
+    /// Reads the configuration again, from the same sources. An invalid value is an error here, because an operator who
+    /// changes a file can correct it. Invalid variables of the start are still ignored.
     pub fn reload(&self) -> Result<Self, LoadError> {
         let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?;
         // A file that had no keys cannot have lost any. The settings differ then because a file with a secret changed.
         if self.key_sources.is_empty() || self.key_sources.values().any(|source| matches!(source, Source::File(_))) {
             config = config.reject_if_emptied(&self.settings)?;
         }
-        if config.ignored_problems.iter().any(|problem| !matches!(problem.source, Source::Env(_))) {
+        let is_from_start = |problem: &Problem| match &problem.source {
+            Source::Env(name) => self.env.get(name) == config.env.get(name),
+            _ => false,
+        };
+        if !config.ignored_problems.iter().all(is_from_start) {
             return Err(ConfigError { problems: config.ignored_problems }.into());
         }
+        exposure::reject_if_incomplete(&self.settings, &config)?;
         config.warnings.extend(config.certificate_warning());
+        config.warnings.extend(config.source_warnings(&self.env));
         Ok(config)
     }
 
+    /// Says which parts of the sources a reload does not apply. `previous_env`: environment before the reload.
+    fn source_warnings(&self, previous_env: &Env) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for problem in &self.env_file_problems {
+            warnings.push(match problem {
+                EnvFileProblem::Unreadable { .. } => format!("{problem}; the variables of the start stay in use"),
+                EnvFileProblem::InvalidName { .. } => problem.to_string(),
+            });
+        }
+        let names: BTreeSet<&str> = self.env.iter().chain(previous_env.iter()).map(|(name, _)| name).collect();
+        for name in names {
+            if self.env.get(name) != previous_env.get(name) && !self.env.is_key_variable(name) {
+                warnings.push(format!("{name} is no key, so its change needs `systemctl restart wukongim`"));
+            }
+        }
+        for key in self.settings.to_map().into_keys() {
+            if let Some(overridden) = self.overridden.get(&key.to_ascii_lowercase()) {
+                // Only the place, because a URL may contain a password.
+                let place = overridden.split(" says ").next().unwrap_or_default();
+                warnings.push(format!("{key} of {place} has no effect: {} overrides it", self.source_of(&key)));
+            }
+        }
+        warnings
+    }
+
+    /// Where the value of a key comes from. Empty: it is not set, or that is unknown.
+    pub(crate) fn source_of(&self, key: &str) -> String {
+        let Some(source) = self.key_sources.get(&key.to_ascii_lowercase()) else { return String::new() };
+        if let Source::Env(name) = source
+            && let Some(file) = self.source.env_files.file_of(name)
+        {
+            return format!("{name} in {}", file.display());
+        }
+        source.to_string()
+    }
+
+    /// Checks the configuration that a reexec has loaded against the one in use.
+    pub fn check_reexec(self, running: &wk_config::Config) -> Result<Self, LoadError> {
+        exposure::reject_if_incomplete(running, &self)?;
+        self.reject_if_emptied(running)
+    }
+
     /// Returns [`LoadError::EmptyFile`] if the file has no keys left and the configuration differs from `previous`.
-    pub fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
+    fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
         let is_from_file = |source: &Source| matches!(source, Source::File(_));
         match &self.source.file {
             Some(file) if !self.key_sources.values().any(is_from_file) && self.settings != *previous => {
@@ -323,22 +370,26 @@ impl Config {
         limits.find(|(_, files)| !is_allowed(*files)).map(|(daemon, files)| LoadError::OpenFilesLimit { daemon, files })
     }
 
-    /// Keeps the old values of keys that only change at the next start of the supervisor. `pinned` has these values
-    /// ([`crate::config_diff::pinned_values`]).
-    pub fn with_pinned_keys(self, pinned: &BTreeMap<String, String>) -> Result<Self, LoadError> {
-        let (json, pending_keys) = crate::config_diff::apply_pinned(&self.json, pinned);
-        if pending_keys.is_empty() {
-            return Ok(self);
+    /// Adapts this configuration to daemons that run with `running_json`. They keep the values of the keys
+    /// that only change at the next start, and their `runtime_dir` if it is known.
+    pub fn for_running_node(mut self, running_json: &str, runtime_dir: Option<&Path>) -> Result<Self, LoadError> {
+        let (json, pending_keys) = apply_pinned(&self.json, &pinned_values(running_json));
+        if !pending_keys.is_empty() {
+            let values = LoadedConfig {
+                config: wk_config::Config::from_json(&json)?,
+                warnings: self.warnings,
+                sources: self.key_sources,
+                ignored_values: self.ignored_problems,
+                overridden: self.overridden,
+            };
+            let pinned =
+                Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)?;
+            self = Self { pending_keys, ..pinned };
         }
-        let (config, uid) = (wk_config::Config::from_json(&json)?, rustix::process::geteuid().as_raw());
-        let loaded_config = LoadedConfig {
-            config,
-            warnings: self.warnings,
-            sources: self.key_sources,
-            ignored_values: self.ignored_problems,
-            overridden: self.overridden,
-        };
-        Ok(Self { pending_keys, ..Self::build(&self.source, &self.env, loaded_config, uid, is_usable_base)? })
+        let running = Arc::new(wk_config::Config::from_json_lenient(running_json)?.0);
+        let earlier_settings = fingerprints(&running).into_iter().map(|key| (key, running.clone())).collect();
+        let runtime_dir = runtime_dir.unwrap_or(&self.runtime_dir).to_owned();
+        Ok(Self { runtime_dir, earlier_settings, ..self })
     }
 
     /// Builds the configuration that was in use before the file was refused.
@@ -377,8 +428,7 @@ impl Config {
 
     /// Paths of the health socket and the link socket of a generation.
     pub fn socket_paths(&self, name: wk_types::InstanceName, generation: u64) -> (PathBuf, PathBuf) {
-        let file = format!("{name}.{generation}.sock");
-        (self.runtime_dir.join("h").join(&file), self.runtime_dir.join("s").join(&file))
+        socket_paths(&self.runtime_dir, name, generation)
     }
 
     /// Path of the socket through which a generation receives another log file.
@@ -393,6 +443,12 @@ impl Config {
     pub fn log_path(&self, name: wk_types::InstanceName) -> PathBuf {
         self.logs_dir.join(format!("{name}.log"))
     }
+}
+
+/// See [`Config::socket_paths`].
+pub(crate) fn socket_paths(runtime_dir: &Path, name: wk_types::InstanceName, generation: u64) -> (PathBuf, PathBuf) {
+    let file = format!("{name}.{generation}.sock");
+    (runtime_dir.join("h").join(&file), runtime_dir.join("s").join(&file))
 }
 
 /// Whether a child may have this many open files. Only the kernel knows which process may raise its hard limit, so this
@@ -460,7 +516,7 @@ fn access_policy(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolic
     Ok(AccessPolicy { uid, groups: groups.collect::<Result<_, _>>()? })
 }
 
-fn node_spec(config: &wk_config::Config) -> NodeSpec {
+pub(crate) fn node_spec(config: &wk_config::Config) -> NodeSpec {
     let mut spec = NodeSpec::standard(config.supervisor.start_timeout);
     spec.start_parallelism = NonZeroU16::new(config.supervisor.start_parallelism);
     if config.workers.one_process {
@@ -496,7 +552,7 @@ fn slots(config: &wk_config::Config) -> BTreeMap<Daemon, u16> {
 
 #[cfg(test)]
 mod tests {
-    use wk_config::KeepZero;
+    use wk_config::{Inputs, KeepZero};
 
     use super::*;
 

@@ -1,6 +1,7 @@
 //! Control thread. It serves `control.sock` for `wkctl` and `node.sock` for the daemons, answers queries from
 //! snapshots, and sends commands to the engine through one queue.
 
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -9,7 +10,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use wk_base::error::error_chain;
 use wk_ctl::event_format::state_name;
-use wk_ctl::names;
+use wk_ctl::installation::UNIT_DIRS;
+use wk_ctl::{daemon_sockets, names};
 use wk_proto::lifecycle::v1::ComponentsRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::node::v1 as node;
@@ -18,15 +20,19 @@ use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_server::Supervisor;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
-use crate::config::LoadError;
+use crate::check;
+use crate::config::{ConfigSource, LoadError};
 use crate::engine::InstanceCommand;
+use crate::engine::control_sockets::SocketKind;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::observe::snapshot::Snapshot;
+use crate::os::blocking::run_blocking;
 use crate::process_table::{self, InstanceView, NodeState, OpKind, Refusal, State, severity};
 use crate::roles::Actor;
 use state::BoxStream;
 
 mod ancestry;
+mod forward;
 mod metrics_page;
 mod node_service;
 mod peer;
@@ -36,6 +42,7 @@ mod state;
 mod streams;
 mod upgrade_check;
 
+pub use forward::Forwarder;
 pub use node_service::NodeService;
 pub use peer::{AuthGuard, Conn, identify_peers};
 pub(crate) use responses::{graph, plan_response};
@@ -363,9 +370,32 @@ impl Supervisor for ControlService {
         Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }))
     }
 
-    async fn settings(&self, _: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsReply>, Status> {
+    async fn settings(&self, request: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsReply>, Status> {
+        let (config, stale) =
+            self.0.call_engine(|engine| (engine.config(), engine.stale_settings(&engine.config()))).await?;
+        let mut reply = settings::list_settings(&config);
+        if request.get_ref().with_pending {
+            (reply.pending, reply.warnings) = run_blocking(move || settings::pending_changes(&config, &stale)).await;
+        }
+        Ok(Response::new(reply))
+    }
+
+    async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckReply>, Status> {
+        let _permit = self.0.forwarder.permit(&peer::actor(&request))?;
+        let pb::CheckRequest { strict, production } = request.into_inner();
         let config = self.0.call_engine(|engine| engine.config()).await?;
-        Ok(Response::new(settings::list_settings(&config)))
+        let source = ConfigSource { strict, production, ..config.source.clone() };
+        let (findings, _) =
+            run_blocking(move || check::run_in_node_env(&source, &config.env, &UNIT_DIRS.map(Path::new))).await;
+        let (report, exit) = check::render_report(&findings);
+        Ok(Response::new(pb::CheckReply { code: exit.code().into(), report }))
+    }
+
+    async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
+        let _permit = self.0.forwarder.permit(&peer::actor(&request))?;
+        let daemon = request.get_ref().daemon.parse().map_err(|_| Status::invalid_argument("unknown daemon"))?;
+        let node_socket = SocketKind::NodeTable.path(&self.0.config);
+        Ok(Response::new(Box::pin(daemon_sockets::locate(&node_socket, daemon)).await))
     }
 
     async fn log_level(&self, request: Request<pb::LogLevelRequest>) -> Result<Response<pb::CommandReply>, Status> {

@@ -25,6 +25,7 @@ mod signal;
 mod spare_fds;
 pub mod spawn;
 mod start_process;
+mod start_record;
 mod state_files;
 pub(crate) mod store_links;
 mod tasks;
@@ -65,6 +66,7 @@ use publish::PublishedState;
 use reexec::ReexecState;
 use shutdown::Shutdown;
 use spare_fds::SpareFds;
+use start_record::StartAttempt;
 use state_files::StateFiles;
 use tasks::Tasks;
 
@@ -150,6 +152,8 @@ pub struct Engine {
     notifier: Notifier,
     /// First start of the node. `None`: it is over.
     first_start: Option<FirstStart>,
+    /// `None`: the start is recorded, or needs no record.
+    start_attempt: Option<StartAttempt>,
     shutdown: Shutdown,
 }
 
@@ -183,6 +187,7 @@ impl Engine {
             reexec_state: ReexecState::new(reexec_context),
             spare_fds: SpareFds::new(),
             first_start: None,
+            start_attempt: StartAttempt::begin(&config),
             shutdown: Shutdown::default(),
             config,
             process_table: table,
@@ -221,6 +226,9 @@ impl Engine {
             if let Some(code) = self.shutdown.exit_code() {
                 if code == Exit::Success || self.shutdown.is_escalated() {
                     self.state_files.remove_registry();
+                }
+                if self.process_table.is_down() {
+                    self.state_files.remove_saved_config();
                 }
                 self.terminate_orphans();
                 self.console.close_detach_pipe(code.code());
@@ -266,6 +274,7 @@ impl Engine {
         if self.process_table.is_down() {
             self.ports.close(&mut self.notifier);
         }
+        self.record_start_if_up();
         self.publish();
         self.notifier.update(&self.published.snapshot(), self.process_table.next_deadline().is_some());
         self.save_registry();

@@ -52,10 +52,6 @@ pub const HEALTH_GRACE: Duration = Duration::from_secs(5);
 pub const HEALTH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a call to a daemon's admin service: metrics, components, log filter.
 pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Log lines shown of a daemon that failed.
-pub const LOG_TAIL_LINES: usize = 20;
-/// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
-pub const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// Interval between two checks for logs over `supervisor.logBytes`. A log can exceed this size by what is written in
 /// between.
 pub const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -85,16 +81,12 @@ pub const EVENTS_QUEUE_MAX: usize = 1024;
 pub const EVENT_LAG_MAX: usize = 512;
 /// The event file is moved to `.1` above this size. Unit: bytes.
 pub const EVENT_FILE_BYTES_MAX: u64 = 16 << 20;
+/// Forwarded calls and checks of one user that may be in progress. More are refused with `RESOURCE_EXHAUSTED`.
+pub const SLOW_CALLS_PER_USER_MAX: usize = 16;
+/// Repetitions of a forwarded call are recorded once in this time.
+pub const FORWARDED_CALL_EVENT_INTERVAL: Duration = Duration::from_secs(600);
 /// Messages of one event or log stream queued for its reader. The stream waits when the queue is full.
 pub const STREAM_QUEUE_MAX: usize = 64;
-/// Interval between two reads of a followed log.
-pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(150);
-/// Bytes read from a followed log at a time. Unit: bytes.
-pub const LOG_FOLLOW_BYTES: u64 = 256 << 10;
-/// Most lines that a caller can ask for from the end of a log.
-pub const LOG_LINES_MAX: usize = 10_000;
-/// Bytes read from the end of a log to find up to [`LOG_LINES_MAX`] lines. Unit: bytes.
-pub const LOG_READ_BYTES_MAX: u64 = 4 << 20;
 /// A watcher of the status gets a new snapshot at least this often, because CPU, memory and binaries change without an
 /// event.
 pub const STATUS_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,8 +95,6 @@ pub const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// descriptors.
 pub const FORK_TO_EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of log files in one stream.
-pub const LOG_STREAM_FILES_MAX: usize = 256;
 /// Descriptor numbers below this are reserved for those passed to a child. The supervisor moves its own above them
 /// first.
 pub const RESERVED_LOW_FDS: i32 = 32;

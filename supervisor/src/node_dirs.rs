@@ -3,10 +3,13 @@
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use wk_base::file::ignore_not_found;
+use wk_ctl::discovery::LOGS_LINK;
+use wk_ctl::saved_config::SavedConfig;
 use wk_node::EpochFile;
 
 use crate::limits::FORK_TO_EXEC_TIMEOUT;
@@ -43,6 +46,16 @@ pub enum NodeDirsError {
     /// The folder belongs to another user.
     #[error("{} belongs to another user: remove it, or set supervisor.runtimeDir", .0.display())]
     WrongOwner(PathBuf),
+}
+
+impl NodeDirsError {
+    /// Adds the hint that the lock is held by the supervisor of another data folder.
+    pub(crate) fn for_other_data(self) -> Self {
+        match self {
+            Self::Locked { path, holder, .. } => Self::Locked { path, holder, hint: OTHER_NODE_HINT },
+            other => other,
+        }
+    }
 }
 
 fn io_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NodeDirsError {
@@ -83,13 +96,13 @@ impl NodeDirs {
             }
             Self::set_sticky_bit(base, uid)?;
         }
-        let sockets_lock = take_lock(&runtime_dir.join("lock")).map_err(|err| match err {
-            NodeDirsError::Locked { path, holder, .. } if !Self::is_locked(&supervisor_dir) => {
-                NodeDirsError::Locked { path, holder, hint: OTHER_NODE_HINT }
-            }
-            err => err,
-        })?;
+        let sockets_lock = take_lock(&runtime_dir.join("lock"))
+            .map_err(|err| if Self::is_locked(&supervisor_dir) { err } else { err.for_other_data() })?;
         let locks = [sockets_lock, take_lock(&supervisor_dir.join("lock"))?];
+        let link = runtime_dir.join(LOGS_LINK);
+        ignore_not_found(fs::remove_file(&link))
+            .and_then(|()| symlink(logs, &link))
+            .map_err(io_error("link", &link))?;
         Ok(Self { runtime_dir: runtime_dir.to_path_buf(), epoch_file: EpochFile::in_data_dir(data), locks })
     }
 
@@ -129,10 +142,25 @@ impl NodeDirs {
         self.locks.each_ref().map(AsFd::as_fd)
     }
 
+    /// Locks a runtime folder alone, so that no supervisor starts in it.
+    pub fn lock_runtime_dir(dir: &Path) -> Result<File, NodeDirsError> {
+        Self::create_folders(dir)?;
+        take_lock(&dir.join("lock"))
+    }
+
+    /// Removes all files from which the next supervisor or `wkctl` could conclude that the node runs.
+    pub fn clear_runtime_dir(dir: &Path) -> Result<(), NodeDirsError> {
+        Self::remove_stale_sockets(dir, |_| false)?;
+        for path in [REGISTRY_FILE, "control.sock", "node.sock"].map(|name| dir.join(name)) {
+            ignore_not_found(fs::remove_file(&path)).map_err(io_error("remove", &path))?;
+        }
+        SavedConfig::remove(dir).map_err(io_error("remove the saved configuration in", dir))
+    }
+
     /// Removes the sockets of earlier processes, except those that are in use.
-    pub fn remove_stale_sockets(&self, is_in_use: impl Fn(&Path) -> bool) -> Result<(), NodeDirsError> {
+    pub fn remove_stale_sockets(dir: &Path, is_in_use: impl Fn(&Path) -> bool) -> Result<(), NodeDirsError> {
         for folder in ["h", "s"] {
-            let path = self.runtime_dir.join(folder);
+            let path = dir.join(folder);
             for entry in fs::read_dir(&path).map_err(io_error("read", &path))?.flatten() {
                 if !is_in_use(&entry.path()) {
                     fs::remove_file(entry.path()).map_err(io_error("remove", &entry.path()))?;
@@ -151,15 +179,9 @@ impl NodeDirs {
         self.runtime_dir.join(REGISTRY_FILE)
     }
 
-    /// Whether a process registry is in this folder.
-    pub fn has_registry(dir: &Path) -> bool {
-        dir.join(REGISTRY_FILE).try_exists().is_ok_and(|exists| exists)
-    }
-
     /// Whether a live supervisor holds the lock of this folder. The child of a dead one can also hold the lock for a
     /// moment, and does not count.
-    #[must_use]
-    pub fn is_locked(dir: &Path) -> bool {
+    fn is_locked(dir: &Path) -> bool {
         let Ok(mut lock) = OpenOptions::new().read(true).write(true).open(dir.join("lock")) else { return false };
         matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) && holder_pid(&mut lock).is_none_or(is_alive)
     }

@@ -3,7 +3,6 @@
 pub(crate) mod blocking;
 pub mod cgroup;
 pub(crate) mod cpu;
-pub mod marker;
 pub mod orphans;
 pub(crate) mod proc;
 pub mod process;

@@ -95,7 +95,7 @@ impl AccessPolicy {
 
 /// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is restricted
 /// until it is listed.
-const METHOD_ROLES: [(&str, Role); 22] = [
+const METHOD_ROLES: [(&str, Role); 24] = [
     ("Hello", Role::Viewer),
     ("Status", Role::Viewer),
     ("WatchStatus", Role::Viewer),
@@ -109,6 +109,8 @@ const METHOD_ROLES: [(&str, Role); 22] = [
     ("Analyze", Role::Viewer),
     ("Metrics", Role::Viewer),
     ("Settings", Role::Viewer),
+    ("Check", Role::Viewer),
+    ("Locate", Role::Viewer),
     ("Start", Role::Operator),
     ("Stop", Role::Operator),
     ("Restart", Role::Operator),
@@ -118,6 +120,47 @@ const METHOD_ROLES: [(&str, Role); 22] = [
     ("Hold", Role::Operator),
     ("Reset", Role::Operator),
     ("LogLevel", Role::Operator),
+];
+
+/// The calls that are forwarded to daemons, with the lowest role for each. No other call is forwarded, for any role.
+const FORWARDED_CALLS: [(&str, Role); 35] = [
+    ("/wk.api.v1.Alerts/List", Role::Viewer),
+    ("/wk.api.v1.Problems/List", Role::Viewer),
+    ("/wk.api.v1.Webhooks/List", Role::Viewer),
+    ("/wk.cluster.v1.Admin/Status", Role::Viewer),
+    ("/wk.cluster.v1.Locks/List", Role::Viewer),
+    ("/wk.cluster.v1.Nodes/List", Role::Viewer),
+    ("/wk.cluster.v1.Nodes/ListEvents", Role::Viewer),
+    ("/wk.plugin.v1.Host/List", Role::Viewer),
+    ("/wk.plugin.v1.Host/Log", Role::Viewer),
+    // These cause load or move work, but change no data.
+    ("/wk.api.v1.Alerts/Test", Role::Operator),
+    ("/wk.api.v1.Webhooks/Test", Role::Operator),
+    ("/wk.cluster.v1.Admin/Verify", Role::Operator),
+    ("/wk.cluster.v1.Nodes/Drain", Role::Operator),
+    // These reveal messages, change data or credentials, or run code.
+    ("/wk.api.v1.Access/RecordBackup", Role::Admin),
+    ("/wk.api.v1.Access/SetPassword", Role::Admin),
+    ("/wk.api.v1.Import/Look", Role::Admin),
+    ("/wk.api.v1.Import/Start", Role::Admin),
+    ("/wk.api.v1.Import/Stop", Role::Admin),
+    ("/wk.api.v1.Webhooks/Dead", Role::Admin),
+    ("/wk.api.v1.Webhooks/ForgetDead", Role::Admin),
+    ("/wk.api.v1.Webhooks/Replay", Role::Admin),
+    ("/wk.api.v1.Webhooks/RetryDead", Role::Admin),
+    ("/wk.api.v1.Webhooks/Skip", Role::Admin),
+    ("/wk.cluster.v1.Admin/Backup", Role::Admin),
+    ("/wk.cluster.v1.Admin/BackupKept", Role::Admin),
+    ("/wk.cluster.v1.Nodes/ForceRemove", Role::Admin),
+    ("/wk.cluster.v1.Nodes/Remove", Role::Admin),
+    ("/wk.cluster.v1.Nodes/SetCopies", Role::Admin),
+    ("/wk.cluster.v1.Nodes/Upgrade", Role::Admin),
+    ("/wk.plugin.v1.Host/Configure", Role::Admin),
+    ("/wk.plugin.v1.Host/Enable", Role::Admin),
+    ("/wk.plugin.v1.Host/Install", Role::Admin),
+    ("/wk.plugin.v1.Host/Restart", Role::Admin),
+    ("/wk.plugin.v1.Host/Uninstall", Role::Admin),
+    ("/wk.worker.v1.ChannelAdmin/RebuildConversations", Role::Admin),
 ];
 
 /// Methods that operators may call from the manager pages, in addition to queries. `Stop` is missing, because the pages
@@ -134,15 +177,27 @@ pub fn is_node_process(peer: &Peer, daemons: &[u32], supervisor: u32) -> bool {
 /// Whether the api daemon may call `path` for its manager pages. `allow_kill`: pages may kill workers.
 #[must_use]
 pub fn is_allowed_for_manager(path: &str, allow_kill: bool) -> bool {
-    let method = path.rsplit('/').next().unwrap_or_default();
-    required_role(path) == Role::Viewer || MANAGER_METHODS.contains(&method) || allow_kill && method == "Signal"
+    let Some(method) = supervisor_method(path) else { return false };
+    required_role(path) == Some(Role::Viewer) || MANAGER_METHODS.contains(&method) || allow_kill && method == "Signal"
 }
 
-/// Lowest role that may call `path` (`/wk.supervisor.v1.Supervisor/Start`).
+/// Lowest role that may call `path` (`/wk.supervisor.v1.Supervisor/Start`). `None`: nobody may.
 #[must_use]
-pub fn required_role(path: &str) -> Role {
-    let method = path.rsplit('/').next().unwrap_or_default();
-    METHOD_ROLES.iter().find(|(name, _)| *name == method).map_or(Role::Admin, |(_, role)| *role)
+pub fn required_role(path: &str) -> Option<Role> {
+    let find = |table: &[(&str, Role)], call| table.iter().find(|(name, _)| *name == call).map(|(_, role)| *role);
+    match supervisor_method(path) {
+        Some(method) => Some(find(&METHOD_ROLES, method).unwrap_or(Role::Admin)),
+        None => find(&FORWARDED_CALLS, path),
+    }
+}
+
+/// Name of a call for people: `Start` for the supervisor, and `Nodes/Drain` for a daemon.
+pub fn call_name(path: &str) -> &str {
+    supervisor_method(path).or(path.rsplit('.').next()).unwrap_or_default()
+}
+
+fn supervisor_method(path: &str) -> Option<&str> {
+    path.strip_prefix("/wk.supervisor.v1.Supervisor/")
 }
 
 #[cfg(test)]
@@ -218,9 +273,19 @@ mod tests {
         for (method, role) in
             [("Status", Role::Viewer), ("Scale", Role::Operator), ("Reload", Role::Admin), ("Signal", Role::Admin)]
         {
-            assert_eq!(required_role(&path(method)), role);
+            assert_eq!(required_role(&path(method)), Some(role));
         }
-        assert_eq!(required_role("/grpc.reflection/Anything"), Role::Admin, "what is not listed is closed");
-        assert_eq!(required_role(""), Role::Admin);
+        assert_eq!(required_role(&path("Anything")), Some(Role::Admin), "what is not listed is closed");
+    }
+
+    #[test]
+    fn only_listed_calls_are_forwarded_and_none_for_the_manager() {
+        assert_eq!(required_role("/wk.api.v1.Import/Start"), Some(Role::Admin), "it is not the supervisor's Start");
+        for path in ["/wk.api.v1.Http/Call", "/wk.cluster.v1.Admin/Log", "/grpc.reflection/Status", ""] {
+            assert_eq!(required_role(path), None, "{path}");
+        }
+        for (path, _) in FORWARDED_CALLS {
+            assert!(!is_allowed_for_manager(path, true), "{path}");
+        }
     }
 }

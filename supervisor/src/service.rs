@@ -13,11 +13,13 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::{mpsc, oneshot};
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::service::Routes;
+use tower::ServiceExt as _;
 use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation;
-use wk_ctl::start_record::{NodePaths, StartRecord};
 use wk_node::password::PasswordFile;
 use wk_proto::node::v1::node_table_server::NodeTableServer;
 use wk_proto::supervisor::v1 as pb;
@@ -28,7 +30,7 @@ use wk_types::Exit;
 
 use crate::config::{Config, ConfigSource};
 use crate::console::{Console, Output};
-use crate::control::{AuthGuard, ControlService, ControlState, NodeService, identify_peers};
+use crate::control::{AuthGuard, ControlService, ControlState, Forwarder, NodeService, identify_peers};
 use crate::engine::control_sockets::{SocketKind, connections};
 use crate::engine::watchdog::run_watchdog_pings;
 use crate::engine::{Engine, EngineParts, sandbox};
@@ -115,7 +117,7 @@ pub fn write_man(command: clap::Command, dir: &Path) -> Result<Exit, ServiceErro
 /// # Errors
 /// The supervisor could not start. No daemon was started. If the output is JSON, the error is its last line instead.
 pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
-    let reset = reset_inherited_state();
+    let reset = reset_inherited_state(&options, env);
     let format = LogFormat::from_name(env.get("WK_LOG_FORMAT"));
     let output = Arc::new(Output::new(io::stdout(), format, options.print_logs));
     let panic_output = output.clone();
@@ -127,9 +129,12 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
 }
 
 /// Must run before the thread of the output starts, which inherits the signal mask and opens files.
-fn reset_inherited_state() -> Result<(), ServiceError> {
+fn reset_inherited_state(options: &Options, env: &Env) -> Result<(), ServiceError> {
     reexec::block_signals().map_err(io_error("block signals"))?;
-    sys::set_cloexec_on_all().map_err(io_error("close inherited descriptors on exec"))
+    // In the background, it must not hold a lock or a pipe of its caller. After a reexec the descriptors are its own.
+    let is_detaching = options.detach_notify_fd.is_some() && env.get(reexec::HANDOVER_FD_VAR).is_none();
+    let is_kept = |fd| !is_detaching || Some(fd) == options.detach_notify_fd;
+    sys::close_inherited_fds(is_kept).map_err(io_error("close inherited descriptors"))
 }
 
 fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, ServiceError> {
@@ -150,7 +155,6 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
         console.write_to_detach_pipe(&error_chain(error));
         console.close_detach_pipe(error.exit().code());
     })?;
-    record_start(&config, &mut console);
     if config.settings.needs_initial_password() {
         console.generate_password(PasswordFile::in_data_dir(&config.data_dir));
     }
@@ -167,21 +171,6 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
             writeln!(io::stderr(), "wksupervisor: {}", error_chain(error)).ok();
         }
     })
-}
-
-/// Records this start, so that `wkctl start` can repeat it. A systemd unit or a container starts its node itself.
-fn record_start(config: &Config, console: &mut Console) {
-    let Config { source, env, .. } = config;
-    // After a refusal, the sources of the settings are unknown. The record of the start that loaded them stays.
-    if env.get("NOTIFY_SOCKET").is_some() || installation::is_container(env) || config.refusal_reason.is_some() {
-        return;
-    }
-    let Some(path) = StartRecord::path(env) else { return };
-    let paths = NodePaths::new(source.file.as_deref(), source.data.as_deref(), source.runtime.as_deref());
-    let record = StartRecord::new(paths, env, &config.settings, &config.key_sources, &config.runtime_dir);
-    if let Err(err) = record.write(&path) {
-        console.print_line(&format!("warning: `wkctl start` cannot repeat this start: {}: {err}", path.display()));
-    }
 }
 
 /// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present
@@ -259,6 +248,10 @@ fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Resu
     let try_open = || NodeDirs::open(&config.runtime_dir, &config.data_dir, &config.logs_dir);
     let node_dirs = match try_open() {
         Err(NodeDirsError::Locked { .. }) if replace && idle_supervisor::replace(&config.runtime_dir) => try_open()?,
+        // The other supervisor has locked the data folder that was kept, and not the one that this start names.
+        Err(error) if config.pending_keys.iter().any(|key| key == "rootDir" || key == "dataDir") => {
+            return Err(error.for_other_data().into());
+        }
         other => other?,
     };
     if let Some(base) = config.runtime_dir.parent() {
@@ -343,6 +336,7 @@ fn serve(
         node_table: node_table_rx,
         commands: commands_tx,
         counters,
+        forwarder: Forwarder::new(&config.runtime_dir, hub.clone()),
         events: hub,
         sampler: Arc::default(),
     };
@@ -385,8 +379,9 @@ fn spawn_control_thread(
         };
         let hub = state.events.clone();
         let inner = SupervisorServer::new(ControlService(state.clone()));
-        let service =
-            AuthGuard::new(inner, Arc::new(state.config.access_policy.clone()), hub.clone(), state.snapshot.clone());
+        let policy = Arc::new(state.config.access_policy.clone());
+        let service = AuthGuard::new(inner, policy.clone(), hub.clone(), state.snapshot.clone());
+        let forwarder = AuthGuard::new(state.forwarder.clone(), policy, hub.clone(), state.snapshot.clone());
         let incoming = |kind, listener| connections(kind, listener, state.config.clone(), state.commands.clone());
         let mut snapshot_rx = state.snapshot.clone();
         let control = async {
@@ -394,7 +389,9 @@ fn spawn_control_thread(
             // their calls would be refused.
             drop(snapshot_rx.changed().await);
             let incoming = incoming(SocketKind::Control, control).map_err(ServeError::Listener)?;
-            let (routes, options) = (Routes::new(service), wk_rpc::ServeOptions::default());
+            let forwarder = forwarder.map_request(|request: http::Request<_>| request.map(Body::new));
+            let routes = Routes::new(service).into_axum_router().fallback_service(forwarder).into();
+            let options = wk_rpc::ServeOptions::default();
             wk_rpc::serve_incoming(identify_peers(incoming), routes, options, stopped(stop.clone())).await
         };
         let node_table = async {

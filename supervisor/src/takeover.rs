@@ -2,6 +2,7 @@
 //! processes.
 
 pub mod adopt;
+pub mod drain;
 pub mod idle_supervisor;
 pub mod last_config;
 pub mod overrides;

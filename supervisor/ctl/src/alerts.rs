@@ -1,44 +1,34 @@
 //! `wkctl alerts` and `wkctl alert test`: lists and tests the receivers that the api notifies when an operator has to
 //! act.
 
-use std::path::Path;
-
 use serde_json::{Value, json};
-use tonic::transport::Channel;
-use wk_config::Env;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::alerts_client::AlertsClient;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::OutputFormat;
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::humanize::format_utc;
 use crate::report::{plain_table, table_to_string};
 use crate::webhooks::{await_response, print_test_result, sanitize};
 use crate::{daemon_client, json};
 
-pub(crate) async fn connect(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Result<AlertsClient<Channel>, Failure> {
-    Ok(AlertsClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?))
+pub(crate) async fn connect(node: NodeSelector<'_>) -> Result<AlertsClient<DaemonChannel>, Failure> {
+    Ok(AlertsClient::new(daemon_client::dial(Daemon::Api, node).await?))
 }
 
 /// Names and kinds, for completion. Empty if the api does not answer.
-pub(crate) async fn completion_names(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Vec<(String, String)> {
-    let Ok(mut api) = connect(runtime_dir, node, env).await else { return Vec::new() };
+pub(crate) async fn completion_names(node: NodeSelector<'_>) -> Vec<(String, String)> {
+    let Ok(mut api) = connect(node).await else { return Vec::new() };
     let receivers =
         api.list(pb::ListAlertsRequest {}).await.map(|reply| reply.into_inner().receivers).unwrap_or_default();
     receivers.into_iter().map(|receiver| (receiver.name, receiver.kind)).collect()
 }
 
 /// `wkctl alerts`.
-pub(crate) async fn list(mut api: AlertsClient<Channel>, output: OutputFormat) -> Result<Exit, Failure> {
+pub(crate) async fn list(mut api: AlertsClient<DaemonChannel>, output: OutputFormat) -> Result<Exit, Failure> {
     let receivers = await_response(api.list(pb::ListAlertsRequest {})).await?.receivers;
     let value = receivers.iter().map(receiver_json).collect();
     let names = receivers.iter().map(|receiver| receiver.name.as_str()).collect();
@@ -47,7 +37,7 @@ pub(crate) async fn list(mut api: AlertsClient<Channel>, output: OutputFormat) -
 
 /// `wkctl alert test`.
 pub(crate) async fn test(
-    mut api: AlertsClient<Channel>,
+    mut api: AlertsClient<DaemonChannel>,
     receiver: &str,
     output: OutputFormat,
 ) -> Result<Exit, Failure> {

@@ -20,18 +20,18 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use wk_backup::Manifest;
 use wk_base::clock::unix_ms_u64;
 use wk_base::disk::DiskSpace;
 use wk_base::file::sync_folder;
-use wk_config::Env;
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::{BackupRequest, BackupStoredRequest, StatusReply, StatusRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{BackupArgs, OutputFormat};
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_duration, format_utc};
 use crate::restore::unconfirmed_note;
@@ -129,14 +129,8 @@ impl CompletedBackup {
 }
 
 /// Makes a backup, or one each day.
-pub(crate) async fn run(
-    args: &BackupArgs,
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    output: OutputFormat,
-    env: &Env,
-) -> Result<Exit, Failure> {
-    let command = BackupCommand { args, runtime_dir, node, output, env };
+pub(crate) async fn run(args: &BackupArgs, node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let command = BackupCommand { args, node, output };
     if let Some(to) = &args.to {
         return command.write_to(&BackupTarget::from_arg(to)?).await;
     }
@@ -159,10 +153,8 @@ pub(crate) async fn run(
 
 struct BackupCommand<'a> {
     args: &'a BackupArgs,
-    runtime_dir: Option<&'a Path>,
-    node: Option<u16>,
+    node: NodeSelector<'a>,
     output: OutputFormat,
-    env: &'a Env,
 }
 
 impl BackupCommand<'_> {
@@ -235,8 +227,8 @@ impl BackupCommand<'_> {
         }
     }
 
-    async fn dial(&self) -> Result<AdminClient<Channel>, Failure> {
-        let channel = daemon_client::dial(Daemon::Cluster, self.runtime_dir, self.node, self.env).await?;
+    async fn dial(&self) -> Result<AdminClient<DaemonChannel>, Failure> {
+        let channel = daemon_client::dial(Daemon::Cluster, self.node).await?;
         Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
@@ -248,18 +240,18 @@ impl BackupCommand<'_> {
     /// Requests the backup. `target`: text for the audit log.
     async fn start(
         &self,
-        cluster: &mut AdminClient<Channel>,
+        cluster: &mut AdminClient<DaemonChannel>,
         target: String,
         base: Option<&BackupFile>,
     ) -> Result<Download, Failure> {
-        let Self { args, runtime_dir, node, env, .. } = *self;
+        let Self { args, node, .. } = *self;
         // Recorded first, because an interrupted backup has exported data too.
-        let audit_result = audit::record(cluster, target, (runtime_dir, node), env).await;
+        let audit_result = audit::record(cluster, target, node).await;
         let mut call = pin!(cluster.backup(build_request(args, base)));
         let response = match timeout(WAIT_WARNING_DELAY, call.as_mut()).await {
             Ok(response) => response,
             Err(_) => {
-                nodes::missing_quorum_warning(runtime_dir, node, env).await.iter().for_each(|text| warn(text));
+                nodes::missing_quorum_warning(node).await.iter().for_each(|text| warn(text));
                 call.await
             }
         };
@@ -275,7 +267,7 @@ impl BackupCommand<'_> {
     }
 }
 
-async fn record_as_last(cluster: &mut AdminClient<Channel>, completed: &CompletedBackup) {
+async fn record_as_last(cluster: &mut AdminClient<DaemonChannel>, completed: &CompletedBackup) {
     let CompletedBackup { manifest, bytes, .. } = completed;
     let request = BackupStoredRequest { time_ms: manifest.created_at_ms, bytes: *bytes, full: manifest.base.is_none() };
     if let Err(status) = cluster.backup_kept(request).await {

@@ -88,12 +88,23 @@ impl OpOptions {
     }
 }
 
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct CheckArgs {
+    /// Treat unknown configuration keys as errors
+    #[arg(long)]
+    pub(crate) strict: bool,
+    /// Treat settings that are unsafe in production as errors
+    #[arg(long)]
+    pub(crate) production: bool,
+}
+
 /// Commands. The first paragraph of a comment is the summary in the overview ([`help`]).
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Shows the state of the daemons, clients and messages per second
     ///
-    /// Exit code 0: all that should run are ready; 1: degraded; 3: nothing runs.
+    /// Exit code 0: all that should run are ready; 1: degraded; 3: all daemons are stopped; 69: no supervisor runs.
+    /// Daemons that run without one are listed.
     Status {
         /// Daemons or instances
         names: Vec<String>,
@@ -139,7 +150,8 @@ pub(crate) enum Command {
     },
     /// Stops the node, or the named daemons
     ///
-    /// Without names, finishes the accepted work and stops all daemons in reverse order.
+    /// Without names, finishes the accepted work and stops all daemons in reverse order, also if their supervisor
+    /// is dead.
     Stop {
         /// Daemons or instances
         names: Vec<String>,
@@ -218,7 +230,7 @@ pub(crate) enum Command {
     },
     /// Explains why a daemon is not ready
     ///
-    /// Shows the root cause, the last exit, log lines and restart backoff.
+    /// Shows the root cause, the last exit, log lines and restart backoff. For a stopped node, shows how it ended.
     Why {
         /// Daemon or instance; default: one that keeps the node from being ready
         name: Option<String>,
@@ -282,6 +294,17 @@ pub(crate) enum Command {
         #[arg(long, hide = true)]
         pid: Option<u32>,
     },
+    /// Shows the settings of the running node
+    ///
+    /// Shows the source of each value, and the changes that are not in effect yet. Secrets are hidden.
+    Config {
+        /// Key, section or WK_* variable; default: all keys
+        key: Option<String>,
+    },
+    /// Runs `wksupervisor check` on the configuration of the node
+    ///
+    /// Reads the file and the variables that the next reload or start would read. Exit code 78: it has found errors.
+    Check(CheckArgs),
     /// Keeps daemons from being restarted
     ///
     /// Instances on hold are not restarted, not killed when they hang, and skipped by rolls.

@@ -4,7 +4,7 @@
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Command, CommandFactory};
@@ -15,9 +15,10 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::cli::{Cli, Shell};
+use crate::discovery::{NodeSelector, NodeState};
 use crate::event_format::state_name;
 use crate::failure::Failure;
-use crate::{alerts, discovery, names, plugins, systemd, webhooks};
+use crate::{alerts, client, names, plugins, webhooks};
 
 /// Short timeout, because the user waits for the completion.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -113,13 +114,14 @@ fn with_placeholders(command: Command) -> Command {
 async fn dynamic_names(kind: &str, words: &[String], env: &Env) -> Candidates {
     let options = Cli::command().ignore_errors(true).try_get_matches_from(words).unwrap_or_default();
     let runtime_dir = options.try_get_one::<PathBuf>("runtime").ok().flatten().map(PathBuf::as_path);
-    let node = options.try_get_one::<u16>("node").ok().flatten().copied();
+    let id = options.try_get_one::<u16>("node").ok().flatten().copied();
+    let node = NodeSelector { runtime: runtime_dir, id, env };
     match kind {
-        "plugins" => plugins::completion_names(runtime_dir, node, env).await,
-        "webhooks" => webhooks::completion_names(runtime_dir, node, env).await,
-        "receivers" => alerts::completion_names(runtime_dir, node, env).await,
+        "plugins" => plugins::completion_names(node).await,
+        "webhooks" => webhooks::completion_names(node).await,
+        "receivers" => alerts::completion_names(node).await,
         "pools" | "signals" => static_names(kind),
-        _ => supervisor_names(kind, runtime_dir, node, env).await.unwrap_or_else(|| static_names(kind)),
+        _ => supervisor_names(kind, node).await.unwrap_or_else(|| static_names(kind)),
     }
 }
 
@@ -141,11 +143,9 @@ fn static_names(kind: &str) -> Candidates {
 }
 
 /// Names of daemons and instances, or numbers of operations. `None`: no supervisor answers.
-async fn supervisor_names(kind: &str, runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Option<Candidates> {
-    if systemd::runs_as_units(runtime_dir, node, env) {
-        return None;
-    }
-    let mut client = discovery::dial(&discovery::find_node_dir(runtime_dir, node, env).ok()?, TIMEOUT).await.ok()?;
+async fn supervisor_names(kind: &str, node: NodeSelector<'_>) -> Option<Candidates> {
+    let NodeState::Supervised { dir } = node.find().ok()? else { return None };
+    let mut client = client::dial(&dir, TIMEOUT).await.ok()?;
     if matches!(kind, "operations" | "running") {
         let ops = client.ops(pb::OpsRequest {}).await.ok()?.into_inner().ops;
         let targets =

@@ -1,20 +1,114 @@
-//! Steps of loading a configuration that the supervisor and `wkctl` must do in the same way.
+//! Loads the configuration of a node. The start, a reload, `check` and `restore` all call [`ConfigSource::load`], so
+//! that they read the same sources.
 
-use std::path::Path;
+mod env_files;
+mod env_syntax;
 
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use wk_config::{ConfigError, Env, Inputs, LoadedConfig};
 use wk_types::hash::fnv1a64;
 
-/// Keys that `--data` and `--runtime` set, for [`wk_config::Inputs::flags`].
-pub fn folder_flags(data: Option<&Path>, runtime: Option<&Path>) -> Vec<(&'static str, String, &'static str)> {
-    let mut flags = Vec::new();
-    if let Some(data) = data {
-        flags.push(("rootDir", absolute(data), "--data"));
-        flags.push(("dataDir", absolute(data), "--data"));
+pub use env_files::{EnvFileProblem, EnvFiles};
+
+use crate::programs::absolute_keeping_links;
+
+/// Where the configuration comes from.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
+pub struct ConfigSource {
+    /// Configuration file
+    #[arg(long = "config", value_name = "FILE")]
+    #[serde(rename = "config")]
+    pub file: Option<PathBuf>,
+    /// Folder for data and logs; overrides rootDir and dataDir
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// Base of the runtime folder; overrides supervisor.runtimeDir
+    #[arg(long, value_name = "DIR")]
+    pub runtime: Option<PathBuf>,
+    /// Files of variables, if a systemd unit runs the node
+    #[arg(skip)]
+    #[serde(skip)]
+    pub env_files: EnvFiles,
+    /// Treat unknown configuration keys as errors
+    #[arg(skip)]
+    #[serde(skip)]
+    pub strict: bool,
+    /// Treat settings that are unsafe in production as errors of a check
+    #[arg(skip)]
+    #[serde(skip)]
+    pub production: bool,
+}
+
+/// A valid configuration, and the sources from which it was read.
+#[derive(Debug)]
+pub struct Loaded {
+    pub values: LoadedConfig,
+    /// The source, with the present content of its files of variables.
+    pub source: ConfigSource,
+    /// The environment, with the changes in these files.
+    pub env: Env,
+    pub env_file_problems: Vec<EnvFileProblem>,
+}
+
+impl ConfigSource {
+    /// Source of the options `--config`, `--data` and `--runtime`, with absolute paths.
+    pub fn new(file: Option<&Path>, data: Option<&Path>, runtime: Option<&Path>) -> Self {
+        // A slash at the end, which shell completion adds, must not make another configuration.
+        let folder = |path: &Path| Path::new(&absolute(path)).components().collect::<PathBuf>();
+        Self {
+            // The file follows a link such as `current`. The folders do not, because the node would lose its data.
+            file: file.map(|path| absolute_keeping_links(path).unwrap_or_else(|_| path.to_owned())),
+            data: data.map(folder),
+            runtime: runtime.map(folder),
+            ..Self::default()
+        }
     }
-    if let Some(runtime) = runtime {
-        flags.push(("supervisor.runtimeDir", absolute(runtime), "--runtime"));
+
+    /// The paths of this source alone, made absolute.
+    #[must_use]
+    pub fn absolute_paths(&self) -> Self {
+        Self::new(self.file.as_deref(), self.data.as_deref(), self.runtime.as_deref())
     }
-    flags
+
+    /// Options of `wksupervisor` that select this source.
+    pub fn to_args(&self) -> Vec<String> {
+        let mut args = Vec::new();
+        for (flag, path) in [("--config", &self.file), ("--data", &self.data), ("--runtime", &self.runtime)] {
+            if let Some(path) = path {
+                args.extend([flag.to_owned(), path.display().to_string()]);
+            }
+        }
+        args
+    }
+
+    /// Reads the files of variables and the configuration file. `ignored_keys` count as not set.
+    ///
+    /// # Errors
+    /// All problems of the configuration.
+    pub fn load(&self, env: &Env, ignored_keys: &[String]) -> Result<Loaded, ConfigError> {
+        let mut env = env.clone();
+        let mut source = self.clone();
+        let env_file_problems = source.env_files.apply_changes(&mut env);
+        let flags = self.folder_flags();
+        let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: self.strict, ignored_keys };
+        let values = wk_config::load_file(self.file.as_deref(), false, &inputs)?;
+        Ok(Loaded { values, source, env, env_file_problems })
+    }
+
+    /// Keys that `--data` and `--runtime` set.
+    fn folder_flags(&self) -> Vec<(&'static str, String, &'static str)> {
+        let mut flags = Vec::new();
+        if let Some(data) = &self.data {
+            flags.push(("rootDir", absolute(data), "--data"));
+            flags.push(("dataDir", absolute(data), "--data"));
+        }
+        if let Some(runtime) = &self.runtime {
+            flags.push(("supervisor.runtimeDir", absolute(runtime), "--runtime"));
+        }
+        flags
+    }
 }
 
 /// Makes a path absolute. The path need not exist.

@@ -1,23 +1,22 @@
 //! `wkctl conversations rebuild`: makes the channel workers create missing conversations.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
-use wk_config::Env;
 use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::channel_admin_client::ChannelAdminClient;
 use wk_proto::worker::v1::{RebuildConversationsReply as Progress, RebuildConversationsRequest};
 use wk_rpc::status::{code_from_status, is_retryable};
-use wk_rpc::{InstanceRow, Table, dial_lazy};
 use wk_types::{Daemon, Exit, Incarnation, Pool};
 
 use crate::cli::OutputFormat;
+use crate::daemon_client::Daemons;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
-use crate::{json, systemd};
+use crate::json;
 
 /// The command gives up when a channel worker has not answered for this long. The job continues on the workers.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,18 +26,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CHANNEL_WORKER: Daemon = Daemon::Worker(Pool::Channel);
 
 /// Starts the job on the channel workers of all nodes and shows its progress until the end.
-pub(crate) async fn rebuild(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    output: OutputFormat,
-    env: &Env,
-) -> Result<Exit, Failure> {
-    let node_table = wk_rpc::table::watch_in_cluster(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
+pub(crate) async fn rebuild(node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let daemons = Daemons::find(node)?;
     let mut baselines = HashMap::new();
     let mut last_response_at = Instant::now();
     let mut last_printed = None;
     loop {
-        match poll_workers(&node_table.get(), &mut baselines).await? {
+        match poll_workers(&daemons, &mut baselines).await? {
             Some(progress) => {
                 last_response_at = Instant::now();
                 if last_printed.replace(progress) != Some(progress) {
@@ -62,19 +56,21 @@ pub(crate) async fn rebuild(
 /// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer,
 /// or buckets are moving. Counts from before this command began are subtracted.
 async fn poll_workers(
-    table: &Table,
+    daemons: &Daemons,
     baselines: &mut HashMap<Incarnation, Progress>,
 ) -> Result<Option<Progress>, Failure> {
-    let owners: Option<BTreeSet<_>> = table.owners(CHANNEL_WORKER).map(|[current, _]| current).collect();
-    let running_row = |addr| table.row(CHANNEL_WORKER, addr).filter(|row| row.is_dialable());
-    let workers: Option<Vec<&InstanceRow>> = owners.and_then(|owners| owners.into_iter().map(running_row).collect());
-    let Some(workers) = workers.filter(|_| !table.is_moving(CHANNEL_WORKER)) else { return Ok(None) };
+    let workers = match daemons.locate(CHANNEL_WORKER).await {
+        Ok(workers) if !workers.is_empty() => workers,
+        Err(failure) if failure.code != Exit::Unreachable.code() => return Err(failure),
+        _ => return Ok(None),
+    };
     let mut total = Progress::default();
     for instance in workers {
         let request = RebuildConversationsRequest { start: !baselines.contains_key(&instance.incarnation) };
-        let mut worker = ChannelAdminClient::new(dial_lazy(&instance.link_socket));
+        let mut worker = ChannelAdminClient::new(daemons.connect(&instance));
         let progress = match timeout(CALL_TIMEOUT, worker.rebuild_conversations(request)).await {
             Ok(Ok(progress)) => progress.into_inner(),
+            Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => return Err(status.into()),
             Ok(Err(status)) if code_from_status(&status) == Some(Code::Rejected) => {
                 return Err(Failure::new(Exit::Usage, status.message()));
             }
@@ -82,7 +78,7 @@ async fn poll_workers(
                 return Err(Failure::new(Exit::Temporary, status.message()));
             }
             Ok(Err(status)) if !is_retryable(&status) => {
-                return Err(Failure::new(Exit::Bug, format!("{}: {}", instance.name, status.message())));
+                return Err(Failure::new(Exit::Bug, format!("{}: {}", instance.instance, status.message())));
             }
             Ok(Err(_)) | Err(_) => return Ok(None),
         };

@@ -1,78 +1,100 @@
-//! Connections to daemons that answer `wkctl` directly, on the socket that other daemons use.
+//! Connections to daemons. Root and the user of the node call them on the sockets that other daemons use. These are
+//! closed to other users, whose calls the supervisor forwards.
 
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
-use tokio::time::timeout;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use wk_config::Env;
-use wk_proto::lifecycle::v1::WaitsRequest;
-use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
-use wk_rpc::table::{RowState, watch, watch_in_cluster};
-use wk_rpc::{InstanceRow, Table, dial_lazy};
+use tonic::{Request, Status};
+use wk_proto::supervisor::v1 as pb;
+use wk_rpc::dial_lazy;
+use wk_rpc::table::NODE_SOCKET;
 use wk_types::{Daemon, Exit};
 
+use crate::client::{self, RESPONSE_TIMEOUT};
+use crate::daemon_sockets::{self, LOCATE_TIMEOUT, SOCKET_HEADER};
+use crate::discovery::{CONTROL_SOCKET, NodeSelector, NodeState};
 use crate::failure::Failure;
-use crate::limits::CALL_TIMEOUT;
-use crate::systemd;
+use crate::installation::TARGET_UNIT;
 
-/// Longest wait for a daemon that is restarting.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a daemon of the serving node in a cluster. Another node takes over within this time.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait until the cluster daemon reports the other nodes. If it hangs, it is restarted within this time.
-const CLUSTER_TABLE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) type DaemonChannel = InterceptedService<Channel, ForwardTo>;
 
-/// Connects to the cluster daemon of this node, or to the api or the plugin host of the serving node.
-pub(crate) async fn dial(
-    daemon: Daemon,
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Result<Channel, Failure> {
-    let node_socket = systemd::node_socket(runtime_dir, node, env)?;
-    let active_socket = |node_table: &Table| {
-        node_table.serving_row(daemon).filter(|row| row.is_dialable()).map(|row| row.link_socket.clone())
-    };
-    let not_running = || {
-        let text = format!(
-            "{daemon} does not run, and this command needs it: see `wkctl why {daemon}`, and in a cluster `wkctl nodes`"
-        );
-        Failure::new(Exit::Unreachable, text)
-    };
-    let (mut node_table, table_loaded) =
-        (watch(&node_socket, "wkctl", 0), |node_table: &Table| (node_table.epoch > 0).then_some(()));
-    timeout(RESTART_TIMEOUT, node_table.wait_for(table_loaded)).await.map_err(|_| not_running())?;
-    if let Some(reason) = startup_wait_reason(&node_table.get()).await {
-        return Err(Failure::new(Exit::Unreachable, format!("this node has not started yet: it {reason}")));
-    }
-    // The cluster daemon is asked on this node, because each node has one. Other daemons may work on another node.
-    if daemon != Daemon::Cluster && node_table.get().local_instances(Daemon::Cluster).any(InstanceRow::is_dialable) {
-        let mut cluster_table = watch_in_cluster(&node_socket, "wkctl", 0);
-        if timeout(CLUSTER_TABLE_TIMEOUT, cluster_table.wait_for(table_loaded)).await.is_ok() {
-            node_table = cluster_table;
+/// Names the socket to which the supervisor forwards the calls of a channel. `None`: the channel leads to the daemon.
+#[derive(Debug, Clone)]
+pub(crate) struct ForwardTo(Option<AsciiMetadataValue>);
+
+impl Interceptor for ForwardTo {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(socket) = &self.0 {
+            request.metadata_mut().insert(SOCKET_HEADER, socket.clone());
         }
-    }
-    let limit = if node_table.get().cluster_node_id().0 == 0 { RESTART_TIMEOUT } else { FAILOVER_TIMEOUT };
-    let socket = timeout(limit, node_table.wait_for(active_socket)).await.map_err(|_| not_running())?;
-    // Connect once directly, because only this error tells whether the permission is missing.
-    match UnixStream::connect(&socket) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let text =
-                format!("{}: permission denied; only root and the user of the node may use it", socket.display());
-            Err(Failure::new(Exit::Denied, text))
-        }
-        _ => Ok(dial_lazy(socket)),
+        Ok(request)
     }
 }
 
-/// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until
-/// it is ready.
-async fn startup_wait_reason(node_table: &Table) -> Option<String> {
-    let row = node_table.local_instances(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
-    let mut cluster = LifecycleClient::new(dial_lazy(row.health_socket.clone()));
-    let reply = timeout(CALL_TIMEOUT, cluster.waits(WaitsRequest { known: "?".into() })).await.ok()?.ok()?;
-    Some(reply.into_inner().why).filter(|reason| !reason.is_empty())
+/// The way to the daemons of a running node, with its runtime folder.
+#[derive(Debug)]
+pub(crate) enum Daemons {
+    Direct(PathBuf),
+    Forwarded(PathBuf),
+}
+
+impl Daemons {
+    pub(crate) fn find(node: NodeSelector<'_>) -> Result<Self, Failure> {
+        match node.find()? {
+            NodeState::Supervised { dir } if is_closed(&dir) => Ok(Self::Forwarded(dir)),
+            NodeState::Units { dir: Some(dir) } if is_closed(&dir) => {
+                let text = format!(
+                    "permission denied; the node runs as {TARGET_UNIT}, where only root and the user of the node may \
+                     ask the daemons"
+                );
+                Err(Failure::new(Exit::Denied, text))
+            }
+            NodeState::Supervised { dir } | NodeState::Units { dir: Some(dir) } => Ok(Self::Direct(dir)),
+            state => Err(node.failure(&state)),
+        }
+    }
+
+    /// See [`daemon_sockets::locate`].
+    pub(crate) async fn locate(&self, daemon: Daemon) -> Result<Vec<pb::DaemonSocket>, Failure> {
+        let reply = match self {
+            Self::Direct(dir) => daemon_sockets::locate(&dir.join(NODE_SOCKET), daemon).await,
+            Self::Forwarded(dir) => {
+                let mut supervisor = client::dial(dir, LOCATE_TIMEOUT + RESPONSE_TIMEOUT).await?;
+                supervisor.locate(pb::LocateRequest { daemon: daemon.name().into() }).await?.into_inner()
+            }
+        };
+        if reply.code != 0 {
+            return Err(Failure::with_code(reply.code, reply.message));
+        }
+        Ok(reply.sockets)
+    }
+
+    pub(crate) fn connect(&self, socket: &pb::DaemonSocket) -> DaemonChannel {
+        match self {
+            Self::Direct(_) => InterceptedService::new(dial_lazy(&socket.path), ForwardTo(None)),
+            Self::Forwarded(dir) => {
+                let name = socket.path.rsplit('/').next().and_then(|name| name.parse().ok());
+                InterceptedService::new(dial_lazy(dir.join(CONTROL_SOCKET)), ForwardTo(name))
+            }
+        }
+    }
+}
+
+/// Connects to the cluster daemon of this node, or to the api or the plugin host of the serving node.
+pub(crate) async fn dial(daemon: Daemon, node: NodeSelector<'_>) -> Result<DaemonChannel, Failure> {
+    let daemons = Daemons::find(node)?;
+    match daemons.locate(daemon).await?.first() {
+        Some(socket) => Ok(daemons.connect(socket)),
+        None => Err(Failure::new(Exit::Bug, format!("the supervisor has named no socket of {daemon}"))),
+    }
+}
+
+/// Whether this user may not open the sockets in this runtime folder.
+fn is_closed(dir: &Path) -> bool {
+    UnixStream::connect(dir.join(NODE_SOCKET)).is_err_and(|err| err.kind() == io::ErrorKind::PermissionDenied)
 }

@@ -1,204 +1,248 @@
-//! Finds the node that a command is for, and connects to its supervisor (`docs/reference/configuration.md` §3).
+//! Finds the node that a command is for, and the state that it is in (`docs/reference/configuration.md` §3).
+//!
+//! A node runs if a socket answers, a lock is held or a process lives. Folders and files that an earlier run has left
+//! only say where to look.
+
+mod advice;
+mod evidence;
 
 use std::fs;
-use std::io;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use wk_config::{Config, Env, is_trusted_base, runtime_bases};
 use wk_types::Exit;
 
-use crate::client::Client;
+pub(crate) use advice::{describe_daemons, owner_name};
+pub use evidence::lock_holder;
+pub(crate) use evidence::{Evidence, UnsupervisedDaemon, runtime_dir_of_pid};
+
+use crate::config_loading::ConfigSource;
 use crate::failure::Failure;
-use crate::installation::{is_container, is_installed};
+use crate::installation::{self, RUNTIME_BASE};
+use crate::saved_config::SavedConfig;
+use crate::start_record::{RecordFolder, StartRecord};
 use crate::systemd_mode::{SystemdMode, UnitStates};
 
-const CONTROL_SOCKET: &str = "control.sock";
+pub(crate) const CONTROL_SOCKET: &str = "control.sock";
+/// Symbolic link in a runtime folder to the logs of the node that was last started there.
+pub const LOGS_LINK: &str = "logs";
 
-/// Advice when no supervisor answers. `installed`: systemd has the unit of the supervisor.
-fn start_advice(runs_as_units: bool, installed: bool) -> &'static str {
-    match (runs_as_units, installed) {
-        // A start of the supervisor would stop these daemons.
-        (true, _) => "daemons of this machine run as systemd units: for those call wkctl without --node and --runtime",
-        (false, true) => "start the node with `wkctl start` or `systemctl start wukongim`",
-        (false, false) => "start the whole node with `wkctl start`",
-    }
+/// The options `--runtime` and `--node`, and the environment of the caller.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NodeSelector<'a> {
+    pub(crate) runtime: Option<&'a Path>,
+    pub(crate) id: Option<u16>,
+    pub(crate) env: &'a Env,
 }
 
-fn current_start_advice() -> &'static str {
-    start_advice(UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon, is_installed())
+/// State of a node. `dir` is its runtime folder.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum NodeState {
+    Supervised {
+        dir: PathBuf,
+    },
+    /// systemd runs each daemon as a unit. The units may be stopped.
+    Units {
+        dir: Option<PathBuf>,
+    },
+    /// The supervisor is dead, but these daemons still run.
+    Unsupervised {
+        dir: PathBuf,
+        daemons: Vec<UnsupervisedDaemon>,
+    },
+    Stopped {
+        logs_dir: PathBuf,
+    },
+    NeverStarted,
+    /// It runs, but this user may not access it.
+    Inaccessible {
+        dir: PathBuf,
+    },
 }
 
-/// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running
-/// node.
-pub(crate) fn find_node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
-    if let Some(dir) = runtime_dir.filter(|d| d.join(CONTROL_SOCKET).try_exists().is_ok_and(|exists| exists)) {
-        return Ok(dir.to_path_buf());
-    }
-    let uid = rustix::process::geteuid().as_raw();
-    // In a container there are no other users than root and that of the node, so all folders can be trusted.
-    let is_trusted = |base: &PathBuf| is_container(env) || is_trusted_base(base, uid);
-    let default_bases = || runtime_bases(&Config::default(), env, uid).into_iter().filter(is_trusted).collect();
-    let bases: Vec<PathBuf> = runtime_dir.map_or_else(default_bases, |dir| vec![dir.to_path_buf()]);
-    let (found, denied_dir) = find_nodes(&bases);
-    let matches_node = |dir: &&PathBuf| node.is_none_or(|node| has_node_id(dir, node));
-    match found.iter().filter(matches_node).collect::<Vec<_>>().as_slice() {
-        [only] => Ok((*only).clone()),
-        [] if denied_dir.is_some() => {
-            let dir = denied_dir.unwrap_or_default();
-            let explanation = "only root and the user of the node may access it";
-            let advice = "call wkctl as one of them, or name a group in supervisor.adminGroup, .operatorGroup or \
-                .viewerGroup and restart the supervisor";
-            Err(Failure::new(Exit::Denied, format!("{}: permission denied; {explanation}: {advice}", dir.display())))
+impl NodeSelector<'_> {
+    /// # Errors
+    /// Several nodes run, and the options do not choose one.
+    pub(crate) fn find(&self) -> Result<NodeState, Failure> {
+        let evidence = Evidence::default();
+        let usual_dirs = self.usual_dirs();
+        if let Some(state) = find_running(&usual_dirs, &evidence)? {
+            return Ok(state);
         }
-        [] if !found.is_empty() => {
-            let list: Vec<String> = found.iter().map(|d| d.display().to_string()).collect();
-            let node = node.unwrap_or_default();
-            Err(Failure::new(
-                Exit::Unreachable,
-                format!("node {node} does not run here; there are {}", list.join(", ")),
-            ))
+        if self.is_default() && UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon {
+            let has_table = |dir: &PathBuf| !matches!(dir.join(wk_rpc::table::NODE_SOCKET).try_exists(), Ok(false));
+            return Ok(NodeState::Units { dir: usual_dirs.into_iter().find(has_table) });
         }
-        [] => {
-            let searched: Vec<String> = bases.iter().map(|b| b.display().to_string()).collect();
-            Err(Failure::new(
-                Exit::Unreachable,
-                format!("no supervisor runs (looked under {}); {}", searched.join(", "), current_start_advice()),
-            ))
+        let records = self.records();
+        if let Some(state) = find_running(&own_runtime_dirs(&records), &evidence)? {
+            return Ok(state);
         }
-        several => {
-            let list: Vec<String> = several.iter().map(|d| d.display().to_string()).collect();
-            Err(Failure::new(
-                Exit::Usage,
-                format!("several nodes run, choose one with --node or --runtime: {}", list.join(", ")),
-            ))
+        if let Some(dir) = usual_dirs.iter().find(|dir| evidence.is_inaccessible(dir)) {
+            return Ok(NodeState::Inaccessible { dir: dir.clone() });
         }
+        Ok(match self.last_logs_dir(&usual_dirs, &records) {
+            Some(logs_dir) => NodeState::Stopped { logs_dir },
+            None => NodeState::NeverStarted,
+        })
     }
-}
 
-/// Whether this is the runtime folder of the node with this id.
-pub(crate) fn has_node_id(dir: &Path, id: u16) -> bool {
-    dir.ends_with(id.to_string()) || wk_config::assigned_node_id(dir) == Some(id)
-}
-
-/// Whether a supervisor listens in this runtime folder.
-pub(crate) fn has_supervisor(dir: &Path) -> bool {
-    let socket = dir.join(CONTROL_SOCKET);
-    socket.exists() && !is_stale(&socket)
-}
-
-/// False only if it is certain that no supervisor runs for these options.
-pub(crate) fn may_have_supervisor(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
-    match find_node_dir(runtime_dir, node, env) {
-        Ok(dir) => has_supervisor(&dir),
-        Err(failure) => failure.code != Exit::Unreachable.code(),
+    /// Whether the command is for the node of the installed units.
+    pub(crate) fn is_for_installation(&self) -> bool {
+        installation::is_installed() && self.runtime.is_none_or(|dir| dir.starts_with(RUNTIME_BASE))
     }
-}
 
-/// Runtime folder of the supervisor with this pid, which has the lock file in it open. `None` if this user cannot see
-/// its files.
-pub(crate) fn runtime_dir_of_pid(pid: u32) -> Option<PathBuf> {
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
-    files
-        .filter(|file| file.ends_with("lock"))
-        .filter_map(|file| Some(file.parent()?.to_owned()))
-        .find(|dir| dir.join(CONTROL_SOCKET).exists())
-}
+    fn is_default(&self) -> bool {
+        self.runtime.is_none() && self.id.is_none()
+    }
 
-/// Folders with a control socket on which a supervisor listens, one level below the bases. Also returns the first
-/// folder that this user cannot read.
-fn find_nodes(bases: &[PathBuf]) -> (Vec<PathBuf>, Option<PathBuf>) {
-    let (mut found, mut denied_dir) = (Vec::new(), None);
-    let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
-    for base in bases {
-        let subdirs = match fs::read_dir(base) {
-            Ok(entries) => entries.flatten().map(|e| e.path()).collect(),
-            Err(error) => {
-                denied_dir = denied_dir.or(is_denied(&error).then(|| base.clone()));
-                Vec::new()
-            }
+    /// Whether the options allow the node of this runtime folder.
+    pub(crate) fn selects(&self, dir: &Path) -> bool {
+        let is_in_runtime = |runtime: &Path| {
+            let runtime = std::path::absolute(runtime).unwrap_or_default();
+            dir == runtime || dir.parent() == Some(&runtime)
         };
-        for dir in subdirs {
-            match dir.join(CONTROL_SOCKET).try_exists() {
-                Ok(true) if !is_stale(&dir.join(CONTROL_SOCKET)) => found.push(dir),
-                Ok(_) => {}
-                Err(error) => denied_dir = denied_dir.or(is_denied(&error).then_some(dir)),
+        self.has_id(dir) && self.runtime.is_none_or(is_in_runtime)
+    }
+
+    pub(crate) fn has_id(&self, dir: &Path) -> bool {
+        self.id.is_none_or(|id| dir.ends_with(id.to_string()) || wk_config::assigned_node_id(dir) == Some(id))
+    }
+
+    /// The folder of `--runtime`, or else the default bases of this user.
+    fn bases(&self) -> Vec<PathBuf> {
+        if let Some(dir) = self.runtime {
+            return vec![std::path::absolute(dir).unwrap_or_default()];
+        }
+        let uid = rustix::process::geteuid().as_raw();
+        let mut bases = runtime_bases(&Config::default(), self.env, uid);
+        // In a container there are no other users than root and that of the node, so all folders can be trusted.
+        bases.retain(|base| installation::is_container(self.env) || is_trusted_base(base, uid));
+        bases
+    }
+
+    /// The folders in the bases. A base counts itself if it is a runtime folder, or if it cannot be listed.
+    fn usual_dirs(&self) -> Vec<PathBuf> {
+        let mut dirs = Vec::new();
+        for base in self.bases() {
+            let is_runtime_dir =
+                self.runtime.is_some() && ["lock", CONTROL_SOCKET].iter().any(|n| base.join(n).exists());
+            match fs::read_dir(&base) {
+                Ok(entries) if !is_runtime_dir => {
+                    let paths = entries.flatten().map(|entry| entry.path());
+                    dirs.extend(paths.filter(|dir| dir.is_dir() && self.has_id(dir)));
+                }
+                _ => dirs.push(base),
             }
         }
+        dirs.sort();
+        dirs.dedup();
+        dirs
     }
-    found.sort();
-    found.dedup();
-    (found, denied_dir)
+
+    /// Starts of this user that the options allow: the successful ones, the latest first, and then the last attempt.
+    pub(crate) fn records(&self) -> Vec<StartRecord> {
+        let Some(folder) = RecordFolder::of_user(self.env) else { return Vec::new() };
+        // A second node beside the installed one must be named.
+        if self.is_for_installation() {
+            return Vec::new();
+        }
+        let records = folder.starts().unwrap_or_default().into_iter().chain(folder.attempt());
+        records.filter(|record| self.selects(&record.runtime_dir)).collect()
+    }
+
+    /// Logs of the node that has run last, or has last failed to start.
+    fn last_logs_dir(&self, usual_dirs: &[PathBuf], records: &[StartRecord]) -> Option<PathBuf> {
+        let mut logs_dirs: Vec<PathBuf> = usual_dirs.iter().filter_map(|dir| logs_dir_of(dir)).collect();
+        logs_dirs.extend(records.iter().filter_map(|record| record.logs_dir(self.env)));
+        let written_at = |dir: &PathBuf| dir.join(crate::event_file::NAME).metadata().and_then(|m| m.modified()).ok();
+        if self.is_default() {
+            let loaded = match installation::is_installed() {
+                true => installation::load(),
+                false => ConfigSource::default().load(self.env, &[]),
+            };
+            let configured = loaded.ok().map(|loaded| loaded.values.config.logs_path());
+            logs_dirs.extend(configured.filter(|dir| written_at(dir).is_some()));
+        }
+        logs_dirs.into_iter().max_by_key(written_at)
+    }
 }
 
-/// Whether the socket was left behind by a supervisor that was killed.
-fn is_stale(socket: &Path) -> bool {
-    UnixStream::connect(socket).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused)
+/// Logs of the node that was last started in this runtime folder.
+pub(crate) fn logs_dir_of(dir: &Path) -> Option<PathBuf> {
+    // UNTIL 0.8: a supervisor of 0.6 makes no link.
+    let saved = || Some(SavedConfig::read(dir)?.settings()?.logs_path());
+    fs::read_link(dir.join(LOGS_LINK)).ok().or_else(saved)
 }
 
-/// Connects to the supervisor. If that fails, the error says what to do. `timeout`: applies to each call.
-pub(crate) async fn dial(dir: &Path, timeout: Duration) -> Result<Client, Failure> {
-    let path = dir.join(CONTROL_SOCKET);
-    // Connect once directly, because only this error distinguishes a missing supervisor from a missing permission.
-    if let Err(error) = UnixStream::connect(&path) {
-        return Err(match error.kind() {
-            io::ErrorKind::PermissionDenied => Failure::new(
-                Exit::Denied,
-                format!("{}: permission denied; only root and the user of the node may use it", path.display()),
-            ),
-            _ => Failure::new(
-                Exit::Unreachable,
-                format!("no supervisor answers on {} ({error}); {}", path.display(), current_start_advice()),
-            ),
-        });
+/// Runtime folders of the records. After a reboot, another user can have created one with the same name.
+fn own_runtime_dirs(records: &[StartRecord]) -> Vec<PathBuf> {
+    let uid = rustix::process::geteuid().as_raw();
+    let mut dirs: Vec<PathBuf> = records.iter().map(|record| record.runtime_dir.clone()).collect();
+    dirs.retain(|dir| evidence::owner(dir) == uid && dir.parent().is_some_and(|base| is_trusted_base(base, uid)));
+    dirs.sort();
+    dirs.dedup();
+    dirs
+}
+
+/// The only node that has a supervisor in these folders, or else the only one that has daemons.
+fn find_running(dirs: &[PathBuf], evidence: &Evidence) -> Result<Option<NodeState>, Failure> {
+    if let Some(dir) = choose_one(dirs.iter().filter(|dir| evidence::has_supervisor(dir)).collect())? {
+        return Ok(Some(NodeState::Supervised { dir }));
     }
-    let options = wk_rpc::dial::DialOptions { response_timeout: Some(timeout), ..Default::default() };
-    let channel = wk_rpc::dial::dial_with(&path, options)
-        .await
-        .map_err(|e| Failure::new(Exit::Unreachable, format!("{e}; {}", current_start_advice())))?;
-    Ok(Client::new(channel))
+    let dir = choose_one(dirs.iter().filter(|dir| !evidence.daemons(dir).is_empty()).collect())?;
+    let daemons = dir.map(|dir| evidence.daemons(&dir)).unwrap_or_default();
+    Ok(daemons.first().map(|daemon| daemon.dir.clone()).map(|dir| NodeState::Unsupervised { dir, daemons }))
+}
+
+fn choose_one(dirs: Vec<&PathBuf>) -> Result<Option<PathBuf>, Failure> {
+    if dirs.len() > 1 {
+        let list: Vec<String> = dirs.iter().map(|dir| dir.display().to_string()).collect();
+        let text = format!("several nodes run, choose one with --node or --runtime: {}", list.join(", "));
+        return Err(Failure::new(Exit::Usage, text));
+    }
+    Ok(dirs.first().copied().cloned())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixListener;
+
     use super::*;
 
     #[test]
     fn chooses_the_only_node_and_lists_several() {
         let base = tempfile::tempdir().unwrap();
         let env = Env::default();
-        let find_dir = |runtime_dir: &Path, node| find_node_dir(Some(runtime_dir), node, &env);
-        let no_node_error = find_dir(base.path(), None).unwrap_err();
-        assert_eq!(no_node_error.code, Exit::Unreachable.code());
-        assert!(no_node_error.message.contains(current_start_advice()), "{no_node_error}");
-        assert!(
-            start_advice(false, false).contains("`wkctl start`")
-                && start_advice(false, true).contains("`systemctl start wukongim`")
-        );
-        assert!(!start_advice(true, true).contains("systemctl start"), "it would stop the units");
+        let find = |runtime: &Path, id| NodeSelector { runtime: Some(runtime), id, env: &env }.find();
+        let supervised = |id| NodeState::Supervised { dir: base.path().join(id) };
+        let listen = |id| UnixListener::bind(base.path().join(id).join(CONTROL_SOCKET)).unwrap();
         for id in ["1001", "1002"] {
             fs::create_dir(base.path().join(id)).unwrap();
         }
-        let listen = |id| std::os::unix::net::UnixListener::bind(base.path().join(id).join(CONTROL_SOCKET)).unwrap();
+        assert_eq!(find(base.path(), None).unwrap(), NodeState::NeverStarted);
         drop(listen("1002"));
         let _first = listen("1001");
-        assert_eq!(find_dir(base.path(), None).unwrap(), base.path().join("1001"));
-        assert_eq!(find_dir(&base.path().join("1001"), None).unwrap(), base.path().join("1001"));
+        assert_eq!(find(base.path(), None).unwrap(), supervised("1001"));
+        assert_eq!(find(&base.path().join("1001"), None).unwrap(), supervised("1001"));
         fs::remove_file(base.path().join("1002").join(CONTROL_SOCKET)).unwrap();
         let _second = listen("1002");
-        let ambiguous_error = find_dir(base.path(), None).unwrap_err();
-        assert_eq!(ambiguous_error.code, Exit::Usage.code());
-        assert!(
-            ambiguous_error.message.contains("1001") && ambiguous_error.message.contains("1002"),
-            "{ambiguous_error}"
-        );
-        assert_eq!(find_dir(base.path(), Some(1002)).unwrap(), base.path().join("1002"));
-        let wrong_node_error = find_dir(base.path(), Some(7)).unwrap_err();
-        assert!(
-            wrong_node_error.code == Exit::Unreachable.code()
-                && wrong_node_error.message.contains("node 7 does not run here; there are"),
-            "{wrong_node_error}"
-        );
+        let ambiguous = find(base.path(), None).unwrap_err();
+        assert_eq!(ambiguous.code, Exit::Usage.code());
+        assert!(ambiguous.message.contains("1001, "), "{ambiguous}");
+        assert!(ambiguous.message.ends_with("1002"), "{ambiguous}");
+        assert_eq!(find(base.path(), Some(1002)).unwrap(), supervised("1002"));
+        assert_eq!(find(base.path(), Some(7)).unwrap(), NodeState::NeverStarted);
+    }
+
+    #[test]
+    fn leftover_files_are_a_stopped_node() {
+        let base = tempfile::tempdir().unwrap();
+        let dir = base.path().join("1001");
+        fs::create_dir(&dir).unwrap();
+        // The pid belongs to another program by now.
+        fs::write(dir.join("lock"), format!("pid {}\n", std::process::id())).unwrap();
+        std::os::unix::fs::symlink("/srv/logs", dir.join(LOGS_LINK)).unwrap();
+        let selector = NodeSelector { runtime: Some(base.path()), id: None, env: &Env::default() };
+        assert_eq!(selector.find().unwrap(), NodeState::Stopped { logs_dir: "/srv/logs".into() });
     }
 }

@@ -1,13 +1,15 @@
 //! `wkctl events`.
 
 use std::io::{self, Write};
+use std::pin::pin;
 
+use futures_util::{Stream, TryStreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
+use wk_base::clock::unix_ms_u64;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::OutputFormat;
-use crate::client::Client;
 use crate::event_format::{KIND_CRASH_LOOP, event_json};
 use crate::failure::Failure;
 use crate::humanize::format_utc;
@@ -15,20 +17,27 @@ use crate::json;
 use crate::names;
 use crate::paint::Paint;
 
-pub(crate) async fn run(
-    mut client: Client,
-    request: pb::EventsRequest,
+/// `since`: time of the oldest event. Unit: ms since 1970.
+pub(crate) fn request(names: Vec<String>, follow: bool, since: Option<u64>) -> Result<pb::EventsRequest, Failure> {
+    // Check only the form of the names, because there may be events of instances that no longer exist.
+    names::validate(&names).map_err(|text| Failure::new(Exit::NotFound, text))?;
+    // Convert the time to an age. It is at least 1, because 0 means all events.
+    let since_ms = since.map_or(0, |time_ms| unix_ms_u64().saturating_sub(time_ms).max(1));
+    Ok(pb::EventsRequest { since_ms, follow, names })
+}
+
+/// Prints events until the stream ends, or until Ctrl-C.
+pub(crate) async fn print(
+    events: impl Stream<Item = Result<pb::Event, tonic::Status>>,
     output: OutputFormat,
     paint: Paint,
 ) -> Result<Exit, Failure> {
-    // Check only the form of the names, because there may be events of instances that no longer exist.
-    names::validate(&request.names).map_err(|text| Failure::new(Exit::NotFound, text))?;
-    let mut events = client.events(request).await?.into_inner();
+    let mut events = pin!(events);
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         // Both branches are cancel-safe: a stream, a signal.
         let event = tokio::select! {
-            event = events.message() => event?,
+            event = events.try_next() => event?,
             _ = interrupt.recv() => return Ok(Exit::Success),
         };
         let Some(event) = event else { return Ok(Exit::Success) };

@@ -28,6 +28,11 @@ impl Failure {
         Self { code: exit.code(), message: message.into(), is_broken_pipe: false, is_unresponsive: false }
     }
 
+    /// A command was given to code that does not handle it.
+    pub(crate) fn misrouted() -> Self {
+        Self::new(Exit::Bug, "internal error: this command has no handler in this state of the node")
+    }
+
     /// Error with an exit code from the supervisor.
     pub(crate) fn with_code(code: u32, message: impl Into<String>) -> Self {
         Self { code: u8::try_from(code).unwrap_or(Exit::Bug.code()), ..Self::new(Exit::Bug, message) }
@@ -70,8 +75,7 @@ impl From<io::Error> for Failure {
 /// Error when a supervisor is running but does not answer, with advice on what to check.
 pub(crate) fn unresponsive_supervisor(dir: &Path, text: &str) -> Failure {
     // Only the supervisor's user and root can read the lock file. For other users, the message has no pid.
-    let lock = std::fs::read_to_string(dir.join("lock")).unwrap_or_default();
-    let pid: Option<u32> = lock.trim().strip_prefix("pid ").and_then(|pid| pid.parse().ok());
+    let pid = crate::discovery::lock_holder(dir);
     let state =
         pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
     let (pid_text, advice) = match (pid, state) {

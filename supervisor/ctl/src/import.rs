@@ -2,21 +2,20 @@
 //! and goes on if this command ends.
 
 use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 use wk_base::clock::unix_ms_u64;
-use wk_config::Env;
 use wk_proto::api::v1::import_client::ImportClient;
 use wk_proto::api::v1::{self as pb, ImportPhase, ImportState};
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{ImportArgs, OutputFormat};
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::humanize::{format_duration, format_thousands};
 use crate::report::{plain_table, table_to_string};
@@ -33,10 +32,10 @@ const RATE_WARMUP_MS: u64 = 3_000;
 /// Longest time without a response. The api may be restarting.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type ApiClient = ImportClient<Channel>;
+type ApiClient = ImportClient<DaemonChannel>;
 
-async fn dial(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
-    Ok(ImportClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?))
+async fn dial(node: NodeSelector<'_>) -> Result<ApiClient, Failure> {
+    Ok(ImportClient::new(daemon_client::dial(Daemon::Api, node).await?))
 }
 
 /// Makes an idempotent call. If the api does not answer, it is repeated, because another node may be taking over.
@@ -59,14 +58,8 @@ async fn call_with_retry<T>(
 }
 
 /// Starts, stops or follows an import.
-pub(crate) async fn run(
-    args: &ImportArgs,
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    output: OutputFormat,
-    env: &Env,
-) -> Result<Exit, Failure> {
-    let dial = async || dial(runtime_dir, node, env).await;
+pub(crate) async fn run(args: &ImportArgs, node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let dial = async || dial(node).await;
     if args.stop {
         let state = call_with_retry(&dial, async |mut api| api.stop(pb::StopImportRequest {}).await).await?;
         let text = if state.run == 0 {
@@ -77,7 +70,7 @@ pub(crate) async fn run(
         return json::print_success(output, text);
     }
     if let Some(address) = &args.address {
-        let token = args.token.clone().or_else(|| env.get(TOKEN_ENV_VAR).map(str::to_owned)).unwrap_or_default();
+        let token = args.token.clone().or_else(|| node.env.get(TOKEN_ENV_VAR).map(str::to_owned)).unwrap_or_default();
         let ImportArgs { dry_run, hold, parallel, .. } = *args;
         let request = pb::StartImportRequest { address: address.clone(), token, dry_run, hold, parallel };
         let reply = call_with_retry(&dial, async |mut api| api.start(request.clone()).await).await?;

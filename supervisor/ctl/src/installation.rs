@@ -6,7 +6,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use wk_config::{ConfigError, Env, Inputs};
+use wk_config::{ConfigError, Env, Problem, Source};
+
+use crate::config_loading::{ConfigSource, EnvFileProblem, EnvFiles, Loaded};
 
 /// Configuration file of the packaged units.
 pub const CONFIG_PATH: &str = "/etc/wukongim/wukongim.yaml";
@@ -33,8 +35,6 @@ pub const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
 pub const UNITS_MARKER_FILE: &str = "units";
 /// Base of the runtime folder for the packaged units.
 pub const RUNTIME_BASE: &str = "/run/wukongim";
-/// File in the runtime folder in which a supervisor saves the configuration that it uses.
-pub const SAVED_CONFIG_FILE: &str = "config";
 
 /// A unit file and its drop-ins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -114,18 +114,48 @@ impl Unit {
         words.get(index + 1).map(PathBuf::from)
     }
 
-    /// Environment variables of the unit: those in readable files, and those in the unit itself.
-    pub fn env_vars(&self) -> Vec<(String, String)> {
-        let read_file = |path: &&str| fs::read_to_string(path.trim_start_matches('-')).ok();
-        let inline_vars =
-            self.values("Environment").into_iter().filter_map(|pair| pair.trim_matches('"').split_once('='));
-        let inline_vars: Vec<(String, String)> = inline_vars.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
-        // A variable in a file overrides one in the unit. Source: systemd.exec(5).
-        inline_vars
-            .into_iter()
-            .chain(self.values("EnvironmentFile").iter().filter_map(read_file).flat_map(|text| parse_env_file(&text)))
-            .collect()
+    /// Whether the unit runs the node of this source.
+    pub fn runs(&self, source: &ConfigSource) -> bool {
+        self.config_path().is_some_and(|path| names_only(source, &path))
     }
+
+    /// Variables that the unit sets itself. Those in its files override them. Source: systemd.exec(5).
+    pub fn inline_variables(&self) -> Vec<(String, String)> {
+        let pairs = self.values("Environment").into_iter().filter_map(|pair| pair.trim_matches('"').split_once('='));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    pub fn env_files(&self) -> Vec<PathBuf> {
+        self.values("EnvironmentFile").iter().map(|path| path.trim_start_matches('-').into()).collect()
+    }
+}
+
+/// Whether the source is this configuration file, without options for folders.
+fn names_only(source: &ConfigSource, file: &Path) -> bool {
+    let canonical = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    source.data.is_none() && source.runtime.is_none() && source.file.as_deref().map(canonical) == Some(canonical(file))
+}
+
+fn supervisor_unit() -> Option<Unit> {
+    Unit::find(&UNIT_DIRS.map(Path::new), SUPERVISOR_UNIT)
+}
+
+/// Files of variables that systemd has read for this supervisor. Empty if the installed unit has not started it.
+pub fn env_files_of_this_process(source: &ConfigSource, env: &Env) -> Vec<PathBuf> {
+    if env.get("NOTIFY_SOCKET").is_none() {
+        return Vec::new();
+    }
+    match supervisor_unit() {
+        Some(unit) if unit.runs(source) || is_in_supervisor_unit(std::process::id()) => unit.env_files(),
+        None if names_only(source, Path::new(CONFIG_PATH)) => vec![ENV_FILE_PATH.into()],
+        _ => Vec::new(),
+    }
+}
+
+/// Whether this process belongs to `wukongim.service`.
+pub(crate) fn is_in_supervisor_unit(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/cgroup"))
+        .is_ok_and(|cgroups| cgroups.split(['/', '\n']).any(|name| name == SUPERVISOR_UNIT))
 }
 
 /// Whether systemd runs this machine and has the unit of the supervisor.
@@ -171,11 +201,24 @@ pub fn clear_units_marker(base: &Path) {
 /// The configuration as the packaged units read it.
 ///
 /// # Errors
-/// It is invalid, or this user cannot read it.
+/// It is invalid, or this user cannot read it or its variables.
 pub fn load_config() -> Result<wk_config::Config, ConfigError> {
-    let vars = fs::read_to_string(ENV_FILE_PATH).map(|text| parse_env_file(&text)).unwrap_or_default();
-    let inputs = Inputs { env: Env::from_pairs(vars).with_working_dir("/"), ..Inputs::default() };
-    wk_config::load_file(Some(Path::new(CONFIG_PATH)), false, &inputs).map(|loaded| loaded.config)
+    load().map(|loaded| loaded.values.config)
+}
+
+pub(crate) fn load() -> Result<Loaded, ConfigError> {
+    let env_files = EnvFiles::unapplied(vec![ENV_FILE_PATH.into()]);
+    let source = ConfigSource { file: Some(CONFIG_PATH.into()), env_files, ..ConfigSource::default() };
+    let loaded = source.load(&Env::default().with_working_dir("/"), &[])?;
+    for problem in &loaded.env_file_problems {
+        if let EnvFileProblem::Unreadable { path, error, .. } = problem {
+            let allowed = format!("the file cannot be read: {error}");
+            let source = Source::File(path.display().to_string());
+            let problem = Problem { component: "config", key: String::new(), value: String::new(), allowed, source };
+            return Err(ConfigError { problems: vec![problem] });
+        }
+    }
+    Ok(loaded)
 }
 
 /// Parses lines `Key=value` with their sections. A line that ends in `\` continues in the next one.
@@ -191,15 +234,6 @@ fn parse_assignments(text: &str, file: &Path) -> Vec<Assignment> {
         }
     }
     found
-}
-
-/// Parses lines `NAME=value` of a file of variables, and removes quotes. Source: systemd.exec(5), `EnvironmentFile=`.
-fn parse_env_file(text: &str) -> Vec<(String, String)> {
-    let unquote = |value: &str| {
-        let quoted = ['"', '\''].into_iter().find_map(|q| value.strip_prefix(q)?.strip_suffix(q));
-        quoted.unwrap_or(value).to_owned()
-    };
-    parse_assignments(text, Path::new("")).into_iter().map(|a| (a.key, unquote(&a.value))).collect()
 }
 
 #[cfg(test)]
@@ -249,13 +283,5 @@ mod tests {
         assert!(!is_older_than(&generated, &[&config, &missing]));
         set_mtime(&generated, 9);
         assert!(is_older_than(&generated, &[&missing, &config]));
-    }
-
-    #[test]
-    fn env_file_values_are_unquoted() {
-        let text = "# a comment\nWK_WORKERS_CHANNEL=2\n; another\nWK_MODE=\"release\"\nTZ='UTC'\nnothing\n";
-        let pairs = parse_env_file(text);
-        let pairs: Vec<(&str, &str)> = pairs.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-        assert_eq!(pairs, [("WK_WORKERS_CHANNEL", "2"), ("WK_MODE", "release"), ("TZ", "UTC")]);
     }
 }

@@ -74,6 +74,13 @@ pub(crate) fn print_progress(output: OutputFormat, message: &str) {
     }
 }
 
+/// Prints a warning to standard error, whatever the format is.
+pub(crate) fn print_warning(output: OutputFormat, text: &str) {
+    let message = format!("warning: {text}");
+    // The error is ignored: it means that standard error is closed.
+    writeln!(io::stderr(), "{}", render_line(output, &json!({ "message": message }), &message, &message)).ok();
+}
+
 /// Document of `wkctl status -o json`.
 pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
     let op_json = |summary: &pb::OpSummary| {

@@ -1,91 +1,211 @@
-//! `wkctl start` for a node without a systemd unit: launches its supervisor if none runs (`docs/operate/tasks.md`).
+//! `wkctl start` for the whole node, where no supervisor may run yet (`docs/operate/tasks.md`).
 
 mod detached;
 mod selection;
 
+use std::io::{self, Write as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Instant;
 
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
-use crate::cli::{OpOptions, OutputFormat};
-use crate::client::{Client, RESPONSE_TIMEOUT};
+use crate::cli::{Command, OpOptions, OutputFormat};
+use crate::client::{self, Client, RESPONSE_TIMEOUT};
+use crate::config_loading::ConfigSource;
+use crate::discovery::{self, NodeSelector, NodeState};
 use crate::failure::Failure;
-use crate::installation::{self, CONFIG_PATH, RUNTIME_BASE};
+use crate::installation::{CONFIG_PATH, SUPERVISOR_UNIT};
 use crate::ops::{self, Operation};
-use crate::start_record::{NodePaths, StartRecord};
-use crate::{discovery, json};
+use crate::programs::{ProgramLocation, invoked_path};
+use crate::saved_config::{ConfigOrigin, NodeFolders, SavedConfig};
+use crate::start_record::{RecordFolder, StartRecord};
+use crate::{json, supervisor_unit};
 use selection::Selection;
 
-/// Starts the whole node. `None`: the command is for a supervisor that is found as usual, or for systemd.
-pub(crate) async fn run(
-    paths: NodePaths,
-    node: Option<u16>,
+/// Starts the node that `--config` and `--data` name.
+pub(crate) async fn start_with_options(
+    source: ConfigSource,
+    node: NodeSelector<'_>,
     op_options: &OpOptions,
     output: OutputFormat,
-    env: &Env,
-) -> Result<Option<Exit>, Failure> {
-    let Some(selection) = select(&paths, node, env)? else { return Ok(None) };
-    let dir = &selection.record.runtime_dir;
-    if discovery::has_supervisor(dir) {
-        let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
-        ensure_same_settings(&mut client, &selection).await?;
-        return ops::run(client, Operation::Start(op_options.to_request()), op_options, output).await.map(Some);
+) -> Result<Exit, Failure> {
+    if node.is_for_installation() {
+        let text = format!(
+            "systemd runs the node of this machine, with {CONFIG_PATH}: leave out --config and --data, or give a \
+             second node its own --runtime"
+        );
+        return Err(Failure::new(Exit::Usage, text));
     }
-    selection.notes.iter().for_each(|note| json::print_progress(output, note));
+    ensure_readable_twice(source.file.as_deref())?;
+    // The options replace a damaged record.
+    let starts = read_starts(node.env).unwrap_or_default();
+    let mut selection = Selection::from_options(source, starts.first(), node.env)?;
+    let record = &mut selection.record;
+    if !node.has_id(&record.runtime_dir) {
+        return Err(Failure::new(Exit::Usage, "--node differs from cluster.nodeId in the configuration"));
+    }
+    let origin = ConfigOrigin::new(&record.paths, node.env);
+    let running =
+        SavedConfig::find_running(&origin, Some(NodeFolders { runtime: &record.runtime_dir, data: &record.data_dir }));
+    if let Some((dir, _)) = &running {
+        record.runtime_dir.clone_from(dir);
+    }
+    match (NodeSelector { runtime: Some(&record.runtime_dir), id: None, ..node }.find()?, running) {
+        (NodeState::Supervised { dir }, _) => {
+            let mut client = client::dial(&dir, RESPONSE_TIMEOUT).await?;
+            ensure_same_settings(&mut client, &selection).await?;
+            ops::run(client, Operation::Start(op_options.to_request()), op_options, output).await
+        }
+        (_, Some((dir, saved))) if !saved.origin.has_same_paths(&origin) && !saved.has_data_dir(&record.data_dir) => {
+            let data = saved.settings().map(|settings| settings.data_path()).unwrap_or_default();
+            let text = format!(
+                "daemons of another node run without a supervisor in {} (data: {})\n  keep them: wkctl start\n  \
+                 replace them: wkctl stop, then repeat this command",
+                dir.display(),
+                data.display()
+            );
+            Err(Failure::new(Exit::Temporary, text))
+        }
+        _ => launch(&selection, node, op_options, output).await,
+    }
+}
+
+/// Starts the installed unit, or repeats the start of a node that has no supervisor.
+pub(crate) async fn start_without_options(
+    command: &Command,
+    node: NodeSelector<'_>,
+    state: &NodeState,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
+    let Command::Start { op_options, .. } = command else { return Err(Failure::misrouted()) };
+    if node.is_for_installation() {
+        if !supervisor_unit::is_selected(node) {
+            return Err(node.failure(state));
+        }
+        return start_unit(node, op_options, output).await;
+    }
+    let starts = read_starts(node.env)?;
+    let is_adoption = matches!(state, NodeState::Unsupervised { .. });
+    let last = match is_adoption {
+        true => record_of(node, state),
+        false => starts.iter().find(|start| node.selects(&start.runtime_dir)).cloned(),
+    };
+    let selection = match (last, state) {
+        (Some(last), _) => {
+            for note in selection::describe_other_nodes(&starts, &last.data_dir) {
+                json::print_progress(output, &format!("warning: {note}"));
+            }
+            ensure_readable_twice(last.paths.file.as_deref())?;
+            Selection::from_last_start(&last, is_adoption, node.env)?
+        }
+        (None, NodeState::Unsupervised { dir, .. }) => {
+            let reason = format!("daemons of an unrecorded start run in {}; `wkctl stop` ends them", dir.display());
+            return Err(selection::unknown_last_start(&reason));
+        }
+        (None, _) if node.runtime.is_none() && node.id.is_none() => {
+            let mut selection = Selection::for_new_node(node.records().first(), node.env)?;
+            selection.notes.extend(node.other_nodes().iter().map(|note| format!("warning: {note}")));
+            selection
+        }
+        (None, _) => return Err(selection::unknown_last_start("none is recorded for this --runtime or --node")),
+    };
+    launch(&selection, node, op_options, output).await
+}
+
+/// The recorded start of a node that has no supervisor. A start that has not succeeded counts only if no other has.
+pub(crate) fn record_of(node: NodeSelector<'_>, state: &NodeState) -> Option<StartRecord> {
+    let starts = read_starts(node.env).ok()?;
+    let mut records = node.records();
+    records.retain(|record| starts.is_empty() || starts.contains(record));
+    if let NodeState::Unsupervised { dir, .. } = state {
+        let saved = SavedConfig::read(dir);
+        let has_same_data = |record: &StartRecord| saved.as_ref().is_none_or(|s| s.has_data_dir(&record.data_dir));
+        records.retain(|record| record.runtime_dir == *dir && has_same_data(record));
+    }
+    records.into_iter().next()
+}
+
+/// Notes on the other nodes that this user has run, beside the one in this runtime folder.
+pub(crate) fn other_nodes_than_running(dir: &Path, node: NodeSelector<'_>) -> Vec<String> {
+    match SavedConfig::read(dir).and_then(|saved| saved.settings()) {
+        Some(settings) if !node.is_for_installation() => {
+            selection::describe_other_nodes(&read_starts(node.env).unwrap_or_default(), &settings.data_path())
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// A subcommand of the `wksupervisor` that is installed beside this program.
+pub(crate) fn supervisor_command(subcommand: &str) -> Result<tokio::process::Command, Failure> {
+    let program = ProgramLocation::SiblingOf(invoked_path()?.into()).path("wksupervisor");
+    let mut command = tokio::process::Command::new(program);
+    command.arg(subcommand).stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Gives the command the options, variables and working folder of a start.
+pub(crate) fn apply_record(command: &mut tokio::process::Command, record: &StartRecord, caller_env: &Env) {
+    let env = record.env(caller_env);
+    command.args(record.paths.to_args()).envs(env.key_variables());
+    if let Some(dir) = env.working_dir() {
+        command.current_dir(dir);
+    }
+}
+
+pub(crate) fn spawn_failure(err: io::Error) -> Failure {
+    Failure::new(Exit::Unreachable, format!("cannot run wksupervisor: {err}; install it beside wkctl"))
+}
+
+async fn start_unit(node: NodeSelector<'_>, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
+    let started_at = Instant::now();
+    let supervisor_pid = supervisor_unit::start(op_options).await?;
     if op_options.dry_run {
-        let plan = format!("would run in the background: {}", selection::command_line(&selection.record));
-        return json::print_success(output, &plan).map(Some);
+        return Ok(Exit::Success);
+    }
+    if output == OutputFormat::Table {
+        writeln!(io::stdout(), "started {SUPERVISOR_UNIT}")?;
+    }
+    let runtime_dir = supervisor_pid.and_then(discovery::runtime_dir_of_pid);
+    let node = NodeSelector { runtime: runtime_dir.as_deref().or(node.runtime), ..node };
+    let state = node.find()?;
+    let NodeState::Supervised { dir } = &state else { return Err(node.failure(&state)) };
+    // Continue with a normal start, which waits for the optional daemons too.
+    let op_options = op_options.remaining_since(started_at);
+    let client = client::dial(dir, RESPONSE_TIMEOUT).await?;
+    ops::run(client, Operation::Start(op_options.to_request()), &op_options, output).await
+}
+
+/// Runs a supervisor in the background, and waits until its node is ready.
+async fn launch(
+    selection: &Selection,
+    node: NodeSelector<'_>,
+    op_options: &OpOptions,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
+    let Selection { record, notes, .. } = selection;
+    for note in notes {
+        json::print_progress(output, note);
+    }
+    if op_options.dry_run {
+        let plan = format!("would run in the background: {}", record.command_line("wksupervisor run"));
+        return json::print_success(output, &plan);
     }
     let started_at = Instant::now();
-    detached::start(&selection.record, op_options, output).await?;
-    if !discovery::find_node_dir(paths.runtime.as_deref(), node, env).is_ok_and(|found| found == *dir) {
+    detached::start(record, node.env, op_options, output).await?;
+    let dir = &record.runtime_dir;
+    if !node.find().is_ok_and(|state| state == NodeState::Supervised { dir: dir.clone() }) {
         json::print_progress(output, &format!("other commands for this node need --runtime {}", dir.display()));
     }
-    finish(dir, &op_options.remaining_since(started_at), output).await.map(Some)
+    finish(dir, &op_options.remaining_since(started_at), output).await
 }
 
-fn select(paths: &NodePaths, node: Option<u16>, env: &Env) -> Result<Option<Selection>, Failure> {
-    let runtime = paths.runtime.as_deref();
-    let has_unit = installation::is_installed() && runtime.is_none_or(|dir| dir.starts_with(RUNTIME_BASE));
-    let has_node_id = |dir: &Path| node.is_none_or(|id| discovery::has_node_id(dir, id));
-    if paths.config.is_some() || paths.data.is_some() {
-        if has_unit {
-            let text = format!(
-                "systemd runs the node of this machine, with {CONFIG_PATH}: leave out --config and --data, or give a \
-                 second node its own --runtime"
-            );
-            return Err(Failure::new(Exit::Usage, text));
-        }
-        ensure_readable_twice(paths.config.as_deref())?;
-        // The options replace a damaged record.
-        let last = read_last_start(env).unwrap_or_default();
-        let selection = Selection::from_options(paths.clone(), last.as_ref(), env)?;
-        if !has_node_id(&selection.record.runtime_dir) {
-            return Err(Failure::new(Exit::Usage, "--node differs from cluster.nodeId in the configuration"));
-        }
-        return Ok(Some(selection));
-    }
-    if has_unit || discovery::may_have_supervisor(runtime, node, env) {
-        return Ok(None);
-    }
-    let is_selected = |dir: &Path| has_node_id(dir) && runtime.is_none_or(|r| dir == r || dir.parent() == Some(r));
-    match read_last_start(env)? {
-        Some(last) if is_selected(&last.runtime_dir) => {
-            ensure_readable_twice(last.paths.config.as_deref())?;
-            Selection::from_last_start(&last, env).map(Some)
-        }
-        None if runtime.is_none() && node.is_none() => Selection::for_new_node(env).map(Some),
-        _ => Err(selection::unknown_last_start("none is recorded for this --runtime or --node")),
-    }
-}
-
-fn read_last_start(env: &Env) -> Result<Option<StartRecord>, Failure> {
-    let path = StartRecord::path(env).ok_or_else(|| selection::unknown_last_start("HOME is not set"))?;
-    StartRecord::read(&path).map_err(|err| selection::unknown_last_start(&format!("{}: {err}", path.display())))
+fn read_starts(env: &Env) -> Result<Vec<StartRecord>, Failure> {
+    let folder = RecordFolder::of_user(env).ok_or_else(|| selection::unknown_last_start("HOME is not set"))?;
+    folder.starts().map_err(|err| selection::unknown_last_start(&format!("{}: {err}", folder.starts_path().display())))
 }
 
 /// Refuses a pipe or standard input. The supervisor would find them empty, and start with the defaults.
@@ -119,7 +239,7 @@ async fn ensure_same_settings(client: &mut Client, selection: &Selection) -> Res
 
 /// Completes the command with the new supervisor.
 async fn finish(dir: &Path, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
-    let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
+    let mut client = client::dial(dir, RESPONSE_TIMEOUT).await?;
     let ops = client.ops(pb::OpsRequest {}).await?.into_inner().ops;
     let operation = match ops.iter().filter(|op| op.kind == "start").map(|op| op.op).max() {
         Some(_) if output == OutputFormat::Table => return Ok(Exit::Success),

@@ -1,19 +1,25 @@
 //! `wkctl`, the command line of a node. Also contains code that the supervisor shares with it: names, tables for
 //! people, names of events, the first phase of a stop (quiesce), and what systemd knows about the node.
 //!
-//! Most commands ask the supervisor on `control.sock` (`discovery.rs`). If systemd runs each daemon as a unit of its
-//! own, they use `systemctl` (`systemd.rs`). Where there is neither, `wkctl start` runs a supervisor (`launch.rs`).
+//! `discovery.rs` finds the node and its state, and `run.rs` chooses from that who carries out a command: the
+//! supervisor on `control.sock`, `systemctl` (`systemd.rs`), or `wkctl` itself (`launch.rs`, `unsupervised.rs`,
+//! `log_folder.rs`).
 //!
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
 //! that both are installed together.
 
 pub mod config_loading;
+pub mod daemon_sockets;
+pub mod discovery;
+pub mod event_file;
 pub mod event_format;
 pub mod graph;
 pub mod installation;
 pub mod limits;
+pub mod log_files;
 pub mod logs;
 mod manager;
+pub mod marker;
 pub mod names;
 mod nodes;
 pub mod paint;
@@ -21,18 +27,20 @@ pub mod programs;
 pub mod quiesce;
 pub mod report;
 pub mod resource_usage;
+pub mod saved_config;
 pub mod start_record;
 pub mod systemd_mode;
 
 mod alerts;
 mod analyze;
 mod backup;
+mod caller_variables;
+mod check;
 mod cli;
 mod client;
 mod complete;
 mod conversations;
 mod daemon_client;
-mod discovery;
 mod events;
 mod failure;
 mod humanize;
@@ -42,6 +50,7 @@ mod json;
 mod launch;
 mod live_view;
 mod locks;
+mod log_folder;
 mod ops;
 mod plan;
 mod plugins;
@@ -51,6 +60,7 @@ mod restore;
 mod run;
 mod scale;
 mod screen;
+mod settings;
 mod status;
 mod status_extras;
 mod status_table;
@@ -59,6 +69,7 @@ mod systemctl;
 mod systemd;
 mod time_arg;
 mod traffic;
+mod unsupervised;
 mod verify;
 mod webhooks;
 mod why;

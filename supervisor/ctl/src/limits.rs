@@ -12,3 +12,23 @@ pub const CLOSE_DEADLINE: Duration = Duration::from_secs(3);
 pub const IN_FLIGHT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Deadline of one lifecycle call (`Activate`, `Admit`, ...).
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Log lines shown of a daemon that failed.
+pub const LOG_TAIL_LINES: usize = 20;
+/// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
+pub const LOG_TAIL_BYTES: u64 = 64 << 10;
+/// Interval between two reads of a followed log.
+pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(150);
+/// Bytes read from a followed log at a time. Unit: bytes.
+pub const LOG_FOLLOW_BYTES: u64 = 256 << 10;
+/// Most lines that a caller can ask for from the end of a log.
+pub const LOG_LINES_MAX: usize = 10_000;
+/// Bytes read from the end of a log to find up to [`LOG_LINES_MAX`] lines. Unit: bytes.
+pub const LOG_READ_BYTES_MAX: u64 = 4 << 20;
+/// Maximum number of log files in one stream.
+pub const LOG_STREAM_FILES_MAX: usize = 256;
+/// Bytes read from the end of the event file to get the events of earlier supervisors: about 4,000 events.
+pub const EVENT_HISTORY_BYTES: u64 = 1 << 20;
+/// Longest wait for the socket of a supervisor that has locked its node.
+pub const SUPERVISOR_SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nodes whose last start is recorded for a user.
+pub const RECORDED_STARTS_MAX: usize = 4;

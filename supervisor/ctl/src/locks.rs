@@ -1,16 +1,15 @@
 //! `wkctl locks`: lists the named locks. The cluster daemon answers.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use wk_config::Env;
 use wk_proto::cluster::v1::locks_client::LocksClient;
 use wk_proto::cluster::v1::{ListLocksRequest, Lock, LockTable};
 use wk_types::{Daemon, Exit};
 
 use crate::cli::OutputFormat;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::humanize::format_duration;
 use crate::nodes::{no_answer, status_failure};
@@ -21,13 +20,8 @@ use crate::{daemon_client, json};
 /// Longer than the cluster daemon waits for an election, so that its reason arrives.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(crate) async fn list(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    output: OutputFormat,
-    env: &Env,
-) -> Result<Exit, Failure> {
-    let mut client = LocksClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?);
+pub(crate) async fn list(node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let mut client = LocksClient::new(daemon_client::dial(Daemon::Cluster, node).await?);
     let result = timeout(CALL_TIMEOUT, client.list(ListLocksRequest {})).await.map_err(|_| no_answer())?;
     let locks = result.map_err(|status| status_failure(&status))?.into_inner().locks;
     let names: Vec<String> = locks.iter().map(|lock| sanitize(&lock.name)).collect();

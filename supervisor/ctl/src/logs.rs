@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
+use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::ValueEnum;
+use futures_util::{Stream, TryStreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::OutputFormat;
-use crate::client::Client;
 use crate::failure::Failure;
 use crate::json;
 
@@ -77,20 +78,30 @@ pub(crate) struct LogQuery {
     pub(crate) level: Option<Level>,
 }
 
-/// Prints the log lines that the supervisor sends.
-pub(crate) async fn run(mut client: Client, log_query: LogQuery, output: OutputFormat) -> Result<Exit, Failure> {
-    let LogQuery { names, follow, lines, since_ms, level } = log_query;
-    let since_ms = Duration::from_millis(since_ms.unwrap_or(0));
+impl LogQuery {
+    pub(crate) fn to_request(&self) -> pb::LogsRequest {
+        let level = self.level.map(Level::name).unwrap_or_default();
+        pb::LogsRequest { names: self.names.clone(), lines: self.lines, follow: self.follow, level }
+    }
+}
+
+/// Prints log lines until the stream ends, or until Ctrl-C.
+pub(crate) async fn print(
+    lines: impl Stream<Item = Result<pb::LogLine, tonic::Status>>,
+    query: &LogQuery,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
+    let since_ms = Duration::from_millis(query.since_ms.unwrap_or(0));
     // If only one daemon is named, the name column is only as wide as needed.
-    let mut name_width = if names.len() == 1 { 0 } else { NAME_WIDTH };
-    let (mut printed_names, mut headers) = (BTreeSet::new(), BTreeMap::<String, EntryHeader>::new());
-    let request = pb::LogsRequest { names, lines, follow, level: level.map(Level::name).unwrap_or_default() };
-    let mut log_stream = client.logs(request).await?.into_inner();
+    let mut name_width = if query.names.len() == 1 { 0 } else { NAME_WIDTH };
+    let mut printed_names = BTreeSet::new();
+    let mut headers = BTreeMap::<String, EntryHeader>::new();
+    let mut lines = pin!(lines);
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         // Both branches are cancel-safe: a stream, a signal.
         let line = tokio::select! {
-            line = log_stream.message() => line?,
+            line = lines.try_next() => line?,
             _ = interrupt.recv() => return Ok(Exit::Success),
         };
         let Some(line) = line else { return Ok(Exit::Success) };

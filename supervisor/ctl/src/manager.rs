@@ -1,27 +1,23 @@
 //! `wkctl manager password`: sets a new password for the manager pages. The api changes it.
 
-use std::path::Path;
-
-use wk_config::Env;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::access_client::AccessClient;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::OutputFormat;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::webhooks::await_response;
 use crate::{daemon_client, json, prompt};
 
 /// Changes the password. `from_stdin`: reads the new one from the first line of the input.
 pub(crate) async fn set_password(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
+    node: NodeSelector<'_>,
     from_stdin: bool,
     output: OutputFormat,
-    env: &Env,
 ) -> Result<Exit, Failure> {
     let password = if from_stdin { prompt::read_secret("new password").await? } else { String::new() };
-    let mut api = AccessClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?);
+    let mut api = AccessClient::new(daemon_client::dial(Daemon::Api, node).await?);
     let reply = await_response(api.set_password(pb::SetPasswordRequest { password })).await?;
     // With `-o name`, scripts get the password itself.
     json::print(

@@ -1,17 +1,16 @@
 //! `wkctl nodes`: shows the nodes of the cluster, their shards, how complete each replica is, and why something waits.
 //! The cluster daemon answers.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use tonic::transport::Channel;
-use wk_config::Env;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{DrainRequest, NodesReply, NodesRequest, UpgradeRequest};
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{NodeRef, NodesCommand, OutputFormat};
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::status::paint_for_stdout;
 use crate::{daemon_client, interrupt, json, prompt, screen};
@@ -36,12 +35,10 @@ const UNREACHABLE_AFTER_MS: u64 = 2_000;
 /// Carries out a command. Without one, shows the nodes.
 pub(crate) async fn run(
     command: Option<&NodesCommand>,
-    node_selector: (Option<&Path>, Option<u16>),
+    selector: NodeSelector<'_>,
     output: OutputFormat,
-    env: &Env,
 ) -> Result<Exit, Failure> {
-    let mut client =
-        NodesClient::new(daemon_client::dial(Daemon::Cluster, node_selector.0, node_selector.1, env).await?);
+    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, selector).await?);
     let text = match command {
         None | Some(NodesCommand::List) => {
             let reply = call(client.list(NodesRequest {})).await?;
@@ -51,7 +48,7 @@ pub(crate) async fn run(
             });
         }
         Some(NodesCommand::Events { since }) => {
-            return events::show(&mut client, *since, output, paint_for_stdout(env)).await;
+            return events::show(&mut client, *since, output, paint_for_stdout(selector.env)).await;
         }
         Some(NodesCommand::Upgrade) => {
             let reply = call(client.upgrade(UpgradeRequest {})).await?;
@@ -100,7 +97,7 @@ pub(crate) async fn run(
 
 /// Removes a node. Returns the text for the operator.
 async fn remove_one(
-    client: &mut NodesClient<Channel>,
+    client: &mut NodesClient<DaemonChannel>,
     node: &NodeRef,
     output: OutputFormat,
 ) -> Result<String, Failure> {
@@ -127,8 +124,8 @@ pub(crate) fn no_answer() -> Failure {
 
 /// Reason why a backup on this node waits: too few nodes are available to confirm the newest messages. `None`: there
 /// are enough.
-pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Option<String> {
-    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await.ok()?);
+pub(crate) async fn missing_quorum_warning(node: NodeSelector<'_>) -> Option<String> {
+    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, node).await.ok()?);
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
     let unreachable: Vec<String> =
         reply.voters.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
@@ -149,6 +146,7 @@ fn is_reachable(reply: &NodesReply, id: u32) -> bool {
 pub(crate) fn status_failure(status: &tonic::Status) -> Failure {
     let exit = match status.code() {
         tonic::Code::FailedPrecondition | tonic::Code::NotFound => Exit::Usage,
+        tonic::Code::PermissionDenied => Exit::Denied,
         tonic::Code::Unimplemented => {
             return Failure::new(Exit::Usage, "the node runs an older version, which does not have this command");
         }

@@ -2,21 +2,20 @@
 
 mod display;
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use wk_base::clock::unix_ms;
-use wk_config::Env;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{OutputFormat, PluginCommand};
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::paint::Paint;
 use crate::{daemon_client, json, prompt};
@@ -32,24 +31,16 @@ const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Log lines of each plugin in the list of all plugins.
 const LOG_TAIL_LINES: u32 = 3;
 
-pub(crate) type PluginHostClient = HostClient<Channel>;
+pub(crate) type PluginHostClient = HostClient<DaemonChannel>;
 
-pub(crate) async fn connect(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Result<PluginHostClient, Failure> {
-    let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
+pub(crate) async fn connect(node: NodeSelector<'_>) -> Result<PluginHostClient, Failure> {
+    let channel = daemon_client::dial(Daemon::PluginHost, node).await?;
     Ok(HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Plugin ids and states, for shell completion. Empty if the plugin host does not answer.
-pub(crate) async fn completion_names(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Vec<(String, String)> {
-    let Ok(mut host) = connect(runtime_dir, node, env).await else { return Vec::new() };
+pub(crate) async fn completion_names(node: NodeSelector<'_>) -> Vec<(String, String)> {
+    let Ok(mut host) = connect(node).await else { return Vec::new() };
     let plugins =
         host.list(pb::ListRequest::default()).await.map(|reply| reply.into_inner().plugins).unwrap_or_default();
     plugins
@@ -200,6 +191,7 @@ async fn await_with_timeout<T>(
     let response = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
     response.map(Response::into_inner).map_err(|status| {
         let exit = match status.code() {
+            Code::PermissionDenied => Exit::Denied,
             Code::NotFound => Exit::NotFound,
             Code::InvalidArgument | Code::FailedPrecondition => Exit::Usage,
             Code::DeadlineExceeded | Code::Aborted => Exit::Incomplete,

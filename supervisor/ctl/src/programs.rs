@@ -49,17 +49,29 @@ pub fn invoked_path() -> io::Result<&'static Path> {
     let executed = Path::new(OsStr::from_bytes(rustix::param::linux_execfn().to_bytes()));
     // A program that was executed through a descriptor has no lasting path.
     let unnamed = executed.as_os_str().is_empty() || executed.starts_with("/dev/fd") || executed.starts_with("/proc");
-    let path = if unnamed { std::env::current_exe()? } else { absolute(executed)? };
+    let path = if unnamed { std::env::current_exe()? } else { absolute_keeping_links(executed)? };
     Ok(PATH.get_or_init(|| path))
 }
 
 /// Makes a path absolute. Prefers the shell's `PWD`, because the kernel has resolved the links in the working folder.
-fn absolute(path: &Path) -> io::Result<PathBuf> {
-    let is_current_dir =
-        |pwd: &PathBuf| fs::canonicalize(pwd).is_ok_and(|real| std::env::current_dir().is_ok_and(|cwd| cwd == real));
-    let stays_inside = !path.components().any(|part| part == Component::ParentDir);
-    let pwd = Env::from_process().get("PWD").map(PathBuf::from).filter(|pwd| stays_inside && is_current_dir(pwd));
-    std::path::absolute(pwd.unwrap_or_default().join(path))
+pub(crate) fn absolute_keeping_links(path: &Path) -> io::Result<PathBuf> {
+    if path.is_absolute() {
+        return std::path::absolute(path);
+    }
+    let mut base = std::env::current_dir()?;
+    let mut rest = path;
+    // The result must not lead through the working folder, which may be removed.
+    while let Ok(inner) = rest.strip_prefix("..") {
+        base.pop();
+        rest = inner;
+    }
+    if !path.components().any(|part| part == Component::ParentDir)
+        && let Some(pwd) = Env::from_process().get("PWD")
+        && fs::canonicalize(pwd).is_ok_and(|real| real == base)
+    {
+        base = pwd.into();
+    }
+    std::path::absolute(base.join(rest))
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::OutputFormat;
-use crate::client::{Client, RESPONSE_TIMEOUT};
+use crate::client::{self, Client, RESPONSE_TIMEOUT};
 use crate::failure::Failure;
-use crate::{discovery, json};
+use crate::json;
 
 /// Longest time for the reexec: the trial of the new binary, and its start.
 const REEXEC_TIMEOUT: Duration = Duration::from_secs(15);
@@ -22,16 +22,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 pub(crate) async fn run(dir: &Path, output: OutputFormat) -> Result<Exit, Failure> {
-    let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
+    let mut client = client::dial(dir, RESPONSE_TIMEOUT).await?;
     let before = client.hello(pb::HelloRequest::default()).await?.into_inner();
     let ready_before = ready_instances(&mut client).await?;
     // Use a longer timeout, because the trial of the new binary takes time.
-    match discovery::dial(dir, REEXEC_TIMEOUT)
-        .await?
-        .reexec(pb::ReexecRequest {})
-        .await
-        .map(tonic::Response::into_inner)
-    {
+    match client::dial(dir, REEXEC_TIMEOUT).await?.reexec(pb::ReexecRequest {}).await.map(tonic::Response::into_inner) {
         Ok(pb::ReexecReply { code, message }) => return Err(Failure::with_code(code, message)),
         Err(status) if status.code() == tonic::Code::PermissionDenied => return Err(status.into()),
         // The connection has ended, either because of the reexec or because the supervisor is gone.
@@ -60,7 +55,7 @@ async fn wait_for_new_supervisor(
 ) -> Result<pb::HelloReply, Failure> {
     let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
     loop {
-        let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
+        let mut client = client::dial(dir, RESPONSE_TIMEOUT).await?;
         if let Ok(reply) = client.hello(pb::HelloRequest::default()).await {
             let reply = reply.into_inner();
             let confirmed = reply.exec != old_exec_id

@@ -1,11 +1,11 @@
-//! Runs the commands of `wkctl`. Most of them call the supervisor on its control socket.
+//! Runs the commands of `wkctl`. Each declares what it needs of the node, and the state of the node decides who carries
+//! it out.
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::time::Instant;
 
 use clap::CommandFactory;
-use wk_base::clock::{millis, unix_ms_u64};
+use wk_base::clock::millis;
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
@@ -14,15 +14,16 @@ use crate::cli::{
     AlertCommand, Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, OpOptions, OutputFormat,
     PluginCommand, WebhookCommand, help,
 };
-use crate::client::{Client, RESPONSE_TIMEOUT};
+use crate::client::{self, Client, RESPONSE_TIMEOUT};
+use crate::config_loading::ConfigSource;
+use crate::discovery::{self, NodeSelector, NodeState};
 use crate::failure::{self, Failure};
-use crate::installation::SUPERVISOR_UNIT;
 use crate::ops::Operation;
-use crate::start_record::NodePaths;
 use crate::status_extras::StatusExtras;
 use crate::{
-    alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, launch, locks, logs,
-    manager, nodes, ops, plugins, reexec, restore, scale, status, supervisor_unit, systemd, verify, webhooks, why,
+    alerts, analyze, backup, caller_variables, check, complete, conversations, events, graph, import, json, launch,
+    locks, log_folder, logs, manager, nodes, ops, plugins, reexec, restore, scale, settings, status, supervisor_unit,
+    systemd, unsupervised, verify, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/reference/wkctl.md`.
@@ -48,121 +49,180 @@ pub fn main(env: &Env) -> u8 {
     }
 }
 
-async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
-    let Cli { runtime: mut runtime_dir, node, output, command } = cli;
-    if let Command::Reload { pid: Some(pid), .. } = command {
-        runtime_dir = runtime_dir.or_else(|| discovery::runtime_dir_of_pid(pid));
-    }
-    match &command {
-        Command::Quiesce => return systemd::quiesce::run(runtime_dir.as_deref(), env).await,
-        Command::Complete { breaks, line } => return complete::run(line, breaks.as_deref(), env).await,
-        Command::Completion { shell } => {
-            write!(io::stdout(), "{}", complete::script(*shell))?;
-            return Ok(Exit::Success);
-        }
-        Command::Man { dir } => return write_man_pages(&Cli::command(), dir),
-        Command::Conversations { command: ConversationsCommand::Rebuild } => {
-            return conversations::rebuild(runtime_dir.as_deref(), node, output, env).await;
-        }
-        Command::Nodes { command } => {
-            return nodes::run(command.as_ref(), (runtime_dir.as_deref(), node), output, env).await;
-        }
-        Command::Backup(args) => return backup::run(args, runtime_dir.as_deref(), node, output, env).await,
-        Command::Restore(args) => return restore::run(args, runtime_dir.as_deref(), output, env).await,
-        Command::Verify(args) => return verify::run(args, runtime_dir.as_deref(), node, output, env).await,
-        Command::Salvage(args) => return restore::salvage::run(args, runtime_dir.as_deref(), output, env),
-        Command::Import(args) => return import::run(args, runtime_dir.as_deref(), node, output, env).await,
-        Command::Locks => return locks::list(runtime_dir.as_deref(), node, output, env).await,
-        Command::Plugins | Command::Plugin { command: PluginCommand::List } => {
-            return plugins::list(
-                plugins::connect(runtime_dir.as_deref(), node, env).await?,
-                output,
-                status::paint_for_stdout(env),
-            )
-            .await;
-        }
-        Command::Plugin { command } => {
-            return match command.to_webhook_command() {
-                Some(command) => {
-                    webhooks::run(
-                        webhooks::connect_plugin_host(runtime_dir.as_deref(), node, env).await?,
-                        &command,
-                        output,
-                    )
-                    .await
-                }
-                None => plugins::run(plugins::connect(runtime_dir.as_deref(), node, env).await?, command, output).await,
-            };
-        }
-        Command::Webhooks | Command::Webhook { command: WebhookCommand::List } => {
-            return webhooks::list(
-                webhooks::connect(runtime_dir.as_deref(), node, env).await?,
-                output,
-                status::paint_for_stdout(env),
-            )
-            .await;
-        }
-        Command::Webhook { command } => {
-            return webhooks::run(webhooks::connect(runtime_dir.as_deref(), node, env).await?, command, output).await;
-        }
-        Command::Alerts | Command::Alert { command: AlertCommand::List } => {
-            return alerts::list(alerts::connect(runtime_dir.as_deref(), node, env).await?, output).await;
-        }
-        Command::Alert { command: AlertCommand::Test { receiver } } => {
-            return alerts::test(alerts::connect(runtime_dir.as_deref(), node, env).await?, receiver, output).await;
-        }
-        Command::Manager { command: ManagerCommand::Password { stdin } } => {
-            return manager::set_password(runtime_dir.as_deref(), node, *stdin, output, env).await;
-        }
-        Command::Start { names, config, data, no_rollback: false, keep_going: false, op_options }
-            if names.is_empty() =>
-        {
-            let paths = NodePaths::new(config.as_deref(), data.as_deref(), runtime_dir.as_deref());
-            if let Some(exit) = Box::pin(launch::run(paths, node, op_options, output, env)).await? {
-                return Ok(exit);
-            }
-        }
-        _ => {}
-    }
-    run_process_command(Cli { runtime: runtime_dir, node, output, command }, env).await
+/// What a command needs of its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// It works on files, or its options name the node.
+    Nothing,
+    /// Daemons that answer. The command looks for them at each connection, because it may run for days.
+    Daemons,
+    /// Whatever runs the daemons: the supervisor, or systemd.
+    Supervisor,
+    /// Daemons that run, with or without a supervisor.
+    Processes,
+    /// The logs and events of the last run.
+    Logs,
+    /// The sources of the configuration.
+    Configuration,
+    /// Any node that can be started.
+    Start,
 }
 
-/// Commands for whatever runs the processes: the supervisor or systemd.
-async fn run_process_command(cli: Cli, env: &Env) -> Result<Exit, Failure> {
-    let Cli { runtime: mut runtime_dir, node, output, mut command } = cli;
-    if systemd::runs_as_units(runtime_dir.as_deref(), node, env) {
-        return systemd::run(command, output, env).await;
+fn need_of(command: &Command) -> Need {
+    match command {
+        Command::Start { config: Some(_), .. }
+        | Command::Start { data: Some(_), .. }
+        | Command::Quiesce
+        | Command::Complete { .. }
+        | Command::Completion { .. }
+        | Command::Man { .. }
+        | Command::Restore(_)
+        | Command::Salvage(_) => Need::Nothing,
+        Command::Conversations { .. }
+        | Command::Nodes { .. }
+        | Command::Backup(_)
+        | Command::Verify(_)
+        | Command::Import(_)
+        | Command::Locks
+        | Command::Plugins
+        | Command::Plugin { .. }
+        | Command::Webhooks
+        | Command::Webhook { .. }
+        | Command::Alerts
+        | Command::Alert { .. }
+        | Command::Manager { .. } => Need::Daemons,
+        Command::Start { names, no_rollback: false, keep_going: false, .. } if names.is_empty() => Need::Start,
+        Command::Stop { names, .. } if names.is_empty() => Need::Processes,
+        Command::Status { alive: false, .. } => Need::Processes,
+        Command::Why { .. } | Command::Events { .. } | Command::Logs { .. } => Need::Logs,
+        Command::Check(_) => Need::Configuration,
+        Command::Status { .. }
+        | Command::Top
+        | Command::Start { .. }
+        | Command::Stop { .. }
+        | Command::Restart { .. }
+        | Command::Roll { .. }
+        | Command::Scale { .. }
+        | Command::Analyze { .. }
+        | Command::Graph { .. }
+        | Command::Reload { .. }
+        | Command::Config { .. }
+        | Command::Hold { .. }
+        | Command::Unhold { .. }
+        | Command::Reset { .. }
+        | Command::Signal { .. }
+        | Command::Op { .. }
+        | Command::Reexec
+        | Command::Metrics => Need::Supervisor,
     }
-    match &mut command {
+}
+
+async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
+    let Cli { mut runtime, node: id, output, command } = cli;
+    match &command {
+        Command::Reload { pid: Some(pid), .. } => runtime = runtime.or_else(|| discovery::runtime_dir_of_pid(*pid)),
         Command::Stop { names, supervisor: true, .. } if !names.is_empty() => {
             return Err(Failure::new(Exit::Usage, "--supervisor stops everything, so it takes no names"));
         }
-        Command::Start { names, no_rollback: false, keep_going: false, op_options, .. }
-            if names.is_empty() && supervisor_unit::needs_start(runtime_dir.as_deref(), node, env) =>
-        {
-            let started_at = Instant::now();
-            let supervisor_pid = supervisor_unit::start(op_options).await?;
-            if op_options.dry_run {
-                return Ok(Exit::Success);
-            }
-            // Continue with a normal start, which waits for the optional daemons too.
-            runtime_dir = supervisor_pid.and_then(discovery::runtime_dir_of_pid).or(runtime_dir);
-            *op_options = op_options.remaining_since(started_at);
-            if output == OutputFormat::Table {
-                writeln!(io::stdout(), "started {SUPERVISOR_UNIT}")?;
-            }
-        }
         _ => {}
     }
-    let dir = discovery::find_node_dir(runtime_dir.as_deref(), node, env)?;
+    let node = NodeSelector { runtime: runtime.as_deref(), id, env };
+    let need = need_of(&command);
+    let state = match need {
+        Need::Nothing => return Box::pin(run_without_node(command, node, output)).await,
+        Need::Daemons => return Box::pin(run_daemon_command(command, node, output)).await,
+        _ => node.find()?,
+    };
+    caller_variables::warn_if_ignored(&command, node, &state, output);
+    match (need, &state) {
+        (_, NodeState::Inaccessible { .. }) => Err(node.failure(&state)),
+        (_, NodeState::Supervised { dir }) => Box::pin(run_with_supervisor(command, node, dir, output)).await,
+        (Need::Configuration, _) => check::run_without_supervisor(&command, node, &state, output).await,
+        (_, NodeState::Units { .. }) => systemd::run(command, output, env).await,
+        (Need::Start, _) => Box::pin(launch::start_without_options(&command, node, &state, output)).await,
+        (Need::Processes | Need::Logs, NodeState::Unsupervised { dir, daemons }) => {
+            unsupervised::run(command, dir, daemons, output, env).await
+        }
+        (Need::Logs, NodeState::Stopped { logs_dir }) => log_folder::run(command, logs_dir, output, env).await,
+        _ => Err(node.failure(&state)),
+    }
+}
+
+async fn run_without_node(command: Command, node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    match command {
+        Command::Start { config, data, op_options, .. } => {
+            let source = ConfigSource::new(config.as_deref(), data.as_deref(), node.runtime);
+            launch::start_with_options(source, node, &op_options, output).await
+        }
+        Command::Quiesce => systemd::quiesce::run(node.runtime, node.env).await,
+        Command::Complete { breaks, line } => complete::run(&line, breaks.as_deref(), node.env).await,
+        Command::Completion { shell } => {
+            write!(io::stdout(), "{}", complete::script(shell))?;
+            Ok(Exit::Success)
+        }
+        Command::Man { dir } => write_man_pages(&Cli::command(), &dir),
+        Command::Restore(args) => restore::run(&args, node.runtime, output, node.env).await,
+        Command::Salvage(args) => restore::salvage::run(&args, node.runtime, output, node.env),
+        _ => Err(Failure::misrouted()),
+    }
+}
+
+async fn run_daemon_command(command: Command, node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let paint = status::paint_for_stdout(node.env);
+    match &command {
+        Command::Conversations { command: ConversationsCommand::Rebuild } => conversations::rebuild(node, output).await,
+        Command::Nodes { command } => nodes::run(command.as_ref(), node, output).await,
+        Command::Backup(args) => backup::run(args, node, output).await,
+        Command::Verify(args) => verify::run(args, node, output).await,
+        Command::Import(args) => import::run(args, node, output).await,
+        Command::Locks => locks::list(node, output).await,
+        Command::Plugins | Command::Plugin { command: PluginCommand::List } => {
+            plugins::list(plugins::connect(node).await?, output, paint).await
+        }
+        Command::Plugin { command } => match command.to_webhook_command() {
+            Some(command) => webhooks::run(webhooks::connect_plugin_host(node).await?, &command, output).await,
+            None => plugins::run(plugins::connect(node).await?, command, output).await,
+        },
+        Command::Webhooks | Command::Webhook { command: WebhookCommand::List } => {
+            webhooks::list(webhooks::connect(node).await?, output, paint).await
+        }
+        Command::Webhook { command } => webhooks::run(webhooks::connect(node).await?, command, output).await,
+        Command::Alerts | Command::Alert { command: AlertCommand::List } => {
+            alerts::list(alerts::connect(node).await?, output).await
+        }
+        Command::Alert { command: AlertCommand::Test { receiver } } => {
+            alerts::test(alerts::connect(node).await?, receiver, output).await
+        }
+        Command::Manager { command: ManagerCommand::Password { stdin } } => {
+            manager::set_password(node, *stdin, output).await
+        }
+        _ => Err(Failure::misrouted()),
+    }
+}
+
+async fn run_with_supervisor(
+    command: Command,
+    node: NodeSelector<'_>,
+    dir: &Path,
+    output: OutputFormat,
+) -> Result<Exit, Failure> {
+    let notes = match need_of(&command) {
+        Need::Start => launch::other_nodes_than_running(dir, node),
+        Need::Processes => node.unsupervised_neighbours(),
+        _ => Vec::new(),
+    };
+    for note in notes {
+        json::print_warning(output, &note);
+    }
     let result = match command {
-        Command::Reexec => reexec::run(&dir, output).await,
+        Command::Reexec => reexec::run(dir, output).await,
+        Command::Check(args) => check::run_in_supervisor(dir, args, output).await,
         command => {
-            run_supervisor_command(discovery::dial(&dir, RESPONSE_TIMEOUT).await?, command, &dir, output, env).await
+            run_supervisor_command(client::dial(dir, RESPONSE_TIMEOUT).await?, command, dir, output, node.env).await
         }
     };
     result.map_err(
-        |error| if error.is_unresponsive { failure::unresponsive_supervisor(&dir, &error.message) } else { error },
+        |error| if error.is_unresponsive { failure::unresponsive_supervisor(dir, &error.message) } else { error },
     )
 }
 
@@ -213,27 +273,28 @@ async fn run_supervisor_command(
             let extras = if watch || !names.is_empty() {
                 StatusExtras::default()
             } else {
-                StatusExtras::query(Some(dir), None, env).await
+                StatusExtras::query(NodeSelector { runtime: Some(dir), id: None, env }).await
             };
             status::run(client, status::StatusOptions { names, watch, deep, wide, output, extras }, env).await
         }
         Command::Top => status::top(client, env).await,
         Command::Why { name } => why::run(client, name, output, paint).await,
         Command::Events { names, follow, since } => {
-            // Convert the time to an age. It is at least 1, because 0 means all events.
-            let since_ms = since.map_or(0, |time_ms| unix_ms_u64().saturating_sub(time_ms).max(1));
-            events::run(client, pb::EventsRequest { since_ms, follow, names }, output, paint).await
+            let request = events::request(names, follow, since)?;
+            events::print(client.events(request).await?.into_inner(), output, paint).await
         }
         Command::Logs { names, follow, lines, since, level } => {
-            logs::run(client, logs::LogQuery { names, follow, lines, since_ms: since, level }, output).await
+            let query = logs::LogQuery { names, follow, lines, since_ms: since, level };
+            logs::print(client.logs(query.to_request()).await?.into_inner(), &query, output).await
         }
+        Command::Config { key } => settings::show(client, key.as_deref(), output).await,
         Command::Analyze { view } => analyze::run(client, view, output).await,
         Command::Graph { format, live } => {
             let graph = client.graph(pb::GraphRequest {}).await?.into_inner();
             let names = graph.nodes.iter().map(|n| n.daemon.as_str()).collect();
             json::print(output, &json::to_value(&graph), names, || graph::draw(&graph, format, live, paint))
         }
-        Command::Reload { apply, dry_run, .. } => reload(client, apply, dry_run, output).await,
+        Command::Reload { apply, dry_run, .. } => settings::reload(client, apply, dry_run, output).await,
         Command::Hold { names } => {
             print_reply(&client.hold(pb::HoldRequest { names, on: true }).await?.into_inner(), output)
         }
@@ -254,7 +315,7 @@ async fn run_supervisor_command(
             io::stdout().write_all(page.as_bytes())?;
             Ok(Exit::Success)
         }
-        _ => Ok(Exit::Success),
+        _ => Err(Failure::misrouted()),
     }
 }
 
@@ -284,42 +345,6 @@ fn print_reply(reply: &pb::CommandReply, output: OutputFormat) -> Result<Exit, F
         return Err(Failure::with_code(reply.code, reply.message.clone()));
     }
     json::print_success(output, &reply.message)
-}
-
-async fn reload(mut client: Client, apply: bool, dry_run: bool, output: OutputFormat) -> Result<Exit, Failure> {
-    let reply = client.reload(pb::ReloadRequest { apply, dry_run }).await?.into_inner();
-    if reply.code != 0 {
-        return Err(Failure::with_code(reply.code, reply.message));
-    }
-    let summary = || {
-        reply.warnings.iter().fold(reply.message.clone(), |summary, warning| format!("{summary}\nwarning: {warning}"))
-    };
-    let table = || {
-        if reply.changes.is_empty() {
-            return summary();
-        }
-        let mut table = crate::report::plain_table(&["KEY", "APPLIES", "READ BY"], 3);
-        for change in &reply.changes {
-            let effect = match change.effect.as_str() {
-                "live" => "at once",
-                "restart" => "after restart",
-                _ => "after supervisor restart",
-            };
-            let readers = if change.daemons.is_empty() { "supervisor".to_owned() } else { change.daemons.join(", ") };
-            table.add_row(vec![change.key.clone(), effect.to_owned(), readers]);
-        }
-        format!("{}\n{}", crate::report::table_to_string(&table), summary())
-    };
-    json::print(
-        output,
-        &json::to_value(&reply),
-        reply.changes.iter().map(|change| change.key.as_str()).collect(),
-        table,
-    )?;
-    if reply.op == 0 {
-        return Ok(Exit::Success);
-    }
-    ops::run(client, Operation::Wait(reply.op), &OpOptions::default(), output).await
 }
 
 /// Writes the manual pages of a command and its subcommands.

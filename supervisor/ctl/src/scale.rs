@@ -50,7 +50,7 @@ impl PoolResize {
         if !self.is_relative {
             return Ok(self.apply_to(0));
         }
-        let settings = client.settings(pb::SettingsRequest {}).await?.into_inner().settings;
+        let settings = client.settings(pb::SettingsRequest::default()).await?.into_inner().settings;
         let snapshot =
             client.status(pb::StatusRequest { names: vec![self.pool.clone()], deep: false }).await?.into_inner();
         // The supervisor refuses an unknown pool, whatever the size is.

@@ -1,33 +1,29 @@
-//! Record of how this user last started a node (`docs/operate/tasks.md`). The supervisor writes it, so that
-//! `wkctl start` can start the same node again. It is in the home folder, because it must survive a reboot.
+//! Record of how this user has started a node (`docs/operate/tasks.md`). The supervisor writes it, so that `wkctl` can
+//! find that node and start it again.
+
+mod folder;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use wk_base::file::{AtomicFile, MODE_PRIVATE};
 use wk_config::{Config, Env, Source};
 use wk_types::hash::fnv1a64;
 
-use crate::config_loading::absolute;
+pub use folder::RecordFolder;
 
-/// Options of `wksupervisor run` that select a node, as absolute paths.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodePaths {
-    pub(crate) config: Option<PathBuf>,
-    pub(crate) data: Option<PathBuf>,
-    pub(crate) runtime: Option<PathBuf>,
-}
+use crate::config_loading::ConfigSource;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartRecord {
-    pub(crate) paths: NodePaths,
+    pub(crate) paths: ConfigSource,
     /// Base of the relative paths in the configuration.
     pub(crate) working_dir: Option<PathBuf>,
     pub(crate) data_dir: PathBuf,
     pub(crate) runtime_dir: PathBuf,
+    /// `None` in a record of 0.6.
+    #[serde(default)]
+    logs_dir: Option<PathBuf>,
     /// Environment variables that set a key.
     variables: BTreeMap<String, Variable>,
     /// Hash of the keys that the file sets. `None`: it sets none.
@@ -51,24 +47,10 @@ pub(crate) enum Difference {
     Unexpected(String),
 }
 
-impl NodePaths {
-    pub fn new(config: Option<&Path>, data: Option<&Path>, runtime: Option<&Path>) -> Self {
-        // A slash at the end, which shell completion adds, must not make another configuration.
-        let resolve = |path: &Path| Path::new(&absolute(path)).components().collect::<PathBuf>();
-        Self { config: config.map(resolve), data: data.map(resolve), runtime: runtime.map(resolve) }
-    }
-
-    pub(crate) fn to_args(&self) -> Vec<String> {
-        let options = [("--config", &self.config), ("--data", &self.data), ("--runtime", &self.runtime)];
-        let given = options.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?)));
-        given.flat_map(|(flag, path)| [flag.to_owned(), path.display().to_string()]).collect()
-    }
-}
-
 impl StartRecord {
     /// `sources`: the source of each key of `config` that was set.
     pub fn new(
-        paths: NodePaths,
+        source: &ConfigSource,
         env: &Env,
         config: &Config,
         sources: &BTreeMap<String, Source>,
@@ -82,49 +64,49 @@ impl StartRecord {
         let from_file = config.to_map().into_iter().filter(|(key, _)| matches!(source_of(key), Some(Source::File(_))));
         let file_lines: Vec<String> = from_file.map(|(key, value)| format!("{key}={value}")).collect();
         Self {
-            paths,
+            paths: source.absolute_paths(),
             working_dir: env.working_dir().map(Into::into),
             data_dir: config.data_path(),
             runtime_dir: runtime_dir.into(),
+            logs_dir: Some(config.logs_path()),
             variables: variables.collect(),
             file_hash: (!file_lines.is_empty()).then(|| fnv1a64(file_lines.join("\n").as_bytes())),
         }
     }
 
-    /// Location of the record. `None`: this user has no home folder. Source: XDG Base Directory Specification.
-    pub fn path(env: &Env) -> Option<PathBuf> {
-        let folder = |name| env.get(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let state_dir = folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state")))?;
-        Some(state_dir.join("wukongim/last-start.json"))
-    }
-
-    /// `None`: no start is recorded.
-    pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
-        match fs::read(path) {
-            Ok(json) => Ok(Some(serde_json::from_slice(&json)?)),
-            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(err) => Err(err),
+    /// Environment in which this start is repeated. The variables of the caller override the stored ones.
+    pub(crate) fn env(&self, caller_env: &Env) -> Env {
+        let env = Env::from_pairs(self.stored_variables().chain(caller_env.iter()));
+        match self.working_dir.as_deref().filter(|dir| dir.is_dir()).or(caller_env.working_dir()) {
+            Some(dir) => env.with_working_dir(dir),
+            None => env,
         }
     }
 
-    /// Replaces the record, unless it is unchanged.
-    ///
-    /// # Errors
-    /// It cannot be written. The old one is then emptied, so that `wkctl start` does not start an earlier node.
-    pub fn write(&self, path: &Path) -> io::Result<()> {
-        if Self::read(path).is_ok_and(|last| last.as_ref() == Some(self)) {
-            return Ok(());
-        }
-        // The caller reports the first error.
-        self.replace(path).inspect_err(|_| drop(fs::File::create(path)))
+    pub(crate) fn logs_dir(&self, caller_env: &Env) -> Option<PathBuf> {
+        let configured = || Some(self.paths.load(&self.env(caller_env), &[]).ok()?.values.config.logs_path());
+        self.logs_dir.clone().or_else(configured)
     }
 
-    fn replace(&self, path: &Path) -> io::Result<()> {
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        // Several supervisors may start at the same time.
-        let file = AtomicFile::with_temp_path(path, path.with_extension(std::process::id().to_string()), MODE_PRIVATE)?;
-        file.as_file().write_all(&serde_json::to_vec_pretty(self)?)?;
-        file.commit()
+    /// The start as a shell command. Secrets are replaced by dots.
+    pub(crate) fn command_line(&self, program: &str) -> String {
+        let quote = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
+        let mut words = Vec::new();
+        for (name, variable) in &self.variables {
+            words.push(match variable {
+                Variable::Value(value) => format!("{name}={}", quote(value)),
+                Variable::Hash(_) => format!("{name}=..."),
+            });
+        }
+        words.push(program.to_owned());
+        words.extend(self.paths.to_args().iter().map(|arg| quote(arg)));
+        words.join(" ")
+    }
+
+    /// Variables whose values are not stored.
+    pub(crate) fn secret_variables(&self) -> impl Iterator<Item = &str> {
+        let secrets = self.variables.iter().filter(|(_, variable)| matches!(variable, Variable::Hash(_)));
+        secrets.map(|(name, _)| name.as_str())
     }
 
     /// Variables whose values are stored.
@@ -157,7 +139,7 @@ impl StartRecord {
     }
 
     fn file_difference(&self, last: &Self) -> Option<Difference> {
-        let text = match (&last.paths.config, &self.paths.config) {
+        let text = match (&last.paths.file, &self.paths.file) {
             (Some(old), None) => format!("{} is no longer read", old.display()),
             (None, Some(new)) => format!("{} is read now", new.display()),
             (Some(old), Some(new)) if old != new => format!("{} is read instead of {}", new.display(), old.display()),
@@ -198,12 +180,12 @@ mod tests {
 
     use super::*;
 
-    fn record(file: &str, variables: &[(&str, &str)]) -> StartRecord {
+    pub(super) fn record(file: &str, variables: &[(&str, &str)]) -> StartRecord {
         let env = Env::from_pairs(variables.iter().copied().chain([("HOME", "/home/im")]));
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", file)), env: env.clone(), ..Inputs::default() });
         let loaded = loaded.unwrap();
-        let paths = NodePaths::new(Some(Path::new("/w.yaml")), None, None);
-        StartRecord::new(paths, &env, &loaded.config, &loaded.sources, Path::new("/run/wukongim/1001"))
+        let source = ConfigSource::new(Some(Path::new("/w.yaml")), None, None);
+        StartRecord::new(&source, &env, &loaded.config, &loaded.sources, Path::new("/run/wukongim/1001"))
     }
 
     #[test]
@@ -229,13 +211,5 @@ mod tests {
         assert_eq!(record("", &[]).differences_from(&last), unexpected("the configuration file has lost all its keys"));
         let with_variable = record("tokenAuthOn: true", &[("WK_WORKERS_PUSH", "2")]);
         assert_eq!(with_variable.differences_from(&last), unexpected("WK_WORKERS_PUSH is set now"));
-    }
-
-    #[test]
-    fn reads_the_first_format() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/last-start/v1.json");
-        let record = StartRecord::read(&path).unwrap().unwrap();
-        assert_eq!(record.paths.to_args(), ["--config", "/srv/im/wukongim.yaml"]);
-        assert_eq!(record.stored_variables().collect::<Vec<_>>(), [("WK_MODE", "release")]);
     }
 }

@@ -14,6 +14,7 @@ use wk_types::Exit;
 use crate::cli::OutputFormat;
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::installation;
 use crate::json;
 use crate::live_view::LiveView;
 use crate::names;
@@ -59,7 +60,7 @@ pub(crate) async fn run(mut client: Client, mut options: StatusOptions, env: &En
         return watch(client, &options, layout).await;
     }
     let snapshot = fetch_snapshot(&mut client, &options).await?;
-    if systemd_mode::is_in_supervisor_unit(snapshot.supervisor_pid) {
+    if installation::is_in_supervisor_unit(snapshot.supervisor_pid) {
         options.extras.units_warning = systemd_mode::boot_warning(Some(SystemdMode::Supervised));
     }
     let traffic = if options.shows_traffic() && snapshot.admitted {

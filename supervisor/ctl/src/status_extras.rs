@@ -1,11 +1,9 @@
 //! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, its problems, time of
 //! the last backup, and conflicts between systemd units.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use wk_config::Env;
 use wk_proto::api::v1::problems_client::ProblemsClient;
 use wk_proto::api::v1::{ListProblemsReply, ListProblemsRequest, Problem};
 use wk_proto::cluster::v1::admin_client::AdminClient;
@@ -14,6 +12,7 @@ use wk_proto::cluster::v1::{NodesReply, NodesRequest, StatusRequest};
 use wk_types::Daemon;
 
 use crate::backup::LastBackup;
+use crate::discovery::NodeSelector;
 use crate::paint::Paint;
 use crate::{daemon_client, nodes};
 
@@ -35,17 +34,13 @@ pub(crate) struct StatusExtras {
 
 impl StatusExtras {
     /// Asks the daemons. They may not answer, or this user may lack the permission.
-    pub(crate) async fn query(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Self {
-        let (extras, problems) = tokio::join!(
-            Box::pin(Self::query_cluster(runtime_dir, node, env)),
-            Box::pin(query_problems(runtime_dir, node, env))
-        );
+    pub(crate) async fn query(node: NodeSelector<'_>) -> Self {
+        let (extras, problems) = tokio::join!(Box::pin(Self::query_cluster(node)), Box::pin(query_problems(node)));
         Self { problems: Some(problems), ..extras }
     }
 
-    async fn query_cluster(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Self {
-        let dialled =
-            tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Cluster, runtime_dir, node, env)).await;
+    async fn query_cluster(node: NodeSelector<'_>) -> Self {
+        let dialled = tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Cluster, node)).await;
         let Ok(Ok(channel)) = dialled else { return Self::default() };
         let (mut admin, mut nodes) = (AdminClient::new(channel.clone()), NodesClient::new(channel));
         let (backup, cluster) = tokio::join!(
@@ -140,9 +135,9 @@ impl StatusExtras {
 }
 
 /// Asks the api of the serving node, which also shows the manager.
-async fn query_problems(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ListProblemsReply, String> {
+async fn query_problems(node: NodeSelector<'_>) -> Result<ListProblemsReply, String> {
     const NO_ANSWER: &str = "the api of the serving node does not answer";
-    let dialled = tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Api, runtime_dir, node, env)).await;
+    let dialled = tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Api, node)).await;
     let mut api = ProblemsClient::new(dialled.map_err(|_| NO_ANSWER)?.map_err(|failure| failure.message)?);
     match tokio::time::timeout(PROBLEMS_TIMEOUT, api.list(ListProblemsRequest {})).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),

@@ -8,23 +8,22 @@ use wk_config::Env;
 use wk_types::Exit;
 
 use crate::cli::OpOptions;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH, RUNTIME_BASE, SUPERVISOR_UNIT};
-use crate::systemd_mode::{self, SystemdMode, UnitStates};
-use crate::{discovery, systemctl};
+use crate::systemctl;
+use crate::systemd_mode::{SystemdMode, UnitStates};
 
 /// Longest wait for a supervisor that has stopped its daemons and is exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Whether a start with these options is meant for the installed unit, and no supervisor runs.
-pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
+/// Whether the unit would start the node that the options select.
+pub(crate) fn is_selected(node: NodeSelector<'_>) -> bool {
     let is_installed_node =
         |id: u16| installation::load_config().is_ok_and(|config| config.cluster.node_id.configured() == Some(id));
-    installation::is_installed()
-        && runtime_dir.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
-        && node.is_none_or(is_installed_node)
-        && !discovery::may_have_supervisor(runtime_dir, node, env)
+    node.runtime.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
+        && node.id.is_none_or(is_installed_node)
         && UnitStates::query().effective_mode() == SystemdMode::Supervised
 }
 
@@ -56,14 +55,14 @@ pub(crate) async fn wait_for_exit(supervisor_pid: u32, env: &Env) {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     let ends_container = supervisor_pid == 1 || installation::is_container(env);
     let is_running = || !ends_container && Process::new(supervisor_pid.cast_signed()).is_ok_and(|p| p.is_alive());
-    while (is_running() || systemd_mode::is_in_supervisor_unit(supervisor_pid)) && Instant::now() < deadline {
+    while (is_running() || installation::is_in_supervisor_unit(supervisor_pid)) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Last line after a stop of all daemons that leaves the supervisor running.
 pub(crate) fn advice_after_stop(supervisor_pid: u32) -> &'static str {
-    if systemd_mode::is_in_supervisor_unit(supervisor_pid) {
+    if installation::is_in_supervisor_unit(supervisor_pid) {
         "the supervisor still runs, so `systemctl start` does nothing: start the node with `wkctl start` or `systemctl \
          restart wukongim`"
     } else {

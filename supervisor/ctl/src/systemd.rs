@@ -7,16 +7,15 @@ pub(crate) mod units;
 
 use std::cell::Cell;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use wk_base::clock::monotonic_us;
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
-use wk_rpc::table::NODE_SOCKET;
 use wk_types::{Daemon, Exit, Pool};
 
 use crate::cli::{Command, OpOptions, OutputFormat};
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH, TARGET_UNIT};
 use crate::limits::SLOTS_MAX;
@@ -27,32 +26,15 @@ use crate::status::{self, paint_for_stdout};
 use crate::status_extras::StatusExtras;
 use crate::status_table::Layout;
 use crate::systemctl::{self, capture_output, property};
-use crate::systemd_mode::{self, SystemdMode, UnitStates};
-use crate::{discovery, json, names};
+use crate::systemd_mode::{self, SystemdMode};
+use crate::{json, names};
 
 /// Interval between updates of `status --watch`.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// Commands that work on the units.
-const SUPPORTED_COMMANDS: &str = "status, start, stop, restart, scale, logs, backup, restore, verify, salvage, \
-    import, conversations, nodes, locks, plugins, plugin, webhooks, webhook, alerts, alert, manager, completion, man";
-
-/// Whether no supervisor runs here and the node consists of systemd units.
-pub(crate) fn runs_as_units(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
-    runtime_dir.is_none()
-        && node.is_none()
-        && discovery::find_node_dir(None, None, env).is_err()
-        && UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon
-}
-
-/// Socket of the node table, served by the supervisor or by a systemd unit.
-pub(crate) fn node_socket(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
-    let unit_socket = if runs_as_units(runtime_dir, node, env) {
-        quiesce::node_sockets(runtime_dir, env).into_iter().next()
-    } else {
-        None
-    };
-    unit_socket.map_or_else(|| Ok(discovery::find_node_dir(runtime_dir, node, env)?.join(NODE_SOCKET)), Ok)
-}
+const SUPPORTED_COMMANDS: &str = "status, start, stop, restart, scale, logs, check, backup, restore, verify, \
+    salvage, import, conversations, nodes, locks, plugins, plugin, webhooks, webhook, alerts, alert, manager, \
+    completion, man";
 
 /// Runs a command on the units.
 pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Result<Exit, Failure> {
@@ -101,8 +83,11 @@ fn needs_supervisor_failure(feature: &str) -> Failure {
 
 async fn show_status(names: &[String], layout: Layout, output: OutputFormat, env: &Env) -> Result<Exit, Failure> {
     let snapshot = snapshot(names)?;
-    let mut extras =
-        if names.is_empty() { StatusExtras::query(None, None, env).await } else { StatusExtras::default() };
+    let mut extras = if names.is_empty() {
+        StatusExtras::query(NodeSelector { runtime: None, id: None, env }).await
+    } else {
+        StatusExtras::default()
+    };
     extras.units_warning =
         systemd_mode::boot_warning((snapshot.overall != "down").then_some(SystemdMode::UnitPerDaemon));
     writeln!(io::stdout(), "{}", render_status(&snapshot, layout, output, &extras))?;

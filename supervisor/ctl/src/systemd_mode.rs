@@ -68,12 +68,6 @@ pub(crate) fn boot_warning(running: Option<SystemdMode>) -> Option<String> {
         .map(|(text, advice)| format!("{text}; run `{advice}`"))
 }
 
-/// Whether this process belongs to `wukongim.service`.
-pub(crate) fn is_in_supervisor_unit(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/cgroup"))
-        .is_ok_and(|cgroups| cgroups.split(['/', '\n']).any(|name| name == SUPERVISOR_UNIT))
-}
-
 /// State of the units of both modes.
 #[derive(Debug, Default)]
 pub(crate) struct UnitStates {

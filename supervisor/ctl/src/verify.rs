@@ -1,11 +1,9 @@
 //! `wkctl verify`: lets the cluster daemon read all files of its databases, and prints the damaged ones.
 
 use std::io::{self, Write};
-use std::path::Path;
 
 use serde_json::json;
 use tonic::{Code, Status};
-use wk_config::Env;
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::{DamagedFile, VerifyProgress, VerifyRequest, VerifyResult};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
@@ -13,18 +11,13 @@ use wk_types::{Daemon, Exit};
 
 use crate::backup::progress::ProgressPrinter;
 use crate::cli::{OutputFormat, VerifyArgs};
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::humanize::format_bytes;
 use crate::{daemon_client, json};
 
-pub(crate) async fn run(
-    args: &VerifyArgs,
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    output: OutputFormat,
-    env: &Env,
-) -> Result<Exit, Failure> {
-    let mut cluster = AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?)
+pub(crate) async fn run(args: &VerifyArgs, node: NodeSelector<'_>, output: OutputFormat) -> Result<Exit, Failure> {
+    let mut cluster = AdminClient::new(daemon_client::dial(Daemon::Cluster, node).await?)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = VerifyRequest { bytes_per_s: args.limit.unwrap_or(0) };
     let mut updates = cluster.verify(request).await.map_err(status_failure)?.into_inner();

@@ -4,13 +4,10 @@
 mod display;
 
 use std::io::{self, Write};
-use std::path::Path;
 use std::time::Duration;
 
-use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Response, Status};
 use wk_base::clock::unix_ms_u64;
-use wk_config::Env;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_client::WebhooksClient;
 use wk_proto::cluster::v1::{self as cluster, Code};
@@ -19,6 +16,8 @@ use wk_rpc::status::code_from_status;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{OutputFormat, WebhookCommand};
+use crate::daemon_client::DaemonChannel;
+use crate::discovery::NodeSelector;
 use crate::failure::Failure;
 use crate::paint::Paint;
 use crate::{daemon_client, json};
@@ -28,30 +27,22 @@ pub(crate) use display::sanitize;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
 const DEAD_LETTER_PAGE_SIZE: u32 = 200;
 
-pub(crate) type ApiClient = WebhooksClient<Channel>;
+pub(crate) type ApiClient = WebhooksClient<DaemonChannel>;
 
-pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
-    let channel = daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?;
+pub(crate) async fn connect(node: NodeSelector<'_>) -> Result<ApiClient, Failure> {
+    let channel = daemon_client::dial(Daemon::Api, node).await?;
     Ok(WebhooksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Connects to the plugin host. It has the same service for plugins that receive stored messages.
-pub(crate) async fn connect_plugin_host(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Result<ApiClient, Failure> {
-    let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
+pub(crate) async fn connect_plugin_host(node: NodeSelector<'_>) -> Result<ApiClient, Failure> {
+    let channel = daemon_client::dial(Daemon::PluginHost, node).await?;
     Ok(WebhooksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Names and states, for completion. Empty if the api does not answer.
-pub(crate) async fn completion_names(
-    runtime_dir: Option<&Path>,
-    node: Option<u16>,
-    env: &Env,
-) -> Vec<(String, String)> {
-    let Ok(mut api) = connect(runtime_dir, node, env).await else { return Vec::new() };
+pub(crate) async fn completion_names(node: NodeSelector<'_>) -> Vec<(String, String)> {
+    let Ok(mut api) = connect(node).await else { return Vec::new() };
     let endpoints = api.list(pb::ListRequest {}).await.map(|reply| reply.into_inner().endpoints).unwrap_or_default();
     endpoints
         .into_iter()
@@ -185,6 +176,7 @@ pub(crate) async fn await_response<T>(call: impl Future<Output = Result<Response
 fn status_failure(status: &Status) -> Failure {
     let message = status.message();
     match (status.code(), code_from_status(status)) {
+        (GrpcCode::PermissionDenied, _) => Failure::new(Exit::Denied, message),
         (GrpcCode::NotFound, _) => Failure::new(Exit::NotFound, message),
         (GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition, None) => Failure::new(Exit::Usage, message),
         (GrpcCode::Unimplemented, _) => Failure::new(

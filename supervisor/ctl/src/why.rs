@@ -21,17 +21,21 @@ pub(crate) async fn run(
     output: OutputFormat,
     paint: Paint,
 ) -> Result<Exit, Failure> {
+    let mut stopped = Vec::new();
     let name = match name {
         Some(name) => name,
-        None => match find_culprit(client.status(pb::StatusRequest::default()).await?.into_inner()) {
-            Some(name) => name,
-            None => {
-                return json::print_success(
-                    output,
-                    "all processes are ready; `wkctl status` shows more about the node",
-                );
+        None => {
+            let instances = client.status(pb::StatusRequest::default()).await?.into_inner().instances;
+            stopped.extend(instances.iter().filter(|instance| !instance.wanted).map(|instance| instance.name.clone()));
+            match find_culprit(&instances) {
+                Some(name) => name,
+                None if stopped.is_empty() => {
+                    let text = "all processes are ready; `wkctl status` shows more about the node";
+                    return json::print_success(output, text);
+                }
+                None => return json::print_success(output, &describe_stopped(&stopped, instances.len())),
             }
-        },
+        }
     };
     let reply = client.why(pb::WhyRequest { name }).await?.into_inner();
     if reply.code != 0 {
@@ -39,15 +43,27 @@ pub(crate) async fn run(
     }
     let value = json::merge(&reply, json!({ "instance": reply.instance.as_ref().map(json::instance_json) }));
     json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || {
-        render_explanation(&reply, paint)
+        let note = if stopped.is_empty() { String::new() } else { format!("stopped: {}\n\n", stopped.join(", ")) };
+        note + &render_explanation(&reply, paint)
     })
 }
 
+/// Text for a node whose other processes are ready.
+fn describe_stopped(stopped: &[String], total: usize) -> String {
+    if stopped.len() == total {
+        return format!("the node is stopped: none of its {total} processes runs; `wkctl start` starts them");
+    }
+    format!(
+        "{} of {total} processes were stopped: {}; `wkctl events` shows by whom, and `wkctl start` starts them",
+        stopped.len(),
+        stopped.join(", ")
+    )
+}
+
 /// Finds an instance that should run but is not ready. Prefers one that is not just waiting for another.
-fn find_culprit(snapshot: pb::Snapshot) -> Option<String> {
-    let not_ready =
-        snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
-    not_ready.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name)
+fn find_culprit(instances: &[pb::InstanceStatus]) -> Option<String> {
+    let not_ready = instances.iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
+    not_ready.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name.clone())
 }
 
 fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
@@ -143,18 +159,15 @@ mod tests {
             wanted,
             ..pb::InstanceStatus::default()
         };
-        let culprit_of = |instances: &[pb::InstanceStatus]| {
-            find_culprit(pb::Snapshot { instances: instances.to_vec(), ..pb::Snapshot::default() })
-        };
         let (ready, waiting) = (instance("cluster@0", State::Ready, true), instance("api@0", State::Waiting, true));
         let (stopped, crashed) =
             (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
         assert_eq!(
-            culprit_of(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(),
+            find_culprit(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(),
             Some("gateway@0")
         );
-        assert_eq!(culprit_of(&[ready.clone(), waiting]).as_deref(), Some("api@0"));
-        assert_eq!(culprit_of(&[ready, stopped]), None);
+        assert_eq!(find_culprit(&[ready.clone(), waiting]).as_deref(), Some("api@0"));
+        assert_eq!(find_culprit(&[ready, stopped]), None);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use wk_ctl::{GraphFormat, graph, report};
 use wk_supervisor::config::ConfigSource;
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
+use wk_supervisor::takeover::drain;
 use wk_supervisor::takeover::reap::{self, ReapResult};
 use wk_supervisor::{check, early_stop};
 use wk_types::Exit;
@@ -109,6 +110,9 @@ enum Command {
         #[command(flatten)]
         source: ConfigSource,
     },
+    /// Drains and stops the daemons in a runtime folder that has no supervisor; called by `wkctl stop`
+    #[command(hide = true)]
+    Drain(drain::Options),
 }
 
 /// Prints a text. A write error is ignored, because it means that the reader has gone.
@@ -162,6 +166,7 @@ fn main() -> ExitCode {
             return generator_exit_code(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path)));
         }
         Command::ReexecTrial { source } => service::reexec_trial(&source, &env),
+        Command::Drain(options) => drain::run(options),
         Command::Reap { source } => reap::run(&source, &env).map(|reaped| report_reaped(&reaped)),
     };
     match result {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env};
+use wk_ctl::config_loading::EnvFileProblem;
 
 use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};
@@ -78,7 +79,15 @@ fn warning_findings(config: &Config) -> Vec<Finding> {
     let risk_findings =
         risks.iter().map(|text| Finding { level, ..warning("production", text, "correct it, then check again") });
     let others = config.warnings.iter().filter(|text| !risks.contains(*text));
-    others.map(|text| warning("configuration", text, "see the key in wukongim.yaml")).chain(risk_findings).collect()
+    let others = others.map(|text| warning("configuration", text, "see the key in wukongim.yaml"));
+    let variables = config.env_file_problems.iter().map(|problem| {
+        let advice = match problem {
+            EnvFileProblem::Unreadable { .. } => "this check and a reload miss changes in it; check again as root",
+            EnvFileProblem::InvalidName { .. } => "correct it, then check again",
+        };
+        warning("variables", problem.to_string(), advice)
+    });
+    others.chain(variables).chain(risk_findings).collect()
 }
 
 /// Leaves out the ports of refused keys, because their addresses are now only defaults.

@@ -109,16 +109,7 @@ impl RunAs {
     /// Chooses the unit's user if the unit runs this configuration, and otherwise the caller. If the unit's user does
     /// not exist, chooses the caller and also returns an error text.
     pub(super) fn resolve(config_source: &ConfigSource, unit: Option<&Unit>) -> (Self, Option<String>) {
-        let runs_this_config = |unit: &&Unit| {
-            let (unit_config, config_file) = (unit.config_path(), config_source.file.as_deref());
-            let canonical = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-            config_source.data.is_none()
-                && config_source.runtime.is_none()
-                && unit_config
-                    .zip(config_file)
-                    .is_some_and(|(unit_config, config_file)| canonical(&unit_config) == canonical(config_file))
-        };
-        let unit = unit.filter(runs_this_config).cloned();
+        let unit = unit.filter(|unit| unit.runs(config_source)).cloned();
         let (account, user_error) = match unit.as_ref().map(Account::for_unit) {
             Some(Ok(account)) => (account, None),
             Some(Err(text)) => (Account::caller(), Some(text)),
@@ -127,7 +118,7 @@ impl RunAs {
         (Self { account, unit }, user_error)
     }
 
-    /// Environment variables that the supervisor will have.
+    /// Environment variables that the supervisor will have, without those in the files of its unit.
     pub(super) fn env(&self, caller_env: &Env) -> Env {
         let Some(unit) = &self.unit else { return caller_env.clone() };
         let home = User::from_uid(self.account.uid.into())
@@ -145,7 +136,7 @@ impl RunAs {
             "~" => home.as_ref().map_or("/", |(_, home)| home.as_str()).to_owned(),
             dir => dir.to_owned(),
         };
-        Env::from_pairs(home.into_iter().chain(bin).chain(unit.env_vars())).with_working_dir(folder)
+        Env::from_pairs(home.into_iter().chain(bin).chain(unit.inline_variables())).with_working_dir(folder)
     }
 
     /// Folders that systemd creates for the user before the program starts.

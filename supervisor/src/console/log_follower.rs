@@ -5,13 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use wk_ctl::limits::LOG_STREAM_FILES_MAX;
+use wk_ctl::log_files::LogTail;
 use wk_ctl::logs::{EntryHeader, Level, NAME_WIDTH};
 use wk_telemetry::LogFormat;
 use wk_types::InstanceName;
 
 use super::entry::{self, Entry, SUPERVISOR};
-use crate::limits::LOG_STREAM_FILES_MAX;
-use crate::observe::logs::LogTail;
 
 /// Target in the supervisor's log of the messages about instances. The console prints them itself.
 const INSTANCE_MESSAGES_TARGET: &str = "wk_supervisor::engine::actions:";

@@ -7,13 +7,13 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use wk_ctl::limits::LOG_FOLLOW_INTERVAL;
 use wk_ctl::logs::Level;
 use wk_telemetry::LogFormat;
 use wk_types::Exit;
 
 use super::entry::{self, Entry, SUPERVISOR};
 use super::log_follower::LogFollower;
-use crate::limits::LOG_FOLLOW_INTERVAL;
 use crate::output_queue::OutputQueue;
 
 /// Maximum number of messages queued for a slow reader.

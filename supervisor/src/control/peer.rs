@@ -27,7 +27,7 @@ use crate::observe::snapshot::Snapshot;
 use crate::os::sys;
 use crate::process_table::InstanceView;
 use crate::process_table::event_cause::EventCause;
-use crate::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
+use crate::roles::{AccessPolicy, Actor, Peer, call_name, is_allowed_for_manager, is_node_process, required_role};
 
 /// A connection and its identified peer.
 #[derive(Debug)]
@@ -143,18 +143,20 @@ impl<S> AuthGuard<S> {
         let is_allowed = if from_manager {
             is_allowed_for_manager(path, self.snapshot.borrow().allow_kill)
         } else {
-            role >= required && !from_node
+            required.is_some_and(|required| role >= required) && !from_node
         };
         if is_allowed {
             return None;
         }
-        let method = path.rsplit('/').next().unwrap_or_default();
+        let method = call_name(path);
         let reason = if from_manager {
             reasons::denied_to_manager(method)
         } else if from_node {
             reasons::denied_to_daemons(method)
-        } else {
+        } else if let Some(required) = required {
             reasons::role_required(method, required.name(), role.name(), self.policy.role_hint(required))
+        } else {
+            format!("the supervisor does not forward {method}").into()
         };
         let actor = peer.to_string();
         tracing::warn!(actor, text = reason.text, "call refused");
@@ -169,7 +171,7 @@ impl<S: NamedService> NamedService for AuthGuard<S> {
     const NAME: &'static str = S::NAME;
 }
 
-type ResponseFuture<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
+pub(super) type ResponseFuture<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
 
 impl<S> Service<http::Request<Body>> for AuthGuard<S>
 where

@@ -1,11 +1,14 @@
 //! Shows the configuration and the source of each value, and changes the log levels of daemons.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use wk_base::clock::millis;
+use wk_base::error::error_chain;
+use wk_config::Effect;
 use wk_ctl::names;
 use wk_proto::lifecycle::v1::SetLogFilterRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
@@ -15,6 +18,7 @@ use wk_types::{Exit, InstanceName};
 
 use super::ControlState;
 use crate::config::Config;
+use crate::config_diff::diff;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::observe::events::new_event;
 use crate::process_table::Refusal;
@@ -28,9 +32,9 @@ const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);
 pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let mut defaults: BTreeMap<_, _> = wk_config::Config::default().entries().into_iter().collect();
     let setting = |(key, value): (String, String)| pb::Setting {
-        value: redact_secrets(&value),
+        value,
         default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
-        source: config.key_sources.get(&key.to_ascii_lowercase()).map(ToString::to_string).unwrap_or_default(),
+        source: config.source_of(&key),
         waits: config.pending_keys.contains(&key),
         overruled: config
             .overridden
@@ -39,8 +43,60 @@ pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
             .unwrap_or_default(),
         key,
     };
-    let settings = config.settings.entries().into_iter().map(setting).collect();
-    pb::SettingsReply { settings, file: config.file_path() }
+    let settings = shown_values(&config.settings).into_iter().map(setting).collect();
+    pb::SettingsReply { settings, file: config.file_path(), ..Default::default() }
+}
+
+/// Reads the sources again. Returns the values that are not in effect everywhere, and why that list may be incomplete.
+/// `stale`: instances that run with earlier settings.
+pub(super) fn pending_changes(
+    config: &Config,
+    stale: &[(InstanceName, Option<Arc<wk_config::Config>>)],
+) -> (Vec<pb::PendingChange>, Vec<String>) {
+    let mut pending = Vec::new();
+    let mut warnings = Vec::new();
+    let mut readers = BTreeMap::<String, Vec<String>>::new();
+    for (name, settings) in stale {
+        let Some(settings) = settings else {
+            warnings.push(format!("{name} runs with earlier settings until it restarts"));
+            continue;
+        };
+        for change in diff(settings, &config.settings).into_iter().filter(|c| c.daemons.contains(&name.daemon)) {
+            readers.entry(change.key).or_default().push(name.to_string());
+        }
+    }
+    for (key, instances) in readers {
+        pending.push(pb::PendingChange { instances, ..pending_change(config, key, "restart") });
+    }
+    match config.reload() {
+        Ok(new) => {
+            for change in diff(&config.settings, &new.settings) {
+                let needs = if change.effect == Effect::Supervisor { "supervisor" } else { "reload" };
+                pending.push(pending_change(&new, change.key, needs));
+            }
+            warnings.extend(new.env_file_problems.iter().map(ToString::to_string));
+        }
+        Err(error) => warnings.push(format!("a reload would fail: {}", redact_secrets(&error_chain(&error)))),
+    }
+    if config.key_sources.is_empty() && config.refusal_reason.is_some() {
+        warnings.push("these are the settings of an earlier supervisor, so their sources are unknown".to_owned());
+    }
+    (pending, warnings)
+}
+
+fn pending_change(config: &Config, key: String, needs: &str) -> pb::PendingChange {
+    let value = shown_values(&config.settings).into_iter().find(|(name, _)| *name == key).unwrap_or_default().1;
+    pb::PendingChange { value, source: config.source_of(&key), key, needs: needs.into(), instances: Vec::new() }
+}
+
+/// Keys with their values, without secrets. A secret that is not set is empty.
+fn shown_values(settings: &wk_config::Config) -> Vec<(String, String)> {
+    let raw_values = settings.to_map();
+    let mut values = settings.entries();
+    for (key, value) in &mut values {
+        *value = if raw_values.get(key).is_some_and(String::is_empty) { String::new() } else { redact_secrets(value) };
+    }
+    values
 }
 
 /// Hides user, password and query in addresses, because they may be secret. A value may be a list.

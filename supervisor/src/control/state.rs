@@ -9,6 +9,7 @@ use tonic::Status;
 use wk_proto::node::v1 as node;
 use wk_proto::reasons;
 
+use super::Forwarder;
 use crate::config::Config;
 use crate::engine::{Command, Engine};
 use crate::metrics::Counters;
@@ -36,6 +37,7 @@ pub struct ControlState {
     pub counters: Arc<Counters>,
     /// Event log.
     pub events: EventHub,
+    pub forwarder: Forwarder,
     /// CPU and memory of processes.
     pub sampler: Arc<Sampler>,
 }

@@ -2,19 +2,18 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
-use wk_ctl::logs::{EntryHeader, Level};
-use wk_ctl::names;
+use wk_ctl::event_file;
+use wk_ctl::limits::LOG_FOLLOW_INTERVAL;
+use wk_ctl::log_files::MergedLogs;
 use wk_proto::supervisor::v1 as pb;
 
-use crate::limits::{LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
+use crate::limits::STATUS_INTERVAL;
 use crate::observe::events::EventHub;
-use crate::observe::logs::{self, LogTail};
 use crate::observe::snapshot::Snapshot;
 use crate::os::blocking::run_blocking;
 
@@ -41,14 +40,7 @@ pub(super) async fn stream_events(
 ) -> Option<()> {
     // This reads a file, so it must not block other clients.
     let (recorded, mut new_events) = run_blocking(move || hub.subscribe()).await;
-    let oldest = match request.since_ms {
-        0 => i64::MIN,
-        since => wk_base::clock::unix_ms().saturating_sub(i64::try_from(since).unwrap_or(i64::MAX)),
-    };
-    let is_selected = |e: &pb::Event| {
-        request.names.is_empty() || request.names.iter().any(|n| names::matches_instance(n, &e.instance))
-    };
-    for event in recorded.iter().filter(|e| e.wall_ms >= oldest && is_selected(e)) {
+    for event in recorded.iter().filter(|event| event_file::is_requested(event, &request)) {
         out.send(Ok((**event).clone())).await.ok()?;
     }
     drop(recorded);
@@ -61,7 +53,9 @@ pub(super) async fn stream_events(
             () = out.closed() => return None,
         };
         match event {
-            Ok(event) if is_selected(&event) => out.send(Ok((*event).clone())).await.ok()?,
+            Ok(event) if event_file::is_of_requested_instance(&event, &request) => {
+                out.send(Ok((*event).clone())).await.ok()?
+            }
             Ok(_) => {}
             Err(RecvError::Lagged(lagged)) => {
                 let text = format!("lagged({lagged}): this reader was too slow");
@@ -79,24 +73,6 @@ pub(super) async fn stream_events(
     }
 }
 
-/// Selects the lines of one log by their level.
-struct LevelFilter {
-    instance: String,
-    level: Option<Level>,
-    header: EntryHeader,
-}
-
-impl LevelFilter {
-    /// The selected lines, each with its time.
-    fn select(&mut self, lines: Vec<String>) -> Vec<(Duration, pb::LogLine)> {
-        let select = |text: String| {
-            let header = self.header.update(&text);
-            (header.level >= self.level).then(|| (header.time, pb::LogLine { instance: self.instance.clone(), text }))
-        };
-        lines.into_iter().filter_map(select).collect()
-    }
-}
-
 /// Sends the last lines of the logs, merged by time, and then new lines if requested. `files`: instance names with
 /// their log files.
 pub(super) async fn stream_logs(
@@ -104,33 +80,20 @@ pub(super) async fn stream_logs(
     request: pb::LogsRequest,
     out: StreamSender<pb::LogLine>,
 ) -> Option<()> {
-    let (level, count) = (Level::parse(&request.level), request.lines as usize);
-    let (mut followed, mut batch) = (Vec::new(), Vec::new());
-    for (instance, path) in files.into_iter().take(LOG_STREAM_FILES_MAX) {
-        // Take the position before reading the last lines. No line is missed, although one may be sent twice.
-        let tail = LogTail::new(path.clone());
-        let mut filter = LevelFilter { instance, level, header: EntryHeader::default() };
-        let last_lines = filter.select(
-            run_blocking(move || logs::last_lines(&path, if level.is_some() { LOG_LINES_MAX } else { count })).await,
-        );
-        let surplus = last_lines.len().saturating_sub(count);
-        batch.extend(last_lines.into_iter().skip(surplus));
-        followed.push((tail, filter));
-    }
+    let follow = request.follow;
+    let (mut logs, mut batch) = run_blocking(move || MergedLogs::open(files, &request)).await;
     loop {
-        // The sort is stable, so the lines of an entry stay together.
-        batch.sort_by_key(|(time, _)| *time);
-        for (_, line) in batch {
+        for line in batch {
             out.send(Ok(line)).await.ok()?;
         }
-        if !request.follow {
+        if !follow {
             return Some(());
         }
         tokio::select! {
             () = tokio::time::sleep(LOG_FOLLOW_INTERVAL) => {}
             () = out.closed() => return None,
         }
-        batch = followed.iter_mut().flat_map(|(tail, filter)| filter.select(tail.read_new_lines())).collect();
+        batch = logs.read_new_lines();
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use wk_ctl::log_files;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 use super::Engine;
 use crate::observe::events::new_event;
-use crate::observe::logs;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::timing::StartTiming;
 use crate::process_table::{Action, LineKind, OpResult, ProcessEvent};
@@ -100,7 +100,7 @@ impl Engine {
         let shown: Vec<InstanceName> = failed.iter().filter(|name| daemons.insert(name.daemon)).copied().collect();
         let tail = |name: &InstanceName| {
             let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
-            logs::tail(&self.config.log_path(*name), self.children.log_start(*name))
+            log_files::tail(&self.config.log_path(*name), self.children.log_start(*name))
                 .into_iter()
                 .map(move |line| format!("{prefix}{line}"))
         };

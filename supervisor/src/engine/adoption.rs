@@ -41,6 +41,7 @@ impl Engine {
         if adopted > 0 {
             self.counters.adopted.inc_by(adopted as u64);
             self.console.print_line(&format!("adopted {adopted} processes of an earlier supervisor"));
+            self.warn_of_pending_changes();
         }
         self.ports.store_in_systemd(&mut self.notifier);
         let daemon_only = self.ports.listeners().daemon_only_labels();

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use wk_config::LivenessPolicy;
+use wk_ctl::log_files::LogPosition;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::{Daemon, InstanceName};
 
@@ -19,7 +20,6 @@ use crate::config::Config;
 use crate::engine::health::{self, LivenessSchedule};
 use crate::limits::KILL_GRACE;
 use crate::metrics::Counters;
-use crate::observe::logs::LogPosition;
 use crate::os::cgroup::Cgroups;
 use crate::os::process::Process;
 use crate::os::{orphans, proc};

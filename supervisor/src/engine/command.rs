@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use wk_config::BackoffPolicy;
+use wk_ctl::log_files::LogPosition;
 use wk_proto::Reason;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
@@ -12,7 +13,6 @@ use wk_types::{Exit, InstanceName};
 use super::{Engine, Msg};
 use crate::config_diff::parse_values;
 use crate::observe::events::new_event;
-use crate::observe::logs::LogPosition;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::plan::StartEstimates;
@@ -140,7 +140,9 @@ impl Engine {
         self.begin_op_as(request, None)
     }
 
-    fn begin_op_as(&mut self, request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
+    fn begin_op_as(&mut self, mut request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
+        // The new gateway may listen on more addresses than the old one.
+        request.params.user_workers_first = request.kind == OpKind::Roll && self.awaits_token_check(&self.config);
         // A retry of a finished operation gets the same result, and the work is not repeated.
         if let Some(id) = self.operations.find_by_idempotency_key(&request.params.idempotency_key) {
             return Ok(id);

@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use wk_base::backoff::Backoff;
+use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use super::Engine;
 use super::address_wait::AddressWait;
 use crate::limits::{ADDRESS_POLL_INTERVAL, START_BACKOFF, START_TIMEOUT_MAX};
+use crate::observe::events::new_event;
 use crate::process_table::event_cause::EventCause;
 
 /// State of the first start while it is in progress.
@@ -64,6 +66,8 @@ impl Engine {
             Ok(id) => first_start.op = id,
             Err(message) => {
                 self.console.print_error(&message);
+                let details = pb::EventDetails { code: Some(Exit::RolledBack.code().into()), ..Default::default() };
+                self.send_event(new_event(None, "supervisor", EventCause::Start, message, details));
                 self.retry_or_exit();
             }
         }
@@ -83,7 +87,23 @@ impl Engine {
     /// Reports the result of the first start to the process that waits for it. No further attempt follows.
     pub(super) fn end_first_start(&mut self, exit: Exit) {
         self.first_start = None;
+        self.record_start_if_up();
         self.console.close_detach_pipe(exit.code());
+    }
+
+    /// Makes this the last start of its user, once the node is ready or waits only for other nodes.
+    pub(super) fn record_start_if_up(&mut self) {
+        if self.start_attempt.is_none() {
+            return;
+        }
+        // Until the first start is over, it may still be rolled back.
+        let is_ready = self.first_start.is_none() && self.process_table.accepts_clients();
+        let waits_for_nodes = self.process_table.views(self.now()).iter().any(|view| view.waits_externally);
+        if (is_ready || waits_for_nodes)
+            && let Some(attempt) = self.start_attempt.take()
+        {
+            attempt.succeed(&mut self.console);
+        }
     }
 
     /// Returns the wait for a missing address, and announces it once. `None`: the start can begin. `Err`: the reason

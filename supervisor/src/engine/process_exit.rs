@@ -11,7 +11,7 @@ use crate::os::orphans;
 use crate::process_table::{ProcessEvent, Refusal};
 use crate::systemd::notify::PassedFds;
 use crate::takeover::adopt;
-use crate::takeover::stray_processes::WaitPolicy;
+use crate::takeover::stray_processes::{StopSpeed, WaitPolicy, terminate_all};
 
 impl Engine {
     /// Reports the exit to the table once the process, and all processes that it started, have ended.
@@ -34,10 +34,9 @@ impl Engine {
     pub(super) fn terminate_orphans(&mut self) {
         let known_pids = self.known_pids();
         if self.children.is_empty() && orphans::any_alive(|pid| known_pids.contains(&pid)) {
-            let ended = adopt::terminate_strays(
-                self.state_files.runtime_dir(),
-                &WaitPolicy { hard_timeouts: self.config.spec.hard_stop_timeouts(), on_progress: &|| {} },
-            );
+            let hard_timeouts = self.config.spec.hard_stop_timeouts();
+            let wait_policy = WaitPolicy { hard_timeouts, speed: StopSpeed::Normal, on_progress: &|| {} };
+            let ended = terminate_all(adopt::find_processes(self.state_files.runtime_dir()), &wait_policy);
             tracing::info!(?ended, "orphans ended");
         }
     }

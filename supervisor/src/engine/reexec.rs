@@ -17,7 +17,7 @@ use crate::limits::REEXEC_TRIAL_TIMEOUT;
 use crate::process_table::Refusal;
 use crate::process_table::event_cause::EventCause;
 use crate::roles::Actor;
-use crate::takeover::reexec::{Handover, ReexecContext};
+use crate::takeover::reexec::{Handover, HandoverSources, ReexecContext};
 
 /// Receives the reason if the reexec is refused. `None`: the reexec was requested by a signal.
 type RefusalSender = Option<oneshot::Sender<Refusal>>;
@@ -88,7 +88,7 @@ impl Engine {
 
     fn begin_trial(&mut self) -> io::Result<Child> {
         let handover = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
-        Command::from(self.reexec_state.context.invocation.trial_command(handover, &self.config.source))
+        Command::from(self.reexec_state.context.invocation.trial_command(handover, &self.config))
             .kill_on_drop(true)
             .spawn()
     }
@@ -123,7 +123,7 @@ impl Engine {
             Ok(copies.last().map_or(-1, AsRawFd::as_raw_fd))
         };
         let state = self.write_handover(&mut dup_fd).and_then(|state| dup_fd(state.as_fd()));
-        state.map_or_else(|error| error, |state| self.reexec_state.context.invocation.exec(state))
+        state.map_or_else(|error| error, |state| self.reexec_state.context.invocation.exec(state, &self.config.env))
     }
 
     /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
@@ -133,6 +133,11 @@ impl Engine {
             pinned_values: crate::config_diff::pinned_values(&self.config.json),
             config: self.config.json.clone(),
             working_dir: self.config.env.working_dir().map(Into::into),
+            sources: Some(HandoverSources {
+                paths: self.config.source.clone(),
+                env_files: self.config.source.env_files.clone(),
+                runtime_dir: self.config.runtime_dir.clone(),
+            }),
             control: pass_fd(self.reexec_state.context.control.as_fd())?,
             node_table: pass_fd(self.reexec_state.context.node_table.as_fd())?,
             ..Handover::default()

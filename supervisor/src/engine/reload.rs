@@ -7,11 +7,11 @@ use wk_base::error::error_chain;
 use wk_config::Effect;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::{Reason, reasons};
-use wk_types::{Daemon, Exit, InstanceName};
+use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use super::{Engine, Msg};
-use crate::config::Config;
-use crate::config_diff::{Change, diff, parse_values, pinned_values};
+use crate::config::{Config, opened_addrs};
+use crate::config_diff::{Change, diff, parse_values};
 use crate::observe::events::new_event;
 use crate::os::blocking::run_blocking;
 use crate::process_table::event_cause::EventCause;
@@ -97,9 +97,23 @@ impl Engine {
         actor: Option<&Actor>,
     ) -> Result<pb::ReloadReply, Refusal> {
         let changes = diff(&self.config.settings, &new.settings);
-        let new = new
-            .with_pinned_keys(&pinned_values(&self.config.json))
+        let mut new = new
+            .for_running_node(&self.config.json, Some(&self.config.runtime_dir))
             .map_err(|e| Refusal::new(Exit::BadConfig, error_chain(&e)))?;
+        new.earlier_settings.extend(self.config.earlier_settings.clone());
+        let in_use: Vec<(Daemon, u64)> = self.fingerprints().map(|(name, value)| (name.daemon, value)).collect();
+        new.earlier_settings.retain(|key, _| in_use.contains(key));
+        let opened = opened_addrs(&self.config.settings, &new.settings);
+        if let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway)
+            && !(apply || dry_run)
+            && self.awaits_token_check(&new)
+        {
+            let text = format!(
+                "{} = {} must not open before worker.user checks tokens: use `wkctl reload --apply`",
+                addr.key, addr.addr
+            );
+            return Err(Refusal::new(Exit::BadConfig, text));
+        }
         new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
         warnings.extend(new.source.file.is_none().then(|| NO_FILE_WARNING.to_owned()));
@@ -122,8 +136,6 @@ impl Engine {
         }
         let result = self.ports.reconfigure(&self.config.public_addrs, &new.public_addrs, &mut self.notifier);
         result.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
-        // Keep the present runtime folder, even if another base would be chosen now.
-        let new = Config { runtime_dir: self.config.runtime_dir.clone(), ..new };
         self.process_table.reconfigure(new.spec.clone(), new.slots.clone());
         self.children.set_liveness(new.spec.liveness());
         self.config = new.into();
@@ -162,12 +174,41 @@ impl Engine {
     /// Instances whose process runs with an outdated configuration and needs a restart. Includes processes of an
     /// earlier supervisor.
     pub(super) fn stale_instances(&self, config: &Config) -> Vec<InstanceName> {
-        let fingerprints =
-            self.process_table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
-        fingerprints
-            .filter(|(name, fingerprint)| config.fingerprints.get(&name.daemon) != Some(fingerprint))
-            .map(|(name, _)| name)
-            .collect()
+        let is_stale = |(name, value): &(InstanceName, u64)| config.fingerprints.get(&name.daemon) != Some(value);
+        self.fingerprints().filter(is_stale).map(|(name, _)| name).collect()
+    }
+
+    /// The stale instances, each with the settings of its process if they are known.
+    pub(crate) fn stale_settings(&self, config: &Config) -> Vec<(InstanceName, Option<Arc<wk_config::Config>>)> {
+        let stale = self.stale_instances(config);
+        let fingerprints = self.fingerprints().filter(|(name, _)| stale.contains(name));
+        fingerprints.map(|(name, value)| (name, config.earlier_settings.get(&(name.daemon, value)).cloned())).collect()
+    }
+
+    /// Whether the configuration requires tokens, and a user worker still accepts logins without them.
+    pub(super) fn awaits_token_check(&self, config: &Config) -> bool {
+        config.settings.requires_tokens()
+            && self.stale_settings(config).iter().any(|(name, settings)| {
+                name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_some_and(|s| !s.requires_tokens())
+            })
+    }
+
+    /// Fingerprint of the configuration of each process.
+    fn fingerprints(&self) -> impl Iterator<Item = (InstanceName, u64)> {
+        self.process_table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)))
+    }
+
+    /// Says at a takeover which parts of the configuration the adopted daemons do not have.
+    pub(super) fn warn_of_pending_changes(&mut self) {
+        if !self.config.pending_keys.is_empty() {
+            let keys = self.config.pending_keys.join(", ");
+            self.console
+                .print_line(&format!("warning: the running daemons keep their {keys} until the node is stopped"));
+        }
+        let stale = daemon_names(&self.stale_instances(&self.config)).join(", ");
+        if !stale.is_empty() {
+            self.console.print_line(&format!("warning: earlier settings stay in {stale} until `wkctl reload --apply`"));
+        }
     }
 }
 

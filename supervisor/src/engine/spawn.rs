@@ -14,6 +14,8 @@ use rustix::io::Errno;
 use rustix::process::Pid;
 use socket2::{Domain, SockAddr, Socket, Type};
 use wk_config::Orphans;
+use wk_ctl::log_files::LogPosition;
+use wk_ctl::marker::EnvMarker;
 use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
@@ -21,9 +23,7 @@ use crate::engine::sandbox;
 use crate::engine::store_links;
 use crate::limits::LINK_BACKLOG;
 use crate::listeners::ListenerFds;
-use crate::observe::logs::LogPosition;
 use crate::os::cgroup::Cgroups;
-use crate::os::marker::EnvMarker;
 use crate::os::sys::{EXEC_STEP, LaunchError, Program};
 use crate::process_table::cause::FailureCause;
 use crate::spec::DaemonSpec;

@@ -2,12 +2,12 @@
 
 use std::io;
 
+use wk_ctl::marker::EnvMarker;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::InstanceName;
 
 use super::Engine;
 use crate::engine::spawn::{self, SpawnRequest};
-use crate::os::marker::EnvMarker;
 use crate::os::process::Process;
 use crate::process_table::cause::FailureCause;
 use crate::process_table::{ProcessEvent, ReexecOutcome};

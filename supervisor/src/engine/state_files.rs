@@ -7,11 +7,12 @@ use std::time::Instant;
 
 use wk_base::clock::monotonic_us;
 use wk_base::error::error_chain;
+use wk_ctl::marker::EnvMarker;
+use wk_ctl::saved_config::SavedConfig;
 
 use super::Engine;
 use crate::config::Config;
 use crate::node_dirs::NodeDirs;
-use crate::os::marker::EnvMarker;
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::configured_slots;
 use crate::takeover::process_registry::{NodeRecord, ProcessRegistry, RegistryState};
@@ -97,10 +98,15 @@ impl StateFiles {
 
     /// Removes the registry after an orderly end, because there is nothing that another supervisor could adopt.
     pub(super) fn remove_registry(&mut self) {
-        if let Err(err) =
-            self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.runtime_dir()))
-        {
+        if let Err(err) = self.registry.remove() {
             tracing::warn!(%err, "process registry not removed");
+        }
+    }
+
+    /// Removes the saved configuration, which has secrets, when no daemon is left.
+    pub(super) fn remove_saved_config(&self) {
+        if let Err(err) = SavedConfig::remove(self.node_dirs.runtime_dir()) {
+            tracing::warn!(%err, "saved configuration not removed");
         }
     }
 

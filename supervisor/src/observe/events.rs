@@ -9,15 +9,17 @@ mod coalesce;
 mod journal;
 
 use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Seek, SeekFrom, Write};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio::sync::{broadcast, mpsc};
+use wk_ctl::event_file;
 use wk_ctl::event_format::event_json;
+use wk_ctl::limits::EVENT_HISTORY_BYTES;
 use wk_proto::supervisor::v1 as pb;
 use wk_telemetry::Damaged;
 
@@ -52,8 +54,6 @@ pub fn new_event(
     }
 }
 
-/// Bytes read from the end of the file to get the events of earlier supervisors: about [`EVENT_RING_CAPACITY`] events.
-const HISTORY_READ_BYTES: u64 = 1 << 20;
 /// Bytes read from the end of the file to find the last line, unless it is very long.
 const LAST_LINE_BYTES: u64 = 8 << 10;
 
@@ -82,8 +82,8 @@ struct Inner {
 impl EventHub {
     /// Opens the event file in this folder. Numbers continue from its last line.
     pub fn open(logs_dir: &Path, counters: Arc<Counters>) -> Self {
-        let path = logs_dir.join("events.jsonl");
-        let seq = [LAST_LINE_BYTES, HISTORY_READ_BYTES]
+        let path = logs_dir.join(event_file::NAME);
+        let seq = [LAST_LINE_BYTES, EVENT_HISTORY_BYTES]
             .into_iter()
             .find_map(|bytes| read_last_events(&path, bytes).pop())
             .map_or(0, |e| e.seq);
@@ -155,7 +155,7 @@ impl EventHub {
             return (recent, receiver);
         }
         let first = recent.first().map_or(last + 1, |e| e.seq);
-        let mut stored = read_last_events(&self.path, HISTORY_READ_BYTES);
+        let mut stored = read_last_events(&self.path, EVENT_HISTORY_BYTES);
         stored.retain(|e| e.seq < first);
         stored.drain(..stored.len().saturating_sub(free_slots));
         (stored.into_iter().map(Arc::new).chain(recent).collect(), receiver)
@@ -184,26 +184,8 @@ impl EventHub {
     }
 }
 
-/// Events in the last `bytes` of the file. The first line may be incomplete, and may even begin inside a character.
 fn read_last_events(path: &Path, bytes: u64) -> Vec<pb::Event> {
-    let Ok(mut file) = File::open(path) else { return Vec::new() };
-    let start = file.metadata().map_or(0, |m| m.len().saturating_sub(bytes));
-    if file.seek(SeekFrom::Start(start)).is_err() {
-        return Vec::new();
-    }
-    let parse = |(index, line): (usize, Vec<u8>)| {
-        let result = serde_json::from_slice::<pb::Event>(&line);
-        // A line that ends early or has zero bytes was cut off by a crash. That is not damage.
-        if let Err(err) = &result
-            && err.is_syntax()
-            && !line.contains(&0)
-            && (start == 0 || index > 0)
-        {
-            Damaged::File.report(path.display(), err);
-        }
-        result.ok().filter(|event| event.seq > 0)
-    };
-    BufReader::new(file).split(b'\n').map_while(Result::ok).enumerate().filter_map(parse).collect()
+    event_file::read_last(path, bytes, |err| Damaged::File.report(path.display(), err)).unwrap_or_default()
 }
 
 /// Appends one line. A file over its size limit is renamed to `.1` first. If the file was moved away, a new one is
@@ -282,7 +264,7 @@ mod tests {
         let path = dir.path().join("events.jsonl");
         append(&path, &event(1)).unwrap();
         append(&path, &detailed).unwrap();
-        assert_eq!(read_last_events(&path, HISTORY_READ_BYTES), [event(1), detailed]);
+        assert_eq!(read_last_events(&path, EVENT_HISTORY_BYTES), [event(1), detailed]);
     }
 
     #[test]
@@ -297,7 +279,7 @@ mod tests {
             let hub = EventHub::open(dir.path(), Arc::default());
             hub.push(event(0));
             hub.push(event(0));
-            let last = read_last_events(&path, HISTORY_READ_BYTES).iter().map(|e| e.seq).collect::<Vec<_>>();
+            let last = read_last_events(&path, EVENT_HISTORY_BYTES).iter().map(|e| e.seq).collect::<Vec<_>>();
             assert!(last.ends_with(&[hub.last_seq() - 1, hub.last_seq()]), "cut at {truncate_at}: {last:?}");
         }
     }
@@ -320,7 +302,7 @@ mod tests {
     fn file_over_size_limit_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("events.jsonl");
-        File::create(&path).unwrap().set_len(EVENT_FILE_BYTES_MAX).unwrap();
+        fs::File::create(&path).unwrap().set_len(EVENT_FILE_BYTES_MAX).unwrap();
         append(&path, &event(1)).unwrap();
         assert_eq!(fs::metadata(dir.path().join("events.jsonl.1")).unwrap().len(), EVENT_FILE_BYTES_MAX);
         assert_eq!(fs::read_to_string(&path).unwrap().lines().count(), 1);

@@ -2,8 +2,9 @@
 //! among the supervisor's children.
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
+use wk_ctl::marker;
 
-use crate::os::{marker, proc};
+use crate::os::proc;
 
 /// Makes this process the parent of its orphaned descendants.
 pub fn become_subreaper() -> std::io::Result<()> {
@@ -50,4 +51,14 @@ pub fn reap(is_known: impl Fn(u32) -> bool) -> usize {
 /// Whether any orphan is alive.
 pub fn any_alive(is_known: impl Fn(u32) -> bool) -> bool {
     unknown_children(is_known).into_iter().any(|pid| proc::stat(pid).is_some_and(|stat| proc::is_live(&stat)))
+}
+
+/// Kills every process with this marker. Returns their number.
+pub fn kill_marked(identity: &str) -> usize {
+    let is_marked = |pid: &u32| marker::has_marker(*pid, identity);
+    // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
+    let try_kill = |pid: &u32| {
+        proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok())
+    };
+    proc::processes().map(|process| process.pid().unsigned_abs()).filter(is_marked).filter(try_kill).count()
 }

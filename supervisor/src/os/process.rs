@@ -12,7 +12,7 @@ use wk_ctl::resource_usage::read_usage;
 
 use crate::limits::EXIT_STATUS_TIMEOUT;
 use crate::os::cgroup::LeafCgroup;
-use crate::os::{marker, orphans, proc, sys};
+use crate::os::{orphans, proc, sys};
 use crate::process_table::cause::ProcessExit;
 use crate::process_table::{ActivitySample, TerminationStep};
 
@@ -112,7 +112,7 @@ impl Process {
             }
         }
         if !self.is_child {
-            let killed = marker::kill_marked(&self.identity);
+            let killed = orphans::kill_marked(&self.identity);
             tracing::info!(identity = &*self.identity, killed, "processes of an adopted instance killed");
             return;
         }
@@ -131,7 +131,7 @@ impl Process {
             return count;
         }
         if !self.is_child {
-            return marker::kill_marked(&self.identity);
+            return orphans::kill_marked(&self.identity);
         }
         if self.cgroup.is_none() {
             self.kill_group();

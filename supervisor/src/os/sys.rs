@@ -224,18 +224,27 @@ pub(crate) fn take_inherited_fd(raw_fd: i32) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Closes every inherited descriptor above 2 on exec, so that daemons get only the descriptors that are meant for them.
+/// Closes the inherited descriptors above 2. Those that are kept close on exec, so that daemons get only the
+/// descriptors that are meant for them.
 ///
-/// `close_range` can do this only from Linux 5.11 on. Call this before a thread is started that closes descriptors.
+/// `close_range` can do this only from Linux 5.11 on. Call this before anything opens a descriptor or starts a thread.
 #[expect(unsafe_code, reason = "inherited descriptors are known only by their numbers")]
-pub(crate) fn set_cloexec_on_all() -> io::Result<()> {
-    for entry in std::fs::read_dir("/proc/self/fd")? {
-        let name = entry?.file_name();
-        let raw_fd: i32 = name.to_string_lossy().parse().map_err(io::Error::other)?;
-        if raw_fd > 2 {
+pub(crate) fn close_inherited_fds(is_kept: impl Fn(i32) -> bool) -> io::Result<()> {
+    let paths: Vec<_> =
+        std::fs::read_dir("/proc/self/fd")?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    // The descriptor of the listing itself is closed by now.
+    for path in paths.iter().filter(|path| path.is_symlink()) {
+        let raw_fd: i32 = path.file_name().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)?;
+        if raw_fd <= 2 {
+            continue;
+        }
+        if is_kept(raw_fd) {
             // SAFETY: the kernel has just listed this descriptor, and no other thread closes it.
             let fd = unsafe { BorrowedFd::borrow_raw(raw_fd) };
             rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC)?;
+        } else {
+            // SAFETY: the descriptor is open, and nothing in this process owns it.
+            drop(unsafe { OwnedFd::from_raw_fd(raw_fd) });
         }
     }
     Ok(())

@@ -23,7 +23,7 @@ impl ProcessTable {
             _ => (1, 0, Duration::ZERO, 0, Exit::Incomplete),
         };
         Roll {
-            queue: self.replacement_order(targets, surge).into(),
+            queue: self.replacement_order(targets, request).into(),
             in_progress: Vec::new(),
             started_count: 0,
             done: Vec::new(),

@@ -13,11 +13,11 @@ use std::time::Instant;
 use procfs::ProcError;
 use procfs::process::FDTarget;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+use wk_ctl::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
 use wk_ctl::programs::ProgramLocation;
 use wk_types::InstanceName;
 
 use crate::limits::SPAWN_INTENT_TIMEOUT;
-use crate::os::marker::{EnvMarker, MarkedProcess, MarkerScan, environment, parse_environment};
 use crate::os::process::Process;
 use crate::os::{proc, sys};
 use crate::process_table::cause::ProcessExit;
@@ -96,8 +96,8 @@ pub fn scan_processes(
             }
         }
     }
-    let marked = MarkerScan::scan().for_node(dir);
-    let mut strays: Vec<MarkedProcess> = marked.filter(|s| scan.alive.iter().all(|a| a.marker != s.marker)).collect();
+    let mut strays = MarkerScan::scan().for_node(dir);
+    strays.retain(|s| scan.alive.iter().all(|a| a.marker != s.marker));
     // If two processes of an instance are not in the registry, adopt the newer one.
     strays.sort_by_key(|s| (s.marker.name, std::cmp::Reverse(s.marker.generation)));
     let mut to_terminate = Vec::new();
@@ -129,10 +129,10 @@ pub fn scan_processes(
     scan
 }
 
-/// Ends all processes of the node with runtime folder `dir`. Returns their names as text.
-pub fn terminate_strays(dir: &Path, wait_policy: &WaitPolicy<'_>) -> Vec<String> {
+/// All processes of the node with runtime folder `dir`.
+pub(crate) fn find_processes(dir: &Path) -> Vec<(MarkedProcess, Process)> {
     let with_process = |s: MarkedProcess| verify(dir, &s.marker, s.pid, None).ok().map(|process| (s, process));
-    terminate_all(MarkerScan::scan().for_node(dir).filter_map(with_process).collect(), wait_policy)
+    MarkerScan::scan().for_node(dir).into_iter().filter_map(with_process).collect()
 }
 
 /// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the
@@ -177,6 +177,7 @@ fn await_pending_spawns(dir: &Path, intents: &[SpawnIntent]) {
         let is_visible = || {
             MarkerScan::scan()
                 .for_node(dir)
+                .iter()
                 .any(|s| s.marker.name.to_string() == intent.name && s.marker.incarnation == intent.incarnation)
         };
         while lock_is_held(&dir.join("l").join(format!("{}.lock", intent.name)))
@@ -237,7 +238,7 @@ mod tests {
         let mut saved = RegistryState::default();
         saved.instances.insert(name, (Instance { generation: 1, process, ..Instance::new(name) }, start_time));
         let dir = tempfile::tempdir().unwrap();
-        let wait_policy = WaitPolicy { hard_timeouts: BTreeMap::new(), on_progress: &|| {} };
+        let wait_policy = WaitPolicy { hard_timeouts: BTreeMap::new(), speed: Default::default(), on_progress: &|| {} };
         let dead = |stored_pidfds| {
             scan_processes(
                 dir.path(),

@@ -16,7 +16,7 @@ use crate::systemd::notify::{self, PassedFds};
 use crate::takeover::adopt::{self, ProcessScan, WatchedProcess};
 use crate::takeover::overrides::Overrides;
 use crate::takeover::process_registry::{ProcessRegistry, RegistryState};
-use crate::takeover::stray_processes::WaitPolicy;
+use crate::takeover::stray_processes::{StopSpeed, WaitPolicy};
 
 /// Initial state of the engine.
 #[derive(Debug)]
@@ -76,6 +76,7 @@ pub fn recover_state(
     let saved = ProcessRegistry::read(&node_dirs.registry_path());
     let wait_policy = WaitPolicy {
         hard_timeouts: config.spec.hard_stop_timeouts(),
+        speed: StopSpeed::Normal,
         on_progress: &|| notify::extend_timeout(&config.env),
     };
     let scan = adopt::scan_processes(
@@ -98,7 +99,7 @@ pub fn recover_state(
     };
     let adopted_sockets: Vec<_> = scan.alive.iter().flat_map(sockets).collect();
     let has_cluster_daemon = scan.alive.iter().any(|process| process.marker.name.daemon == Daemon::Cluster);
-    node_dirs.remove_stale_sockets(|path| {
+    NodeDirs::remove_stale_sockets(node_dirs.runtime_dir(), |path| {
         adopted_sockets.iter().any(|socket| socket == path) || has_cluster_daemon && tunnel_socket::matches(path)
     })?;
     match saved {

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use wk_base::clock::boot_id;
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
+use wk_ctl::marker::EnvMarker;
 use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
 use wk_types::hash::fnv1a64;
 
 use crate::listeners::ListenerRecord;
-use crate::os::marker::EnvMarker;
 use crate::process_table::{DesiredState, Instance};
 
 /// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes

@@ -14,9 +14,9 @@ use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::os::cgroup;
 use crate::os::cgroup::Cgroups;
 use crate::systemd::notify;
-use crate::takeover::adopt;
+use crate::takeover::drain;
 use crate::takeover::last_config;
-use crate::takeover::stray_processes::WaitPolicy;
+use crate::takeover::stray_processes::{StopSpeed, WaitPolicy};
 
 /// Decision about daemons that are still running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,10 +76,12 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
         Err(NodeDirsError::Locked { .. }) => return Ok(Vec::new()),
         opened => opened?,
     };
-    let mut terminated = adopt::terminate_strays(
-        node_dirs.runtime_dir(),
-        &WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(env) },
-    );
+    let wait_policy = WaitPolicy {
+        hard_timeouts: config.spec.hard_stop_timeouts(),
+        speed: StopSpeed::Normal,
+        on_progress: &|| notify::extend_timeout(env),
+    };
+    let mut terminated = drain::stop_node(node_dirs.runtime_dir(), Some(&config.logs_dir), &wait_policy)?;
     for (name, leaf) in Cgroups::existing_leaves(&config.cgroup) {
         if leaf
             .kill_and_remove()
@@ -88,9 +90,6 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
             terminated.push(format!("the control group of {name}"));
         }
     }
-    node_dirs.remove_stale_sockets(|_| false)?;
-    last_config::remove(node_dirs.runtime_dir())
-        .map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
     Ok(terminated)
 }
 

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{CString, OsString};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -21,6 +21,8 @@ use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 use wk_base::clock::boot_id;
 use wk_config::Env;
+use wk_ctl::config_loading::EnvFiles;
+use wk_ctl::installation::env_files_of_this_process;
 
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::os::sys;
@@ -34,55 +36,37 @@ const HANDOVER_VERSION: u32 = 1;
 /// Largest state. Unit: bytes.
 const STATE_BYTES_MAX: u64 = 16 << 20;
 
-/// Command line and environment with which this process was started, before anything changed them.
+/// Program and command line with which this process was started.
 #[derive(Debug, Clone)]
 pub struct Invocation {
     binary: PathBuf,
     args: Vec<OsString>,
-    vars: Vec<(OsString, OsString)>,
 }
 
 impl Invocation {
     /// Reads them from this process.
-    #[expect(clippy::disallowed_methods, reason = "the environment is handed on as it is, not read")]
     pub fn current() -> io::Result<Self> {
-        let args: Vec<OsString> = std::env::args_os().collect();
-        let binary = wk_ctl::programs::invoked_path()?.to_owned();
-        let is_stale = |name: &OsString| name == HANDOVER_FD_VAR || name.to_string_lossy().starts_with("LISTEN_");
-        Ok(Self { binary, args, vars: std::env::vars_os().filter(|(name, _)| !is_stale(name)).collect() })
-    }
-
-    fn base_command(&self) -> Command {
-        let mut command = Command::new(&self.binary);
-        command.env_clear().envs(self.vars.iter().cloned());
-        command
+        Ok(Self { binary: wk_ctl::programs::invoked_path()?.to_owned(), args: std::env::args_os().collect() })
     }
 
     /// Trial run of the binary. It only reads the state and the configuration, and exits with 0 if it can use them.
-    pub fn trial_command(&self, handover: File, source: &ConfigSource) -> Command {
-        let mut command = self.base_command();
-        command.arg("reexec-trial");
-        for (flag, path) in [("--config", &source.file), ("--data", &source.data), ("--runtime", &source.runtime)] {
-            command.args(path.iter().flat_map(|path| [OsStr::new(flag), path.as_os_str()]));
-        }
+    pub fn trial_command(&self, handover: File, config: &Config) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.env_clear().envs(variables(&config.env)).arg("reexec-trial").args(config.source.to_args());
         command.stdin(Stdio::from(handover)).stdout(Stdio::null()).stderr(Stdio::piped());
         command
     }
 
     /// Executes the binary that is now at this path. `handover_fd`: the memfd. Returns only if it fails,
     /// and then everything is as before.
-    pub fn exec(&self, handover_fd: i32) -> io::Error {
+    pub fn exec(&self, handover_fd: i32, env: &Env) -> io::Error {
         let execute = || -> io::Result<Infallible> {
-            let join_c_string = |parts: &[&OsStr]| CString::new(parts.join("=".as_ref()).into_vec());
-            let binary = join_c_string(&[self.binary.as_ref()])?;
-            let args = self.args.iter().map(|arg| join_c_string(&[arg])).collect::<Result<Vec<_>, _>>()?;
-            let handover_var = (HANDOVER_FD_VAR.into(), handover_fd.to_string().into());
-            let vars = self
-                .vars
-                .iter()
-                .chain([&handover_var])
-                .map(|(name, value)| join_c_string(&[name, value]))
-                .collect::<Result<Vec<_>, _>>()?;
+            let binary = CString::new(self.binary.as_os_str().as_bytes())?;
+            let args = self.args.iter().map(|arg| CString::new(arg.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+            let handover_fd = handover_fd.to_string();
+            let vars = variables(env).chain([(HANDOVER_FD_VAR, handover_fd.as_str())]);
+            let vars =
+                vars.map(|(name, value)| CString::new(format!("{name}={value}"))).collect::<Result<Vec<_>, _>>()?;
             // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the
             // handlers.
             SigSet::all().thread_block()?;
@@ -96,6 +80,11 @@ impl Invocation {
         }
         error
     }
+}
+
+/// Variables for the new binary, without those that name descriptors of this one.
+fn variables(env: &Env) -> impl Iterator<Item = (&str, &str)> {
+    env.iter().filter(|(name, _)| *name != HANDOVER_FD_VAR && !name.starts_with("LISTEN_"))
 }
 
 /// Resources that survive the exec, in addition to children and listeners.
@@ -118,7 +107,7 @@ pub struct Handover {
     #[serde(rename = "record")]
     pub registry: String,
     /// Present values of keys that only change at a new start of the supervisor. A reexec does not count as a new
-    /// start.
+    /// start. UNTIL 0.8: only 0.6 reads this.
     #[serde(default)]
     #[serde(rename = "own")]
     pub pinned_values: BTreeMap<String, String>,
@@ -128,6 +117,9 @@ pub struct Handover {
     #[serde(default)]
     #[serde(rename = "folder")]
     pub working_dir: Option<PathBuf>,
+    /// UNTIL 0.8: `None` from 0.6.
+    #[serde(default)]
+    pub sources: Option<HandoverSources>,
     /// Locks of the folders.
     pub locks: [i32; 2],
     /// Socket for `wkctl`.
@@ -139,6 +131,14 @@ pub struct Handover {
     pub listeners: BTreeMap<String, i32>,
     /// pidfds by instance.
     pub children: BTreeMap<String, i32>,
+}
+
+/// Paths of the node. The command line may mean others by now, because a link was changed or a folder was removed.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HandoverSources {
+    pub paths: ConfigSource,
+    pub env_files: EnvFiles,
+    pub runtime_dir: PathBuf,
 }
 
 impl Handover {
@@ -171,7 +171,21 @@ impl Handover {
     fn load_config(&self, source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
         // Old values that this version refuses do not matter: the file may have others by now.
         let (previous, _) = wk_config::Config::from_json_lenient(&self.config)?;
-        Config::load(source, &self.env(env))?.reject_if_emptied(&previous)?.with_pinned_keys(&self.pinned_values)
+        self.keep_running_node(Config::load(&self.source(source, env), &self.env(env))?.check_reexec(&previous)?)
+    }
+
+    fn keep_running_node(&self, config: Config) -> Result<Config, LoadError> {
+        config.for_running_node(&self.config, self.sources.as_ref().map(|sources| sources.runtime_dir.as_path()))
+    }
+
+    fn source(&self, command_line: &ConfigSource, env: &Env) -> ConfigSource {
+        match &self.sources {
+            Some(sources) => ConfigSource { env_files: sources.env_files.clone(), ..sources.paths.clone() },
+            None => {
+                let env_files = EnvFiles::unapplied(env_files_of_this_process(command_line, env));
+                ConfigSource { env_files, ..command_line.absolute_paths() }
+            }
+        }
     }
 
     /// The environment with the folder in which the node was started.
@@ -212,8 +226,12 @@ impl InheritedResources {
     /// # Errors
     /// Neither the new nor the old configuration can be used.
     pub fn load_config(&self, source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
-        let fallback = |error| Config::from_saved(source, &self.handover.env(env), &self.handover.config, &error);
-        self.handover.load_config(source, env).or_else(fallback)
+        let handover = &self.handover;
+        handover.load_config(source, env).or_else(|error| {
+            let saved =
+                Config::from_saved(&handover.source(source, env), &handover.env(env), &handover.config, &error)?;
+            handover.keep_running_node(saved)
+        })
     }
 
     /// Number of processes taken over.
@@ -257,9 +275,8 @@ mod tests {
 
     #[test]
     fn failed_exec_leaves_process_unchanged() {
-        let invocation =
-            Invocation { binary: "/nowhere/at/all".into(), args: vec!["wksupervisor".into()], vars: Vec::new() };
-        assert_eq!(invocation.exec(0).kind(), io::ErrorKind::NotFound);
+        let invocation = Invocation { binary: "/nowhere/at/all".into(), args: vec!["wksupervisor".into()] };
+        assert_eq!(invocation.exec(0, &Env::default()).kind(), io::ErrorKind::NotFound);
         // Writing to a closed pipe does not end this process.
         let (reader, mut writer) = io::pipe().unwrap();
         drop(reader);

@@ -5,34 +5,58 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Signal, pidfd_send_signal};
+use wk_ctl::marker::MarkedProcess;
 use wk_types::Daemon;
 
-use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
-use crate::os::marker::{MarkedProcess, kill_marked};
+use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, FAST_STOP_DEADLINE, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
+use crate::os::orphans::kill_marked;
 use crate::os::process::{Process, measure_activity};
 use crate::process_table::ProgressTracker;
+
+/// The options `--fast` and `--now` of a stop.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum StopSpeed {
+    #[default]
+    Normal,
+    Fast,
+    Now,
+}
+
+impl StopSpeed {
+    /// Deadline of a step that normally has this one.
+    pub(super) fn shorten(self, deadline: Duration) -> Duration {
+        match self {
+            Self::Normal => deadline,
+            Self::Fast => FAST_STOP_DEADLINE,
+            Self::Now => Duration::ZERO,
+        }
+    }
+}
 
 /// Settings for how long to wait for leftover processes.
 #[expect(missing_debug_implementations, reason = "it holds a closure")]
 pub struct WaitPolicy<'a> {
     /// Longest time after SIGTERM for daemons that are not killed while they make progress.
     pub hard_timeouts: BTreeMap<Daemon, Duration>,
+    pub speed: StopSpeed,
     /// Called from time to time during such a wait.
     pub on_progress: &'a dyn Fn(),
 }
 
-/// Ends the workers first and the store last. Processes that are not daemons (a plugin, a helper) are killed at once.
-/// Returns the names of the ended ones as text.
+/// Ends the daemons in the reverse order of a start. Then kills the other processes, such as plugins. Returns the names
+/// of all as text.
 pub(crate) fn terminate_all(strays: Vec<(MarkedProcess, Process)>, wait_policy: &WaitPolicy<'_>) -> Vec<String> {
     let names = strays.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
-    let (daemons, others): (Vec<_>, Vec<_>) = strays.into_iter().partition(|(s, _)| s.is_session_leader);
+    let (mut daemons, others): (Vec<_>, Vec<_>) = strays.into_iter().partition(|(s, _)| s.is_session_leader);
+    daemons.sort_by_key(|(s, _)| std::cmp::Reverse(s.marker.name.daemon));
+    for pool in daemons.chunk_by(|(a, _), (b, _)| a.marker.name.daemon == b.marker.name.daemon) {
+        let is_cluster = pool.iter().any(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
+        let grace = if is_cluster { LEFTOVER_DEADLINE_CLUSTER } else { LEFTOVER_DEADLINE };
+        terminate_within(pool, wait_policy.speed.shorten(grace), wait_policy);
+    }
     for (stray, process) in &others {
         send_signal(stray, process, Signal::KILL);
     }
-    let (clusters, rest): (Vec<_>, Vec<_>) =
-        daemons.into_iter().partition(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
-    terminate_within(&rest, LEFTOVER_DEADLINE, wait_policy);
-    terminate_within(&clusters, LEFTOVER_DEADLINE_CLUSTER, wait_policy);
     names
 }
 
@@ -44,7 +68,8 @@ fn terminate_within(strays: &[(MarkedProcess, Process)], grace: Duration, wait_p
         send_signal(stray, process, Signal::CONT);
     }
     for (stray, process) in strays {
-        let hard_timeout = wait_policy.hard_timeouts.get(&stray.marker.name.daemon).copied();
+        let hard_timeout =
+            wait_policy.hard_timeouts.get(&stray.marker.name.daemon).map(|timeout| wait_policy.speed.shorten(*timeout));
         if !wait_with_progress(process, started_at, grace, hard_timeout, wait_policy.on_progress) {
             let killed = kill_marked(&stray.marker.identity());
             tracing::warn!(pid = stray.pid, killed, "leftover killed at its deadline");

@@ -147,6 +147,50 @@ async fn failed_start_shows_its_cause_and_leaves_no_process() {
     home.run("start --config /dev/stdin", 64).await;
     assert!(home.run(START, 6).await.contains("no luck"));
     assert_eq!(find_processes(home.0.path()).unwrap(), [].into());
+    let why = home.run("why", 0).await;
+    assert!(why.contains("the last start has failed"), "{why}");
+    assert!(why.contains("no luck"), "{why}");
+    assert!(home.run("logs api", 0).await.contains("no luck"));
+    assert!(home.run("events api", 0).await.contains("exit 78"));
+    home.run("logs apy", 4).await;
+    home.run("status", 69).await;
+    home.run("stop", 69).await;
+}
+
+#[tokio::test]
+async fn failed_start_is_not_repeated() {
+    let home = Home::new();
+    home.run(START, 0).await;
+    home.run("stop --supervisor", 0).await;
+    fs::write(home.path(FAULTS_DIR).join("api@0"), "exit=78").unwrap();
+    home.run(&format!("{START} --data trial"), 6).await;
+    fs::write(home.path(FAULTS_DIR).join("api@0"), "").unwrap();
+    let text = home.run("start", 0).await;
+    assert!(text.contains(&format!("· data {}\n", home.path("data").display())), "{text}");
+    assert!(!text.contains("trial"), "{text}");
+}
+
+#[tokio::test]
+async fn start_that_waits_for_other_nodes_is_recorded() {
+    let home = Home(NodeBuilder::new("").with_fault("cluster@0", "waits=other_nodes"));
+    home.run(&format!("{START} --timeout 10ms"), 9).await;
+    home.wait_for_status("other nodes").await;
+    assert!(home.path(RECORD).exists());
+}
+
+#[tokio::test]
+async fn check_and_logs_use_the_last_start_of_a_stopped_node() {
+    let home = Home::new();
+    expect_code(home.wkctl(START).env("WK_CONNIDLETIME", "90s"), 0).await;
+    home.run("stop", 0).await;
+    assert!(home.run("why", 0).await.contains("none of its 7 processes runs"));
+    home.run("stop --supervisor", 0).await;
+    // As after a reboot.
+    fs::remove_dir_all(home.path("r")).unwrap();
+    assert!(home.run("why", 0).await.contains("the node was stopped"));
+    assert!(home.run("check", 0).await.contains("connIdleTime is below"));
+    fs::write(home.path("wukongim.yaml"), "mode: [").unwrap();
+    home.run("check", 78).await;
 }
 
 #[tokio::test]

@@ -32,3 +32,4 @@ mod start;
 mod stop;
 mod systemd;
 mod terminal;
+mod unsupervised;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 use wk_proto::supervisor::v1::Snapshot;
 
 use crate::harness::{NodeBuilder, edit_config};
@@ -63,7 +64,7 @@ fn config_value_of(pid: u32, key: &str) -> String {
 }
 
 #[tokio::test]
-async fn deferred_keys_apply_only_with_a_new_supervisor() {
+async fn deferred_keys_apply_only_when_no_daemon_runs() {
     let mut node = NodeBuilder::new("connIdleTime: 90s").spawn();
     let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
     let cluster = node.instance("cluster@0").await;
@@ -106,16 +107,59 @@ async fn deferred_keys_apply_only_with_a_new_supervisor() {
     let status = node.wait_for_status("ready again", |s| s.overall == "ready").await;
     assert_eq!((status.instances.len(), status.waiting_keys.len()), (after.instances.len(), 2), "exchanged");
     assert!(node.wkctl_ok(&["reload"]).await.contains(deferred_text), "they still wait");
-    // A new supervisor applies these keys: all pools get one common process, and all other instances are marked as
-    // `pending restart`.
+    // So does a new supervisor that adopts the daemons.
     node.kill_and_respawn_supervisor().await;
-    let pools_merged =
-        |s: &Snapshot| s.overall == "ready" && s.instances.iter().all(|i| !i.name.starts_with("worker.channel"));
-    let status = node.wait_for_status("followed", pools_merged).await;
-    assert_eq!(
-        (status.waiting_keys.len(), pending_instances(&status)),
-        (0, vec!["cluster@0", "gateway@0", "api@0", "plugin-host@0"])
-    );
+    let is_adopted = |s: &Snapshot| s.overall == "ready" && s.supervisor_pid != status.supervisor_pid;
+    let adopted = node.wait_for_status("adopted", is_adopted).await;
+    assert_eq!(adopted.waiting_keys, after.waiting_keys);
+    assert_eq!(adopted.data_dir, after.data_dir);
+    let old_generation = node.instance("cluster@0").await.generation;
+    node.signal("cluster@0", Signal::SIGKILL).await;
+    let restarted = node.wait_for_restart("cluster@0", old_generation).await;
+    assert_eq!(config_value_of(restarted.pid, "dataDir"), old_data_dir);
+    // After a stop the keys apply, so all pools get one common process.
+    node.wkctl_ok(&["stop", "--supervisor"]).await;
+    node.wait_for_exit().await;
+    node.spawn_supervisor();
+    let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert!(status.instances.iter().all(|i| !i.name.starts_with("worker.channel")));
+    assert_eq!(status.waiting_keys, [""; 0]);
     let worker = node.instance("worker.user@0").await;
     assert_eq!(config_value_of(worker.pid, "dataDir"), new_data_dir);
+}
+
+#[tokio::test]
+async fn config_shows_sources_and_pending_changes_but_no_secret() {
+    let node = NodeBuilder::new("connIdleTime: 90s\nmanagerToken: hunter2-file").spawn_with(|mut command| {
+        command.env("WK_MANAGERTOKEN", "hunter2-variable");
+        command
+    });
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s\ndataDir: /elsewhere");
+    let reload = node.wkctl_ok(&["reload"]).await;
+    assert!(reload.contains("has no effect: environment WK_MANAGERTOKEN overrides it"), "{reload}");
+    edit_config(&node, "dataDir:", "tokenAuthOn: true\ndataDir:");
+    let text = node.wkctl_ok(&["config", "-o", "json"]).await;
+    assert!(!text.contains("hunter2"), "{text}");
+    let document: Value = serde_json::from_str(&text).unwrap();
+    let row = |list: &str, key: &str| document[list].as_array().unwrap().iter().find(|row| row["key"] == key).unwrap();
+    assert_eq!(row("settings", "managerToken")["source"], "environment WK_MANAGERTOKEN");
+    assert_eq!(row("settings", "connIdleTime")["source"], "wukongim.yaml:7");
+    assert_eq!(row("settings", "tokenAuthOn")["value"], "false");
+    assert_eq!(row("settings", "dataDir")["value"], "");
+    assert_eq!(row("pending", "connIdleTime")["instances"], json!(["gateway@0"]));
+    assert_eq!(row("pending", "dataDir")["needs"], "supervisor");
+    assert_eq!(row("pending", "tokenAuthOn")["needs"], "reload");
+    assert_eq!(node.wkctl_ok(&["config", "WK_CONNIDLETIME", "-o", "name"]).await, "connIdleTime\n");
+    node.wkctl_expect_code(&["config", "nothing"], 4).await;
+}
+
+#[tokio::test]
+async fn check_reads_the_sources_of_the_node() {
+    let node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert!(node.wkctl_ok(&["check"]).await.contains("\n0 errors"));
+    edit_config(&node, "connIdleTime: 90s", "connIdelTime: 90s");
+    node.wkctl_ok(&["check"]).await;
+    assert!(node.wkctl_expect_code(&["check", "--strict"], 78).await.contains("connIdelTime"));
 }

@@ -61,7 +61,8 @@ async fn restore_is_refused_while_orphaned_daemons_run() {
     node.kill_supervisor().await;
     fs::remove_dir_all(node.dir().join("data")).unwrap();
     let (code, text) = restore(&node, "--config", &config).await;
-    assert!(code == Some(75) && text.contains("wksupervisor reap"), "{code:?} {text}");
+    assert_eq!(code, Some(75), "{text}");
+    assert!(text.contains("stop --supervisor"), "{text}");
     for instance in &status.instances {
         signal_instance(&status, &instance.name, Signal::SIGKILL);
         node.wait_for_pid_exit(instance.pid).await;

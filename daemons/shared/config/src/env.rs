@@ -6,6 +6,27 @@ use std::path::{Path, PathBuf};
 
 /// Prefix of environment variables for keys.
 pub(crate) const ENV_PREFIX: &str = "WK_";
+/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by
+/// tools and tests.
+const NON_CONFIG_VARS: &[&str] = &[
+    "WK_INSTANCE",
+    "WK_LISTEN_",
+    "WK_LAST_END",
+    "WK_RUNTIME",
+    "WK_SLOT",
+    "WK_LOG",
+    "WK_BIN_DIR",
+    "WK_FAULT",
+    "WK_HANDOVER",
+    "WK_REEXEC",
+    "WK_CONFIG",
+    "WK_NODE",
+    "WK_SDK_DIR",
+    "WK_STORM_",
+    "WK_KEEP",
+    "WK_CACHE",
+    "WK_CONTAINER",
+];
 
 /// Environment variables and the working folder. A variable that is not valid UTF-8 is skipped, unless its name begins
 /// with `WK_`. In that case its invalid bytes become replacement characters.
@@ -55,6 +76,28 @@ impl Env {
     /// Returns all variables, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.vars.iter().map(|(k, v)| (k.as_str(), v.as_str()))
+    }
+
+    /// True when a variable with this name is meant to set a key. It may be misspelled.
+    pub fn is_key_variable(&self, name: &str) -> bool {
+        name.starts_with(ENV_PREFIX)
+            && !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other))
+            && !self.is_service_var(name)
+    }
+
+    /// Returns the variables that are meant to set keys, ordered by name.
+    pub fn key_variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.iter().filter(|(name, _)| self.is_key_variable(name))
+    }
+
+    /// Sets a variable in this copy of the environment.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.vars.insert(name.to_owned(), value.to_owned());
+    }
+
+    /// Removes a variable from this copy of the environment.
+    pub fn remove(&mut self, name: &str) {
+        self.vars.remove(name);
     }
 }
 

@@ -20,27 +20,6 @@ use crate::{key_hints, plausibility};
 
 /// Maximum size of the file. Unit: bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 1 << 20;
-/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by
-/// tools and tests.
-const NON_CONFIG_VARS: &[&str] = &[
-    "WK_INSTANCE",
-    "WK_LISTEN_",
-    "WK_LAST_END",
-    "WK_RUNTIME",
-    "WK_SLOT",
-    "WK_LOG",
-    "WK_BIN_DIR",
-    "WK_FAULT",
-    "WK_HANDOVER",
-    "WK_REEXEC",
-    "WK_CONFIG",
-    "WK_NODE",
-    "WK_SDK_DIR",
-    "WK_STORM_",
-    "WK_KEEP",
-    "WK_CACHE",
-    "WK_CONTAINER",
-];
 
 /// Sources of a configuration.
 #[derive(Debug, Clone, Default)]
@@ -281,13 +260,7 @@ impl Loader {
         let allowed = match result {
             Ok(false) => return,
             Ok(true) => match constraint.and_then(|c| c.violation(target)) {
-                None => {
-                    return self.record(
-                        path,
-                        if target.is_secret() { "***".to_owned() } else { target.show() },
-                        source,
-                    );
-                }
+                None => return self.record(path, target, source),
                 Some(allowed) => allowed,
             },
             Err(allowed) => allowed,
@@ -312,14 +285,16 @@ impl Loader {
     }
 
     /// Records the value of a key. It is used unless a later source overrides it.
-    fn record(&mut self, path: &str, value: String, source: Source) {
+    fn record(&mut self, path: &str, target: &dyn Value, source: Source) {
         // An invalid value from a lower source no longer matters.
         self.ignored_values.retain(|problem| problem.key != path);
         let key = path.to_ascii_lowercase();
+        let value = target.show();
         let previous =
             self.sources.insert(key.clone(), source).zip(self.current_values.insert(key.clone(), value.clone()));
         if let Some((source, other)) = previous.filter(|(_, other)| *other != value) {
-            self.overridden.insert(key, format!("{source} says {other}"));
+            let shown = if target.is_secret() { "***" } else { &other };
+            self.overridden.insert(key, format!("{source} says {shown}"));
         }
     }
 
@@ -365,11 +340,9 @@ impl Loader {
                 self.warnings.push(format!("unknown key: {} ({source}){hint}", entry.key));
             }
         }
-        for (name, _) in
-            self.vars.iter().filter(|(name, _)| !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other)))
-        {
+        for (name, _) in self.env.key_variables() {
             let is_key = self.known_keys.values().any(|key| is_env_var_for(name, key));
-            if !is_key && !self.secret_file_vars.contains(name) && !self.env.is_service_var(name) {
+            if !is_key && !self.secret_file_vars.contains(name) {
                 self.warnings.push(format!("no effect: environment {name}"));
             }
         }

@@ -20,12 +20,12 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
 
 /// All commands for people, by task.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Look at the node", &["status", "top", "why", "logs", "events", "metrics", "analyze", "graph"]),
+    ("Look at the node", &["status", "top", "why", "logs", "events", "config", "metrics", "analyze", "graph"]),
     ("Start, stop and change it", &["start", "stop", "restart", "roll", "scale", "reload", "reexec", "op"]),
     ("Handle a faulty daemon", &["hold", "unhold", "reset", "signal"]),
     ("Data and cluster", &["backup", "restore", "verify", "salvage", "import", "conversations", "nodes", "locks"]),
     ("Plugins, webhooks and alerts", &["plugins", "plugin", "webhooks", "webhook", "alerts", "alert"]),
-    ("Setup", &["manager", "completion", "man"]),
+    ("Setup", &["check", "manager", "completion", "man"]),
 ];
 
 /// Commands of similar tools, and what does the same here.
@@ -55,7 +55,7 @@ pub(crate) fn parse(args: &[OsString]) -> Result<Cli, Error> {
 
 /// Usage, commands and options.
 fn overview(command: &Command) -> String {
-    let mut text = format!("{}\n\nUsage: wkctl [OPTIONS] <COMMAND>\n", command.get_about().unwrap_or_default());
+    let mut text = format!("{}\nUsage: wkctl [OPTIONS] <COMMAND>\n", command.get_about().unwrap_or_default());
     for (title, names) in COMMAND_GROUPS {
         text += &format!("\n{title}:\n");
         for command in names.iter().filter_map(|name| command.find_subcommand(name)) {

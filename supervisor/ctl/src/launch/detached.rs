@@ -8,19 +8,24 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
+use wk_config::Env;
 use wk_types::Exit;
 
 use crate::cli::{OpOptions, OutputFormat};
 use crate::failure::Failure;
-use crate::programs::{ProgramLocation, invoked_path};
 use crate::start_record::StartRecord;
 use crate::{interrupt, json};
 
 const STILL_STARTING: &str = "the start continues\n  follow it: wkctl status -w\n  cancel it: wkctl stop --supervisor";
 
-pub(super) async fn start(record: &StartRecord, op_options: &OpOptions, output: OutputFormat) -> Result<(), Failure> {
-    let (mut supervisor, lines) = spawn(record)?;
+pub(super) async fn start(
+    record: &StartRecord,
+    env: &Env,
+    op_options: &OpOptions,
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    let (mut supervisor, lines) = spawn(record, env)?;
     let pid = supervisor.id().and_then(|pid| Pid::from_raw(pid.cast_signed()));
     let follow = Box::pin(follow(&mut supervisor, lines, output));
     let follow = async {
@@ -43,20 +48,14 @@ pub(super) async fn start(record: &StartRecord, op_options: &OpOptions, output: 
     Err(Failure::new(Exit::TimedOut, format!("not ready after {}; {outcome}", humantime::format_duration(timeout))))
 }
 
-fn spawn(record: &StartRecord) -> Result<(Child, pipe::Receiver), Failure> {
-    let program = ProgramLocation::SiblingOf(invoked_path()?.into()).path("wksupervisor");
+fn spawn(record: &StartRecord, env: &Env) -> Result<(Child, pipe::Receiver), Failure> {
     let (reader, writer) = io::pipe()?;
     // The supervisor inherits the writing end. No other process is started meanwhile.
     fcntl_setfd(&writer, FdFlags::empty()).map_err(io::Error::from)?;
-    let mut command = Command::new(&program);
-    command.arg("run").args(record.paths.to_args()).arg(format!("--detach-notify-fd={}", writer.as_raw_fd()));
-    command.envs(record.stored_variables()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    if let Some(dir) = &record.working_dir {
-        command.current_dir(dir);
-    }
-    let supervisor = command.spawn().map_err(|err| {
-        Failure::new(Exit::Unreachable, format!("cannot run {}: {err}; install it beside wkctl", program.display()))
-    })?;
+    let mut command = super::supervisor_command("run")?;
+    super::apply_record(&mut command, record, env);
+    command.arg(format!("--detach-notify-fd={}", writer.as_raw_fd())).stdout(Stdio::null()).stderr(Stdio::null());
+    let supervisor = command.spawn().map_err(super::spawn_failure)?;
     Ok((supervisor, pipe::Receiver::from_owned_fd(reader.into())?))
 }
 

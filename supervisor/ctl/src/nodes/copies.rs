@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{NodesReply, NodesRequest, SetCopiesRequest};
 use wk_types::Exit;
@@ -10,17 +9,22 @@ use wk_types::Exit;
 use super::forced_removal::node_names;
 use super::{CALL_TIMEOUT, call, no_answer, status_failure};
 use crate::cli::{Copies, OutputFormat};
+use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 use crate::json;
 
-pub(super) async fn show(client: &mut NodesClient<Channel>, output: OutputFormat) -> Result<Exit, Failure> {
+pub(super) async fn show(client: &mut NodesClient<DaemonChannel>, output: OutputFormat) -> Result<Exit, Failure> {
     let reply = call(client.list(NodesRequest {})).await?;
     let name = if reply.replication_factor == 0 { "all".to_owned() } else { reply.replication_factor.to_string() };
     json::print(output, &to_json(&reply), vec![name.as_str()], || describe(&reply))
 }
 
 /// Changes the setting, without waiting for the replicas to move. Returns the text for the operator.
-pub(super) async fn set(client: &mut NodesClient<Channel>, number: Copies, confirmed: bool) -> Result<String, Failure> {
+pub(super) async fn set(
+    client: &mut NodesClient<DaemonChannel>,
+    number: Copies,
+    confirmed: bool,
+) -> Result<String, Failure> {
     let copies = match number {
         Copies::Three => 3,
         Copies::Five => 5,

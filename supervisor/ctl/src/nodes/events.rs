@@ -1,13 +1,13 @@
 //! `wkctl nodes events`: the history of the cluster.
 
 use serde_json::{Value, json};
-use tonic::transport::Channel;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{ClusterEvent, ClusterEventsReply, ClusterEventsRequest};
 use wk_types::Exit;
 
 use super::call;
 use crate::cli::OutputFormat;
+use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 use crate::humanize::format_utc;
 use crate::paint::Paint;
@@ -18,7 +18,7 @@ const INDENT: &str = "    ";
 
 /// `since_ms`: Unit: ms since 1970.
 pub(super) async fn show(
-    client: &mut NodesClient<Channel>,
+    client: &mut NodesClient<DaemonChannel>,
     since_ms: Option<u64>,
     output: OutputFormat,
     paint: Paint,

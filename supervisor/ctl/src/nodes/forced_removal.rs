@@ -5,13 +5,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{ForceRemoveReply, ForceRemoveRequest, NodesReply, NodesRequest, RestartedShard};
 use wk_types::Exit;
 
 use super::{call, no_answer, status_failure};
 use crate::cli::{NodeRef, OutputFormat};
+use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 use crate::json;
 use crate::report::{plain_table, table_to_string};
@@ -20,7 +20,7 @@ use crate::report::{plain_table, table_to_string};
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(
-    client: &mut NodesClient<Channel>,
+    client: &mut NodesClient<DaemonChannel>,
     nodes: &[NodeRef],
     confirmed: bool,
     output: OutputFormat,
@@ -59,7 +59,7 @@ fn resolve(status: &NodesReply, node: &NodeRef) -> Result<u32, Failure> {
 }
 
 async fn force_remove(
-    client: &mut NodesClient<Channel>,
+    client: &mut NodesClient<DaemonChannel>,
     ids: &[u32],
     confirmed: bool,
 ) -> Result<ForceRemoveReply, Failure> {

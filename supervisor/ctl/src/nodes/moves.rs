@@ -4,7 +4,6 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Channel;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{DrainRequest, NodeState, NodesReply, NodesRequest, RemoveRequest};
 use wk_types::Exit;
@@ -12,6 +11,7 @@ use wk_types::Exit;
 use super::display::state_label;
 use super::{CALL_TIMEOUT, call, is_reachable, no_answer, status_failure};
 use crate::cli::OutputFormat;
+use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 
 /// Longest wait until another node serves.
@@ -25,7 +25,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Drains a node, and waits until it neither serves nor has shards that can move. Returns the text for the operator.
-pub(super) async fn drain(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<String, Failure> {
+pub(super) async fn drain(
+    client: &mut NodesClient<DaemonChannel>,
+    id: u32,
+    output: OutputFormat,
+) -> Result<String, Failure> {
     call(client.drain(DrainRequest { node: id, drained: true })).await?;
     let (started_at, mut progress) = (Instant::now(), MoveProgress::new("shards", id, output));
     let mut was_down = false;
@@ -52,7 +56,11 @@ pub(super) async fn drain(client: &mut NodesClient<Channel>, id: u32, output: Ou
 
 /// Removes a node. The cluster daemon first moves its shards and, if the number of copies is limited, its replicas. It
 /// answers UNAVAILABLE until they have moved. Returns true if the node was unreachable and could not pass them on.
-pub(super) async fn remove(client: &mut NodesClient<Channel>, id: u32, output: OutputFormat) -> Result<bool, Failure> {
+pub(super) async fn remove(
+    client: &mut NodesClient<DaemonChannel>,
+    id: u32,
+    output: OutputFormat,
+) -> Result<bool, Failure> {
     let (mut shards, mut replicas) =
         (MoveProgress::new("shards", id, output), MoveProgress::new("replicas", id, output));
     let mut reply = call(client.list(NodesRequest {})).await?;

@@ -4,7 +4,6 @@ use std::io::{self, Write as _};
 
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
-use tonic::transport::Channel;
 use wk_config::HostPort;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{NodesRequest, RemoveRequest};
@@ -13,11 +12,12 @@ use wk_types::Exit;
 use super::moves::{MOVE_TIMEOUT, REMOVE_RETRY_DELAY, REPLICA_MOVE_TIMEOUT};
 use super::{CALL_TIMEOUT, call, no_answer, status_failure};
 use crate::cli::OutputFormat;
+use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 
 /// Returns the text for the operator.
 pub(super) async fn run(
-    client: &mut NodesClient<Channel>,
+    client: &mut NodesClient<DaemonChannel>,
     address: &HostPort,
     output: OutputFormat,
 ) -> Result<String, Failure> {

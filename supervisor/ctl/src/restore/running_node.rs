@@ -14,7 +14,8 @@ use wk_types::Exit;
 
 use super::target_paths::TargetPaths;
 use crate::failure::Failure;
-use crate::installation::{self, RUNTIME_BASE, SAVED_CONFIG_FILE};
+use crate::installation::{self, RUNTIME_BASE};
+use crate::saved_config::SavedConfig;
 use crate::systemd_mode::{SystemdMode, UnitStates};
 
 /// Longest wait for a node that is stopping.
@@ -54,15 +55,11 @@ fn stop_advice(paths: &TargetPaths) -> Option<String> {
     let is_installed = |dir: &Path| running_mode.is_some() && dir.starts_with(RUNTIME_BASE);
     let matches_node_id =
         |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
-    let is_target_node = |dir: &Path| saved_config(dir).map_or_else(|| matches_node_id(dir), uses_target_data);
+    let is_target_node = |dir: &Path| {
+        SavedConfig::read(dir).and_then(|saved| saved.settings()).map_or_else(|| matches_node_id(dir), uses_target_data)
+    };
     if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
-        return Some(match UnixStream::connect(dir.join("control.sock")) {
-            Ok(_) => format!("`wkctl --runtime {} stop --supervisor`", dir.display()),
-            Err(_) => format!(
-                "its daemons run without a supervisor in {}; `wksupervisor reap` ends those of a killed one",
-                dir.display()
-            ),
-        });
+        return Some(format!("`wkctl --runtime {} stop --supervisor`", dir.display()));
     }
     let is_locked = |lock: &str| {
         File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
@@ -88,13 +85,6 @@ fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
         );
     }
     folders
-}
-
-/// Configuration that the supervisor of this runtime folder uses, or used until it was killed.
-fn saved_config(dir: &Path) -> Option<Config> {
-    let file = Some(dir.join(SAVED_CONFIG_FILE)).filter(|file| file.is_file())?;
-    let saved: serde_json::Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
-    Config::from_json_lenient(saved.get("json")?.as_str()?).ok().map(|(config, _)| config)
 }
 
 /// Whether a supervisor or a daemon listens in this runtime folder. `h` has the health sockets of the daemons.

@@ -5,11 +5,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use wk_backup::RESTORE_TEMP_DIR;
-use wk_config::{Config, Env, Inputs, runtime_bases};
+use wk_config::{Config, Env, runtime_bases};
 use wk_types::Exit;
 
 use crate::backup::partial_file::io_failure;
-use crate::config_loading::{absolute, folder_flags};
+use crate::config_loading::{ConfigSource, absolute};
 use crate::failure::Failure;
 use crate::installation::{self, CONFIG_PATH};
 use crate::systemd_mode::UnitStates;
@@ -69,7 +69,6 @@ impl TargetPaths {
             let start_command = format!("systemctl start {}", UnitStates::query().effective_mode().unit_name());
             return Ok(Self::from_config(&installation::load_config().map_err(config_failure)?, env, start_command));
         }
-        let flags = folder_flags(data, None);
         let mut start_command = "wksupervisor run".to_owned();
         if let Some(data) = data {
             start_command += &format!(" --data {}", absolute(data));
@@ -77,22 +76,19 @@ impl TargetPaths {
         if let Some(config_file) = config_file {
             start_command += &format!(" --config {}", absolute(config_file));
         }
-        let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
-        let paths = Self::from_config(
-            &wk_config::load_file(config_file, false, &inputs).map_err(config_failure)?.config,
-            env,
-            start_command,
-        );
+        let loaded = ConfigSource::new(config_file, data, None).load(env, &[]).map_err(config_failure)?;
+        let paths = Self::from_config(&loaded.values.config, env, start_command);
         Ok(Self { has_no_config: config_file.is_none(), ..paths })
     }
 
     /// Folders of a node in a container, which reads one fixed configuration file, if it exists.
     fn for_container(env: &Env) -> Result<Self, Failure> {
         let file = Path::new(env.get("HOME").unwrap_or("/root")).join(CONTAINER_CONFIG_FILE);
-        let loaded = wk_config::load_file(Some(&file), true, &Inputs { env: env.clone(), ..Inputs::default() });
-        let config = loaded.map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.config;
+        let is_missing = matches!(file.try_exists(), Ok(false));
+        let source = ConfigSource::new(if is_missing { None } else { Some(&file) }, None, None);
+        let config = source.load(env, &[]).map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.values.config;
         let paths = Self::from_config(&config, env, "docker compose up -d, or as you start this container".to_owned());
-        Ok(if file.exists() { paths } else { Self { settings_file: file, has_no_config: true, ..paths } })
+        Ok(if is_missing { Self { settings_file: file, has_no_config: true, ..paths } } else { paths })
     }
 
     fn from_config(config: &Config, env: &Env, start_command: String) -> Self {

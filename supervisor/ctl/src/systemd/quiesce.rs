@@ -59,7 +59,7 @@ fn lifecycle_channels(node_table: &Table) -> Vec<(InstanceName, Channel)> {
 }
 
 /// Sockets of node tables: in the given folder, or one level below the runtime folders.
-pub(crate) fn node_sockets(runtime_dir: Option<&Path>, env: &Env) -> Vec<PathBuf> {
+fn node_sockets(runtime_dir: Option<&Path>, env: &Env) -> Vec<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
     let bases = runtime_dir.map_or_else(|| runtime_bases(&Config::default(), env, uid), |dir| vec![dir.to_path_buf()]);
     let subdirs =

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use wk_base::clock::micros;
 use wk_proto::supervisor::v1::PlanReply;
-use wk_types::{Daemon, InstanceName};
+use wk_types::{Daemon, InstanceName, Pool};
 
 use super::super::surge::surge_slot_names;
-use super::super::{Instance, ProcessTable, Request};
+use super::super::{Instance, OpKind, ProcessTable, Request};
 use super::{StartEstimates, join_names, step};
 
 /// Steps of the plan so far, and the time at which the next one begins.
@@ -51,11 +51,14 @@ impl ProcessTable {
     pub(in super::super) fn replacement_order(
         &self,
         targets: &BTreeSet<InstanceName>,
-        surge: u32,
+        request: &Request,
     ) -> Vec<InstanceName> {
         let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
-        if surge > 0 {
+        if request.kind == OpKind::Roll && request.params.surge > 0 {
             queue.sort_by_key(|n| (n.daemon, self.is_ready(*n)));
+        }
+        if request.params.user_workers_first {
+            queue.sort_by_key(|n| n.daemon != Daemon::Worker(Pool::User));
         }
         queue
     }
@@ -70,11 +73,8 @@ impl ProcessTable {
         targets: &BTreeSet<InstanceName>,
         estimates: &StartEstimates,
     ) -> PlanReply {
-        let mut names: Vec<InstanceName> = self
-            .replacement_order(targets, request.params.surge)
-            .into_iter()
-            .filter(|n| !self.on_hold.contains(n))
-            .collect();
+        let mut names: Vec<InstanceName> =
+            self.replacement_order(targets, request).into_iter().filter(|n| !self.on_hold.contains(n)).collect();
         let canary = request.params.canary as usize;
         let skipped = if canary > 0 { names.split_off(names.len().min(canary)) } else { Vec::new() };
         let mut builder = PlanBuilder {

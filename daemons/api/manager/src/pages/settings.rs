@@ -130,14 +130,14 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let mut reload_client = supervisor();
     let t = ctx.t;
     let (settings, status, dry_run) = tokio::join!(
-        call_supervisor(t, settings_client.settings(pb::SettingsRequest {})),
+        call_supervisor(t, settings_client.settings(pb::SettingsRequest::default())),
         call_supervisor(t, status_client.status(pb::StatusRequest::default())),
         call_supervisor(t, reload_client.reload(pb::ReloadRequest { dry_run: true, apply: false })),
     );
     let responses =
         SupervisorReplies { settings: settings.as_ref(), status: status.as_ref().ok(), dry_run: dry_run.as_ref().ok() };
     let (search, show_all) = (ctx.query_param("q"), !ctx.query_param("all").is_empty());
-    let pb::SettingsReply { settings, file } = settings.as_ref().cloned().unwrap_or_default();
+    let pb::SettingsReply { settings, file, .. } = settings.as_ref().cloned().unwrap_or_default();
     let total = u64::try_from(settings.len()).unwrap_or(0);
     let setting_row = |setting: pb::Setting| SettingRow { source: state::describe_source(t, &setting), setting };
     let accepted = dry_run.as_ref().ok().filter(|reply| reply.code == 0);

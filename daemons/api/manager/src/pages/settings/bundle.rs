@@ -55,7 +55,7 @@ pub(super) async fn build_bundle(pages: &Pages, operator: &Operator) -> io::Resu
     let (hello, status, settings, metrics, events, logs) = tokio::join!(
         call_supervisor(Lang::English, hello_client.hello(pb::HelloRequest::default())),
         call_supervisor(Lang::English, status_client.status(pb::StatusRequest { deep: true, ..Default::default() })),
-        call_supervisor(Lang::English, settings_client.settings(pb::SettingsRequest {})),
+        call_supervisor(Lang::English, settings_client.settings(pb::SettingsRequest::default())),
         call_supervisor(Lang::English, metrics_client.metrics(pb::MetricsRequest::default())),
         read_events(supervisor()),
         read_logs(supervisor()),

@@ -3,14 +3,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use procfs::ProcError;
 use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, open, openat2};
-use rustix::process::{Signal, pidfd_send_signal};
 use wk_types::InstanceName;
-
-use crate::os::proc;
 
 /// Marker in the environment of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,14 +39,16 @@ impl EnvMarker {
 }
 
 /// A process with the marker of a node.
-#[derive(Debug)]
-pub(crate) struct MarkedProcess {
-    pub(crate) pid: u32,
-    pub(crate) marker: EnvMarker,
+#[derive(Debug, Clone)]
+pub struct MarkedProcess {
+    pub pid: u32,
+    pub marker: EnvMarker,
     /// Runtime folder of its node.
     runtime_dir: PathBuf,
     /// Whether it is a session leader. If so, it is a daemon and not a process that a daemon has started.
-    pub(crate) is_session_leader: bool,
+    pub is_session_leader: bool,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
 }
 
 /// All visible processes of the machine that carry a marker. Reading an environment takes 15 µs, so all callers share
@@ -61,14 +61,17 @@ impl MarkerScan {
     pub fn scan() -> Self {
         let inspect = |process: procfs::process::Process| {
             let (marker, runtime_dir) = parse_environment(&process.environ().ok()?)?;
+            let status = process.status().ok()?;
             Some(MarkedProcess {
+                uid: status.ruid,
+                gid: status.rgid,
                 pid: process.pid().unsigned_abs(),
                 marker,
                 runtime_dir,
                 is_session_leader: process.stat().ok()?.session == process.pid(),
             })
         };
-        Self(proc::processes().filter_map(inspect).collect())
+        Self(procfs::process::all_processes().into_iter().flatten().flatten().filter_map(inspect).collect())
     }
 
     /// Runtime folders of the nodes to which these processes belong.
@@ -77,10 +80,16 @@ impl MarkerScan {
     }
 
     /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another
-    /// node.
-    pub(crate) fn for_node(self, dir: &Path) -> impl Iterator<Item = MarkedProcess> {
+    /// node. Anybody can give a process a marker, so only those of the folder's owner count.
+    pub fn for_node(&self, dir: &Path) -> Vec<MarkedProcess> {
         let own_folder_id = folder_id("self", dir);
-        self.0.into_iter().filter(move |s| s.runtime_dir == dir && folder_id(&s.pid.to_string(), dir) == own_folder_id)
+        let owner = dir.metadata().map_or_else(|_| rustix::process::geteuid().as_raw(), |metadata| metadata.uid());
+        let belongs = |process: &&MarkedProcess| {
+            process.runtime_dir == dir
+                && process.uid == owner
+                && folder_id(&process.pid.to_string(), dir) == own_folder_id
+        };
+        self.0.iter().filter(belongs).cloned().collect()
     }
 }
 
@@ -93,26 +102,18 @@ fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
     fstat(folder).ok().map(|stat| (stat.st_dev, stat.st_ino))
 }
 
-pub(crate) type Environment = HashMap<OsString, OsString>;
+pub type Environment = HashMap<OsString, OsString>;
 
 /// Marker in an environment, and the runtime folder of the node.
-pub(crate) fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
+pub fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
     let var = |name: &str| vars.get(OsStr::new(name));
     Some((EnvMarker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
 }
 
-pub(crate) fn environment(pid: u32) -> Result<Environment, ProcError> {
+/// # Errors
+/// The process has ended, or hides its environment.
+pub fn environment(pid: u32) -> Result<Environment, ProcError> {
     procfs::process::Process::new(pid.cast_signed())?.environ()
-}
-
-/// Kills every process with this marker. Returns their number.
-pub fn kill_marked(identity: &str) -> usize {
-    let is_marked = |pid: &u32| has_marker(*pid, identity);
-    // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
-    let try_kill = |pid: &u32| {
-        proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok())
-    };
-    proc::processes().map(|process| process.pid().unsigned_abs()).filter(is_marked).filter(try_kill).count()
 }
 
 /// Whether the process has this marker.
@@ -150,7 +151,7 @@ mod tests {
         let unshare_flag = if rustix::process::getuid().is_root() { "--mount" } else { "-rm" };
         let (mut other, ready) =
             spawn_marked("unshare", &[unshare_flag], "mount -t tmpfs none \"$WK_RUNTIME\" &&", dir.path());
-        let found: Vec<u32> = MarkerScan::scan().for_node(dir.path()).map(|process| process.pid).collect();
+        let found: Vec<u32> = MarkerScan::scan().for_node(dir.path()).iter().map(|process| process.pid).collect();
         let expected = vec![local.id()];
         for child in [&mut local, &mut other] {
             child.kill().unwrap();

@@ -9,7 +9,7 @@ use crate::limits::LOG_FOLLOW_BYTES;
 
 /// A log that is being followed.
 #[derive(Debug)]
-pub(crate) struct LogTail {
+pub struct LogTail {
     path: PathBuf,
     /// `None`: the log did not exist yet.
     file: Option<File>,
@@ -18,20 +18,20 @@ pub(crate) struct LogTail {
 
 impl LogTail {
     /// Follows a log from its present end.
-    pub(crate) fn new(path: PathBuf) -> Self {
+    pub fn new(path: PathBuf) -> Self {
         let end = File::open(&path).and_then(|mut file| file.seek(SeekFrom::End(0)).map(|_| file));
         Self { path, file: end.ok(), partial_line: Vec::new() }
     }
 
     /// Follows a log from its first line.
-    pub(crate) fn from_start(path: PathBuf) -> Self {
+    pub fn from_start(path: PathBuf) -> Self {
         Self { path, file: None, partial_line: Vec::new() }
     }
 
     /// Whole lines that were added since the last call. If the log was replaced, the old file is read to its end first.
     /// If it was emptied, reading starts again at its beginning. A line that exceeds [`LOG_FOLLOW_BYTES`] may be
     /// returned in pieces.
-    pub(crate) fn read_new_lines(&mut self) -> Vec<String> {
+    pub fn read_new_lines(&mut self) -> Vec<String> {
         if self.read() == 0 && self.is_rotated() {
             self.file = File::open(&self.path).ok();
             self.read();

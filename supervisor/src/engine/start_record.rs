@@ -1,0 +1,42 @@
+//! Records the start of the node for `wkctl`: at first as an attempt, and as the last start once it has succeeded.
+
+use wk_ctl::installation::is_container;
+use wk_ctl::start_record::{RecordFolder, StartRecord};
+
+use crate::config::Config;
+use crate::console::Console;
+
+/// A start that has not succeeded yet.
+#[derive(Debug)]
+pub(super) struct StartAttempt {
+    folder: RecordFolder,
+    record: StartRecord,
+}
+
+impl StartAttempt {
+    /// `None`: `wkctl start` must not repeat this start.
+    pub(super) fn begin(config: &Config) -> Option<Self> {
+        let Config { source, env, settings, key_sources, runtime_dir, .. } = config;
+        // A systemd unit or a container starts its node itself.
+        if env.get("NOTIFY_SOCKET").is_some() || is_container(env) {
+            return None;
+        }
+        // The node runs with settings of an earlier start, whose record stays.
+        if config.refusal_reason.is_some() || !config.pending_keys.is_empty() {
+            return None;
+        }
+        let folder = RecordFolder::of_user(env)?;
+        let record = StartRecord::new(source, env, settings, key_sources, runtime_dir);
+        if let Err(err) = folder.record_attempt(&record) {
+            tracing::debug!(%err, "attempt to start not recorded");
+        }
+        Some(Self { folder, record })
+    }
+
+    pub(super) fn succeed(self, console: &mut Console) {
+        if let Err(err) = self.folder.record_success(&self.record) {
+            let path = self.folder.starts_path();
+            console.print_line(&format!("warning: `wkctl start` cannot repeat this start: {}: {err}", path.display()));
+        }
+    }
+}

@@ -1,0 +1,321 @@
+"""The steps of a node's life, and what each must lead to. Every step is allowed in every state."""
+
+import contextlib
+import itertools
+import random
+import socket
+from collections import defaultdict
+from dataclasses import dataclass, replace
+
+import checks
+from checks import ALL_DAEMONS, REQUIRED_DAEMONS
+from machine import HOME, LAB, UIDS, UNIT_VARIABLES, Machine, Result, expect, wait_for
+
+TOKEN_VARIABLE = "WK_MANAGERTOKEN"
+CALLERS = ["owner", "cron", "root", "admin", "viewer", "stranger"]
+TRIAL_PORTS = {
+    "WK_ADDR": "tcp://127.0.0.1:6100",
+    "WK_WSADDR": "ws://127.0.0.1:6200",
+    "WK_HTTPADDR": "127.0.0.1:6001",
+    "WK_MANAGER_ADDR": "127.0.0.1:6300",
+    "WK_DEMO_ON": "false",
+}
+
+
+def random_step(rng: random.Random, layout: str) -> str:
+    owner = rng.choice(["owner", "cron"])
+    admin = owner if layout == "home" else rng.choice(["owner", "cron", "root", "admin"])
+    weights = {
+        f"start:bare:{owner}": 5,
+        f"start:options:{owner}": 3,
+        f"stop:{rng.choice(['all', 'daemons', 'push'])}:{admin}": 3,
+        f"reload:plain:{admin}": 2,
+        f"reload:apply:{admin}": 1,
+        f"roll:{admin}": 1,
+        f"scale:{rng.randint(1, 2)}:{admin}": 1,
+        f"backup:{rng.choice(CALLERS)}": 1,
+        f"edit:{rng.choice(['data', 'open', 'token'])}": 3,
+        f"kill-daemon:{rng.choice(['cluster', 'gateway', 'api', 'worker.push'])}": 2,
+        "kill-supervisor": 3,
+        "reboot": 1,
+        "reexec": 1,
+        "set-variable": 1,
+    }
+    if layout == "unit":
+        weights["hide-variables"] = 1
+    else:
+        weights |= {"failed-trial": 1, "trial": 1, "other-data": 1, "turn-link": 1, "root-node": 1}
+    return rng.choices(list(weights), list(weights.values()))[0]
+
+
+@dataclass(frozen=True)
+class Settings:
+    """Content of the configuration file."""
+
+    data: str = "first"
+    is_open: bool = False
+    token: str | None = None
+
+
+@dataclass(frozen=True)
+class Start:
+    """What a supervisor was started with."""
+
+    data: str
+    variable: str | None
+
+
+class Model:
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.settings = Settings()
+        self.new_tokens = (f"token-{number}" for number in itertools.count())
+        self.unit_variable: str | None = None
+        self.is_unit_variable_hidden = False
+        # The node that runs, or has run last.
+        self.node: Start | None = None
+        # What a start without options repeats, unless a trial came after it.
+        self.recorded: Start | None = None
+        self.is_trial_last = False
+        # Tokens with which the api may run. It has the newest only after a restart.
+        self.possible_tokens: set[str | None] = set()
+        self.former_tokens: set[str | None] = set()
+        self.messages: dict[str, list[str]] = defaultdict(list)
+        self.observers = itertools.cycle(CALLERS[:5] if machine.layout == "home" else CALLERS)
+        self.write_files()
+
+    def run(self, step: str) -> None:
+        name, *arguments = step.split(":")
+        with checks.outside_needs_tokens():
+            getattr(self, name.replace("-", "_"))(*arguments)
+        for caller in ("cron", next(self.observers)):
+            checks.check_reports(self.machine, caller, has_run=self.node is not None)
+        if self.node and self.machine.daemons().keys() >= REQUIRED_DAEMONS:
+            token = checks.check_tokens(self.possible_tokens, self.former_tokens)
+            checks.check_messages(self.messages[self.node.data], token)
+            checks.check_monitoring(self.machine.is_supervised(), token)
+
+    def write_files(self) -> None:
+        host = "0.0.0.0" if self.settings.is_open else "127.0.0.1"
+        lines = [
+            "mode: release",
+            f"rootDir: {HOME / self.settings.data}",
+            f"addr: tcp://{host}:5100",
+            f"httpAddr: {host}:5001",
+            f"tokenAuthOn: {str(self.settings.is_open).lower()}",
+            f"managerToken: {self.settings.token or ''}",
+            "manager: {addr: '127.0.0.1:5300', password: password of the model}",
+            "supervisor: {adminGroup: lab-admin, viewerGroup: lab-viewer}",
+        ]
+        self.machine.config_file().write_text("\n".join(lines))
+        if self.unit_variable:
+            UNIT_VARIABLES.write_text(f"{TOKEN_VARIABLE}={self.unit_variable}\n")
+
+    def variable_of(self, caller: str) -> str | None:
+        return self.machine.shell_variables.get(TOKEN_VARIABLE) if caller == "owner" else None
+
+    def load_settings(self, restarts_daemons: bool) -> None:
+        """The supervisor has read the configuration."""
+        assert self.node
+        if self.machine.layout == "unit" and not self.is_unit_variable_hidden:
+            self.node = replace(self.node, variable=self.unit_variable)
+        if restarts_daemons:
+            self.former_tokens |= self.possible_tokens
+            self.possible_tokens = set()
+        self.possible_tokens.add(self.node.variable or self.settings.token)
+
+    def supervisor_command(self, caller: str, *words: str, refusals: tuple[int, ...] = ()) -> Result:
+        """Runs a command that needs a supervisor, and that does not pass on the variables of its caller."""
+        is_supervised = self.machine.is_supervised()
+        result = self.machine.wkctl(caller, *words)
+        expect(result.code in ((0, *refusals) if is_supervised else (69,)), f"unexpected exit code {result.code}")
+        if is_supervised and self.node and self.variable_of(caller) not in (None, self.node.variable):
+            expect(TOKEN_VARIABLE in result.text, "the command does not say that it ignores a changed variable")
+        return result
+
+    # The steps.
+
+    def start(self, form: str, caller: str) -> None:
+        if self.machine.is_supervised():
+            self.supervisor_command(caller, "start")
+        elif self.machine.layout == "unit":
+            is_adoption = bool(self.machine.daemons())
+            self.machine.start_unit()
+            expect(wait_for(lambda: self.machine.wkctl("root", "start").code == 0), "the unit does not start")
+            self.on_new_supervisor(self.unit_variable, is_adoption)
+        elif not self.launch(form, caller):
+            return
+        expect(self.machine.daemons().keys() >= ALL_DAEMONS, "the start has succeeded, but daemons are missing")
+        expect(self.machine.wkctl("cron", "status").code == 0, "the start has succeeded, but the node is not ready")
+
+    def launch(self, form: str, caller: str) -> bool:
+        is_adoption = bool(self.machine.daemons())
+        variable = self.variable_of(caller)
+        if form == "bare" and self.is_trial_last and not is_adoption:
+            self.start_after_trial()
+            form = "options"
+        if form == "bare" and self.recorded:
+            result = self.machine.wkctl(caller, "start")
+            data = self.node.data if is_adoption and self.node else self.settings.data
+            if Start(data, variable) != self.recorded:
+                expect(result.code == 78, "a start without options is not refused, although it would differ")
+                return False
+        else:
+            file = "wk.yaml" if caller == "owner" else str(self.machine.config_file())
+            result = self.machine.wkctl(caller, "start", "--config", file)
+        expect(result.code == 0, "the start fails")
+        self.on_new_supervisor(variable, is_adoption)
+        return True
+
+    def start_after_trial(self) -> None:
+        result = self.machine.wkctl("cron", "start")
+        expect(result.code == 0, "the trial node does not start again")
+        if self.recorded:
+            expect(str(HOME / self.recorded.data) in result.text, "the start does not name the other node")
+            expect("wkctl start --config" in result.text, "the start does not say how to start the other node")
+        expect(self.machine.wkctl("cron", "stop", "--supervisor").code == 0, "the trial node does not stop")
+
+    def on_new_supervisor(self, variable: str | None, is_adoption: bool) -> None:
+        self.node = Start(self.node.data if is_adoption and self.node else self.settings.data, variable)
+        self.load_settings(restarts_daemons=not is_adoption)
+        self.record()
+
+    def record(self) -> None:
+        if self.node and self.node.data == self.settings.data:
+            self.recorded = self.node
+            self.is_trial_last = False
+
+    def trial_start(self, **variables: str) -> Result:
+        return self.machine.wkctl("cron", "start", "--data", "trial", WK_CLUSTER_NODEID="2", **variables)
+
+    def failed_trial(self) -> None:
+        with socket.socket() as listener:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            # If that fails, the node has the port.
+            with contextlib.suppress(OSError):
+                listener.bind(("0.0.0.0", 5200))
+                listener.listen()
+            expect(self.trial_start().code == 6, "a start on a port in use does not end with 6")
+        if not self.machine.processes():
+            expect("in use" in self.machine.wkctl("cron", "why").text, "`why` does not explain the failed start")
+
+    def trial(self) -> None:
+        expect(self.trial_start(**TRIAL_PORTS).code == 0, "a second node does not start")
+        expect(self.machine.wkctl("cron", "--node", "2", "stop", "--supervisor").code == 0, "it does not stop")
+        self.is_trial_last = True
+
+    def other_data(self) -> None:
+        """Names other data for the id of the running daemons."""
+        if self.machine.daemons():
+            runtime = self.machine.runtime_base()
+            result = self.machine.wkctl("cron", "start", "--data", "other", "--runtime", runtime)
+            expect(result.code == 75, "a start with other data is not refused")
+
+    def root_node(self) -> None:
+        """Root runs a node and stops it, which leaves a folder where all users look."""
+        if self.machine.layout == "home":
+            start = self.machine.wkctl("root", "start", "--data", "data", **TRIAL_PORTS)
+            expect(start.code == 0, "root's node does not start")
+            expect(self.machine.wkctl("root", "stop", "--supervisor").code == 0, "root's node does not stop")
+
+    def stop(self, scope: str, caller: str) -> None:
+        before = self.machine.processes()
+        words = {"all": ["--supervisor"], "daemons": [], "push": ["worker.push", "--cascade"]}[scope]
+        result = self.machine.wkctl(caller, "stop", *words)
+        if "supervisor" in before or before and scope != "push" and caller != "admin":
+            expect(result.code == 0, "the stop fails")
+        else:
+            expect(result.code == (77 if before and scope != "push" else 69), f"the stop ends with {result.code}")
+            return
+        left = self.machine.processes() if scope == "all" else self.machine.daemons()
+        expect(not any(scope != "push" or name.startswith("worker.push") for name in left), f"{left} still run")
+
+    def reload(self, mode: str, caller: str) -> None:
+        words = ["reload", "--apply"] if mode == "apply" else ["reload"]
+        may_be_refused = self.settings.is_open and (mode == "plain" or self.is_unit_variable_hidden)
+        result = self.supervisor_command(caller, *words, refusals=(78,) if may_be_refused else ())
+        if result.code != 0:
+            return
+        self.load_settings(restarts_daemons=mode == "apply")
+        if self.is_unit_variable_hidden:
+            expect(f"{UNIT_VARIABLES} cannot be read" in result.text, "the reload does not name the unreadable file")
+        if self.node and self.node.variable and self.settings.token:
+            expect(TOKEN_VARIABLE in result.text, "the reload does not name the variable that overrides the file")
+
+    def reexec(self) -> None:
+        refusals = (78,) if self.settings.is_open and self.is_unit_variable_hidden else ()
+        if self.supervisor_command("owner", "reexec", refusals=refusals).code == 0:
+            self.load_settings(restarts_daemons=False)
+            if self.machine.daemons():
+                self.record()
+
+    def roll(self, caller: str) -> None:
+        before = self.machine.daemons().get("worker.push@0")
+        result = self.supervisor_command(caller, "roll", "worker.push", "--min-ready", "10ms")
+        if before and result.code == 0:
+            expect(self.machine.daemons().get("worker.push@0") not in (None, before), "the worker was not replaced")
+
+    def scale(self, count: str, caller: str) -> None:
+        is_running = "worker.push@0" in self.machine.daemons()
+        result = self.supervisor_command(caller, "scale", f"worker.push={count}")
+        if is_running and result.code == 0:
+            workers = [name for name in self.machine.daemons() if name.startswith("worker.push@")]
+            expect(len(workers) == int(count), f"{workers} run")
+
+    def backup(self, caller: str) -> None:
+        user = "owner" if caller == "cron" else caller
+        file = LAB / user / "backup.tar"
+        file.unlink(missing_ok=True)
+        result = self.machine.wkctl(caller, "backup", str(file))
+        if not self.machine.is_supervised() or self.machine.layout == "home" and user != "owner":
+            expect(result.code == 69, "a backup without a node does not end with 69")
+        elif "cluster@0" not in self.machine.daemons():
+            expect(result.code in (69, 77), "a backup without a cluster daemon does not fail")
+        elif caller in ("viewer", "stranger"):
+            expect(result.code == 77, "the backup is not refused with 77")
+        else:
+            expect(result.code == 0, "the backup fails")
+            expect(file.stat().st_uid == UIDS[user], "the backup does not belong to the caller")
+            expect(self.machine.wkctl(caller, "restore", "--check", str(file)).code == 0, "the backup is damaged")
+
+    def kill_supervisor(self) -> None:
+        if pid := self.machine.processes().get("supervisor"):
+            self.machine.kill([pid])
+
+    def kill_daemon(self, daemon: str) -> None:
+        name = f"{daemon}@0"
+        if pid := self.machine.daemons().get(name):
+            self.machine.kill([pid])
+            if self.machine.is_supervised():
+                expect(wait_for(lambda: name in self.machine.daemons()), f"{name} is not restarted")
+                expect(wait_for(self.is_settled), "the node does not recover")
+
+    def is_settled(self) -> bool:
+        text = self.machine.wkctl("cron", "status", "-o", "json").text
+        return not any(f'"state": "{state}"' in text for state in ("starting", "waiting", "backoff", "degraded"))
+
+    def reboot(self) -> None:
+        """All processes die, and their files stay."""
+        self.machine.kill(list(self.machine.processes().values()))
+
+    def edit(self, key: str) -> None:
+        if key == "data":
+            self.settings = replace(self.settings, data="second" if self.settings.data == "first" else "first")
+        elif self.machine.layout == "unit":
+            self.unit_variable = next(self.new_tokens)
+        else:
+            self.settings = replace(self.settings, token=next(self.new_tokens))
+        if key == "open":
+            self.settings = replace(self.settings, is_open=True)
+        self.write_files()
+
+    def turn_link(self) -> None:
+        self.machine.turn_link()
+        self.edit("token")
+
+    def set_variable(self) -> None:
+        self.machine.shell_variables[TOKEN_VARIABLE] = next(self.new_tokens)
+
+    def hide_variables(self) -> None:
+        UNIT_VARIABLES.chmod(0o600)
+        self.is_unit_variable_hidden = True

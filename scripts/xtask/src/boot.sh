@@ -239,6 +239,7 @@ for path in /run/wukongim/1001/h /run/wukongim/1001/state /run/wukongim/1001/nod
 done
 exits 77 'usermod -aG wukongim-adm' runuser -u bob -- wkctl status
 exits 77 'needs the role' runuser -u bob -- wkctl restart plugin-host
+exits 77 'usermod -aG wukongim-adm' runuser -u bob -- wkctl nodes
 usermod -aG wukongim-adm bob && runuser -u bob -- wkctl status >/dev/null || fail "the suggested command does not help"
 gpasswd -d bob wukongim-adm >/dev/null
 
@@ -269,6 +270,17 @@ systemctl reload wukongim || fail "reload"
 ! wkctl status | grep refused || fail "the status still names the refusal"
 [ "$(main_pid wukongim)" = "$supervisor" ] || fail "the supervisor was restarted"
 exits 0 'loaded (/lib/systemd/system/wukongim.service' eval 'systemctl status wukongim | sed s,/usr/lib,/lib,'
+
+step "supervisor: a reload reads the variables again, and opens no port while it cannot"
+echo 'WK_MANAGERTOKEN=a-token-of-the-boot-test' >/etc/default/wukongim
+chmod 0600 /etc/default/wukongim
+configure 'httpAddr: 0.0.0.0:5001'
+exits 78 '/etc/default/wukongim' wkctl reload --apply
+configure ''
+exits 0 '/etc/default/wukongim' wkctl reload
+chmod 0644 /etc/default/wukongim
+exits 0 'managerToken' wkctl reload --dry-run
+rm /etc/default/wukongim
 
 step "supervisor: kill -9 of every daemon"
 for name in $KINDS; do
@@ -536,6 +548,8 @@ exits 77 'as root' runuser -u alice -- wkctl start
 exits 0 'started wukongim.target' wkctl start
 until_ok 20 is_ready
 exits 64 '--deep works only with the supervisor' wkctl status --deep
+exits 77 'root' runuser -u alice -- wkctl nodes
+exits 0 '0 errors' wkctl check
 exits 69 'without --node and --runtime' wkctl --node 1001 status
 exits 4 'did you mean worker.user@0?' wkctl restart worker.user@5
 exits 4 'did you mean gateway?' wkctl logs gatewy

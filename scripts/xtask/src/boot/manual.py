@@ -8,6 +8,7 @@ import contextlib
 import http.client
 import json
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -27,6 +28,21 @@ MONITORING = "operate/monitoring.md"
 MANAGER_TOKEN = "/etc/wukongim/manager-token"
 SECRETS = [MANAGER_TOKEN, "/etc/wukongim/cluster-token"]
 USERS = ["ann", "ben", "cat"]
+# A user in the group wukongim-adm.
+MEMBER = "alice"
+MEMBER_COMMANDS = [
+    "wkctl status",
+    "wkctl check --production",
+    "wkctl nodes",
+    "wkctl locks",
+    "wkctl plugins",
+    "wkctl webhooks",
+    "wkctl alerts",
+    "wkctl verify",
+    "wkctl backup node.tar",
+    "wkctl conversations rebuild",
+    "openssl rand -hex 16 | wkctl manager password --stdin",
+]
 GROUP = {"channel_id": "g1", "channel_type": 2}
 STARTED = time.monotonic()
 
@@ -107,17 +123,48 @@ def chat(hosts, history):
         assert [message["payload"] for message in messages] == history, f"{host.name}: {messages}"
 
 
-def install(host, rootfs, package):
+def install_package(host, rootfs, package):
     host.boot_new_disk(rootfs)
     shutil.copy(package, host.file("/root/wukongim_test.deb"))
     # The hosts reach no mirror.
     host.file("/etc/apt/apt.conf.d/offline").write_text('APT::Install-Recommends "false";\n')
     host.shell(line(INSTALL, "apt install ./"))
+
+
+def configure(host):
     config = block(PRODUCTION, "mode: release").replace("nodeId: 1001", f"nodeId: {1000 + host.number}")
     config, count = re.subn(r"(?<!@)10\.0\.0\.1:", f"{host.address}:", config)
     assert count == 6, "the page speaks of six addresses"
     host.file("/etc/wukongim/wukongim.yaml").write_text(config)
     host.file("/etc/default/wukongim").write_text(block(PRODUCTION, "_FILE="))
+
+
+def start_with_defaults(host):
+    """Follows the rest of the install page."""
+    host.shell(line(INSTALL, "wksupervisor check"))
+    host.shell(line(INSTALL, "systemctl enable"))
+    host.shell(f"useradd --create-home {MEMBER}")
+    host.shell(line(INSTALL, "usermod").replace("NAME", MEMBER))
+    wait_output(host, "curl -sS -o /dev/null -w '%{http_code}' http://127.0.0.1:5300/readyz", "200")
+
+
+def as_member(command):
+    return f"runuser --login {MEMBER} --command {shlex.quote(command)}"
+
+
+def check_api_needs_token(host):
+    url = f"http://{host.address}:5001/user/token"
+    assert host.shell(f"curl -sS -o /dev/null -w '%{{http_code}}' -d '{{}}' {url}") == "401"
+
+
+def use_wkctl_as_member(host):
+    for command in MEMBER_COMMANDS:
+        host.shell(as_member(command))
+    expect(MEMBER, host.shell(f"stat -c %U /home/{MEMBER}/node.tar"))
+    expect("forwarded the call", host.shell(as_member("wkctl events")))
+    settings = host.shell(as_member("wkctl config managerToken"))
+    expect("/etc/default/wukongim", settings)
+    assert host.file(MANAGER_TOKEN).read_text().strip() not in settings
 
 
 def copy_secrets(host, secrets):
@@ -155,6 +202,8 @@ def set_up(hosts):
         copy_secrets(host, secrets)
     for host in hosts:
         host.shell(block(PRODUCTION, "systemctl enable"))
+    expect("true", first.shell(as_member(block(PRODUCTION, "wkctl reload --apply"))))
+    check_api_needs_token(first)
     verify_cluster(hosts)
     for host in hosts:
         check_supervisor_metrics(host)
@@ -194,11 +243,16 @@ def restore(hosts):
 
 
 def follow_manual(hosts, rootfs, package):
-    step("install on three hosts")
+    step("install on three hosts, and start the first")
     for host in hosts:
-        install(host, rootfs, package)
-    step("secrets, start and metrics")
+        install_package(host, rootfs, package)
+    start_with_defaults(hosts[0])
+    step("configuration, secrets, start and metrics")
+    for host in hosts:
+        configure(host)
     secrets = set_up(hosts)
+    step("wkctl as a member of the group")
+    use_wkctl_as_member(hosts[0])
     step("chat, backups, and a trial restore")
     history = []
     backup = back_up(hosts, history)
@@ -207,7 +261,8 @@ def follow_manual(hosts, rootfs, package):
     for host in hosts:
         host.destroy()
     for host in hosts:
-        install(host, rootfs, package)
+        install_package(host, rootfs, package)
+        configure(host)
         copy_secrets(host, secrets)
         host.file("/root/node.tar").write_bytes(backup)
     step("restore, and chat with the old tokens")

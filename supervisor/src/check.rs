@@ -35,6 +35,7 @@ pub use finding::{Finding, Level};
 use finding::{error, passed, warning};
 use folders::{check_disk_space, check_folders, check_runtime_owner, check_security_settings};
 use kernel::{check_kernel, check_open_files, check_processor};
+pub use ports::is_port_of_units;
 pub use report::render_report;
 use run_as::{Permission, RunAs};
 
@@ -145,7 +146,7 @@ fn check_config_readable(run_as: &RunAs, file: &Path) -> Option<Finding> {
     let name = &run_as.account.name;
     let display_path = file.display();
     let advice = format!("chgrp {name} {display_path} && chmod g+r {display_path}, and g+x on its folders");
-    (!run_as.account.can_access(file, Permission::Read))
+    (file.exists() && !run_as.account.can_access(file, Permission::Read))
         .then(|| error("configuration", format!("{display_path} cannot be read by {name}"), advice))
 }
 

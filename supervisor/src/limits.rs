@@ -146,7 +146,8 @@ pub const FIRST_START_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 pub const HARD_STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between two checks for missing sockets in the runtime folder. The check of the logs has the same period, so
 /// that an idle control thread wakes only once for both.
-pub const SOCKET_CHECK_INTERVAL: Duration = LOG_CHECK_INTERVAL;
+pub const SOCKET_CHECK_INTERVAL: Duration = wk_ctl::limits::SOCKET_CHECK_INTERVAL;
+const _: () = assert!(SOCKET_CHECK_INTERVAL.as_millis() == LOG_CHECK_INTERVAL.as_millis());
 /// Longest restart delay that an operator can set when killing a process. For a longer delay, stop the instance.
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Delay after a failed accept. The usual cause is that no descriptors are free.

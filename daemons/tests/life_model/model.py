@@ -181,9 +181,8 @@ class Model:
         self.record()
 
     def record(self) -> None:
-        if self.node and self.node.data == self.settings.data:
-            self.recorded = self.node
-            self.is_trial_last = False
+        self.recorded = self.node
+        self.is_trial_last = False
 
     def trial_start(self, **variables: str) -> Result:
         return self.machine.wkctl("cron", "start", "--data", "trial", WK_CLUSTER_NODEID="2", **variables)
@@ -251,7 +250,8 @@ class Model:
 
     def roll(self, caller: str) -> None:
         before = self.machine.daemons().get("worker.push@0")
-        result = self.supervisor_command(caller, "roll", "worker.push", "--min-ready", "10ms")
+        refusals = () if before else (64,)
+        result = self.supervisor_command(caller, "roll", "worker.push", "--min-ready", "10ms", refusals=refusals)
         if before and result.code == 0:
             expect(self.machine.daemons().get("worker.push@0") not in (None, before), "the worker was not replaced")
 
@@ -281,6 +281,10 @@ class Model:
     def kill_supervisor(self) -> None:
         if pid := self.machine.processes().get("supervisor"):
             self.machine.kill([pid])
+            if self.machine.layout != "unit" and self.machine.daemons():
+                expect("is in use" not in self.machine.wkctl("cron", "check").text, "`check` blames the node's daemons")
+            if self.machine.layout == "shared" and self.machine.daemons():
+                expect(self.machine.wkctl("root", "start").code == 77, "root is not told to start as the owner")
 
     def kill_daemon(self, daemon: str) -> None:
         name = f"{daemon}@0"

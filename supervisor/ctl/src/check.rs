@@ -20,6 +20,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The supervisor has the variables and the rights with which it would reload.
 pub(crate) async fn run_in_supervisor(dir: &Path, args: CheckArgs, output: OutputFormat) -> Result<Exit, Failure> {
+    client::ensure_responsive(dir).await?;
     let request = pb::CheckRequest { strict: args.strict, production: args.production };
     let reply = client::dial(dir, CHECK_TIMEOUT).await?.check(request).await?.into_inner();
     print(&reply.report, reply.code == 0, output)
@@ -39,9 +40,16 @@ pub(crate) async fn run_without_supervisor(
             return Err(Failure::new(Exit::Denied, format!("{CONFIG_PATH}: permission denied; run this as root")));
         }
         check.args(["--config", CONFIG_PATH]);
-    } else if let Some(record) = launch::record_of(node, state) {
-        for name in record.secret_variables().filter(|name| node.env.get(name).is_none()) {
-            json::print_warning(output, &format!("the node was started with {name}, which is not set here"));
+        if matches!(state, NodeState::Units { .. }) {
+            check.arg("--units");
+        }
+    } else if let Some(mut record) = launch::record_of(node, state) {
+        if let Some(reason) = launch::refusal_of(&record, state, node.env) {
+            json::print_warning(output, &format!("`wkctl start` needs --config or --data, because {reason}"));
+        }
+        // This caller may have another default than the one that has started the daemons.
+        if let NodeState::Unsupervised { dir, .. } = state {
+            record.paths.runtime = dir.parent().map(Path::to_owned);
         }
         launch::apply_record(&mut check, &record, node.env);
     } else {

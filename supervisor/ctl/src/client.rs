@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 use tonic::{Status, TimeoutExpired};
+use wk_proto::supervisor::v1::HelloRequest;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_types::Exit;
 
@@ -27,6 +28,16 @@ pub(crate) async fn dial(dir: &Path, timeout: Duration) -> Result<Client, Failur
         Failure::new(Exit::Unreachable, text)
     })?;
     Ok(Client::new(channel))
+}
+
+/// Fails if the supervisor of this folder hangs. For commands whose own timeout is long.
+pub(crate) async fn ensure_responsive(dir: &Path) -> Result<(), Failure> {
+    // The command reports all other errors itself.
+    let Ok(mut client) = dial(dir, RESPONSE_TIMEOUT).await else { return Ok(()) };
+    match client.hello(HelloRequest::default()).await {
+        Err(status) if is_timeout(&status) => Err(status.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Whether the call failed because of this timeout. This checks the source of the error, because any cancelled call has

@@ -18,7 +18,7 @@ use wk_types::{Daemon, Exit};
 use crate::client::{self, RESPONSE_TIMEOUT};
 use crate::daemon_sockets::{self, LOCATE_TIMEOUT, SOCKET_HEADER};
 use crate::discovery::{CONTROL_SOCKET, NodeSelector, NodeState};
-use crate::failure::Failure;
+use crate::failure::{Failure, unresponsive_supervisor};
 use crate::installation::TARGET_UNIT;
 
 pub(crate) type DaemonChannel = InterceptedService<Channel, ForwardTo>;
@@ -61,9 +61,11 @@ impl Daemons {
 
     /// See [`daemon_sockets::locate`].
     pub(crate) async fn locate(&self, daemon: Daemon) -> Result<Vec<pb::DaemonSocket>, Failure> {
+        let (Self::Direct(dir) | Self::Forwarded(dir)) = self;
+        client::ensure_responsive(dir).await.map_err(|error| unresponsive_supervisor(dir, &error.message))?;
         let reply = match self {
-            Self::Direct(dir) => daemon_sockets::locate(&dir.join(NODE_SOCKET), daemon).await,
-            Self::Forwarded(dir) => {
+            Self::Direct(_) => daemon_sockets::locate(&dir.join(NODE_SOCKET), daemon).await,
+            Self::Forwarded(_) => {
                 let mut supervisor = client::dial(dir, LOCATE_TIMEOUT + RESPONSE_TIMEOUT).await?;
                 supervisor.locate(pb::LocateRequest { daemon: daemon.name().into() }).await?.into_inner()
             }

@@ -14,7 +14,7 @@ use wk_types::Exit;
 
 pub(crate) use advice::{describe_daemons, owner_name};
 pub use evidence::lock_holder;
-pub(crate) use evidence::{Evidence, UnsupervisedDaemon, runtime_dir_of_pid};
+pub(crate) use evidence::{Evidence, UnsupervisedDaemon, is_own, runs_a_node, runtime_dir_of_pid};
 
 use crate::config_loading::ConfigSource;
 use crate::failure::Failure;
@@ -178,7 +178,7 @@ pub(crate) fn logs_dir_of(dir: &Path) -> Option<PathBuf> {
 fn own_runtime_dirs(records: &[StartRecord]) -> Vec<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
     let mut dirs: Vec<PathBuf> = records.iter().map(|record| record.runtime_dir.clone()).collect();
-    dirs.retain(|dir| evidence::owner(dir) == uid && dir.parent().is_some_and(|base| is_trusted_base(base, uid)));
+    dirs.retain(|dir| is_own(dir) && dir.parent().is_some_and(|base| is_trusted_base(base, uid)));
     dirs.sort();
     dirs.dedup();
     dirs
@@ -190,7 +190,11 @@ fn find_running(dirs: &[PathBuf], evidence: &Evidence) -> Result<Option<NodeStat
         return Ok(Some(NodeState::Supervised { dir }));
     }
     let dir = choose_one(dirs.iter().filter(|dir| !evidence.daemons(dir).is_empty()).collect())?;
-    let daemons = dir.map(|dir| evidence.daemons(&dir)).unwrap_or_default();
+    let Some(dir) = dir else { return Ok(None) };
+    if evidence::has_supervisor_without_folder(&dir) {
+        return Ok(Some(NodeState::Supervised { dir }));
+    }
+    let daemons = evidence.daemons(&dir);
     Ok(daemons.first().map(|daemon| daemon.dir.clone()).map(|dir| NodeState::Unsupervised { dir, daemons }))
 }
 

@@ -16,7 +16,7 @@ use wk_types::Exit;
 use crate::cli::{Command, OpOptions, OutputFormat};
 use crate::client::{self, Client, RESPONSE_TIMEOUT};
 use crate::config_loading::ConfigSource;
-use crate::discovery::{self, NodeSelector, NodeState};
+use crate::discovery::{self, NodeSelector, NodeState, describe_daemons};
 use crate::failure::Failure;
 use crate::installation::{CONFIG_PATH, SUPERVISOR_UNIT};
 use crate::ops::{self, Operation};
@@ -54,7 +54,9 @@ pub(crate) async fn start_with_options(
     if let Some((dir, _)) = &running {
         record.runtime_dir.clone_from(dir);
     }
-    match (NodeSelector { runtime: Some(&record.runtime_dir), id: None, ..node }.find()?, running) {
+    let state = NodeSelector { runtime: Some(&record.runtime_dir), id: None, ..node }.find()?;
+    ensure_adoptable(&state)?;
+    match (state, running) {
         (NodeState::Supervised { dir }, _) => {
             let mut client = client::dial(&dir, RESPONSE_TIMEOUT).await?;
             ensure_same_settings(&mut client, &selection).await?;
@@ -88,6 +90,7 @@ pub(crate) async fn start_without_options(
         }
         return start_unit(node, op_options, output).await;
     }
+    ensure_adoptable(state)?;
     let starts = read_starts(node.env)?;
     let is_adoption = matches!(state, NodeState::Unsupervised { .. });
     let last = match is_adoption {
@@ -114,6 +117,25 @@ pub(crate) async fn start_without_options(
         (None, _) => return Err(selection::unknown_last_start("none is recorded for this --runtime or --node")),
     };
     launch(&selection, node, op_options, output).await
+}
+
+/// Refuses if daemons run that a new supervisor of this user could not adopt.
+fn ensure_adoptable(state: &NodeState) -> Result<(), Failure> {
+    let NodeState::Unsupervised { dir, daemons } = state else { return Ok(()) };
+    if !discovery::is_own(dir) {
+        return Err(Failure::new(Exit::Denied, format!("permission denied; {}", describe_daemons(dir, daemons))));
+    }
+    if discovery::lock_holder(dir).is_some() {
+        return Err(Failure::new(Exit::Temporary, describe_daemons(dir, daemons)));
+    }
+    Ok(())
+}
+
+/// Why `wkctl start` would not repeat this start. `None`: it would.
+pub(crate) fn refusal_of(record: &StartRecord, state: &NodeState, env: &Env) -> Option<String> {
+    let is_adoption = matches!(state, NodeState::Unsupervised { .. });
+    let failure = Selection::from_last_start(record, is_adoption, env).err()?;
+    failure.message.lines().next().map(str::to_owned)
 }
 
 /// The recorded start of a node that has no supervisor. A start that has not succeeded counts only if no other has.

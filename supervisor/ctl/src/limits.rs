@@ -28,6 +28,8 @@ pub const LOG_READ_BYTES_MAX: u64 = 4 << 20;
 pub const LOG_STREAM_FILES_MAX: usize = 256;
 /// Bytes read from the end of the event file to get the events of earlier supervisors: about 4,000 events.
 pub const EVENT_HISTORY_BYTES: u64 = 1 << 20;
+/// Interval at which a supervisor looks for missing sockets in its runtime folder.
+pub const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest wait for the socket of a supervisor that has locked its node.
 pub const SUPERVISOR_SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nodes whose last start is recorded for a user.

@@ -143,7 +143,12 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         (Need::Processes | Need::Logs, NodeState::Unsupervised { dir, daemons }) => {
             unsupervised::run(command, dir, daemons, output, env).await
         }
-        (Need::Logs, NodeState::Stopped { logs_dir }) => log_folder::run(command, logs_dir, output, env).await,
+        (Need::Logs, NodeState::Stopped { logs_dir }) => {
+            for note in node.other_nodes() {
+                json::print_warning(output, &note);
+            }
+            log_folder::run(command, logs_dir, output, env).await
+        }
         _ => Err(node.failure(&state)),
     }
 }
@@ -206,11 +211,17 @@ async fn run_with_supervisor(
     dir: &Path,
     output: OutputFormat,
 ) -> Result<Exit, Failure> {
-    let notes = match need_of(&command) {
-        Need::Start => launch::other_nodes_than_running(dir, node),
-        Need::Processes => node.unsupervised_neighbours(),
-        _ => Vec::new(),
-    };
+    let need = need_of(&command);
+    let mut notes = Vec::new();
+    if need == Need::Start {
+        notes.extend(launch::other_nodes_than_running(dir, node));
+    }
+    if matches!(need, Need::Start | Need::Processes | Need::Logs) {
+        notes.extend(node.unsupervised_neighbours());
+    }
+    if matches!(command, Command::Start { .. } | Command::Restart { .. } | Command::Roll { .. }) {
+        notes.extend(settings::describe_unloaded_changes(dir).await);
+    }
     for note in notes {
         json::print_warning(output, &note);
     }

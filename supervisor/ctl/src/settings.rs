@@ -1,11 +1,14 @@
 //! `wkctl config` shows the settings of the running node, and `wkctl reload` changes them.
 
+use std::path::Path;
+use std::time::Duration;
+
 use serde_json::json;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::{OpOptions, OutputFormat};
-use crate::client::Client;
+use crate::client::{self, Client};
 use crate::failure::{Failure, OLD_SUPERVISOR_MESSAGE};
 use crate::json;
 use crate::ops::{self, Operation};
@@ -16,6 +19,8 @@ use crate::webhooks::sanitize;
 const SUGGESTIONS_MAX: usize = 5;
 /// Largest distance between a mistyped key and a suggested one. Unit: edits.
 const EDIT_DISTANCE_MAX: usize = 2;
+/// Longest delay of a command for a warning. The disk of the configuration file may hang.
+const UNLOADED_CHANGES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn show(mut client: Client, key: Option<&str>, output: OutputFormat) -> Result<Exit, Failure> {
     let mut reply = client.settings(pb::SettingsRequest { with_pending: true }).await?.into_inner();
@@ -37,6 +42,19 @@ pub(crate) async fn show(mut client: Client, key: Option<&str>, output: OutputFo
     let value =
         json!({ "file": reply.file, "settings": settings, "pending": reply.pending, "warnings": reply.warnings });
     json::print(output, &value, reply.settings.iter().map(|setting| setting.key.as_str()).collect(), || render(&reply))
+}
+
+/// Warning for a command that starts daemons without reading the configuration. `None`: it has no changes, or the
+/// supervisor does not say so in time.
+pub(crate) async fn describe_unloaded_changes(dir: &Path) -> Option<String> {
+    let mut client = client::dial(dir, UNLOADED_CHANGES_TIMEOUT).await.ok()?;
+    let reply = client.settings(pb::SettingsRequest { with_pending: true }).await.ok()?.into_inner();
+    let unloaded = reply.pending.iter().filter(|change| change.needs == "reload");
+    let keys: Vec<&str> = unloaded.map(|change| change.key.as_str()).collect();
+    if keys.is_empty() {
+        return None;
+    }
+    Some(format!("this command does not load the changes of {}: run `wkctl reload --apply`", keys.join(", ")))
 }
 
 /// Key, section or variable in one spelling: `cluster_nodeid`.

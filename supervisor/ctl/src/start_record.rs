@@ -103,12 +103,6 @@ impl StartRecord {
         words.join(" ")
     }
 
-    /// Variables whose values are not stored.
-    pub(crate) fn secret_variables(&self) -> impl Iterator<Item = &str> {
-        let secrets = self.variables.iter().filter(|(_, variable)| matches!(variable, Variable::Hash(_)));
-        secrets.map(|(name, _)| name.as_str())
-    }
-
     /// Variables whose values are stored.
     pub(crate) fn stored_variables(&self) -> impl Iterator<Item = (&str, &str)> {
         self.variables.iter().filter_map(|(name, variable)| match variable {

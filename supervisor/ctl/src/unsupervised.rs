@@ -12,6 +12,7 @@ use crate::cli::{Command, OpOptions, OutputFormat};
 use crate::discovery::{self, Evidence, UnsupervisedDaemon, describe_daemons};
 use crate::failure::Failure;
 use crate::humanize::format_bytes;
+use crate::limits::IN_FLIGHT_POLL_INTERVAL;
 use crate::report::{plain_table, table_to_string};
 use crate::resource_usage::read_usage;
 use crate::{interrupt, json, launch, log_folder, names};
@@ -104,7 +105,7 @@ async fn stop(
         drain.args([format!("--uid={}", owner.uid), format!("--gid={}", owner.gid)]);
     }
     let note = "the stop continues; `wkctl status` shows what still runs";
-    let work = Box::pin(interrupt::with_note(follow(drain, output), output, || note.to_owned()));
+    let work = Box::pin(interrupt::with_note(follow(drain, dir, output), output, || note.to_owned()));
     match op_options.timeout {
         Some(limit) => tokio::time::timeout(limit, work).await.map_err(|_| Failure::new(Exit::TimedOut, note))??,
         None => work.await?,
@@ -116,8 +117,14 @@ async fn stop(
     json::print_success(output, &format!("stopped {} daemons that had no supervisor", daemons.len()))
 }
 
-/// Runs `wksupervisor drain`, and shows its lines.
-async fn follow(mut drain: tokio::process::Command, output: OutputFormat) -> Result<(), Failure> {
+/// Runs `wksupervisor drain`, and shows its lines. If a stop is in progress, that one goes first.
+async fn follow(mut drain: tokio::process::Command, dir: &Path, output: OutputFormat) -> Result<(), Failure> {
+    if let Some(pid) = discovery::lock_holder(dir) {
+        json::print_progress(output, &format!("waiting for the stop that is in progress (pid {pid})"));
+        while discovery::lock_holder(dir) == Some(pid) && !discovery::runs_a_node(pid) {
+            tokio::time::sleep(IN_FLIGHT_POLL_INTERVAL).await;
+        }
+    }
     let mut child = drain.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(launch::spawn_failure)?;
     if let Some(stdout) = child.stdout.take() {
         let mut lines = BufReader::new(stdout).lines();

@@ -59,6 +59,9 @@ enum Command {
         /// Treat as errors: a placeholder as a secret, a demo that other machines can reach, retention below an hour
         #[arg(long)]
         production: bool,
+        /// The node runs as wukongim.target, so the ports of those units are its own
+        #[arg(long, hide = true)]
+        units: bool,
     },
     /// Prints the dependencies between the daemons
     Graph {
@@ -142,9 +145,12 @@ fn main() -> ExitCode {
     };
     let result = match command {
         Command::Run(options) => service::run(options, &env),
-        Command::Check { source, strict, production } => {
+        Command::Check { source, strict, production, units } => {
             let source = ConfigSource { strict, production, ..source };
-            let (findings, config) = check::run(&source, &env, &UNIT_DIRS.map(Path::new));
+            let (mut findings, config) = check::run(&source, &env, &UNIT_DIRS.map(Path::new));
+            if units {
+                findings.retain(|finding| !check::is_port_of_units(finding));
+            }
             let (text, code) = check::render_report(&findings);
             let tree = config.map(|config| {
                 graph::draw(&service::graph_for_config(&config), GraphFormat::Tree, false, Paint { enabled: false })

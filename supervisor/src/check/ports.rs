@@ -18,6 +18,8 @@ use crate::limits::LISTEN_BACKLOG;
 use crate::listeners::bind_socket;
 use crate::os::proc;
 
+const STOP_UNITS_ADVICE: &str = "systemctl stop wukongim.target; starting wukongim.service also stops it";
+
 /// A process with a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PortHolder {
@@ -32,7 +34,10 @@ struct PortHolder {
 /// Checks all ports (row 16 of `supervisor/tests/faults.md`). Ports that this node holds under its supervisor are fine.
 pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let supervisor_pid = lock_holder_pid(&config.runtime_dir);
-    let is_own = |process: &Process| supervisor_pid.is_some() && has_node_lock_open(process, &config.runtime_dir);
+    let is_own = |process: &Process| {
+        (supervisor_pid.is_some() || is_child_of_a_supervisor(process))
+            && has_node_lock_open(process, &config.runtime_dir)
+    };
     let mut findings: Vec<Finding> = config.required_addrs().map(|addr| check_port(addr, run_as, is_own)).collect();
     findings.extend(demo_addr(config).map(|addr| downgrade_to_warning(check_port(&addr, run_as, is_own))));
     findings.extend(supervisor_pid.map(|pid| passed("ports", format!("a supervisor runs this node (pid {pid})"))));
@@ -47,6 +52,11 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         findings.push(warning("ports", text, advice));
     }
     findings
+}
+
+/// Whether the finding is about a port that a daemon's systemd unit holds.
+pub fn is_port_of_units(finding: &Finding) -> bool {
+    finding.advice == STOP_UNITS_ADVICE
 }
 
 /// Port of the chat demo, which the api opens itself.
@@ -116,7 +126,7 @@ fn port_in_use(prefix: &str, public_addr: &PublicAddr, holders: &[PortHolder]) -
     if let Some(holder) = daemon_holder {
         let unit = holder.unit.as_deref().unwrap_or_default();
         let text = format!("{prefix} is in use (held by pid {}, {} of the native set)", holder.pid, unit);
-        return error("ports", text, format!("systemctl stop {TARGET_UNIT}; starting wukongim.service also stops it"));
+        return error("ports", text, STOP_UNITS_ADVICE);
     }
     let names: Vec<String> = holders.iter().map(PortHolder::describe).collect();
     let held_by = if names.is_empty() {
@@ -147,6 +157,11 @@ impl PortHolder {
         let cgroup = fs::read_to_string(format!("/proc/{}/cgroup", stat.pid)).unwrap_or_default();
         Some(Self { pid: stat.pid.unsigned_abs(), comm: stat.comm, unit: unit_from_cgroup(&cgroup), is_own })
     }
+}
+
+/// Whether a supervisor has started this process. The next one adopts it, with its ports.
+fn is_child_of_a_supervisor(process: &Process) -> bool {
+    process.environ().is_ok_and(|vars| wk_ctl::marker::parse_environment(&vars).is_some())
 }
 
 /// Whether a process has the lock file of this node's supervisor or of one of its daemons open. The parent would not

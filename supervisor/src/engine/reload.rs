@@ -207,7 +207,8 @@ impl Engine {
         }
         let stale = daemon_names(&self.stale_instances(&self.config)).join(", ");
         if !stale.is_empty() {
-            self.console.print_line(&format!("warning: earlier settings stay in {stale} until `wkctl reload --apply`"));
+            let text = format!("earlier settings stay in {stale} until they restart; `wkctl reload --apply` does that");
+            self.console.print_line(&format!("warning: {text}"));
         }
     }
 }

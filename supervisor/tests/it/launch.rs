@@ -11,7 +11,9 @@ use nix::unistd::{Pid, getsid};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{FAULTS_DIR, NodeBuilder, WAIT_TIMEOUT, find_processes, has_exited, kill_processes};
+use crate::harness::{
+    FAULTS_DIR, NodeBuilder, WAIT_TIMEOUT, find_processes, has_exited, kill_processes, remove_folder,
+};
 
 const START: &str = "start --config wukongim.yaml";
 const RECORD: &str = ".local/state/wukongim/last-start.json";
@@ -174,8 +176,12 @@ async fn failed_start_is_not_repeated() {
 async fn start_that_waits_for_other_nodes_is_recorded() {
     let home = Home(NodeBuilder::new("").with_fault("cluster@0", "waits=other_nodes"));
     home.run(&format!("{START} --timeout 10ms"), 9).await;
-    home.wait_for_status("other nodes").await;
-    assert!(home.path(RECORD).exists());
+    // The status may have the reason from the daemon before the supervisor has it.
+    let started_at = Instant::now();
+    while !home.path(RECORD).exists() {
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the start is not recorded");
+        home.wait_for_status("other nodes").await;
+    }
 }
 
 #[tokio::test]
@@ -228,4 +234,25 @@ async fn adopts_the_daemons_of_a_killed_supervisor_and_starts_the_rest() {
     assert!(home.run("start", 0).await.contains("adopted 6 processes"));
     assert!(has_exited(pid.as_raw().unsigned_abs()));
     assert!(home.run("status", 0).await.contains("7/7 ready"));
+}
+
+#[tokio::test]
+async fn supervisor_whose_runtime_folder_was_removed_is_not_taken_for_dead() {
+    let home = Home::new();
+    home.run(START, 0).await;
+    let pid = home.supervisor_pid().await;
+    remove_folder(&home.path("r"));
+    let text = home.run("stop --supervisor --now", 0).await;
+    assert!(!text.contains("had no supervisor"), "{text}");
+    assert!(has_exited(pid.as_raw().unsigned_abs()));
+}
+
+#[tokio::test]
+async fn hung_supervisor_is_named_by_commands_for_daemons() {
+    let home = Home::new();
+    home.run(START, 0).await;
+    kill(home.supervisor_pid().await, Signal::SIGSTOP).unwrap();
+    for text in <[String; 2]>::from(tokio::join!(home.run("nodes", 69), home.run("check", 69))) {
+        assert!(text.contains("kill -CONT"), "{text}");
+    }
 }

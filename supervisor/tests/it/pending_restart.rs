@@ -163,3 +163,15 @@ async fn check_reads_the_sources_of_the_node() {
     node.wkctl_ok(&["check"]).await;
     assert!(node.wkctl_expect_code(&["check", "--strict"], 78).await.contains("connIdelTime"));
 }
+
+#[tokio::test]
+async fn start_and_restart_name_the_changes_that_they_do_not_load() {
+    let node = NodeBuilder::new("connIdleTime: 90s").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    node.wkctl_ok(&["stop"]).await;
+    edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s");
+    for command in ["start", "restart"] {
+        let warnings = String::from_utf8(node.wkctl(&[command]).await.stderr).unwrap();
+        assert!(warnings.contains("does not load the changes of connIdleTime"), "{command}: {warnings}");
+    }
+}

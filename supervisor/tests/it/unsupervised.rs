@@ -1,8 +1,9 @@
 //! Tests of `wkctl` for daemons whose supervisor was killed.
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::harness::{NodeBuilder, TestNode};
+use crate::harness::{NodeBuilder, TestNode, signal_instance};
 
 #[tokio::test]
 async fn status_and_why_name_the_daemons() {
@@ -44,4 +45,26 @@ async fn stop_kills_a_daemon_that_ignores_it() {
     node.kill_supervisor().await;
     node.wkctl_ok(&["stop", "--fast"]).await;
     assert_eq!(node.processes().len(), 0);
+}
+
+#[tokio::test]
+async fn why_names_a_missing_daemon() {
+    let mut node = TestNode::start().await;
+    node.wkctl_ok(&["stop", "api", "--force-alone"]).await;
+    node.kill_supervisor().await;
+    let why = node.wkctl_ok(&["why"]).await;
+    assert!(why.contains("api is missing"), "{why}");
+}
+
+#[tokio::test]
+async fn second_stop_waits_for_the_first() {
+    let mut node = NodeBuilder::new("").with_fault("api@0", "ignore-term").spawn();
+    let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
+    node.kill_supervisor().await;
+    node.wkctl_expect_code(&["stop", "--timeout", "1ms"], 9).await;
+    node.wkctl_until_contains(&["why"], &["a stop is in progress"]).await;
+    node.wkctl_expect_code(&["start"], 75).await;
+    node.wkctl_expect_code(&["stop", "--timeout", "200ms"], 9).await;
+    signal_instance(&status, "api@0", Signal::SIGKILL);
+    node.wait_until("all have ended", || node.processes().is_empty()).await;
 }

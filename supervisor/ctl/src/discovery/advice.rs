@@ -3,14 +3,17 @@
 use std::path::Path;
 
 use nix::unistd::User;
-use wk_types::Exit;
+use wk_types::{Daemon, Exit, Pool};
 
 use super::evidence::{self, Evidence, RunningNode, UnsupervisedDaemon};
 use super::{NodeSelector, NodeState};
 use crate::failure::Failure;
-use crate::installation::{self, TARGET_UNIT};
+use crate::installation::{self, RUNTIME_BASE, TARGET_UNIT};
 use crate::systemd_mode::{SystemdMode, UnitStates};
 use crate::webhooks::sanitize;
+
+/// Daemons without which no client is served, however the workers are configured.
+const SERVING_DAEMONS: [Daemon; 4] = [Daemon::Cluster, Daemon::Gateway, Daemon::Api, Daemon::Worker(Pool::User)];
 
 impl NodeSelector<'_> {
     /// Error of a command that needs a supervisor, or a node that answers.
@@ -37,12 +40,16 @@ impl NodeSelector<'_> {
         let bases: Vec<String> = self.bases().iter().map(|base| base.display().to_string()).collect();
         let node = self.id.map(|id| format!(" node {id}")).unwrap_or_default();
         let mut lines = vec![format!("no supervisor runs{node} (looked under {})", bases.join(", "))];
-        lines.extend(self.other_nodes());
+        let other_nodes = self.other_nodes();
+        lines.extend_from_slice(&other_nodes);
         if matches!(state, NodeState::Stopped { .. }) {
             lines.push("the node is stopped; `wkctl why` and `wkctl logs` show how it ended".to_owned());
         }
         let runs_as_units = UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon;
-        lines.push(start_advice(runs_as_units, installation::is_installed()).to_owned());
+        // A start would compete with those nodes for their ports.
+        if other_nodes.is_empty() || runs_as_units {
+            lines.push(start_advice(runs_as_units, installation::is_installed()).to_owned());
+        }
         lines.join("\n  ")
     }
 
@@ -64,21 +71,41 @@ impl NodeSelector<'_> {
 
 pub(crate) fn describe_daemons(dir: &Path, daemons: &[UnsupervisedDaemon]) -> String {
     let names: Vec<String> = daemons.iter().map(|daemon| daemon.name.to_string()).collect();
-    format!(
-        "no supervisor runs, but daemons of the node in {} do: {}\n  they keep serving, but nothing restarts them\n  \
-         adopt them: wkctl start\n  drain and stop them: wkctl stop",
-        dir.display(),
-        names.join(", ")
-    )
+    let summary = format!("no supervisor runs, but daemons of the node in {} do: {}", dir.display(), names.join(", "));
+    if let Some(pid) = evidence::lock_holder(dir) {
+        return format!("{summary}\n  a stop is in progress (pid {pid})");
+    }
+    let missing = SERVING_DAEMONS.iter().find(|daemon| daemons.iter().all(|running| running.name.daemon != **daemon));
+    let effect = match missing {
+        Some(daemon) => format!("{daemon} is missing, and nothing restarts it"),
+        None => "they keep serving, but nothing restarts them".to_owned(),
+    };
+    let mut wkctl = "wkctl".to_owned();
+    if Evidence::default().running_nodes().len() > 1 {
+        wkctl += &format!(" --runtime {}", shlex::try_quote(&dir.to_string_lossy()).unwrap_or_default());
+    }
+    let caller = rustix::process::geteuid();
+    let starter = if installation::is_installed() && dir.starts_with(RUNTIME_BASE) {
+        ", as root".to_owned()
+    } else if evidence::is_own(dir) {
+        String::new()
+    } else {
+        format!(", as user {}", owner_name(dir))
+    };
+    let stopper = if caller.is_root() || evidence::is_own(dir) { "" } else { starter.as_str() };
+    format!("{summary}\n  {effect}\n  adopt them{starter}: {wkctl} start\n  drain and stop them{stopper}: {wkctl} stop")
 }
 
 fn describe_other_node(node: &RunningNode) -> String {
     let dir = sanitize(&node.dir.display().to_string());
     let subject = if node.has_supervisor { "a node runs" } else { "daemons run without a supervisor" };
-    if evidence::owner(&node.dir) == rustix::process::geteuid().as_raw() {
+    if evidence::is_own(&node.dir) {
         format!("{subject} in {dir}: call wkctl with --runtime {dir}")
     } else {
-        format!("{subject} in {dir}, as user {}: call wkctl as that user", owner_name(&node.dir))
+        format!(
+            "{subject} in {dir}, as user {}: call wkctl as that user, or with --runtime {dir}",
+            owner_name(&node.dir)
+        )
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use procfs::process::Process;
@@ -15,7 +15,7 @@ use wk_rpc::table::NODE_SOCKET;
 use wk_types::InstanceName;
 
 use super::CONTROL_SOCKET;
-use crate::limits::{IN_FLIGHT_POLL_INTERVAL, SUPERVISOR_SOCKET_TIMEOUT};
+use crate::limits::{IN_FLIGHT_POLL_INTERVAL, SOCKET_CHECK_INTERVAL, SUPERVISOR_SOCKET_TIMEOUT};
 use crate::marker::MarkerScan;
 
 /// A daemon that a supervisor has started, and that has outlived it.
@@ -52,9 +52,8 @@ pub(crate) struct Evidence {
 impl Evidence {
     /// Daemons that a supervisor has started in this folder, in the order of a start.
     pub(crate) fn daemons(&self, dir: &Path) -> Vec<UnsupervisedDaemon> {
-        let caller = rustix::process::geteuid();
         let mut daemons = Vec::new();
-        if caller.is_root() || caller.as_raw() == owner(dir) {
+        if rustix::process::geteuid().is_root() || is_own(dir) {
             let scan = self.processes.get_or_init(MarkerScan::scan);
             for marked_dir in scan.runtime_dirs().into_iter().filter(|marked| is_same_folder(marked, dir)) {
                 for found in scan.for_node(marked_dir).into_iter().filter(|found| found.is_session_leader) {
@@ -115,10 +114,28 @@ impl Evidence {
 /// Whether a supervisor runs in this folder. Waits for the socket of one that is starting, or for the end of one that
 /// is stopping.
 pub(super) fn has_supervisor(dir: &Path) -> bool {
-    let deadline = Instant::now() + SUPERVISOR_SOCKET_TIMEOUT;
+    // `wksupervisor reap` and `drain` hold the lock too.
+    wait_for_socket(dir, SUPERVISOR_SOCKET_TIMEOUT, || lock_holder(dir).is_some_and(runs_a_node))
+}
+
+/// Whether a supervisor runs whose runtime folder was removed. Waits until it has created its socket again.
+pub(super) fn has_supervisor_without_folder(dir: &Path) -> bool {
+    let removed_lock = dir.join("lock (deleted)");
+    let owner = owner(dir);
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let mut pids =
+        processes.filter(|process| process.uid().is_ok_and(|uid| uid == owner)).map(|p| p.pid.unsigned_abs());
+    let Some(pid) = pids.find(|pid| runs_a_node(*pid) && open_files(*pid).any(|file| file == removed_lock)) else {
+        return false;
+    };
+    wait_for_socket(dir, SOCKET_CHECK_INTERVAL + SUPERVISOR_SOCKET_TIMEOUT, || runs_a_node(pid))
+}
+
+/// Returns false if the supervisor ends first.
+fn wait_for_socket(dir: &Path, timeout: Duration, is_alive: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
     while UnixStream::connect(dir.join(CONTROL_SOCKET)).is_err() {
-        // `wksupervisor reap` and `drain` hold the lock too.
-        if !lock_holder(dir).is_some_and(runs_a_node) {
+        if !is_alive() {
             return false;
         }
         if Instant::now() >= deadline {
@@ -152,7 +169,8 @@ fn open_files(pid: u32) -> impl Iterator<Item = PathBuf> {
     entries.filter_map(|fd| fs::read_link(fd.path()).ok())
 }
 
-fn runs_a_node(pid: u32) -> bool {
+/// Whether this process is a supervisor.
+pub(crate) fn runs_a_node(pid: u32) -> bool {
     let words = Process::new(pid.cast_signed()).and_then(|process| process.cmdline()).unwrap_or_default();
     words.get(1).is_some_and(|command| command == "run")
 }
@@ -167,6 +185,11 @@ pub(super) fn owner(dir: &Path) -> u32 {
         }
     }
     rustix::process::geteuid().as_raw()
+}
+
+/// Whether this runtime folder belongs to the caller.
+pub(crate) fn is_own(dir: &Path) -> bool {
+    owner(dir) == rustix::process::geteuid().as_raw()
 }
 
 fn is_denied(dir: &Path) -> bool {

@@ -49,6 +49,12 @@ impl RecordFolder {
         Ok(earlier)
     }
 
+    /// Whether the node of this record was last started with the same options.
+    pub fn has_same_options(&self, record: &StartRecord) -> bool {
+        let starts = self.starts().unwrap_or_default();
+        starts.iter().any(|start| start.data_dir == record.data_dir && start.paths == record.paths)
+    }
+
     pub(crate) fn attempt(&self) -> Option<StartRecord> {
         read(&self.0.join(ATTEMPT_FILE)).ok().flatten()
     }

@@ -141,7 +141,10 @@ impl Model {
             ListRoute::Remove => entries.retain(|user| !users.contains(user)),
             ListRoute::RemoveAll => entries.clear(),
         }
-        if let (Target::Person(person), List::Allow, ListRoute::Add | ListRoute::Set) = (owner, list, route) {
+        if let Target::Person(person) = owner
+            && matches!(list, List::Allow)
+            && matches!(route, ListRoute::Add | ListRoute::Set)
+        {
             for side in users.iter().filter(|user| **user != person).flat_map(|user| Side(*user, owner).all_sides()) {
                 self.conversations.insert(side, self.conversation_or_new(side));
             }

@@ -144,7 +144,10 @@ fn resume(
     is_reexec: bool,
 ) -> Result<InitialState, NodeDirsError> {
     let age = Duration::from_nanos((monotonic_us() * 1000).saturating_sub(saved.node.clock_origin_ns));
-    let (Some(clock_origin), false) = (Instant::now().checked_sub(age), scan.alive.is_empty() && !is_reexec) else {
+    if scan.alive.is_empty() && !is_reexec {
+        return restart_from_registry(config, node_dirs, saved, scan);
+    }
+    let Some(clock_origin) = Instant::now().checked_sub(age) else {
         return restart_from_registry(config, node_dirs, saved, scan);
     };
     let epoch = node_dirs.epoch()?;

@@ -63,7 +63,9 @@ impl RequestPermit<'_> {
         let reduced = limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| {
             (withheld + 1 < limiter.permits_max).then_some(withheld + 1)
         });
-        if let (Ok(_), Some(permit)) = (reduced, self.permit) {
+        if reduced.is_ok()
+            && let Some(permit) = self.permit
+        {
             permit.forget();
         }
     }

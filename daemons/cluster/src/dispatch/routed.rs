@@ -124,7 +124,10 @@ impl Dispatcher {
     /// Carries out a part of a read with the local replicas. Lists and searches cover only `shards`.
     pub(super) async fn read_here(self: Arc<Self>, op: Op, shards: Vec<u16>) -> pb::Reply {
         let (reply_tx, mut reply_rx) = mpsc::channel(1);
-        if let (Some(barrier), Ok(permit)) = (&self.barrier, reply_tx.try_reserve_owned()) {
+        // The sender is consumed first, so that the wait below also ends without a barrier.
+        if let Ok(permit) = reply_tx.try_reserve_owned()
+            && let Some(barrier) = &self.barrier
+        {
             let (responder, shard_count) = (self.new_responder(0, Some(&op), permit), self.shards.shard_count());
             match Route::within(&op, shard_count, Some(&shards)) {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
@@ -250,7 +253,10 @@ impl Dispatcher {
     /// Carries out a write of one shard, without forwarding it. Writes may read first, so that needs a barrier.
     async fn run_as_leader(self: Arc<Self>, op: Op) -> pb::Reply {
         let (reply_tx, mut reply_rx) = mpsc::channel(1);
-        if let (Some(barrier), Ok(permit)) = (&self.barrier, reply_tx.try_reserve_owned()) {
+        // The sender is consumed first, so that the wait below also ends without a barrier.
+        if let Ok(permit) = reply_tx.try_reserve_owned()
+            && let Some(barrier) = &self.barrier
+        {
             let responder = self.new_responder(0, Some(&op), permit).with_pin(self.shards.pin_replicas());
             let shard_count = self.shards.shard_count();
             let groups = match (&op, Route::of(&op, shard_count)) {

@@ -204,7 +204,9 @@ impl Tls {
             let outcome = match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     let mut result = Ok(());
-                    while let (Ok(()), Some(Ok(record))) = (result, traffic.next_record()) {
+                    while result.is_ok()
+                        && let Some(Ok(record)) = traffic.next_record()
+                    {
                         result = on_plaintext(record.payload);
                     }
                     result.err().map(Err)

@@ -251,8 +251,9 @@ impl Feed {
         };
         let last_timestamp_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
         let started_at = Instant::now();
-        let (outcome, Batch { positions, has_other_batch_keys, .. }) =
-            (self.shared.send_unless_stopped(&batch, &self.stop).await, batch);
+        let outcome = self.shared.send_unless_stopped(&batch, &self.stop).await;
+        // The block moves the batch, so that its messages are freed before a retry waits.
+        let Batch { positions, has_other_batch_keys, .. } = { batch };
         match outcome {
             None => {}
             Some(Ok(())) => {

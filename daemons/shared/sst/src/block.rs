@@ -91,7 +91,11 @@ pub(crate) fn index_handles(block: &[u8]) -> Option<Vec<BlockHandle>> {
     }
     let (mut input, mut handles) = (without_restarts(block)?, Vec::new());
     while !input.is_empty() {
-        let (0, key_bytes) = (read_length(&mut input)?, read_length(&mut input)?) else { return None };
+        let shared_bytes = read_length(&mut input)?;
+        if shared_bytes != 0 {
+            return None;
+        }
+        let key_bytes = read_length(&mut input)?;
         input.split_off(..key_bytes)?;
         handles.push(BlockHandle::decode(&mut input)?);
     }

@@ -169,7 +169,8 @@ impl ConversationModel {
                 visible.map(|(seq, _)| seq).filter(|seq| *seq > state.deleted_seq).collect();
             visible_seqs.reverse();
             let unread = u32::try_from(visible_seqs.iter().filter(|seq| **seq > read_seq).count()).unwrap_or(u32::MAX);
-            if let (Some(last), false) = (messages.iter().rfind(|message| !message.is_deleted), visible_seqs.is_empty())
+            if !visible_seqs.is_empty()
+                && let Some(last) = messages.iter().rfind(|message| !message.is_deleted)
             {
                 views.push((last.time, ConversationView { channel: channel.clone(), unread, read_seq, visible_seqs }));
             }

@@ -175,7 +175,8 @@ async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
 
     // Lists and commands. Denied users get no messages, but still get commands.
     let group = ("room2", ChannelType::GROUP.0);
-    let (message_id, _) = (send_as_ann(&api, group, false).await?, send_as_ann(&api, group, true).await?);
+    let message_id = send_as_ann(&api, group, false).await?;
+    send_as_ann(&api, group, true).await?;
     let sees_payload = async |user: &ApiUser, path| {
         let (status, response) = user.request(path, &json!({"uid": "ann", "login_uid": "ann", "msg_count": 9})).await?;
         ensure!(status == 200, "{} {path}: {status} {response}", user.uid);

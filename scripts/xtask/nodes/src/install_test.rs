@@ -154,7 +154,7 @@ fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
 fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<Vec<BindMount>> {
     let tool_home = |variable: &str, folder: &str| -> anyhow::Result<PathBuf> {
         #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
-        let (configured, home) = (std::env::var_os(variable), std::env::var_os("HOME"));
+        let [configured, home] = [variable, "HOME"].map(std::env::var_os);
         Ok(match configured {
             Some(path) => path.into(),
             None => Path::new(&home.context("no HOME")?).join(folder),

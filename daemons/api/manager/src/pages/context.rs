@@ -189,11 +189,9 @@ where
         let cached_etags =
             parts.headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok()).unwrap_or_default().to_owned();
         let flash = cookie(&parts.headers, &format!("wk_said_{cookie_suffix}")).unwrap_or_default();
-        let mut flash = form_urlencoded::parse(flash.as_bytes()).into_owned();
-        let (flash, next_step) = (
-            flash.next().map(|(text, _)| text).unwrap_or_default(),
-            flash.next().filter(|(_, href)| href.starts_with("/web/")),
-        );
+        let mut pairs = form_urlencoded::parse(flash.as_bytes()).into_owned();
+        let flash = pairs.next().map(|(text, _)| text).unwrap_or_default();
+        let next_step = pairs.next().filter(|(_, href)| href.starts_with("/web/"));
         let t = request.t;
         let csrf_token = authenticator.csrf_token(&session);
         let serving_node = pages.config.node.0;

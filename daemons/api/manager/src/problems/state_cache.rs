@@ -157,9 +157,8 @@ impl HealthSample {
 
     /// Returns whether no process has ended or come back since this data was read.
     fn is_current(&self, current: Option<&Snapshot>) -> bool {
-        let (Some(sampled), Some(current)) = (&self.status, current) else {
-            return self.status.is_none() && current.is_none();
-        };
+        let Some(sampled) = &self.status else { return current.is_none() };
+        let Some(current) = current else { return false };
         let comparison_key = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
         let same = |(instance, other): (&InstanceStatus, &InstanceStatus)| {
             instance.name == other.name && comparison_key(instance) == comparison_key(other)

@@ -179,10 +179,11 @@ pub(super) fn move_to_current_runtime(socket: &mut TcpStream) -> io::Result<()> 
 
 /// Forwards a connection of another node to a process on this node.
 pub(super) fn forward_inbound(shared: &Arc<SharedLinkState>, process: &str, mut conn: Box<dyn PeerStream>) {
-    let (Some(socket), Ok(permit)) =
-        (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned())
-    else {
-        return tracing::debug!(process, "a tunnel was refused: unknown process, or too many tunnels");
+    let Some(socket) = shared.processes.socket_of(process) else {
+        return tracing::debug!(process, "a tunnel was refused: unknown process");
+    };
+    let Ok(permit) = Arc::clone(&shared.tunnels.permits).try_acquire_owned() else {
+        return tracing::debug!(process, "a tunnel was refused: too many tunnels");
     };
     let process = process.to_owned();
     shared.tunnels.runtime.spawn(async move {

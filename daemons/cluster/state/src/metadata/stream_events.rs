@@ -132,9 +132,10 @@ pub(super) fn check_revision(
     db: &DataDb,
     change: &pb::EventsChange,
 ) -> Result<Result<bool, Refusal>, StoreError> {
-    let (Ok(stream_keys), Some(new)) = (StreamKeys::new(change.stream.as_ref()), &change.events) else {
+    let Ok(stream_keys) = StreamKeys::new(change.stream.as_ref()) else {
         return Ok(Err(Refusal::rejected("save of no events")));
     };
+    let Some(new) = &change.events else { return Ok(Err(Refusal::rejected("save of no events"))) };
     let old = overlay
         .get(db, &stream_keys.head_key())?
         .map(|value| decode::<pb::Events>(&value))

@@ -317,9 +317,10 @@ impl<'a> Search<'a> {
 
     /// Position after which the search begins. `None`: it begins with the newest message.
     fn start_key(&self) -> Result<Option<SortKey>, Refusal> {
-        let (None, Some(cursor)) = (self.request.start, &self.request.cursor) else {
-            return Ok(self.request.start.map(SortKey::from));
-        };
+        if let Some(start) = self.request.start {
+            return Ok(Some(SortKey::from(start)));
+        }
+        let Some(cursor) = &self.request.cursor else { return Ok(None) };
         Ok(Some(self.locate_cursor()?.unwrap_or_else(|| estimate_search_key(cursor).into())))
     }
 

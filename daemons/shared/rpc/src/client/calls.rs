@@ -34,7 +34,8 @@ macro_rules! call {
 /// deadline.
 macro_rules! call_with_retry {
     ($self:ident, $op:ident($request:expr), $timeout:expr) => {{
-        let (request, deadline) = ($request, Instant::now() + $self.read_deadline($timeout));
+        let request = $request;
+        let deadline = Instant::now() + $self.read_deadline($timeout);
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match $self.call(Op::$op(request.clone()), remaining).await {

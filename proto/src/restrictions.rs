@@ -37,8 +37,11 @@ mod tests {
             banned: Some(RestrictionDetails { until_ms, ..RestrictionDetails::default() }),
             ..ChannelInfoRow::default()
         };
-        assert!(row(1_000).without_expired(999).ban && row(0).without_expired(i64::MAX).ban);
+        assert!(row(1_000).without_expired(999).ban);
+        assert!(row(0).without_expired(i64::MAX).ban);
         let after = row(1_000).without_expired(1_000);
-        assert!(!after.ban && after.banned.is_none() && after.send_ban, "the mute has no end");
+        assert!(!after.ban, "the mute has no end");
+        assert!(after.banned.is_none(), "the mute has no end");
+        assert!(after.send_ban, "the mute has no end");
     }
 }

@@ -397,7 +397,8 @@ impl Config {
     /// # Errors
     /// `json` is not a configuration.
     pub fn from_saved(source: &ConfigSource, env: &Env, json: &str, error: &LoadError) -> Result<Self, LoadError> {
-        let (config, uid) = (wk_config::Config::from_json(json)?, rustix::process::geteuid().as_raw());
+        let config = wk_config::Config::from_json(json)?;
+        let uid = rustix::process::geteuid().as_raw();
         let mut fallback =
             Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
         fallback.record_refusal(&error_chain(error));
@@ -496,7 +497,8 @@ fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
 }
 
 fn peer_addr(cluster: &wk_config::Cluster) -> Option<PublicAddr> {
-    let (daemon, addr) = (Daemon::Cluster, cluster.addr.0);
+    let daemon = Daemon::Cluster;
+    let addr = cluster.addr.0;
     cluster.is_multi_node().then_some(PublicAddr { daemon, name: "peer", label: "cluster", key: "cluster.addr", addr })
 }
 
@@ -561,7 +563,8 @@ mod tests {
         let text = "supervisor: {daemons: {api: {backoff: {base: 1s, factor: 3, cap: 2s, jitter: 0, resetAfter: 5s}, \
                     liveness: {period: 4s, timeout: 1s, failures: 7}}}}";
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap();
-        let (spec, secs) = (node_spec(&loaded.config), std::time::Duration::from_secs);
+        let spec = node_spec(&loaded.config);
+        let secs = std::time::Duration::from_secs;
         let api = spec.policy(Daemon::Api);
         assert_eq!((api.backoff.cap, api.liveness.failures), (KeepZero(secs(2)), KeepZero(7)));
         assert_eq!(spec.policy(Daemon::Gateway), wk_config::DaemonPolicy::default());

@@ -165,9 +165,11 @@ impl Supervisor for ControlService {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let (state, names) = (self.0.clone(), request.into_inner().names);
+        let state = self.0.clone();
+        let names = request.into_inner().names;
         let stream = streams::watch_snapshots(self.0.snapshot.clone()).then(move |snapshot| {
-            let (state, names) = (state.clone(), names.clone());
+            let state = state.clone();
+            let names = names.clone();
             async move { Ok(state.full_status(&snapshot, &names, false).await) }
         });
         Ok(Response::new(Box::pin(stream)))

@@ -59,7 +59,8 @@ impl Default for Counters {
         let causes = CrashCause::ALL.map(CrashCause::name);
         let daemon = ("daemon", names.as_slice());
         let cause = ("cause", causes.as_slice());
-        let (op, result) = (("op", OPS.as_slice()), ("result", RESULTS.as_slice()));
+        let op = ("op", OPS.as_slice());
+        let result = ("result", RESULTS.as_slice());
         Self {
             crashes: registry.counter_vec(
                 "wk_supervisor_crashes_total",

@@ -83,10 +83,8 @@ impl NodeDirs {
         for path in [&supervisor_dir, logs] {
             DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error("create", path))?;
         }
-        let (owner, uid) = (
-            fs::metadata(runtime_dir).map_err(io_error("look at", runtime_dir))?.uid(),
-            rustix::process::geteuid().as_raw(),
-        );
+        let owner = fs::metadata(runtime_dir).map_err(io_error("look at", runtime_dir))?.uid();
+        let uid = rustix::process::geteuid().as_raw();
         if owner != uid {
             return Err(NodeDirsError::WrongOwner(runtime_dir.to_path_buf()));
         }
@@ -272,7 +270,8 @@ mod tests {
         let logs = base.path().join("logs");
         let first = NodeDirs::open(&run, &data, &logs).unwrap();
         let error = NodeDirs::open(&run, &data, &logs).unwrap_err().to_string();
-        assert!(error.contains(&format!("pid {}", std::process::id())) && !error.contains("cluster.nodeId"), "{error}");
+        assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
+        assert!(!error.contains("cluster.nodeId"), "{error}");
         let other_data = NodeDirs::open(&run, &base.path().join("other data"), &logs).unwrap_err().to_string();
         assert!(other_data.contains("set another cluster.nodeId"), "{other_data}");
         let other_dir = NodeDirs::open(&base.path().join("other"), &data, &logs).unwrap_err();

@@ -247,12 +247,10 @@ mod tests {
         {
             assert_eq!(is_allowed(method, false), allowed, "{method}");
         }
-        assert!(
-            is_allowed("LogLevel", false)
-                && is_allowed("Signal", true)
-                && !is_allowed("Stop", true)
-                && !is_allowed("", true)
-        );
+        assert!(is_allowed("LogLevel", false));
+        assert!(is_allowed("Signal", true));
+        assert!(!is_allowed("Stop", true));
+        assert!(!is_allowed("", true));
         let peer = Peer { pid: 7, comm: "wk-api".into(), operator: Some("ann".into()), ..Peer::default() };
         assert_eq!(peer.to_string(), "ann, uid 0 pid 7 wk-api");
     }

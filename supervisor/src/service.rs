@@ -396,11 +396,12 @@ fn spawn_control_thread(
         };
         let node_table = async {
             let incoming = incoming(SocketKind::NodeTable, node_socket).map_err(ServeError::Listener)?;
-            let (routes, options) =
-                (Routes::new(NodeTableServer::new(NodeService(state.clone()))), wk_rpc::ServeOptions::default());
+            let routes = Routes::new(NodeTableServer::new(NodeService(state.clone())));
+            let options = wk_rpc::ServeOptions::default();
             wk_rpc::serve_incoming(incoming.map(Ok), routes, options, stopped(stop.clone())).await
         };
-        let (config, snapshot) = (state.config.clone(), state.snapshot.clone());
+        let config = state.config.clone();
+        let snapshot = state.snapshot.clone();
         let writers = move || logs::writers(&config, &snapshot.borrow());
         let log_task = logs::maintain(
             state.config.logs_dir.clone(),

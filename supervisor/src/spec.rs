@@ -235,7 +235,8 @@ mod tests {
     fn single_worker_process_keeps_graph_valid() {
         let spec = NodeSpec::standard(Duration::from_secs(60)).with_single_worker_process();
         spec.validate().unwrap();
-        let (user, push) = (Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push));
+        let user = Daemon::Worker(Pool::User);
+        let push = Daemon::Worker(Pool::Push);
         assert!(!spec.daemons.contains_key(&push));
         assert_eq!((spec.host_for(push), spec.host_for(user), spec.host_for(Daemon::Api)), (user, user, Daemon::Api));
         assert_eq!(spec.daemons_in_process(user).count(), 3);

@@ -94,7 +94,8 @@ impl Demo {
                 tracing::warn!(session, %err, "cannot remove a demo session, will retry");
                 continue;
             }
-            let (sessions, id) = (self.sessions.clone(), session.clone());
+            let sessions = self.sessions.clone();
+            let id = session.clone();
             let removed = tokio::task::spawn_blocking(move || sessions.remove(&id)).await;
             tracing::info!(session, ?removed, "a demo session was removed");
         }

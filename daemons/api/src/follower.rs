@@ -41,7 +41,8 @@ pub(crate) struct Follower {
 impl Follower {
     /// Opens the ports, which forward all requests at first, and begins to follow the files.
     pub(crate) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
-        let (proxy, table) = (Proxy::new(metrics.clone()), context.node_table());
+        let proxy = Proxy::new(metrics.clone());
+        let table = context.node_table();
         let state = FollowerState {
             proxy: proxy.clone(),
             auth: AuthConfig {
@@ -56,7 +57,8 @@ impl Follower {
             registry: context.metrics().clone(),
         };
         let files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
-        let (local_routes, stop) = (LocalRoutes::default(), CancellationToken::new());
+        let local_routes = LocalRoutes::default();
+        let stop = CancellationToken::new();
         let port_router = |port| local_routes.wrap(port, router(port, state.clone()));
         let manager_router = with_outage_page(port_router(Port::Manager), context, metrics);
         let mut ports = Vec::new();
@@ -68,7 +70,8 @@ impl Follower {
                 .has_tls(context.config())
                 .then(|| Arc::clone(shared_tls_config.get_or_insert_with(new_tls_config)));
             let router = if port == Port::Manager { manager_router.clone() } else { port_router(port) };
-            let (connections, timeouts) = (metrics.connections.clone(), port.timeouts(context.config()));
+            let connections = metrics.connections.clone();
+            let timeouts = port.timeouts(context.config());
             let (server, shutdown) = listen::serve(&listener, tls_config, router, connections, timeouts, stop.clone())
                 .or_exit(Exit::Failed)?;
             // Requests in flight are finished, also when this node begins to serve meanwhile.
@@ -107,7 +110,8 @@ impl Follower {
     /// Safe.
     pub(crate) async fn run_until_serving(&mut self, context: &Context, request_gate: &RequestGate) {
         context.set_ready();
-        let (mut allow_clients, mut quiesce) = (context.on_allow_clients(), context.on_quiesce());
+        let mut allow_clients = context.on_allow_clients();
+        let mut quiesce = context.on_quiesce();
         let mut serving = std::pin::pin!(context.wait_until_serving());
         loop {
             let lease = context.current_lease().unwrap_or_default();

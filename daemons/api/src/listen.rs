@@ -95,9 +95,11 @@ fn serve_with_limit(
     let (silent_tx, silent_rx) = watch::channel(0);
     let shutdown = ShutdownWatch { accept_stopped: stopped_rx, silent_conns: silent_rx };
     let acceptor = Acceptor { listener, _stop_guard: AcceptStopGuard(stopped_tx) };
-    let (mut shutdown_watch, limit) = (shutdown.clone(), ConnectionLimit::new(max, port.timeouts.response.is_none()));
+    let mut shutdown_watch = shutdown.clone();
+    let limit = ConnectionLimit::new(max, port.timeouts.response.is_none());
     let server = async move {
-        let (conn_tasks, closing) = (TaskTracker::new(), CancellationToken::new());
+        let conn_tasks = TaskTracker::new();
+        let closing = CancellationToken::new();
         // Cancel-safe: a connection that is not returned stays in the queue.
         while let Some((stream, peer)) = stop.run_until_cancelled(acceptor.accept()).await {
             let conn = Conn::new(
@@ -269,7 +271,8 @@ mod tests {
     /// Serves a port, and connects a client that is accepted and has sent nothing.
     async fn serve_with_idle_client() -> (TcpStream, CancellationToken, ShutdownWatch, JoinHandle<io::Result<()>>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
+        let gauge = wk_telemetry::Metrics::new().gauge("wk_api_test", "Open.");
+        let stop = CancellationToken::new();
         let router = Router::new().route("/", get(|| async { "hello" }));
         let (server, shutdown) =
             serve(&listener, None, router, gauge.clone(), Timeouts::default(), stop.clone()).unwrap();
@@ -293,7 +296,8 @@ mod tests {
         client.write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
-        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hello"), "{response:?}");
+        assert!(response.starts_with("HTTP/1.1 200"), "{response:?}");
+        assert!(response.ends_with("hello"), "{response:?}");
         shutdown.wait_first_bytes().await;
         server.await.unwrap().unwrap();
     }
@@ -304,11 +308,8 @@ mod tests {
         let start = Instant::now();
         stop.cancel();
         server.await.unwrap().unwrap();
-        assert!(
-            start.elapsed() >= FIRST_BYTE_TIMEOUT && start.elapsed() < FIRST_BYTE_TIMEOUT * 2,
-            "{:?}",
-            start.elapsed()
-        );
+        assert!(start.elapsed() >= FIRST_BYTE_TIMEOUT, "{:?}", start.elapsed());
+        assert!(start.elapsed() < FIRST_BYTE_TIMEOUT * 2, "{:?}", start.elapsed());
         assert_eq!(client.read(&mut [0; 1]).await.unwrap(), 0);
     }
 
@@ -336,7 +337,8 @@ mod tests {
 
     impl TlsPort {
         fn serve(router: Router) -> Self {
-            let (cert_authority, dir) = (CertAuthority::new("root").unwrap(), tempfile::tempdir().unwrap());
+            let cert_authority = CertAuthority::new("root").unwrap();
+            let dir = tempfile::tempdir().unwrap();
             let (chain, key) = cert_authority.issue().unwrap();
             let file = dir.path().join("both.pem");
             std::fs::write(&file, chain + &key).unwrap();
@@ -344,7 +346,8 @@ mod tests {
                 Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_base::clock::unix_s())
                     .server_config(&["http/1.1"]);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
+            let gauge = wk_telemetry::Metrics::new().gauge("wk_api_test", "Open.");
+            let stop = CancellationToken::new();
             let (server, _) =
                 serve(&listener, Some(tls_config), router, gauge, Timeouts::default(), stop.clone()).unwrap();
             let mut roots = rustls::RootCertStore::empty();
@@ -354,7 +357,8 @@ mod tests {
                 rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
             let connector =
                 tokio_rustls::TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()));
-            let (addr, server) = (listener.local_addr().unwrap(), tokio::spawn(server));
+            let addr = listener.local_addr().unwrap();
+            let server = tokio::spawn(server);
             Self { addr, connector, stop, server, _certificate: dir }
         }
 
@@ -376,7 +380,8 @@ mod tests {
         client.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
-        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hello"), "{response:?}");
+        assert!(response.starts_with("HTTP/1.1 200"), "{response:?}");
+        assert!(response.ends_with("hello"), "{response:?}");
         let mut alert = Vec::new();
         plain.read_to_end(&mut alert).await.unwrap();
         assert_eq!(alert.first(), Some(&21), "no HTTP without TLS");
@@ -419,7 +424,8 @@ mod tests {
         client.read_to_end(&mut rest).await.unwrap();
         let head = String::from_utf8_lossy(&rest[..200]).to_lowercase();
         assert!(head.contains(&format!("content-length: {BYTES}\r\n")), "{head}");
-        assert!(rest.len() > BYTES && rest[rest.len() - BYTES..].iter().all(|byte| *byte == 7));
+        assert!(rest.len() > BYTES);
+        assert!(rest[rest.len() - BYTES..].iter().all(|byte| *byte == 7));
     }
 
     /// Size of an answer that no socket can buffer. Unit: bytes.
@@ -515,7 +521,8 @@ mod tests {
         let timeouts = Timeouts { response: Some(Duration::from_secs(60)), ..Timeouts::default() };
         let mut client = TcpStream::connect(serve_test_port_with(4, timeouts)).await.unwrap();
         client.write_all(b"GET /large HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await.unwrap();
-        let (mut buf, mut fetched) = (vec![0; 1 << 20], 0);
+        let mut buf = vec![0; 1 << 20];
+        let mut fetched = 0;
         while let Ok(bytes @ 1..) = client.read(&mut buf).await {
             fetched += bytes;
             sleep(Duration::from_secs(20)).await;
@@ -533,7 +540,8 @@ mod tests {
         for _ in 0..100 {
             sleep(Duration::from_millis(1)).await;
         }
-        let (mut next, mut response) = (TcpStream::connect(addr).await.unwrap(), String::new());
+        let mut next = TcpStream::connect(addr).await.unwrap();
+        let mut response = String::new();
         assert!(get_root(&mut next).await.ends_with("hello"));
         first.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("slow"), "{response}");
@@ -551,7 +559,8 @@ mod tests {
         assert!(response[..length].ends_with(b"slow"), "{:?}", String::from_utf8_lossy(&response[..length]));
         let started = Instant::now();
         assert_eq!(client.read(&mut response).await.unwrap_or(0), 0);
-        assert!(started.elapsed() >= idle && started.elapsed() < idle * 2, "{:?}", started.elapsed());
+        assert!(started.elapsed() >= idle, "{:?}", started.elapsed());
+        assert!(started.elapsed() < idle * 2, "{:?}", started.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
@@ -566,8 +575,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_head_times_out_but_idle_connection_does_not() {
         let addr = serve_test_port(4);
-        let (mut slow, mut backend) =
-            (TcpStream::connect(addr).await.unwrap(), TcpStream::connect(addr).await.unwrap());
+        let mut slow = TcpStream::connect(addr).await.unwrap();
+        let mut backend = TcpStream::connect(addr).await.unwrap();
         assert!(get_root(&mut backend).await.ends_with("hello"));
         let started = Instant::now();
         while slow.write_all(b"G").await.is_ok() && started.elapsed() < crate::limits::HEAD_TIMEOUT * 3 {

@@ -125,7 +125,8 @@ async fn work(
         running.backends_tasks.spawn(hook_dispatcher.run(running.backends_stop.clone()));
     }
     if let Some(pull_worker) = components.pull_worker.lock().take() {
-        let (node, stop) = (Arc::clone(&components.api.node), running.backends_stop.clone());
+        let node = Arc::clone(&components.api.node);
+        let stop = running.backends_stop.clone();
         running.backends_tasks.spawn(async move { stop.run_until_cancelled(pull_worker.run(node)).await });
     }
     // Cancel-safe: components that were started before the shutdown are stopped below.
@@ -144,7 +145,8 @@ async fn work(
 
 /// Files that another node needs after a failover: operators, their actions, erasures, an import, charts.
 pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let (folder, node) = (context.config().data_path().join("api"), context.config().cluster.node_id.id);
+    let folder = context.config().data_path().join("api");
+    let node = context.config().cluster.node_id.id;
     ReplicatedFiles {
         daemon: Daemon::Api,
         folder,

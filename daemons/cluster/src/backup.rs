@@ -177,7 +177,8 @@ impl Backups {
         stop: CancellationToken,
     ) -> Result<(mpsc::Receiver<PartResult>, impl Future<Output = ()> + use<>), BackupError> {
         let permit = Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| BackupError::Busy)?;
-        let (workspace, shards) = (Workspace::for_local_backup(self.disk_guard(), permit)?, &dispatcher.shards);
+        let workspace = Workspace::for_local_backup(self.disk_guard(), permit)?;
+        let shards = &dispatcher.shards;
         if !request.base_cluster.is_empty() && *request.base_cluster != *shards.layout().cluster_id {
             return Err(BackupError::ForeignBase);
         }
@@ -200,7 +201,8 @@ impl Backups {
         unconfirmed.sort_unstable();
         unconfirmed.dedup();
         // Small files come first, so that they are read right after their sizes, and an error is reported early.
-        let (extra_files, with_plugins) = (self.extra_files.clone(), !request.no_plugins);
+        let extra_files = self.extra_files.clone();
+        let with_plugins = !request.no_plugins;
         let mut sources = workspace.run(move |_| extra_files.list(with_plugins)).await?;
         sources.extend(protected_files.into_iter().chain(db_files));
 
@@ -234,7 +236,8 @@ impl Backups {
         };
         let (parts_tx, parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let (remote_files, pull) = RemoteFiles::new(checkpoints);
-        let (sink, disk_guard) = (PartSink { tx: parts_tx, stop }, workspace.disk_guard().clone());
+        let sink = PartSink { tx: parts_tx, stop };
+        let disk_guard = workspace.disk_guard().clone();
         let db = (!request.rescue).then(|| shards.db().clone());
         let archive = Archive { manifest, sources, db, remote_files, bytes_per_s: request.bytes_per_s, disk_guard };
         let send = async move {
@@ -259,7 +262,9 @@ impl Backups {
         stop: CancellationToken,
     ) {
         let serve = |(number, mut conn): (usize, BackupConn)| {
-            let (this, dispatcher, stop) = (&self, &dispatcher, &stop);
+            let this = &self;
+            let dispatcher = &dispatcher;
+            let stop = &stop;
             async move {
                 let workspace = Workspace::for_other_node(this.disk_guard(), number);
                 let serving = remote::serve(&mut conn, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
@@ -284,7 +289,8 @@ async fn request_checkpoints(
     rescue: bool,
 ) -> Result<(Vec<BackupPart>, Vec<RemoteCheckpoint>), BackupError> {
     let Some(reconciler) = reconciler else { return Ok(Default::default()) };
-    let (shards, peers) = (&dispatcher.shards, reconciler.links().calls());
+    let shards = &dispatcher.shards;
+    let peers = reconciler.links().calls();
     let members = shards.cluster_state().members();
     let view = reconciler.replica_view(&members);
     let sources_of = |shard: u16| {
@@ -292,7 +298,8 @@ async fn request_checkpoints(
         (shard, sources.filter(|node| *node != shards.groups().node()).collect())
     };
     let missing = (0..shards.shard_count()).filter(|shard| !shards.can_read(&members, *shard));
-    let (mut sources, mut last_error): (BTreeMap<u16, Vec<NodeId>>, _) = (missing.map(sources_of).collect(), None);
+    let mut sources: BTreeMap<u16, Vec<NodeId>> = missing.map(sources_of).collect();
+    let mut last_error = None;
     loop {
         let parts = remote::choose_parts(sources.clone()).map_err(|error| last_error.take().unwrap_or(error))?;
         match try_join_all(parts.iter().map(|part| RemoteCheckpoint::request(&peers, part, rescue))).await {
@@ -322,7 +329,8 @@ impl Archive {
     /// Blocking.
     fn write(self, sink: &PartSink) -> Result<(), BackupError> {
         let Self { manifest, sources, db, mut remote_files, bytes_per_s, disk_guard } = self;
-        let (folder, entries) = (&disk_guard.folder, manifest.files.clone());
+        let folder = &disk_guard.folder;
+        let entries = manifest.files.clone();
         let total_bytes = total_size(&manifest).map_err(file_error("list", folder))?;
         let part_writer = PartWriter::new(sink, total_bytes, bytes_per_s, &disk_guard);
         let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", folder))?;

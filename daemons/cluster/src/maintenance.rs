@@ -54,7 +54,8 @@ impl Maintenance {
     pub async fn run(self, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(STATS_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let (mut last_stats, mut sync_times) = (WriterStats::default(), SyncTimes::default());
+        let mut last_stats = WriterStats::default();
+        let mut sync_times = SyncTimes::default();
         loop {
             // Cancel-safe: both only wait.
             tokio::select! {
@@ -88,7 +89,8 @@ impl Maintenance {
 
     /// Records where groups have stalled. The next process then knows that they lack nothing that was acknowledged.
     async fn record_stalls(&self) {
-        let (shards, damage) = (&self.dispatcher.shards, Arc::clone(&self.dispatcher.damage));
+        let shards = &self.dispatcher.shards;
+        let damage = Arc::clone(&self.dispatcher.damage);
         let Some(stalls) = damage.has_damage().then(|| damage.changed_stalls(&shards.groups().list())).flatten() else {
             return;
         };
@@ -206,7 +208,8 @@ impl Maintenance {
 
     /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
     fn check_slow_log(&self, sync_times: &mut SyncTimes) -> Option<Reason> {
-        let (stats, [_, folder]) = (self.log_writer.stats(), &self.folders);
+        let stats = self.log_writer.stats();
+        let [_, folder] = &self.folders;
         let sync_time = sync_times.record(Instant::now(), stats.syncs, Duration::from_micros(stats.sync_micros));
         self.write_gate.set_sync_time(sync_time);
         if stats.current_write_time > STORAGE_STALL_TIMEOUT {
@@ -229,7 +232,8 @@ impl Maintenance {
         set_gauge(&store.sync_micros_max, current.sync_micros_max);
         set_gauge(&store.queue_items, current.queue_items);
         set_gauge(&store.queue_bytes, current.queue_bytes);
-        let (data_stats, log_stats) = (self.dispatcher.shards.db().stats(), self.raft_db.stats());
+        let data_stats = self.dispatcher.shards.db().stats();
+        let log_stats = self.raft_db.stats();
         set_gauge(&store.memtable_bytes, data_stats.memtables_bytes + log_stats.memtables_bytes);
         set_gauge(&store.disk_bytes, data_stats.files_bytes + log_stats.files_bytes);
         set_gauge(&store.unflushed_bytes, data_stats.unflushed_bytes);

@@ -204,7 +204,8 @@ mod tests {
 
     #[tokio::test]
     async fn short_job_overtakes_sliced_ones() {
-        let (pool, is_done) = (ReadPool::start(1, Priority::Low).unwrap(), Arc::new(Mutex::new(false)));
+        let pool = ReadPool::start(1, Priority::Low).unwrap();
+        let is_done = Arc::new(Mutex::new(false));
         for _ in 0..4 {
             let is_done = Arc::clone(&is_done);
             pool.submit_sliced(move || if *is_done.lock() { Poll::Ready(()) } else { Poll::Pending }).unwrap();

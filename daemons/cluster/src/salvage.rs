@@ -84,18 +84,20 @@ pub fn run(args: &SalvageArgs) -> ExitCode {
 /// Creates a new state from the readable rows and log entries of a stopped node. `on_progress` is called with the size
 /// of each read. Blocking.
 pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Result<SalvageReport, SalvageError> {
-    let ([old_state, new_state], options) =
-        ([&args.from, &args.to].map(|dir| dir.join("cluster/data")), Options::default());
+    let [old_state, new_state] = [&args.from, &args.to].map(|dir| dir.join("cluster/data"));
+    let options = Options::default();
     if !holds_data(&old_state) && !holds_data(&args.raft) {
         return Err(SalvageError::NoData { state: old_state, log: args.raft.clone() });
     }
     let new_log = new_state.join(LOG_FOLDER);
     let mut lost_files = salvage(Database::State, &old_state, &new_state, &options, on_progress)?;
     lost_files.extend(salvage(Database::Log, &args.raft, &new_log, &options, on_progress)?);
-    let (state, log) = (DataDb::open(&new_state, &options)?, RaftDb::open(&new_log, &options)?);
+    let state = DataDb::open(&new_state, &options)?;
+    let log = RaftDb::open(&new_log, &options)?;
     let shard_count = ClusterLayout::load(&state)?.map_or(args.shards, |layout| layout.shard_count);
     let mut report = rows::reconcile(&state, shard_count)?;
-    let (new_machine, identity) = (offline_machine(&state, shard_count), Identity::read(&args.from.join("cluster")));
+    let new_machine = offline_machine(&state, shard_count);
+    let identity = Identity::read(&args.from.join("cluster"));
     if lost_files.iter().all(|lost| lost.damage.database != Database::Log) {
         let node = identity.as_ref().map(|identity| identity.node);
         lost_files.extend(find_log_loss(&args.raft, &state, shard_count, node).map(|cause| wk_store::LostFile {
@@ -158,7 +160,8 @@ fn describe(wk_store::LostFile { damage, family, blocks }: wk_store::LostFile) -
 
 /// Replaces the state in `folder` with its readable rows. It can be repeated after a crash. Blocking.
 pub(crate) fn salvage_in_place(folder: &Path, options: &Options) -> Result<(), SalvageError> {
-    let (new, old) = (folder.with_extension("salvaged"), folder.with_extension(OLD_EXTENSION));
+    let new = folder.with_extension("salvaged");
+    let old = folder.with_extension(OLD_EXTENSION);
     if old.exists() && folder.exists() {
         fs::remove_dir_all(&old)?;
     } else if old.exists() {

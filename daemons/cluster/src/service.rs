@@ -42,7 +42,8 @@ pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Cluster, components: &
 /// [`Failure`] with the exit code: 75 when the data folder is in use, 78 when data are missing or do not fit the
 /// configuration, otherwise 1.
 pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), Failure> {
-    let (mode, env) = (context.config().mode, wk_config::Env::from_process());
+    let mode = context.config().mode;
+    let env = wk_config::Env::from_process();
     let config = Config::from_file(context.config());
     let test_duration = |name, default| fault::duration(mode, &env, name).unwrap_or(default);
     let min_age = test_duration(fault::RETENTION_MIN_AGE_ENV, config.retention.min_age);
@@ -143,7 +144,8 @@ async fn serve(
     wait_status: &progress::WaitStatus,
 ) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
-    let (writes_in_flight, weak_engine) = (metrics.writes_in_flight().clone(), Arc::downgrade(&engine));
+    let writes_in_flight = metrics.writes_in_flight().clone();
+    let weak_engine = Arc::downgrade(&engine);
     // A stop of the node waits for unsettled work, and so for the shards that are moving to other nodes.
     let leaving_shards =
         move || weak_engine.upgrade().and_then(|engine| engine.failover().map(Failover::leaving_shards));
@@ -169,7 +171,8 @@ async fn serve(
             .tasks()
             .spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(node_table.clone(), failover)));
     }
-    let (routes, data_handler) = (engine.routes(), engine.data_service().into_raw_handler());
+    let routes = engine.routes();
+    let data_handler = engine.data_service().into_raw_handler();
     let on_shutdown = {
         let engine = Arc::clone(&engine);
         let shutdown = shutdown.clone();

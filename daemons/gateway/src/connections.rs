@@ -100,7 +100,8 @@ impl GatewayAdmin for ConnectionsService {
             try_join_all(self.reactors.iter().map(|reactor| self.scan_reactor(reactor, &request, &top))).await?;
         }
         let connections = self.build_rows(top.into_inner().into_sorted(), limit).await;
-        let (sends, deliveries) = (self.metrics.send.count.get(), self.metrics.recv.count.get());
+        let sends = self.metrics.send.count.get();
+        let deliveries = self.metrics.recv.count.get();
         let traffic = Some(Traffic { incarnation: self.incarnation, sends, deliveries });
         Ok(Response::new(ConnectionsReply {
             total: u32::try_from(self.shared.client_count()).unwrap_or(u32::MAX),
@@ -175,7 +176,8 @@ fn rank(sort: SortBy, session: &Session, stats: &ConnStats) -> u64 {
 }
 
 fn connection_row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) -> Connection {
-    let (received, sent) = (stats.traffic.received, stats.traffic.sent);
+    let received = stats.traffic.received;
+    let sent = stats.traffic.sent;
     Connection {
         conn: session.location.conn.0,
         uid: session.uid.to_string(),

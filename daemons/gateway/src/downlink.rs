@@ -28,7 +28,8 @@ impl std::fmt::Debug for SessionSnapshot {
 
 impl Preamble for SessionSnapshot {
     fn items(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
-        let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
+        let table = self.table.get();
+        let pool = Daemon::Worker(self.pool);
         let is_owner = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(worker);
         // The sessions of a migrating bucket do not change during the move, so the next owner also gets them.
         let is_next_owner =
@@ -37,7 +38,8 @@ impl Preamble for SessionSnapshot {
     }
 
     fn items_for_move(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
-        let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
+        let table = self.table.get();
+        let pool = Daemon::Worker(self.pool);
         let is_next_owner =
             |bucket| table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
         self.hubs.session_items(self.pool, &is_next_owner)
@@ -106,14 +108,16 @@ mod tests {
             slots: vec![0],
             ..Default::default()
         };
-        let (instances, pools) = (workers.iter().map(to_instance).collect(), workers.iter().map(pool).collect());
+        let instances = workers.iter().map(to_instance).collect();
+        let pools = workers.iter().map(pool).collect();
         Table::from(pb::Table { epoch: 1, node_id: 1, instances, pools, ..pb::Table::default() })
     }
 
     #[test]
     fn login_needs_both_user_and_push_worker() {
         let can_serve = |user, push| can_serve_logins(&table(user, push), Bucket::for_key("ann"));
-        assert!(can_serve(State::Ready, State::Ready) && can_serve(State::Degraded, State::Draining));
+        assert!(can_serve(State::Ready, State::Ready));
+        assert!(can_serve(State::Degraded, State::Draining));
         for unavailable in [State::Backoff, State::Starting, State::Suspect, State::Exited] {
             assert!(!can_serve(unavailable, State::Ready), "user worker {unavailable:?}");
             assert!(!can_serve(State::Ready, unavailable), "push worker {unavailable:?}");

@@ -186,7 +186,8 @@ impl Hubs {
 
     /// Posts each message to its reactor, or to all reactors.
     fn dispatch(&self, messages: impl Iterator<Item = (Option<usize>, WorkerMessage)>) {
-        let (mut batches, mut bytes) = (self.batches.lock(), 0);
+        let mut batches = self.batches.lock();
+        let mut bytes = 0;
         for (reactor, message) in messages {
             if let Some(batch) = reactor.and_then(|reactor| batches.get_mut(reactor)) {
                 bytes += message.len();
@@ -237,7 +238,8 @@ impl Hubs {
     /// first.
     #[must_use]
     pub fn session_items(&self, pool: Pool, includes: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
-        let (mut all, mut others) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut others = Vec::new();
         for hub in &self.hubs {
             let [mut urgent, mut remaining] = hub.lock().session_items(pool, includes);
             all.append(&mut urgent);
@@ -340,7 +342,8 @@ impl EventHandler for Hubs {
             return None;
         };
         self.metrics.event_batch_len.set(i64::try_from(events.len()).unwrap_or(i64::MAX));
-        let (mut hub, mut bytes) = (hub.lock(), 0);
+        let mut hub = hub.lock();
+        let mut bytes = 0;
         hub.begin_round(now_ms);
         for event in events.drain(..) {
             match event {
@@ -360,7 +363,8 @@ impl EventHandler for Hubs {
             hub.on_mailbox_message(entry);
         }
         hub.expire(now_ms);
-        let (needs_flush, due_ms) = (hub.finish_round(commands), hub.next_due_ms());
+        let needs_flush = hub.finish_round(commands);
+        let due_ms = hub.next_due_ms();
         drop(hub);
         self.shared.output_budget.sub(bytes);
         self.mailbox_budget.sub(bytes);

@@ -172,7 +172,8 @@ impl Reactors {
         let (main, others) = mailboxes.split_last().expect("there is at least one reactor");
         let sub_reactors = if others.is_empty() { &mailboxes[..] } else { others };
         let mut listeners = Some(listeners);
-        let (mut probes, mut handles) = (Vec::new(), Vec::new());
+        let mut probes = Vec::new();
+        let mut handles = Vec::new();
         for (index, thread) in threads.into_iter().enumerate() {
             let thread_listeners =
                 if index == others.len() { listeners.take().unwrap_or_default() } else { Vec::new() };

@@ -114,8 +114,9 @@ mod tests {
                 let mut seen = std::collections::HashSet::new();
                 for (nth, reactor) in (0..9).flat_map(|nth| (0..reactor_count).map(move |reactor| (nth, reactor))) {
                     let conn = ConnId::new(NodeId(7), 1, conn_counter(incarnation, nth, reactor, reactor_count));
+                    assert!(seen.insert(conn), "{incarnation}, {reactor_count}");
                     assert!(
-                        seen.insert(conn) && reactor_for_conn(conn, reactor_count.into()) == usize::from(reactor),
+                        reactor_for_conn(conn, reactor_count.into()) == usize::from(reactor),
                         "{incarnation}, {reactor_count}"
                     );
                 }

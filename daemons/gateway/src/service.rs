@@ -102,7 +102,8 @@ struct Gateway {
 /// # Errors
 /// A listener is missing, a setting is wrong, io_uring is required and not available, or a reactor has failed.
 pub async fn run(context: Context) -> Result<(), Failure> {
-    let (exec_us, handover_state) = (monotonic_us(), reexec::read_handover(&context)?);
+    let exec_us = monotonic_us();
+    let handover_state = reexec::read_handover(&context)?;
     // Register the hook first, so that the supervisor's `Activate` is not answered before this gateway is ready.
     let mut activate = context.on_activate();
     if let Some(state) = &handover_state {
@@ -264,7 +265,8 @@ impl Gateway {
         };
         let connections_service =
             GatewayAdminServer::new(connections_service).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let (context, stop) = (self.context.clone(), self.stop_links.clone());
+        let context = self.context.clone();
+        let stop = self.stop_links.clone();
         self.context.tasks().spawn(async move {
             let routes = Routes::new(connections_service);
             if let Err(err) = context.serve_link_with(routes, Some(server.raw_handler()), stop.cancelled_owned()).await
@@ -309,7 +311,8 @@ impl Gateway {
         let session_snapshot = SessionSnapshot { hubs: Arc::clone(&self.hubs), pool, table: self.node_table.clone() };
         let hubs = Arc::clone(&self.hubs);
         let on_poison = Arc::new(move |item| hubs.on_poison(&item));
-        let (tasks, stop) = (self.context.tasks(), self.stop_links.clone());
+        let tasks = self.context.tasks();
+        let stop = self.stop_links.clone();
         let quarantine = Quarantine::new(&self.context.config().data_path(), self.context.instance());
         let hubs = Arc::clone(&self.hubs);
         let hooks = LinkHooks {
@@ -347,7 +350,8 @@ impl Gateway {
 
     /// Serves until SIGTERM, then drains.
     async fn serve(&self) -> Result<(), Failure> {
-        let (mut allow_clients, mut quiesce) = (self.context.on_allow_clients(), self.context.on_quiesce());
+        let mut allow_clients = self.context.on_allow_clients();
+        let mut quiesce = self.context.on_quiesce();
         let mut reexec_commands = self.context.on_reexec(reexec::supported_formats(&self.context));
         let mut state = ServeState::default();
         let shutdown = self.context.shutdown_token();

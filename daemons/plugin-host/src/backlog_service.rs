@@ -48,7 +48,9 @@ impl Host {
         .await;
         for ((plugin_no, _), lag) in subscriptions.iter().zip(lags) {
             // After an error or a timeout, keep the previous number.
-            if let (Ok(Ok(lag)), Some(plugin)) = (lag, self.registry().get_mut(plugin_no)) {
+            if let Ok(Ok(lag)) = lag
+                && let Some(plugin) = self.registry().get_mut(plugin_no)
+            {
                 plugin.stats_mut(Method::PersistAfter).waiting = lag.messages;
             }
         }

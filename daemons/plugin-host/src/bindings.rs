@@ -32,7 +32,8 @@ impl Bindings {
     /// [`CallError`]. Then the cache is unchanged.
     pub(crate) async fn load(&self, cluster: &ClusterDataClient) -> Result<u64, CallError> {
         let _guard = self.load_lock.lock().await;
-        let (mut by_user, mut after) = (PluginsByUser::new(), String::new());
+        let mut by_user = PluginsByUser::new();
+        let mut after = String::new();
         loop {
             let page = cluster
                 .scan_list(pb::ScanRequest {

@@ -165,7 +165,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn last_error_is_shown_while_recent_or_backlogged() {
-        let (mut stats, now) = (CallStats::default(), Instant::now());
+        let mut stats = CallStats::default();
+        let now = Instant::now();
         assert_eq!(stats.recent_error(now), None);
         stats.set_last_error(Some(CallError::Timeout));
         assert_eq!(stats.recent_error(now).unwrap(), "plugin does not answer in time");

@@ -83,24 +83,30 @@ mod tests {
 
     #[test]
     fn opens_at_half_failures_and_closes_after_good_trial() {
-        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        let mut breaker = CircuitBreaker::default();
+        let now = Instant::now();
         for _ in 0..9 {
             breaker.record(true, now);
         }
         assert!(breaker.allow_call(now), "too few to judge");
         breaker.record(false, now);
-        assert!(!breaker.allow_call(now) && breaker.is_open());
+        assert!(!breaker.allow_call(now));
+        assert!(breaker.is_open());
         let later = now + COOLDOWN_MIN;
-        assert!(breaker.allow_call(later) && !breaker.allow_call(later), "one trial");
+        assert!(breaker.allow_call(later), "one trial");
+        assert!(!breaker.allow_call(later), "one trial");
         breaker.record(true, later);
-        assert!(!breaker.allow_call(later + COOLDOWN_MIN) && breaker.allow_call(later + 2 * COOLDOWN_MIN));
+        assert!(!breaker.allow_call(later + COOLDOWN_MIN));
+        assert!(breaker.allow_call(later + 2 * COOLDOWN_MIN));
         breaker.record(false, later + 2 * COOLDOWN_MIN);
-        assert!(breaker.allow_call(later + 2 * COOLDOWN_MIN) && !breaker.is_open());
+        assert!(breaker.allow_call(later + 2 * COOLDOWN_MIN));
+        assert!(!breaker.is_open());
     }
 
     #[test]
     fn stays_closed_below_failure_threshold() {
-        let (mut breaker, now) = (CircuitBreaker::default(), Instant::now());
+        let mut breaker = CircuitBreaker::default();
+        let now = Instant::now();
         for call in 0..100 {
             breaker.record(call % 5 > 2, now);
         }

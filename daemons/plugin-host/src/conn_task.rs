@@ -114,9 +114,10 @@ struct ConnReader {
 impl ConnReader {
     fn new(conn: Conn, host: Host) -> Self {
         let now = Instant::now();
-        let (pending_permits, running_permits) =
-            (Semaphore::new(REQUESTS_RUNNING_MAX + REQUESTS_WAITING_MAX), Semaphore::new(REQUESTS_RUNNING_MAX));
-        let (pending_permits, running_permits) = (Arc::new(pending_permits), Arc::new(running_permits));
+        let pending_permits = Semaphore::new(REQUESTS_RUNNING_MAX + REQUESTS_WAITING_MAX);
+        let running_permits = Semaphore::new(REQUESTS_RUNNING_MAX);
+        let pending_permits = Arc::new(pending_permits);
+        let running_permits = Arc::new(running_permits);
         Self {
             conn,
             host,

@@ -111,7 +111,8 @@ impl Host {
     pub(crate) fn new(params: HostParams) -> io::Result<Self> {
         let config = RegistryConfig { warmup: params.config.warmup, order: params.config.order };
         let registry = Mutex::new(Registry::new(params.record_store.load()?, config));
-        let (request_ids, changes) = (Arc::new(RequestIds::new(unix_ms())), watch::channel(1).0);
+        let request_ids = Arc::new(RequestIds::new(unix_ms()));
+        let changes = watch::channel(1).0;
         let (streams, bindings, subscriptions, save_lock, tasks, shutdown) = Default::default();
         Ok(Self {
             inner: Arc::new(Inner {
@@ -400,7 +401,8 @@ impl Host {
     }
 
     fn spawn_save(&self, plugin_no: &str) {
-        let (host, plugin_no) = (self.clone(), plugin_no.to_owned());
+        let host = self.clone();
+        let plugin_no = plugin_no.to_owned();
         self.inner.tasks.spawn(async move {
             if let Err(err) = host.save(&plugin_no).await {
                 tracing::error!(plugin_no, %err, "record of the plugin cannot be stored");
@@ -412,7 +414,8 @@ impl Host {
     async fn save(&self, plugin_no: &str) -> io::Result<()> {
         let _guard = self.inner.save_lock.lock().await;
         let record = self.registry().get(plugin_no).map(|plugin| plugin.record.clone());
-        let (store, plugin_no) = (Arc::clone(&self.inner.params.record_store), plugin_no.to_owned());
+        let store = Arc::clone(&self.inner.params.record_store);
+        let plugin_no = plugin_no.to_owned();
         let write = move || match record {
             Some(record) => store.save(&record),
             None => store.remove(&plugin_no),

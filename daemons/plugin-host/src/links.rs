@@ -119,12 +119,14 @@ impl WorkerLinks {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> (Self, LinkServer) {
-        let (send_hook_flag, hook_responder) = (Arc::<SendHookFlag>::default(), HookResponder::default());
+        let send_hook_flag = Arc::<SendHookFlag>::default();
+        let hook_responder = HookResponder::default();
         let bound_users = Arc::new(BoundUsersPreamble(host.clone()));
         let start_links = |pool, preamble: Arc<dyn Preamble>| {
             let mut config = LinkSetConfig::new(Daemon::Worker(pool), context.instance(), context.incarnation());
             config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-            let (done_responder, poison_responder) = (hook_responder.clone(), hook_responder.clone());
+            let done_responder = hook_responder.clone();
+            let poison_responder = hook_responder.clone();
             let hooks = LinkHooks {
                 preamble: Some(preamble),
                 on_done: Arc::new(move |tokens| done_responder.on_done(tokens)),

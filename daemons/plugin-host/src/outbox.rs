@@ -82,7 +82,8 @@ mod tests {
 
     #[tokio::test]
     async fn heartbeat_is_sent_before_queued_frames() {
-        let (outbox, mut out) = (Outbox::default(), BytesMut::new());
+        let outbox = Outbox::default();
+        let mut out = BytesMut::new();
         let large = Bytes::from(vec![1; WRITE_BYTES_MAX]);
         outbox.push(large.clone()).unwrap();
         outbox.push(Bytes::from_static(b"small")).unwrap();

@@ -473,7 +473,8 @@ mod tests {
         for _ in 0..2 * PERSIST_REFUSALS_MAX {
             let (refused, ()) = tokio::join!(consumer.consume(&batch), respond(&conn, Status::ERROR));
             let Failure { kind, reason, .. } = refused.unwrap_err();
-            assert!(kind == FailureKind::Refused && reason.contains("database"), "{reason}");
+            assert!(kind == FailureKind::Refused, "{reason}");
+            assert!(reason.contains("database"), "{reason}");
         }
         let (accepted, ()) = tokio::join!(consumer.consume(&batch), respond(&conn, Status::OK));
         assert_eq!(accepted, Ok(()));

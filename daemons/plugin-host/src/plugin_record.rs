@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn tolerates_missing_and_unknown_fields() {
         let record: PluginRecord = serde_json::from_str(r#"{"no": "a", "colour": "red"}"#).unwrap();
-        assert!(record.enabled && record.no == "a");
+        assert!(record.enabled);
+        assert_eq!(record.no, "a");
     }
 
     #[test]

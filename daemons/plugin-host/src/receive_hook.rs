@@ -113,7 +113,8 @@ impl ReceiveHookHandler {
 
     fn enqueue(&self, message: QueuedMessage) {
         self.update_stats(&message, |stats| stats.waiting += 1);
-        let (uid, mut queue) = (message.packet.to_uid.clone(), self.queue.lock());
+        let uid = message.packet.to_uid.clone();
+        let mut queue = self.queue.lock();
         if queue.push(message) {
             // Cancel-safe: when the host ends, remaining messages are dropped.
             self.host
@@ -140,7 +141,8 @@ impl ReceiveHookHandler {
                     }
                 }
                 lookup => {
-                    let (now, is_unbound) = (Instant::now(), matches!(lookup, PluginLookup::NotBound));
+                    let now = Instant::now();
+                    let is_unbound = matches!(lookup, PluginLookup::NotBound);
                     while let Some(message) =
                         self.queue.lock().pop(&uid, |message| is_unbound || message.deadline <= now)
                     {
@@ -154,8 +156,11 @@ impl ReceiveHookHandler {
 
     /// Takes the next message for which the plugin has capacity.
     fn next_message(&self, uid: &str, plugin_no: &str, reply_sync: bool) -> Option<QueuedMessage> {
-        let (mut queue, mut registry, now) = (self.queue.lock(), self.host.registry(), Instant::now());
-        let (limiter, end) = (&mut registry.get_mut(plugin_no)?.receive_limiter, now + self.host.config().receive_time);
+        let mut queue = self.queue.lock();
+        let mut registry = self.host.registry();
+        let now = Instant::now();
+        let limiter = &mut registry.get_mut(plugin_no)?.receive_limiter;
+        let end = now + self.host.config().receive_time;
         queue.pop(uid, |message| reply_sync || limiter.try_start(&message.packet.from_uid, now, end))
     }
 
@@ -166,7 +171,8 @@ impl ReceiveHookHandler {
             stats.dropped += 1;
         });
         if let Some(suppressed) = DROP_LOG.check() {
-            let (plugin_no, from_uid) = (&message.plugin_no, &message.packet.from_uid);
+            let plugin_no = &message.plugin_no;
+            let from_uid = &message.packet.from_uid;
             tracing::warn!(plugin_no, from_uid, reason, suppressed, "a message for the plugin of a user was dropped");
         }
     }
@@ -249,7 +255,9 @@ mod tests {
     #[test]
     fn detects_duplicates_within_capacity() {
         let mut recent = RecentMessages::default();
-        assert!(recent.insert(1, "bot") && recent.insert(1, "other") && !recent.insert(1, "bot"));
+        assert!(recent.insert(1, "bot"));
+        assert!(recent.insert(1, "other"));
+        assert!(!recent.insert(1, "bot"));
         (2..).take(RECEIVE_DEDUP_CAPACITY).for_each(|id| assert!(recent.insert(id, "bot")));
         assert!(recent.insert(1, "bot"));
         assert_eq!(recent.keys.len(), RECEIVE_DEDUP_CAPACITY);

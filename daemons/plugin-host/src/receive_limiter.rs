@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn one_sender_cannot_use_the_whole_limit() {
-        let (mut limiter, now) = (ReceiveLimiter::default(), Instant::now());
+        let mut limiter = ReceiveLimiter::default();
+        let now = Instant::now();
         let end = now + Duration::from_secs(10);
         let mut burst = |sender: &str| (0..9_999).take_while(|_| limiter.try_start(sender, now, end)).count();
         assert_eq!(burst("eve"), RECEIVE_IN_PROGRESS_MAX - RECEIVE_IN_PROGRESS_RESERVE);

@@ -72,7 +72,8 @@ impl ReceiveQueue {
     /// Adds a message. Returns true if this opens an inbox: the caller must then deliver from it until
     /// [`Self::close_if_empty`] succeeds. Call [`Self::evict`] afterwards.
     pub(crate) fn push(&mut self, message: QueuedMessage) -> bool {
-        let (id, RecvPacket { from_uid, to_uid, .. }) = (self.next_id, &message.packet);
+        let id = self.next_id;
+        let RecvPacket { from_uid, to_uid, .. } = &message.packet;
         self.next_id += 1;
         let is_new = !self.inboxes.contains_key(to_uid);
         let inbox = self.inboxes.entry(to_uid.clone()).or_default();
@@ -125,7 +126,8 @@ impl ReceiveQueue {
             *cost -= message.cost();
             ids.remove(&id);
         });
-        let (inbox, key) = (self.inboxes.get_mut(to_uid)?, message.chat());
+        let inbox = self.inboxes.get_mut(to_uid)?;
+        let key = message.chat();
         let chat = inbox.chats.get_mut(&key)?;
         chat.remove(&id);
         let head = chat.first().copied();
@@ -180,7 +182,9 @@ mod tests {
 
     /// Queues a message in a group, for a user with a plugin of the same name. Returns the senders who lose a message.
     fn push(queue: &mut ReceiveQueue, (from, group, to): (&str, &str, &str), bytes: usize) -> Vec<String> {
-        let (from_uid, channel_id, to_uid) = (from.into(), group.into(), to.into());
+        let from_uid = from.into();
+        let channel_id = group.into();
+        let to_uid = to.into();
         let packet = RecvPacket { from_uid, to_uid, channel_id, channel_type: 2, payload: vec![0; bytes].into() };
         queue.push(QueuedMessage { packet, plugin_no: to.into(), deadline: Instant::now() });
         std::iter::from_fn(|| queue.evict()).map(|message| message.packet.from_uid).collect()
@@ -216,7 +220,9 @@ mod tests {
         assert!(queue.messages.values().map(QueuedMessage::cost).sum::<usize>() <= RECEIVE_QUEUED_BYTES_MAX.get());
         assert!(!queue.close_if_empty("bot"));
         assert_eq!(drain(&mut queue, "bot", "")[..3], ["eve a", "ann b", "kim c"]);
-        assert!(queue.close_if_empty("bot") && queue.messages.is_empty() && queue.shares["bot"].senders.is_empty());
+        assert!(queue.close_if_empty("bot"));
+        assert!(queue.messages.is_empty());
+        assert!(queue.shares["bot"].senders.is_empty());
     }
 
     #[test]

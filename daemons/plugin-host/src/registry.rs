@@ -452,7 +452,9 @@ mod tests {
         registry.register(&1, None, info("a", 0), now, 5);
         let window = Duration::from_secs(60);
         let mut try_close = |now| registry.allow_forced_close("a", now, 2, window);
-        assert!(try_close(now) && try_close(now) && !try_close(now));
+        assert!(try_close(now));
+        assert!(try_close(now));
+        assert!(!try_close(now));
         assert!(try_close(now + window));
     }
 }

@@ -20,7 +20,8 @@ const NO_OWNER: &str = "none";
 /// Call this before the plugin's `consumer` is registered, which may then take messages that another index needs.
 pub(crate) async fn before_subscribing(host: &Host, consumer: &str) -> Result<(), CallError> {
     let is_new = host.cluster().load_cursors(consumer, &[]).await?.cursors.is_empty();
-    let (owner, local) = (read(host, Row::IndexOwner).await?, local_index(host));
+    let owner = read(host, Row::IndexOwner).await?;
+    let local = local_index(host);
     // COMPAT: release 0.4 has no such row. Its index is not known to lack messages.
     let is_complete = !is_new && owner.as_ref().is_none_or(|owner| *owner == local);
     let new_owner = if is_complete { &local } else { NO_OWNER };

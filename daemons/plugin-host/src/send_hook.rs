@@ -89,7 +89,8 @@ enum Decision {
 /// no further plugin is asked.
 async fn run_plugins(host: &Host, request: &HookRequest<'_>) -> Decision {
     let config = host.config();
-    let (now, remaining_ms) = (Instant::now(), request.deadline_ms.saturating_sub(monotonic_ms()));
+    let now = Instant::now();
+    let remaining_ms = request.deadline_ms.saturating_sub(monotonic_ms());
     let deadline =
         now + config.send_budget.min(Duration::from_millis(remaining_ms).saturating_sub(HOOK_DEADLINE_MARGIN));
     let plugins = match host.registry().send_hook_plugins(&config.required, now) {

@@ -69,7 +69,8 @@ pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
 
 /// Files that are replicated from the serving node: the records of plugins with their settings.
 fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let (folder, node) = (records_dir(context.config()), context.config().cluster.node_id.id);
+    let folder = records_dir(context.config());
+    let node = context.config().cluster.node_id.id;
     ReplicatedFiles {
         daemon: Daemon::PluginHost,
         folder,
@@ -95,14 +96,17 @@ async fn run(context: Context, metrics: PluginMetrics) -> Result<(), Failure> {
         return Ok(());
     }
     let host = create_host(&context, &manager, cluster, file_log, metrics)?;
-    let (tasks, stop_links) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop_links = CancellationToken::new();
     let (links, link_server) = WorkerLinks::start(&context, &host, &tasks, &stop_links);
     context.set_in_flight_source({
-        let (links, link_server) = (links.clone(), link_server.clone());
+        let links = links.clone();
+        let link_server = link_server.clone();
         move || InFlight { unsettled: links.unsettled() + link_server.unsettled_count(), ..InFlight::default() }
     });
     let rpc_server = tokio::spawn({
-        let (context, link_server) = (context.clone(), link_server.clone());
+        let context = context.clone();
+        let link_server = link_server.clone();
         let routes = Routes::new(host.clone().into_service())
             .add_service(BacklogService(host.clone()).into_service())
             .add_service(replicated_files(&context).into_service());
@@ -161,7 +165,8 @@ async fn serve_plugins(
     manager: &Arc<ProgramManager>,
 ) -> Result<(), Failure> {
     context.wait_activated().await;
-    let (address, listener) = (host.address(), listen(host.address())?);
+    let address = host.address();
+    let listener = listen(host.address())?;
     tracing::info!(%address, "plugins connect here");
     let replay_retention = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
     host.tasks().spawn(persist_hook::manage_subscriptions(

@@ -125,7 +125,8 @@ pub(crate) fn mask_secrets(stored: &Settings, template: &[TemplateField]) -> Set
 /// only the fields in the plugin's template, converted to their types. If the template is empty, it has all values
 /// except nulls.
 pub(crate) fn coerce_to_template(stored: &Settings, template: &[TemplateField]) -> (Settings, Vec<TypeMismatch>) {
-    let (mut values, mut mismatches) = (Settings::new(), Vec::new());
+    let mut values = Settings::new();
+    let mut mismatches = Vec::new();
     if template.is_empty() {
         values.extend(
             stored.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone())),
@@ -196,7 +197,8 @@ mod tests {
     fn values_are_coerced_to_template_types() {
         let vectors: Value = serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
         for vector in vectors["config_value_coercion"].as_array().unwrap() {
-            let (kind, expected) = (vector["type"].as_str().unwrap(), &vector["out"]);
+            let kind = vector["type"].as_str().unwrap();
+            let expected = &vector["out"];
             let stored = settings(json!({"k": vector["in"]}));
             let template = [field(if kind.starts_with('<') { "other" } else { "k" }, kind)];
             if expected == "<stored value>" {

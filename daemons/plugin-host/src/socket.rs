@@ -102,7 +102,8 @@ mod tests {
         let long_path = format!("/{}", "x".repeat(100));
         for path in ["/srv/Data/x.sock", "/srv/ÄRGER/x.sock", &long_path] {
             let text = SocketAddress::for_path(Path::new(path)).to_string();
-            assert!(text.starts_with("@wk-plugins-") && text.to_lowercase() == text, "{path}: {text}");
+            assert!(text.starts_with("@wk-plugins-"), "{path}: {text}");
+            assert!(text.to_lowercase() == text, "{path}: {text}");
         }
     }
 

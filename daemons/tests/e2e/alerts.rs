@@ -27,7 +27,8 @@ pub(crate) fn receiver_config(sink: &WebhookSink) -> String {
 async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let node = Node::start(&NodeOptions { extra_yaml: receiver_config(&sink) }).await?;
-    let (push_key, plugin_host_key) = ("process worker.push@0", "process plugin-host@0");
+    let push_key = "process worker.push@0";
+    let plugin_host_key = "process plugin-host@0";
     let run = async {
         node.wkctl_ok(&["alert", "test", "ops"]).await?;
         anyhow::ensure!(
@@ -78,7 +79,8 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()> {
-    let (sink, backend) = (WebhookSink::start().await?, WebhookSink::start().await?);
+    let sink = WebhookSink::start().await?;
+    let backend = WebhookSink::start().await?;
     let webhook = format!(
         "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  msgNotifyEventRetryMaxCount: 1\n",
         backend.url()

@@ -27,7 +27,8 @@ use fixture::{Fixture, KEY, PLUGIN_NO, text};
 #[tokio::test]
 async fn phone_gets_each_answer_once_and_the_chat_is_remembered() -> anyhow::Result<()> {
     let fixture = Fixture::start(&["instructions=Be brief."]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     ann.ask("hi").await?;
     let mut call = endpoint.expect(&["system: Be brief.", "user: hi"]).await?;
     ensure!(call.head.starts_with("POST /v1/chat/completions "), "{}", call.head);
@@ -75,11 +76,13 @@ async fn phone_gets_each_answer_once_and_the_chat_is_remembered() -> anyhow::Res
 #[tokio::test]
 async fn model_gets_the_chat_as_it_is_now() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     let first = fixture.ask("ann", "first").await?;
     let call = endpoint.expect(&["user: first"]).await?;
     // These questions are changed while they wait.
-    let (recalled, deleted) = (fixture.ask("ann", "recalled").await?, fixture.ask("ann", "deleted").await?);
+    let recalled = fixture.ask("ann", "recalled").await?;
+    let deleted = fixture.ask("ann", "deleted").await?;
     let edited = fixture.ask("ann", "secnod").await?;
     fixture.ask("ann", "third").await?;
     fixture.wait_status(&json!({"running": 1, "waiting": 4})).await?;
@@ -101,7 +104,9 @@ async fn model_gets_the_chat_as_it_is_now() -> anyhow::Result<()> {
 #[tokio::test]
 async fn group_shares_only_messages_that_name_the_assistant() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ben, group) = (&fixture.endpoint, fixture.phone("ben").await?, ("g", 2));
+    let endpoint = &fixture.endpoint;
+    let mut ben = fixture.phone("ben").await?;
+    let group = ("g", 2);
     fixture.api.create_group("g", &["ann", "ben", "bot"]).await?;
     fixture.send("ann", group, &text("mail me: ann@bot")).await?;
     fixture.send("ann", group, &text("@bot hi")).await?;
@@ -122,7 +127,8 @@ async fn group_shares_only_messages_that_name_the_assistant() -> anyhow::Result<
 #[tokio::test]
 async fn erasure_deletes_the_answers_in_a_chat_of_two() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (api, endpoint) = (&fixture.api, &fixture.endpoint);
+    let api = &fixture.api;
+    let endpoint = &fixture.endpoint;
     api.create_group("g", &["ann", "bot"]).await?;
     api.post_ok("/user/update_plugin_no", &json!({"uid": "other", "plugin_no": "com.example.other"})).await?;
     fixture.send("other", ("ann", 1), &text("of another plugin")).await?;

@@ -135,9 +135,10 @@ async fn assert_same_responses(node: &Node, before: &[(String, Value)]) -> anyho
 
 #[tokio::test]
 async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Result<()> {
-    let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
-    let (file, options) =
-        (dir.path().join("node.tar"), NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
+    let dir = tempfile::tempdir()?;
+    let sink = WebhookSink::start().await?;
+    let file = dir.path().join("node.tar");
+    let options = NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) };
     let old_node = Node::start(&options).await?;
     let api = old_node.api().await?;
     populate(&api).await?;
@@ -258,8 +259,10 @@ async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
     let files = list_backups(&folder)?;
     let [full, previous, last] = files.as_slice() else { anyhow::bail!("{files:?}") };
     for file in [previous, last] {
-        let (target, file) = (dir.path().join("tried"), file.to_str().context("a path")?);
-        let (full, target) = (full.to_str().context("a path")?, target.to_str().context("a path")?);
+        let target = dir.path().join("tried");
+        let file = file.to_str().context("a path")?;
+        let full = full.to_str().context("a path")?;
+        let target = target.to_str().context("a path")?;
         node.wkctl_ok(&["restore", "--check", file]).await?;
         assert_eq!(
             node.wkctl(&["restore", file, "--data", target]).await?.status.code(),

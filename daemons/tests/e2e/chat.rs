@@ -18,7 +18,8 @@ const SECRET: &str = "0123456789abcdef0123456789abcdef";
 async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
     let node =
         Node::start(&NodeOptions { extra_yaml: format!("tokenAuthOn: true\nclients:\n  secret: {SECRET}") }).await?;
-    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
+    let api = node.api().await?;
+    let tcp = node.tcp_addr().await?;
     let login = |uid: &str, device_flag| Login { token: SIGNED_TOKEN.into(), device_flag, ..Login::new(uid) };
     let mut ann = Client::connect(tcp, &login("ann", 0)).await.with_context(|| node.log_tail())?;
     for other in [login("ben", 0), login("ann", 1)] {
@@ -42,7 +43,8 @@ async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
 #[tokio::test]
 async fn sdk_users_chat() -> anyhow::Result<()> {
     let node = Node::start(&token_auth_options()).await?;
-    let (api, ws) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws = node.ws_url().await?;
     for (uid, flag) in [("ann", 1), ("ann", 2), ("ben", 2), ("cat", 1)] {
         api.set_token(uid, &format!("{uid}-secret"), flag).await?;
     }
@@ -147,9 +149,11 @@ async fn check_group_chat(
 #[tokio::test]
 async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
+    let api = node.api().await?;
+    let tcp = node.tcp_addr().await?;
     for version in 2..=6 {
-        let (uid_a, uid_b) = (format!("a{version}"), format!("b{version}"));
+        let uid_a = format!("a{version}");
+        let uid_b = format!("b{version}");
         let login = |uid: &str| Login { version, ..Login::new(uid) };
         let mut ann = Client::connect(tcp, &login(&uid_a)).await?;
         let mut ben = Client::connect(tcp, &login(&uid_b)).await?;
@@ -187,7 +191,8 @@ async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
 #[tokio::test]
 async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
+    let api = node.api().await?;
+    let tcp = node.tcp_addr().await?;
     let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     let client_seq = ann.send("ben", 1, "same-number", b"once").await?;
@@ -228,7 +233,8 @@ async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()
 #[tokio::test]
 async fn http_api_sends_messages_and_reports_online_status() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
+    let api = node.api().await?;
+    let tcp = node.tcp_addr().await?;
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     let sent = api
         .post_ok(
@@ -254,10 +260,8 @@ async fn http_api_sends_messages_and_reports_online_status() -> anyhow::Result<(
     let command = json!({"header": {"sync_once": 1}, "subscribers": ["ben", "dan"], "payload": "Z28="});
     assert_eq!(api.post_ok("/message/send", &command).await?, json!({"status": 200}));
     let received = ben.next_message().await?;
-    assert!(
-        received.channel_id.ends_with("____cmd") && (received.channel_type, received.message_seq) == (8, 1),
-        "{received:?}"
-    );
+    assert!(received.channel_id.ends_with("____cmd"), "{received:?}");
+    assert!((received.channel_type, received.message_seq) == (8, 1), "{received:?}");
     let online = api.post_ok("/user/onlinestatus", &json!(["ann", "ben"])).await?;
     assert_eq!(online, json!([{"uid": "ben", "device_flag": 0, "online": 1}]));
 

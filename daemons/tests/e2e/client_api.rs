@@ -86,8 +86,8 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     let api = node.api().await?;
     let ws = node.ws_url().await?;
     let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
-    let (mut ann, mut ben) =
-        (login(&api, (&client_api_url, &ws), "ann").await?, login(&api, (&client_api_url, &ws), "ben").await?);
+    let mut ann = login(&api, (&client_api_url, &ws), "ann").await?;
+    let mut ben = login(&api, (&client_api_url, &ws), "ben").await?;
     let id = ann.send("ben", PERSON, "at two").await?["message_id"].as_str().context("an id")?.to_owned();
     ben.wait_message("at two").await?;
     // The conversation appears shortly after the first message.

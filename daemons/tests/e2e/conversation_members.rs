@@ -136,7 +136,8 @@ async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()
 #[tokio::test]
 async fn sdk_only_master_device_acknowledges_commands() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true".to_owned() }).await?;
-    let (api, ws) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws = node.ws_url().await?;
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
     let mut users = Vec::new();
     for (uid, level) in [("ann", 1), ("ben", 0)] {

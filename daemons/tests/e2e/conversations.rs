@@ -40,7 +40,8 @@ async fn wait_conversations(user: &mut SdkUser, unread: u64) -> anyhow::Result<V
 #[tokio::test]
 async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, ws) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws = node.ws_url().await?;
     let addr = api.base_url().to_owned();
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
     for (channel_id, channel_type, content) in

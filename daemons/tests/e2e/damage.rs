@@ -179,7 +179,8 @@ async fn damaged_read_is_a_server_error_and_is_reported_everywhere() -> anyhow::
     let (code, result) = wkctl_json(&node, &["verify"]).await?;
     ensure!(code == Some(0) && result["intact"] == true && result["bytes"].as_u64() > Some(70_000), "{result}");
     let file = restart_damaged(&mut node, "msg").await?;
-    let (api, name) = (node.api().await?, file.file_name().and_then(|name| name.to_str()).context("a name")?);
+    let api = node.api().await?;
+    let name = file.file_name().and_then(|name| name.to_str()).context("a name")?;
     ensure!((1..=2).contains(&count_unreadable(&api).await?), "one block has messages of at most two groups");
     for command in [&["status"][..], &["why"], &["why", "cluster"], &["logs", "--level", "error"], &["verify"]] {
         wait_reported(&node, command, &file).await?;
@@ -219,7 +220,8 @@ async fn failed_compaction_causes_no_crash_loop() -> anyhow::Result<()> {
     let mut node = start_filled("").await?;
     node.set_env("WK_STORAGE_FLUSHEVERY", "1s");
     let file = restart_damaged(&mut node, "msg").await?;
-    let (api, mut seq) = (node.api().await?, MESSAGES_PER_GROUP);
+    let api = node.api().await?;
+    let mut seq = MESSAGES_PER_GROUP;
     let mut send_to_all = async || {
         seq += 1;
         for group in GROUPS {
@@ -313,7 +315,8 @@ async fn damaged_undelivered_messages_stop_only_their_shards() -> anyhow::Result
 
 /// Salvages a stopped node, and returns the new data folder and the report.
 async fn salvage(node: &Node) -> anyhow::Result<(PathBuf, Value)> {
-    let (new, config) = (node.dir().join("salvaged"), node.dir().join("wukongim.yaml"));
+    let new = node.dir().join("salvaged");
+    let config = node.dir().join("wukongim.yaml");
     let before = read_files(&node.dir().join("data"));
     let (code, report) = wkctl_json(node, &["salvage", path_str(&new)?, "--config", path_str(&config)?]).await?;
     ensure!(code == if report["complete"] == true { Some(0) } else { INCOMPLETE }, "{code:?} {report}");
@@ -373,7 +376,8 @@ async fn backup_of_damaged_data_fails_unless_it_is_a_rescue() -> anyhow::Result<
     let mut node = start_filled("").await?;
     let folder = node.dir().join("backups/");
     create_backup(&node, &folder, &[]).await?;
-    let (good, last_backup_file) = (list_backups(&folder)?, node.dir().join("data/cluster/backed-up"));
+    let good = list_backups(&folder)?;
+    let last_backup_file = node.dir().join("data/cluster/backed-up");
     let last_backup = std::fs::read(&last_backup_file)?;
     let file = restart_damaged(&mut node, "msg").await?;
 
@@ -386,7 +390,8 @@ async fn backup_of_damaged_data_fails_unless_it_is_a_rescue() -> anyhow::Result<
     let (kept, new): (Vec<_>, Vec<_>) = list_backups(&folder)?.into_iter().partition(|path| good.contains(path));
     ensure!(code == INCOMPLETE && kept == good && new.len() == 1, "{output}");
     ensure!(std::fs::read(&last_backup_file)? == last_backup, "a rescue counts as the last backup");
-    let (rescue, target) = (path_str(&new[0])?, node.dir().join("restored"));
+    let rescue = path_str(&new[0])?;
+    let target = node.dir().join("restored");
     let restore = ["restore", rescue, "--data", path_str(&target)?];
     node.stop().await?;
     for command in [&["restore", "--check", rescue][..], &restore] {

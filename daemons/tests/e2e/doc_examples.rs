@@ -25,7 +25,8 @@ fn read_repo_file(path: &str) -> anyhow::Result<String> {
 
 /// Returns the first example on a page in this language that contains these words.
 fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String> {
-    let (text, fence) = (read_repo_file(page)?, format!("```{language}\n"));
+    let text = read_repo_file(page)?;
+    let fence = format!("```{language}\n");
     let mut blocks = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next());
     blocks
         .find(|block| block.contains(needle))
@@ -45,7 +46,8 @@ async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
     let mut ann = login(&node, "ann").await?;
     let example = code_block("README.md", "sh", "/message/send")?;
     ensure!(example == code_block("README.zh-CN.md", "sh", "/message/send")?, "both languages print the same");
-    let (api, documented_addr) = (node.api().await?, "127.0.0.1:5001");
+    let api = node.api().await?;
+    let documented_addr = "127.0.0.1:5001";
     ensure!(example.contains(documented_addr), "{example}");
     let mut shell = Command::new("sh");
     let output =
@@ -116,7 +118,8 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
-    let (mut ann, mut ben) = (login(&node, "ann").await?, login(&node, "ben").await?);
+    let mut ann = login(&node, "ann").await?;
+    let mut ben = login(&node, "ben").await?;
     for (text, expected) in [("Spam", 11), ("no SPAM here", 11), ("ham", 1)] {
         // A busy machine answers "try again".
         let try_send = async || Ok(Some(ann.send("g", 2, text).await?["reason"].take()).filter(|reason| *reason != 15));
@@ -210,7 +213,8 @@ async fn edit_examples_become_extras_for_phones() -> anyhow::Result<()> {
     };
     ensure!(changes(&json!(0)).await?.is_empty());
 
-    let (command, id) = (example("sh", "/message/update")?, "2134882005774475264");
+    let command = example("sh", "/message/update")?;
+    let id = "2134882005774475264";
     ensure!(command.contains(id), "{command}");
     let output = Command::new("sh").arg("-ec").arg(command.replace(id, &ids[0])).stdin(Stdio::null()).output().await?;
     ensure!(String::from_utf8_lossy(&output.stdout).contains(r#""version":"1""#), "{output:?}");

@@ -128,8 +128,10 @@ async fn sdk_edits_survive_lost_responses_and_conflicts() -> anyhow::Result<()> 
 }
 
 async fn run_edit_scenario(node: &Node) -> anyhow::Result<()> {
-    let (api, ws) = (node.api().await?, node.ws_url().await?);
-    let (mut ann, mut ben) = (EditingUser::login(&api, &ws, "ann").await?, EditingUser::login(&api, &ws, "ben").await?);
+    let api = node.api().await?;
+    let ws = node.ws_url().await?;
+    let mut ann = EditingUser::login(&api, &ws, "ann").await?;
+    let mut ben = EditingUser::login(&api, &ws, "ben").await?;
     let sent = ann.0.send("ben", PERSON, "hi").await?;
     let id = sent["message_id"].as_str().context("an id")?.to_owned();
     ben.0.wait_message("hi").await?;
@@ -169,7 +171,8 @@ async fn run_edit_scenario(node: &Node) -> anyhow::Result<()> {
 #[tokio::test]
 async fn sdk_conversation_list_follows_backend_edit() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, ws) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws = node.ws_url().await?;
     api.create_group("g", &["ann", "ben"]).await?;
     let mut ben = EditingUser::login(&api, &ws, "ben").await?;
     let id = send(&api, "ann", ("g", GROUP), "at two").await?;
@@ -201,7 +204,8 @@ async fn edit_during(
     ids: &[String],
     faults: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<Vec<String>> {
-    let (is_done, mut latest) = (AtomicBool::new(false), vec![(String::new(), 0); ids.len()]);
+    let is_done = AtomicBool::new(false);
+    let mut latest = vec![(String::new(), 0); ids.len()];
     let edits = async {
         let mut ticker = interval(Duration::from_millis(20));
         for counter in 0.. {
@@ -209,7 +213,8 @@ async fn edit_during(
             // After the deaths only one message changes. Clients must then also fetch the edits of the other messages,
             // whose notices may have been lost.
             let index = if is_last { 0 } else { (counter * 13 + counter / 5) % ids.len() };
-            let (content, version) = (format!("text {counter}"), latest[index].1);
+            let content = format!("text {counter}");
+            let version = latest[index].1;
             let started_at = Instant::now();
             while let Err(err) =
                 edit_message(api, "ann", ("g", GROUP), &ids[index], version, &text_body(&content)).await
@@ -281,7 +286,8 @@ async fn sdk_edits_and_chat_state_survive_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
-        let (api, third_api) = (second.api().await?, third.api().await?);
+        let api = second.api().await?;
+        let third_api = third.api().await?;
         let ids = send_five_messages(&api).await?;
         let mut ben = EditingUser::login(&third_api, &third.ws_url().await?, "ben").await?;
         ben.open_chat(("g", GROUP)).await?;

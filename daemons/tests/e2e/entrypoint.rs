@@ -84,11 +84,13 @@ async fn json_output_has_all_new_logs_and_ends_with_the_reason() -> anyhow::Resu
     wait_until("the panic in the output", async || Ok(output(&node)?.contains("panicked").then_some(()))).await?;
     stop(supervisor).await?;
 
-    let (lines, text) = (json_output(&node)?, output(&node)?);
+    let lines = json_output(&node)?;
+    let text = output(&node)?;
     let count = |process: &str, part: &str| {
         lines.iter().filter(|line| line["logger"] == process && message(line).contains(part)).count()
     };
-    assert!(count("entrypoint", "") > 0 && !text.contains("earlier run"), "{text}");
+    assert!(count("entrypoint", "") > 0, "{text}");
+    assert!(!text.contains("earlier run"), "{text}");
     assert_eq!([count("api@0", panic_text), count("supervisor", "process containment")], [1, 1], "{text}");
     assert_eq!(count("supervisor", "ready after"), count("supervisor", "@0 ready after"), "printed twice: {text}");
     assert!(!lines.iter().any(|line| line["logger"] == "supervisor" && message(line).contains('\n')), "{text}");
@@ -149,7 +151,8 @@ fn switch_config_map(dir: &Path, version: &str, text: &str) -> anyhow::Result<()
 #[tokio::test]
 async fn changed_config_map_is_reloaded_and_backed_up() -> anyhow::Result<()> {
     let node = stopped_node().await?;
-    let (dir, text) = (node.dir().join("config"), fs::read_to_string(node.dir().join("wukongim.yaml"))?);
+    let dir = node.dir().join("config");
+    let text = fs::read_to_string(node.dir().join("wukongim.yaml"))?;
     switch_config_map(&dir, "..1", &text)?;
     let supervisor = entrypoint(&node, "text", "config/wk.yaml")?.spawn()?;
     node.wait_state("ready").await?;

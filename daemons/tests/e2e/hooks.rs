@@ -96,7 +96,8 @@ async fn unavailable_hook_uses_configured_fallback() -> anyhow::Result<()> {
         Ok((metric(&node, "wk_api_hook_away").await? == 1).then_some(()))
     };
     wk_testkit::wait_until("a hook that is given up", is_hook_down).await?;
-    let (requests, start) = (metric(&node, "wk_api_hook_seconds_count").await?, Instant::now());
+    let requests = metric(&node, "wk_api_hook_seconds_count").await?;
+    let start = Instant::now();
     assert!(requests >= 20, "given up after {requests} requests");
     for _ in 0..20 {
         assert_eq!(send_next().await?, SUCCESS);

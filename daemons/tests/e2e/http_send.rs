@@ -26,7 +26,8 @@ struct HttpLoad {
 
 impl HttpLoad {
     fn start(node: &SystemdNode) -> anyhow::Result<Self> {
-        let (stop, accepted) = (Arc::new(AtomicBool::new(false)), Arc::new(watch::Sender::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let accepted = Arc::new(watch::Sender::new(0));
         let mut senders = JoinSet::new();
         for pair in 0..PAIRS {
             senders.spawn(run_sender(node.api()?, pair, Arc::clone(&stop), Arc::clone(&accepted)));

@@ -57,10 +57,8 @@ async fn assert_same_history(
     channel_id: &str,
     channel_type: u8,
 ) -> anyhow::Result<usize> {
-    let (expected, actual) = (
-        read_history(&Api::new(original.url())?, login_uid, channel_id, channel_type).await?,
-        read_history(&node.api().await?, login_uid, channel_id, channel_type).await?,
-    );
+    let expected = read_history(&Api::new(original.url())?, login_uid, channel_id, channel_type).await?;
+    let actual = read_history(&node.api().await?, login_uid, channel_id, channel_type).await?;
     assert_eq!(expected.len(), actual.len(), "{channel_id}\n{}", node.log_tail());
     for (expected, actual) in expected.iter().zip(&actual) {
         for name in [
@@ -118,14 +116,11 @@ fn original_login(data: &Value, uid: &str) -> anyhow::Result<Login> {
 
 #[tokio::test]
 async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
-    let (original, node) =
-        (start_original().await?, Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+    let original = start_original().await?;
+    let node = Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?;
     let dry_run = run_import(&node, &[&original.url(), "--dry-run"]).await?;
-    assert!(
-        dry_run.0.is_empty() && dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")),
-        "{}",
-        dry_run.1
-    );
+    assert!(dry_run.0.is_empty(), "{}", dry_run.1);
+    assert!(dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")), "{}", dry_run.1);
 
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
     let source_count = |what: &str| {
@@ -135,10 +130,8 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     assert!(state["left"].to_string().contains("wk.plugin.ai"), "{state}");
     let data = original.data();
     for channel_row in data["logs"].as_array().context("logs")? {
-        let (id, channel_type) = (
-            channel_row["channel_id"].as_str().context("id")?,
-            u8::try_from(channel_row["channel_type"].as_u64().context("type")?)?,
-        );
+        let id = channel_row["channel_id"].as_str().context("id")?;
+        let channel_type = u8::try_from(channel_row["channel_type"].as_u64().context("type")?)?;
         let (user, channel) = if channel_type == 1 { id.split_once('@').context("a pair")? } else { ("user01", id) };
         if !id.ends_with("____cmd") || channel_type != 1 {
             assert_eq!(
@@ -161,7 +154,8 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     let seq = muted.send("user01", 1, "", b"hi").await?;
     assert_eq!(muted.wait_ack(seq).await?.reason, Reason::SEND_BAN);
     let response = api.post_ok("/conversation/sync", &json!({"uid": "user03", "msg_count": 1})).await?;
-    assert!(!response.to_string().contains("group03") && response.to_string().contains("group01"), "{response}");
+    assert!(!response.to_string().contains("group03"), "{response}");
+    assert!(response.to_string().contains("group01"), "{response}");
 
     // The unread messages are those of the old server, and a login needs the old token.
     for uid in ["user02", "user05"] {
@@ -186,8 +180,8 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn repeated_import_is_incremental() -> anyhow::Result<()> {
-    let (original, node) =
-        (start_original().await?, Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+    let original = start_original().await?;
+    let node = Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?;
     run_import(&node, &[&original.url()]).await?;
     assert_eq!(run_import(&node, &[&original.url()]).await?.0, BTreeMap::new());
 
@@ -229,13 +223,15 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     api.post_ok("/message/send", &body).await?;
     original.add_message("group03", 2, &json!({}))?;
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
-    assert!(imported.is_empty() && state["left"].to_string().contains("group03"), "{state}");
+    assert!(imported.is_empty(), "{state}");
+    assert!(state["left"].to_string().contains("group03"), "{state}");
     Ok(())
 }
 
 #[tokio::test]
 async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
+    let original = start_original().await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let empty =
         json!({"channel_id": "no messages yet", "channel_type": 2, "created_at": 1_797_759_311_000_000_000_i64});
     original.mutate(|data| data["channels"].as_array_mut().into_iter().for_each(|rows| rows.push(empty.clone())));
@@ -252,7 +248,8 @@ async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
             let mut early = message_body("too early");
             early["channel_id"] = channel.into();
             let (status, response) = api.post("/message/send", &early).await?;
-            assert!(status == 400 && response.to_string().contains("wkctl import"), "{channel}: {response}");
+            assert_eq!(status, 400, "{channel}: {response}");
+            assert!(response.to_string().contains("wkctl import"), "{channel}: {response}");
         }
     }
     let has_hold_warning = async || {
@@ -268,7 +265,8 @@ async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
+    let original = start_original().await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     for _ in 0..1000 {
         original.add_message("group01", 2, &json!({}))?;
     }
@@ -303,7 +301,8 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
 #[tokio::test]
 async fn import_waits_for_a_failover() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
-    let (original, [mut serving, follower, _third]) = (start_original().await?, start_three_nodes().await?);
+    let original = start_original().await?;
+    let [mut serving, follower, _third] = start_three_nodes().await?;
     serving.kill_all().await?;
     run_import(&follower, &[&original.url()]).await?;
     assert_eq!(assert_same_history(&original, &follower, "user01", "user02", 1).await?, 30);
@@ -312,7 +311,8 @@ async fn import_waits_for_a_failover() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&NodeOptions::default()).await?);
+    let original = start_original().await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     for _ in 0..500 {
         original.add_message("group01", 2, &json!({}))?;
     }
@@ -338,7 +338,8 @@ async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
 #[tokio::test]
 async fn invalid_import_source_gives_actionable_error() -> anyhow::Result<()> {
     let options = NodeOptions { extra_yaml: "retention: {maxAge: 90d, maxCount: 10}".to_owned() };
-    let (original, node) = (FakeOriginal::start("secret").await?, Node::start(&options).await?);
+    let original = FakeOriginal::start("secret").await?;
+    let node = Node::start(&options).await?;
     let address = original.url();
     let tcp_addr = node.tcp_addr().await?.to_string();
     let manager = node.listener_addr("manager").await?;

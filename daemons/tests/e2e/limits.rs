@@ -12,7 +12,8 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     let mut devices = [Client::connect(tcp, &Login::new("ann")).await?, {
         Client::connect(tcp, &Login { device_id: "other".into(), device_flag: 2, ..Login::new("ann") }).await?
     }];
-    let (mut reasons, started_at) = (Vec::new(), std::time::Instant::now());
+    let mut reasons = Vec::new();
+    let started_at = std::time::Instant::now();
     for n in 0..60_usize {
         let device = &mut devices[n % 2];
         let client_seq = device.send("ben", 1, &format!("n{n}"), b"{}").await?;
@@ -21,10 +22,8 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     let refused = reasons.iter().filter(|reason| **reason == Reason::RATE_LIMIT).count();
     // A burst of 20, and one for each second that this took.
     let allowed = 20..=21 + usize::try_from(started_at.elapsed().as_secs())?;
-    assert!(
-        allowed.contains(&(reasons.len() - refused)) && reasons[..20].iter().all(|reason| reason.is_success()),
-        "{reasons:?}"
-    );
+    assert!(allowed.contains(&(reasons.len() - refused)), "{reasons:?}");
+    assert!(reasons[..20].iter().all(|reason| reason.is_success()), "{reasons:?}");
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     for n in 0..10 {
         let client_seq = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
@@ -69,8 +68,8 @@ async fn node_serves_with_minimum_files_max() -> anyhow::Result<()> {
 
     node.api().await?.create_group("g", &["ann", "ben"]).await?;
     let tcp = node.tcp_addr().await?;
-    let (mut ann, mut ben) =
-        (Client::connect(tcp, &Login::new("ann")).await?, Client::connect(tcp, &Login::new("ben")).await?);
+    let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
+    let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     for n in 0..20 {
         let client_seq = ann.send("g", 2, &format!("n{n}"), b"hi").await?;
         assert!(ann.wait_ack(client_seq).await?.reason.is_success(), "{}", node.log_tail());

@@ -88,7 +88,8 @@ async fn running_time_of_a_lock_adds_up_over_restarts() -> anyhow::Result<()> {
     let sent_at = Instant::now();
     try_acquire(&node.api().await?, "job", "ann", DURATION).await?.context("a free lock")?;
     for _ in 0..4 {
-        let (api, started_at) = (node.api().await?, Instant::now());
+        let api = node.api().await?;
+        let started_at = Instant::now();
         while started_at.elapsed() < UPTIME {
             if find_lock(&api, "job").await?.is_none() {
                 ensure!(sent_at.elapsed() >= DURATION, "it has expired early");

@@ -27,7 +27,8 @@ fn distinct_f64_ids<'a>(messages: impl IntoIterator<Item = &'a Value>) -> usize 
 async fn message_ids_stay_distinct_as_f64() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let node = Node::start(&NodeOptions { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
-    let (api, mut ann) = (node.api().await?, Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?);
+    let api = node.api().await?;
+    let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
     api.create_group("g1", &["ann", "ben"]).await?;
     let mut responses = Vec::new();
     for n in 0..MESSAGES_PER_SENDER {

@@ -27,7 +27,8 @@ fn add_messages(original: &FakeOriginal, skipped: u64, count: u64) -> anyhow::Re
 /// Starts a node with a group that was imported from an original server. The users have read its first 60 messages.
 /// Each pair in `segments` is a number of sequences to skip, and a number of messages to add after them.
 async fn start_imported_node(segments: &[(u64, u64)]) -> anyhow::Result<Node> {
-    let (original, node) = (FakeOriginal::start("").await?, Node::start(&NodeOptions::default()).await?);
+    let original = FakeOriginal::start("").await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     segments.iter().try_for_each(|(skipped, count)| add_messages(&original, *skipped, *count))?;
     original.mutate(|data| {
         data["lists"]["g/2/subscribers"] = json!(["ann", "ian", "user01"]);
@@ -56,10 +57,8 @@ async fn assert_history(phone: &mut SimulatedPhone, sdk: MobileSdk, expected_seq
     let before = phone.request_count();
     assert_eq!(phone.scroll_history("g", 2).await?, expected_seqs, "{sdk:?}");
     // Two additional requests: one for the newest page, and one that finds no more messages.
-    let (pages, gaps) = (
-        expected_seqs.len() / sdk.page_size() + 2,
-        expected_seqs.windows(2).filter(|pair| pair[0] + 1 < pair[1]).count(),
-    );
+    let pages = expected_seqs.len() / sdk.page_size() + 2;
+    let gaps = expected_seqs.windows(2).filter(|pair| pair[0] + 1 < pair[1]).count();
     let requests = phone.request_count() - before;
     assert!(requests <= pages + gaps * PAGE_REQUESTS_MAX, "{sdk:?}: {requests} for {pages} pages and {gaps} holes");
     Ok(())

@@ -35,7 +35,8 @@ pub(crate) struct ExampleRequest {
 
 impl ExampleRequest {
     pub(crate) fn new(document: &Value, method: &str, path: &str, operation: &Value) -> anyhow::Result<Self> {
-        let (mut filled_path, mut query) = (path.to_owned(), Vec::new());
+        let mut filled_path = path.to_owned();
+        let mut query = Vec::new();
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             let name = parameter["name"].as_str().context("a parameter has a name")?;
             let example = parameter.get("example").or_else(|| parameter["schema"].get("example"));
@@ -93,7 +94,8 @@ async fn every_openapi_example_request_works() -> anyhow::Result<()> {
             }
         }
     }
-    assert!(paths.len() > 60 && failures.is_empty(), "{failures:#?}\n{}", node.log_tail());
+    assert!(paths.len() > 60, "{failures:#?}\n{}", node.log_tail());
+    assert!(failures.is_empty(), "{failures:#?}\n{}", node.log_tail());
     Ok(())
 }
 
@@ -135,7 +137,8 @@ impl CodegenDir {
         let sdk_dir = PathBuf::from(
             Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?,
         );
-        let (folder, scripts) = (tempfile::tempdir()?, Path::new(env!("CARGO_MANIFEST_DIR")).join("e2e/generated"));
+        let folder = tempfile::tempdir()?;
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("e2e/generated");
         std::fs::write(folder.path().join("openapi.json"), document)?;
         for script in ["send.mts", "send.py"] {
             std::fs::copy(scripts.join(script), folder.path().join(script))?;
@@ -151,7 +154,8 @@ impl CodegenDir {
         let run = command.args(args).current_dir(self.folder.path()).env("PATH", path).kill_on_drop(true).output();
         let output =
             tokio::time::timeout(TEST_TIMEOUT, run).await.with_context(|| format!("{program} {args:?} hangs"))??;
-        let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "{program} {args:?}: {}\n{stdout}{stderr}", output.status);
         Ok(stdout.into_owned())
     }

@@ -97,8 +97,10 @@ async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow:
     // The channel stores at most 50 messages a second.
     let options = NodeOptions { extra_yaml: "mode: test\nchannelRuntime: {batchMessages: 1}".into() };
     let node = Node::start_with_env(&options, &[("WK_FAULT_WRITE_DELAY_MS", "20")]).await?;
-    let (api, addr) = (node.api().await?, node.listener_addr("api").await?);
-    let (mut requests, mut ticker) = (JoinSet::new(), tokio::time::interval(Duration::from_millis(4)));
+    let api = node.api().await?;
+    let addr = node.listener_addr("api").await?;
+    let mut requests = JoinSet::new();
+    let mut ticker = tokio::time::interval(Duration::from_millis(4));
     let overload = async {
         for number in 0_u32.. {
             ticker.tick().await;
@@ -119,8 +121,10 @@ async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow:
     // Messages are stored in order, so an accepted one would be in front of this one.
     let store_last = async || Ok((api.post("/message/send", &message(u32::MAX)).await?.0 == 200).then_some(()));
     wk_testkit::wait_until("the end of the overload", store_last).await?;
-    let (history, refused) = (api.history("ann", "ben", 1).await?, json!(refused.to_string()));
-    assert!(history.len() > 1 && history.iter().all(|stored| stored["client_msg_no"] != refused));
+    let history = api.history("ann", "ben", 1).await?;
+    let refused = json!(refused.to_string());
+    assert!(history.len() > 1);
+    assert!(history.iter().all(|stored| stored["client_msg_no"] != refused));
     Ok(())
 }
 
@@ -152,8 +156,9 @@ fn message(number: u32) -> Value {
 
 /// Sends a message on a new connection. Returns its number and the whole response.
 async fn post_message(addr: String, number: u32) -> anyhow::Result<(u32, String)> {
-    let (mut stream, body, mut response) =
-        (TcpStream::connect(addr).await?, message(number).to_string(), String::new());
+    let mut stream = TcpStream::connect(addr).await?;
+    let body = message(number).to_string();
+    let mut response = String::new();
     let head = format!("POST /message/send HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}", body.len());
     stream.write_all(format!("{head}\r\nContent-Type: application/json\r\n\r\n{body}").as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
@@ -191,9 +196,12 @@ async fn slow_clients_take_less_than_half_of_a_small_memory_limit() -> anyhow::R
     let options = NodeOptions { extra_yaml: "disableEncryption: true".into() };
     let node = Node::spawn_in(Node::create_dir_with_memory_limit(512 << 20)?, None, &options, &[])?;
     node.wait_state("ready").await?;
-    let (tcp, pids, payload) = (node.tcp_addr().await?, node.running_pids()?, vec![b'x'; 1_000_000]);
+    let tcp = node.tcp_addr().await?;
+    let pids = node.running_pids()?;
+    let payload = vec![b'x'; 1_000_000];
     let uids: Vec<String> = (0..340).map(|n| format!("u{n}")).collect();
-    let (mut clients, mut peak_mib) = (Vec::new(), 0);
+    let mut clients = Vec::new();
+    let mut peak_mib = 0;
     for uid in &uids {
         clients.push(Client::connect(tcp, &Login::new(uid)).await?);
     }

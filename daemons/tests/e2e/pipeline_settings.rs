@@ -23,7 +23,8 @@ async fn messages_flow_with_all_pools_in_one_process() -> anyhow::Result<()> {
 
 async fn assert_messages_flow(extra_yaml: &str) -> anyhow::Result<()> {
     let mut node = Node::start(&NodeOptions { extra_yaml: extra_yaml.into() }).await?;
-    let (tcp, api) = (node.tcp_addr().await?, node.api().await?);
+    let tcp = node.tcp_addr().await?;
+    let api = node.api().await?;
     let uids: Vec<String> = (0..MEMBERS).map(|n| format!("member{n}")).collect();
     api.create_group("crowd", &uids.iter().map(String::as_str).collect::<Vec<_>>()).await?;
     let mut members = Vec::new();

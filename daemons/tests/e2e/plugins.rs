@@ -19,7 +19,8 @@ fn no_warmup_options() -> NodeOptions {
 async fn plugin_serves_routes_and_calls_host_api() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
     let pages_plugin = PluginProcess::start(&node, "pages").await?;
-    let (api, mut host) = (node.api().await?, plugin::connect_host(&node).await?);
+    let api = node.api().await?;
+    let mut host = plugin::connect_host(&node).await?;
     api.create_group("g", &["ann", "ben"]).await?;
     let request = |method: &str, path: &str, query: &[(&str, &str)], body: &str| wk_proto::plugin::v1::RouteRequest {
         no: pages_plugin.plugin_no().into(),
@@ -101,9 +102,11 @@ async fn send_until_decided(user: &mut SdkUser, text: &str) -> anyhow::Result<Va
 async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
     let mut filter = PluginProcess::start(&node, "filter").await?;
-    let (api, ws_url) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws_url = node.ws_url().await?;
     api.create_group("g", &["ann", "ben"]).await?;
-    let (mut ann, mut ben) = (SdkUser::start(Sdk::Js, "ann").await?, SdkUser::start(Sdk::Js, "ben").await?);
+    let mut ann = SdkUser::start(Sdk::Js, "ann").await?;
+    let mut ben = SdkUser::start(Sdk::Js, "ben").await?;
     for (user, uid) in [(&mut ann, "ann"), (&mut ben, "ben")] {
         api.set_token(uid, "t", 1).await?;
         ensure!(user.login(&ws_url, uid, "t", 1).await?["status"] == 1);
@@ -153,7 +156,8 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
 async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
     let node = Node::start(&no_warmup_options()).await?;
     let _assistant = PluginProcess::start(&node, "bot").await?;
-    let (api, ws_url) = (node.api().await?, node.ws_url().await?);
+    let api = node.api().await?;
+    let ws_url = node.ws_url().await?;
     api.post_ok("/user/update_plugin_no", &json!({"uid": "bot", "plugin_no": "wk.plugin.bot"})).await?;
     api.set_token("ann", "t", 1).await?;
     let mut ann = SdkUser::start(Sdk::Js, "ann").await?;

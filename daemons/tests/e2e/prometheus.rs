@@ -40,7 +40,8 @@ struct Prometheus {
 impl Prometheus {
     /// `None`: it is not installed, and the test is skipped.
     async fn start(nodes: &[Node]) -> anyhow::Result<Option<Self>> {
-        let (dir, port) = (tempfile::tempdir()?, ReservedPort::new()?);
+        let dir = tempfile::tempdir()?;
+        let port = ReservedPort::new()?;
         let mut targets = Vec::new();
         for node in nodes {
             targets.push(node.manager_api().await?.base_url().trim_start_matches("http://").to_owned());

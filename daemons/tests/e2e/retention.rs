@@ -66,7 +66,8 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
     }
     let folder = node.dir().join("data/cluster/data");
     let started_at = Instant::now();
-    let (peak_bytes, freed_bytes) = (Cell::new(0_u64), Cell::new(0));
+    let peak_bytes = Cell::new(0_u64);
+    let freed_bytes = Cell::new(0);
     let writing = async {
         send_messages(&api, written_mb * 1_000_000 / PAYLOAD_BYTES).await?;
         // On a fast machine, everything is written before the limit is checked.
@@ -96,7 +97,8 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
             }
         }
     }
-    let (elapsed, peak_bytes) = (started_at.elapsed(), peak_bytes.get());
+    let elapsed = started_at.elapsed();
+    let peak_bytes = peak_bytes.get();
     // Up to a quarter of the data may be deleted but not freed yet. With a small limit, other rows count too.
     let is_small = async || Ok(dir_size(&folder) <= limit_mb * 2_000_000);
     let result = Poller::DEFAULT.every(Duration::from_millis(100)).until_true("a smaller folder", is_small).await;
@@ -118,7 +120,8 @@ async fn check_conversations(api: &Api) -> anyhow::Result<()> {
     // Retention may remove more messages between two answers.
     loop {
         let response = api.post_ok("/conversation/sync", &json!({"uid": "ben", "msg_count": 2})).await?;
-        let (mut mismatches, mut empty_groups) = (Vec::new(), 0);
+        let mut mismatches = Vec::new();
+        let mut empty_groups = 0;
         for n in 0..GROUPS {
             let id = format!("g{n}");
             let request = json!({"login_uid": "ben", "channel_id": id, "channel_type": 2, "start_message_seq": 1,

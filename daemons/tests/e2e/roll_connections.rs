@@ -43,10 +43,13 @@ type SharedStats = Arc<Mutex<PortStats>>;
 #[tokio::test]
 async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
-    let (rolls, rate) = (env_u32("WK_ROLLS", DEFAULT_ROLLS), env_u32("WK_ROLL_RATE", DEFAULT_RATE));
+    let rolls = env_u32("WK_ROLLS", DEFAULT_ROLLS);
+    let rate = env_u32("WK_ROLL_RATE", DEFAULT_RATE);
     let mut node = Node::start(&NodeOptions::default()).await?;
-    let (tcp, http) = (node.tcp_addr().await?, node.listener_addr("api").await?.parse()?);
-    let (tcp_stats, http_stats) = (SharedStats::default(), SharedStats::default());
+    let tcp = node.tcp_addr().await?;
+    let http = node.listener_addr("api").await?.parse()?;
+    let tcp_stats = SharedStats::default();
+    let http_stats = SharedStats::default();
     let stop = Arc::new(Notify::new());
     let load = tokio::spawn(open_connections(
         rate,
@@ -96,7 +99,8 @@ async fn open_connections(
     http: SocketAddr,
     (tcp_stats, http_stats): (SharedStats, SharedStats),
 ) -> Vec<(Instant, Instant)> {
-    let (mut stalls, mut last_tick) = (Vec::new(), Instant::now());
+    let mut stalls = Vec::new();
+    let mut last_tick = Instant::now();
     let mut ticker = interval(Duration::from_secs(1) / rate);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let mut in_flight = JoinSet::new();

@@ -46,7 +46,8 @@ fn min_ready_slots(snapshot: &Snapshot) -> usize {
 async fn track_min_ready<T>(node: &Node, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<(T, usize)> {
     let channel = wk_rpc::dial(node.runtime_dir().join("control.sock")).await?;
     let mut snapshots = SupervisorClient::new(channel).watch_status(StatusRequest::default()).await?.into_inner();
-    let (mut lowest, mut work) = (usize::MAX, std::pin::pin!(work));
+    let mut lowest = usize::MAX;
+    let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
             result = &mut work => return Ok((result?, lowest)),
@@ -81,14 +82,16 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
 
 /// Replaces a program, like a package manager does.
 fn install_program(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
-    let (temp_path, path) = (dir.join("new"), dir.join(name));
+    let temp_path = dir.join("new");
+    let path = dir.join(name);
     write(&temp_path)?;
     Ok(std::fs::rename(temp_path, path)?)
 }
 
 /// Starts a node with its programs in a separate folder.
 async fn start_with_own_bin_dir(options: &NodeOptions) -> anyhow::Result<(Node, tempfile::TempDir)> {
-    let (dir, real_bin_dir) = (tempfile::tempdir()?, bin_dir()?);
+    let dir = tempfile::tempdir()?;
+    let real_bin_dir = bin_dir()?;
     for name in BINARIES {
         symlink(real_bin_dir.join(name), dir.path().join(name))?;
     }

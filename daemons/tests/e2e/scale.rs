@@ -87,7 +87,8 @@ async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
 async fn users_log_in_during_bucket_move() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
     let tcp = node.tcp_addr().await?;
-    let (stop, logins) = (Arc::new(AtomicBool::new(false)), Arc::new(watch::Sender::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let logins = Arc::new(watch::Sender::new(0));
     let mut login_tasks = JoinSet::new();
     for user in 0..CHURN_USERS {
         login_tasks.spawn(login_loop(tcp, user, Arc::clone(&stop), Arc::clone(&logins)));

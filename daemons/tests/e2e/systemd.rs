@@ -44,12 +44,9 @@ async fn users_chat_and_stop_leaves_no_process_or_socket() -> anyhow::Result<()>
     assert!(node.running_pids()?.is_empty());
     let leftover_files: Vec<_> =
         ["h", "s"].iter().flat_map(|d| std::fs::read_dir(node.runtime_dir().join(d)).into_iter().flatten()).collect();
-    assert!(
-        leftover_files.is_empty()
-            && !node.runtime_dir().join("node.sock").exists()
-            && !node.runtime_dir().join("node.table").exists(),
-        "{leftover_files:?}"
-    );
+    assert!(leftover_files.is_empty(), "{leftover_files:?}");
+    assert!(!node.runtime_dir().join("node.sock").exists(), "{leftover_files:?}");
+    assert!(!node.runtime_dir().join("node.table").exists(), "{leftover_files:?}");
     Ok(())
 }
 
@@ -82,7 +79,8 @@ async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
     let load = Load::start(LoadPlan::pairs(PAIRS), node.api()?, node.tcp_addr()?).await?;
     load.wait_more_acks(50).await?;
-    let (extra_worker, pool) = (instance_name("worker.push@1"), Daemon::Worker(Pool::Push));
+    let extra_worker = instance_name("worker.push@1");
+    let pool = Daemon::Worker(Pool::Push);
     let first_epoch = node.wait_node_table("its epoch", |t| Some(t.epoch).filter(|e| *e > 0)).await?;
     node.spawn(extra_worker)?;
     node.wait_ready(extra_worker).await?;

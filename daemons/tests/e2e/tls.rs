@@ -38,8 +38,10 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     let chain_file = dir.path().join("chain.pem");
     let key_file = dir.path().join("key.pem");
     let ca_file = dir.path().join("root.pem");
-    let (old_ca, new_ca) = (CertAuthority::new("old")?, CertAuthority::new("new")?);
-    let (old_pair, new_pair) = (old_ca.issue()?, new_ca.issue()?);
+    let old_ca = CertAuthority::new("old")?;
+    let new_ca = CertAuthority::new("new")?;
+    let old_pair = old_ca.issue()?;
+    let new_pair = new_ca.issue()?;
     replace_file(&chain_file, &old_pair.0)?;
     replace_file(&key_file, &old_pair.1)?;
     fs::write(&ca_file, old_ca.pem())?;
@@ -61,16 +63,14 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     assert!(cat.wait_ack(client_seq).await?.reason.is_success());
     let https = format!("https://{}", node.listener_addr("https").await?);
     let route = Api::with_tls(&https, &old_ca.pem())?.get("/route").await?;
-    assert!(route.0 == 200 && route.1.contains("wss://"), "{route:?}");
+    assert_eq!(route.0, 200, "{route:?}");
+    assert!(route.1.contains("wss://"), "{route:?}");
 
     // Replace only the certificate, not its key. The old certificate stays in use, and the status shows the problem.
     replace_file(&chain_file, &new_pair.0)?;
     let output = node.wkctl_ok(&["reload"]).await?;
-    assert!(
-        output.contains("the certificate is read again")
-            && output.contains("is refused, the previous one stays in use: the key in"),
-        "{output}"
-    );
+    assert!(output.contains("the certificate is read again"), "{output}");
+    assert!(output.contains("is refused, the previous one stays in use: the key in"), "{output}");
     let status = node
         .wait_status("warned", |s| {
             ["gateway@0", "api@0"]
@@ -78,7 +78,8 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
                 .all(|name| s.instances.iter().any(|i| i.name == *name && i.why.contains("key.pem")))
         })
         .await?;
-    assert!(status.overall == "ready" && status.instances.iter().all(|i| i.state() == State::Ready), "{status:?}");
+    assert_eq!(status.overall, "ready", "{status:?}");
+    assert!(status.instances.iter().all(|i| i.state() == State::Ready), "{status:?}");
     Client::connect_tls(tls, &Login::new("dan"), &old_ca.pem()).await?;
 
     replace_file(&key_file, &new_pair.1)?;
@@ -111,18 +112,21 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
-    let (authority, dir) = (CertAuthority::new("root")?, tempfile::tempdir()?);
+    let authority = CertAuthority::new("root")?;
+    let dir = tempfile::tempdir()?;
     let (chain, key) = authority.issue()?;
     let file = dir.path().join("both.pem");
     fs::write(&file, chain + &key)?;
     let extra_yaml = format!("tlsAddr: tcp://127.0.0.1:0\ntls: {{certFile: {}}}", file.display());
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
-    let (tls, ca_pem) = (node.listener_addr("tls").await?.parse()?, authority.pem());
+    let tls = node.listener_addr("tls").await?.parse()?;
+    let ca_pem = authority.pem();
     let endpoint = Endpoint { ca_pem: Some(ca_pem.clone()), ..Endpoint::tcp(0, tls) };
     let load = Load::start(LoadPlan::chat(), node.api().await?, EndpointResolver::Fixed(vec![endpoint])).await?;
     // Meanwhile other clients connect and disconnect. Their handshakes are finished first, or start with the next
     // program.
-    let (is_done, connect_count) = (AtomicBool::new(false), AtomicU32::new(0));
+    let is_done = AtomicBool::new(false);
+    let connect_count = AtomicU32::new(0);
     let connect_loop = async |index: usize| -> anyhow::Result<()> {
         while !is_done.load(Ordering::Relaxed) {
             let connected = Client::connect_tls(tls, &Login::new(&format!("comer{index}")), &ca_pem).await;

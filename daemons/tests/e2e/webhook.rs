@@ -217,8 +217,10 @@ async fn workers_buffer_notices_while_api_is_down() -> anyhow::Result<()> {
 /// Backends check signatures with a Standard Webhooks library, also while the secret is being changed.
 #[tokio::test]
 async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
-    let (old_secret, new_secret) = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh");
-    let (unsigned_sink, signed_sink) = (WebhookSink::start().await?, WebhookSink::start().await?);
+    let old_secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+    let new_secret = "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh";
+    let unsigned_sink = WebhookSink::start().await?;
+    let signed_sink = WebhookSink::start().await?;
     let endpoint = format!(
         "name: shop\n      url: \"{}\"\n      secret: [{old_secret}, {new_secret}]\n      batch: true",
         signed_sink.url()
@@ -248,7 +250,8 @@ async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
 async fn system_accounts_come_from_datasource() -> anyhow::Result<()> {
     let addr = webhook_sink::start_system_uids_source(&["notice", "robot"]).await?;
     let node = Node::start(&NodeOptions { extra_yaml: format!("datasource:\n  addr: \"{addr}\"") }).await?;
-    let (api, deadline) = (node.api().await?, tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT);
+    let api = node.api().await?;
+    let deadline = tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT;
     let mut poll = tokio::time::interval(std::time::Duration::from_millis(50));
     loop {
         poll.tick().await;

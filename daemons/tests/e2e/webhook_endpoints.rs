@@ -20,7 +20,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> anyhow::Result<Self> {
-        let (healthy, faulty) = (WebhookSink::start().await?, WebhookSink::start().await?);
+        let healthy = WebhookSink::start().await?;
+        let faulty = WebhookSink::start().await?;
         let extra_yaml = format!(
             "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  endpoints:\n    - name: crm\n      \
              url: \"{}\"\n      events: [msg.notify]",

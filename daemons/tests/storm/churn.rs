@@ -45,7 +45,8 @@ pub(crate) async fn run(seed: u64, rounds: usize) -> anyhow::Result<()> {
 }
 
 async fn run_churn(node: &Node, seed: u64, rounds: usize) -> anyhow::Result<()> {
-    let (api, tcp) = (node.api().await?, node.tcp_addr().await?);
+    let api = node.api().await?;
+    let tcp = node.tcp_addr().await?;
     for n in 0..USERS {
         for (device_flag, level) in [(APP, MASTER), (WEB, 0)] {
             let body =

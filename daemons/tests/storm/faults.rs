@@ -98,7 +98,8 @@ pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> 
             replaced?;
         }
         Fault::KillBoth(first, second) => {
-            let (first, second) = (Victim::find(storm, first).await?, Victim::find(storm, second).await?);
+            let first = Victim::find(storm, first).await?;
+            let second = Victim::find(storm, second).await?;
             injected_us = recorder.now_us();
             first.signal(Signal::SIGKILL)?;
             tokio::time::sleep(gap).await;
@@ -107,7 +108,8 @@ pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> 
             second.wait_replaced(storm).await?;
         }
         Fault::KillWhilePeerFrozen(frozen, name) => {
-            let (frozen, victim) = (Victim::find(storm, frozen).await?, Victim::find(storm, name).await?);
+            let frozen = Victim::find(storm, frozen).await?;
+            let victim = Victim::find(storm, name).await?;
             frozen.signal(Signal::SIGSTOP)?;
             // Long enough for items to queue up for the stopped process, but not so long that it counts as hanging.
             tokio::time::sleep(FREEZE_DURATION).await;

@@ -34,7 +34,8 @@ async fn slow_link_delays_packets_until_it_is_dropped() {
     let network = Network::new(2).unwrap();
     let link = network.slow_link([1, 2], Duration::from_millis(1_200)).await.unwrap();
     let second_ip = network.machine(2).ip;
-    assert!(is_reachable(&network, 1, second_ip) && is_unreachable(&network, 1, second_ip));
+    assert!(is_reachable(&network, 1, second_ip));
+    assert!(is_unreachable(&network, 1, second_ip));
     drop(link);
     wk_testkit::wait_until("a fast link", async || Ok(probe(&network, 1, second_ip, "1").then_some(()))).await.unwrap();
 }
@@ -48,21 +49,19 @@ fn link_down_and_one_way_partition_block_traffic() {
     let first_ip = network.machine(1).ip;
     let second_ip = network.machine(2).ip;
     let host_ip = network.host_ip();
-    assert!(
-        is_reachable(&network, 1, second_ip)
-            && is_reachable(&network, 2, first_ip)
-            && is_reachable(&network, 1, host_ip)
-    );
+    assert!(is_reachable(&network, 1, second_ip));
+    assert!(is_reachable(&network, 2, first_ip));
+    assert!(is_reachable(&network, 1, host_ip));
     network.set_link_up(1, false).unwrap();
-    assert!(
-        is_unreachable(&network, 1, host_ip)
-            && is_unreachable(&network, 2, first_ip)
-            && is_reachable(&network, 2, host_ip)
-    );
+    assert!(is_unreachable(&network, 1, host_ip));
+    assert!(is_unreachable(&network, 2, first_ip));
+    assert!(is_reachable(&network, 2, host_ip));
     network.set_link_up(1, true).unwrap();
-    assert!(is_reachable(&network, 1, host_ip) && is_reachable(&network, 2, first_ip));
+    assert!(is_reachable(&network, 1, host_ip));
+    assert!(is_reachable(&network, 2, first_ip));
     network.set_reachable(2, 1, false).unwrap();
-    assert!(is_unreachable(&network, 1, second_ip) && is_reachable(&network, 1, host_ip));
+    assert!(is_unreachable(&network, 1, second_ip));
+    assert!(is_reachable(&network, 1, host_ip));
     network.set_reachable(2, 1, true).unwrap();
     assert!(is_reachable(&network, 1, second_ip));
 }

@@ -53,7 +53,8 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
 
 /// Returns channel and sequence of all messages in the channels of the plan.
 async fn stored_keys(node: &Node, plan: &LoadPlan) -> anyhow::Result<BTreeSet<ChannelAndSeq>> {
-    let (api, mut keys) = (node.api().await?, BTreeSet::new());
+    let api = node.api().await?;
+    let mut keys = BTreeSet::new();
     for (index, channel) in plan.channels.iter().enumerate() {
         let user = channel.first_member();
         let (id, channel_type) = plan.channel_for_user(index, user);
@@ -76,7 +77,8 @@ async fn wait_archived(node: &Node, stored: &BTreeSet<ChannelAndSeq>) -> anyhow:
         let text = String::from_utf8_lossy(&tokio::fs::read(&file).await.unwrap_or_default()).into_owned();
         let parse_key = |line: &str| {
             let mut words = line.split(' ');
-            let (channel, seq) = (words.next()?, words.next()?.parse().ok()?);
+            let channel = words.next()?;
+            let seq = words.next()?.parse().ok()?;
             Some((
                 channel
                     .split_once('@')

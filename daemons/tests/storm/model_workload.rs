@@ -145,7 +145,8 @@ impl ModelWorkload {
     async fn run_operation(&mut self, uid: &str) -> anyhow::Result<()> {
         let choice = self.rng.below(18);
         let channel = if (8..11).contains(&choice) { self.random_group() } else { self.random_channel(uid) };
-        let (id, channel_type) = (client_channel_id(uid, &channel).to_owned(), channel.kind.0);
+        let id = client_channel_id(uid, &channel).to_owned();
+        let channel_type = channel.kind.0;
         let mut body = json!({"uid": uid, "channel_id": id, "channel_type": channel_type});
         match choice {
             0..8 => self.send(uid, &channel, choice < 3).await,
@@ -208,8 +209,8 @@ impl ModelWorkload {
     /// Checks the texts of all messages in the histories, and in the lists of changes.
     async fn check_texts(&self) -> anyhow::Result<()> {
         for channel in self.edits.channels() {
-            let (all_texts, edited_texts) =
-                (self.edits.expected_texts(&channel, false), self.edits.expected_texts(&channel, true));
+            let all_texts = self.edits.expected_texts(&channel, false);
+            let edited_texts = self.edits.expected_texts(&channel, true);
             let mut request = json!({"start_message_seq": 1, "end_message_seq": 0, "limit": 10_000, "pull_mode": 1});
             set_user_and_channel(&mut request, &self.uid(0), &channel);
             let messages = |response: &Value, name: &str| response[name].as_array().cloned().unwrap_or_default();
@@ -218,7 +219,8 @@ impl ModelWorkload {
                 .await
                 .with_context(|| format!("the texts should be {}", json!(all_texts)))?;
 
-            let (mut updates, mut request) = (Vec::new(), json!({"update_cursor": "0", "limit": UPDATES_PAGE_SIZE}));
+            let mut updates = Vec::new();
+            let mut request = json!({"update_cursor": "0", "limit": UPDATES_PAGE_SIZE});
             set_user_and_channel(&mut request, &self.uid(0), &channel);
             loop {
                 let page = self.post_until_ok("/channel/messageupdates", &request).await?;

@@ -80,7 +80,8 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let env = [("WK_FAULT_REEXEC", fault_file.path().to_str().context("a path that is text")?)];
     let plan = LoadPlan { allows_reconnect: true, ..LoadPlan::new(run.seed) };
     let mut storm = Storm::start_with_env(plan, run.seed, "mode: test", &env).await?;
-    let (mut rng, mut recoveries) = (Rng::new(run.seed), Vec::new());
+    let mut rng = Rng::new(run.seed);
+    let mut recoveries = Vec::new();
     let mut failure = None;
     for (fault_spec, outcome, extra_fault) in CASES.into_iter().cycle().take(run.rounds) {
         fs::write(&fault_file, fault_spec)?;
@@ -105,7 +106,8 @@ async fn run_reexec(
     extra_fault: ExtraFault,
     rng: &mut Rng,
 ) -> anyhow::Result<RecoveryTimes> {
-    let (recorder, reconnects_before) = (&storm.recorder, storm.recorder.reconnect_count());
+    let recorder = &storm.recorder;
+    let reconnects_before = storm.recorder.reconnect_count();
     let before = storm.node.instance("gateway@0").await?;
     let delay = Duration::from_millis(rng.below(FAULT_DELAY_MS_MAX) as u64);
     let injected_us = recorder.now_us();
@@ -146,7 +148,8 @@ async fn run_reexec(
 
 /// The supervisor dies during a reexec. The gateway continues with either program, and the next supervisor finds it.
 async fn reexec_with_supervisor_kill(storm: &mut Storm, rng: &mut Rng) -> anyhow::Result<()> {
-    let (reconnects_before, before) = (storm.recorder.reconnect_count(), storm.node.instance("gateway@0").await?);
+    let reconnects_before = storm.recorder.reconnect_count();
+    let before = storm.node.instance("gateway@0").await?;
     let supervisor = Pid::from_raw(i32::try_from(storm.node.status().await?.supervisor_pid)?);
     let delay = Duration::from_millis(rng.below(FAULT_DELAY_MS_MAX) as u64);
     let kill_supervisor = async {

@@ -28,7 +28,8 @@ pub(crate) struct FaultImpact {
 
 /// Computes the impact of a fault from all answers.
 pub(crate) fn fault_impact(recovery: &RecoveryTimes, sources: &[SourceRecord]) -> FaultImpact {
-    let (from, to) = (recovery.injected_us, recovery.recovered_us);
+    let from = recovery.injected_us;
+    let to = recovery.recovered_us;
     let mut ack_times_us = vec![from, to];
     let mut latency_max_us = 0;
     let mut sends = 0;

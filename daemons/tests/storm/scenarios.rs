@@ -248,10 +248,8 @@ impl ScenarioRun {
     /// the excess, says so, and keeps its guarantees for the rest.
     pub(crate) async fn overload(&self) -> anyhow::Result<()> {
         // Each channel stores at most ten messages a second, on any machine.
-        let (yaml, env) = (
-            "mode: test\nchannelRuntime: {batchMessages: 1}\ngateway: {subReactors: 1}",
-            [("WK_FAULT_WRITE_DELAY_MS", "100")],
-        );
+        let yaml = "mode: test\nchannelRuntime: {batchMessages: 1}\ngateway: {subReactors: 1}";
+        let env = [("WK_FAULT_WRITE_DELAY_MS", "100")];
         let storm = Storm::start_with_env(LoadPlan::open_loop(self.seed), self.seed, yaml, &env).await?;
         let is_shown = |status: &Snapshot| status.instances.iter().any(|instance| instance.why.contains("overloaded"));
         storm.node.wait_status("overloaded", is_shown).await?;

@@ -79,19 +79,18 @@ mod tests {
     #[test]
     fn defaults_match_the_original_server() {
         let config = Config::default();
-        assert!(!user_rules(&config).token_auth_on && channel_rules(&config).person_allowlist_disabled);
+        assert!(!user_rules(&config).token_auth_on);
+        assert!(channel_rules(&config).person_allowlist_disabled);
         let visitors = |visitors_on, token_auth_on| {
             let customer_service = wk_config::CustomerService { visitors_on, ..Default::default() };
             user_rules(&Config { customer_service, token_auth_on, ..Config::default() })
                 .visitors
                 .is_visitor("v1___vstr")
         };
-        assert!(
-            visitors(None, true)
-                && visitors(Some(true), true)
-                && !visitors(Some(false), true)
-                && !visitors(None, false)
-        );
+        assert!(visitors(None, true));
+        assert!(visitors(Some(true), true));
+        assert!(!visitors(Some(false), true));
+        assert!(!visitors(None, false));
         let policy = retry_policy(&config);
         assert_eq!(
             (policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms),

@@ -115,7 +115,8 @@ impl<P: PoolHandler> EventLoop<P> {
         let mut retry_tick = tokio::time::interval(LEADER_RETRY_DELAY);
         retry_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut drain_deadline = None;
-        let (mut table, mut acked_epoch) = (self.apply_table(&Table::default()), 0);
+        let mut table = self.apply_table(&Table::default());
+        let mut acked_epoch = 0;
         loop {
             // Cancel safe: waiting takes nothing out of any queue; a finished call is returned by the same poll that
             // removes it.

@@ -82,15 +82,14 @@ mod tests {
     #[test]
     fn matches_only_own_pool_and_trigger() {
         let fault = FaultInjector::parse(Some("push:boom"), Pool::Push);
-        assert!(fault.matches(b"a boom b") && !fault.matches(b"boo"));
+        assert!(fault.matches(b"a boom b"));
+        assert!(!fault.matches(b"boo"));
         assert!(!FaultInjector::parse(Some("push:boom"), Pool::User).matches(b"boom"));
         assert!(!FaultInjector::parse(None, Pool::Push).matches(b"boom"));
         assert!(!FaultInjector::parse(Some("push:"), Pool::Push).matches(b"x"));
         let for_pool = |pool| FaultInjector::parse(Some("user:a,push:b"), pool);
-        assert!(
-            for_pool(Pool::User).matches(b"a")
-                && for_pool(Pool::Push).matches(b"b")
-                && !for_pool(Pool::Push).matches(b"a")
-        );
+        assert!(for_pool(Pool::User).matches(b"a"));
+        assert!(for_pool(Pool::Push).matches(b"b"));
+        assert!(!for_pool(Pool::Push).matches(b"a"));
     }
 }

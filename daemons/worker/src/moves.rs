@@ -42,7 +42,9 @@ mod tests {
 
     #[test]
     fn move_from_a_node_that_is_down_is_not_planned() {
-        let (planned, after_loss, moved) = (table(&[1, 1], &[1, 2]), table(&[1, 3], &[1, 2]), table(&[1, 2], &[]));
+        let planned = table(&[1, 1], &[1, 2]);
+        let after_loss = table(&[1, 3], &[1, 2]);
+        let moved = table(&[1, 2], &[]);
         assert_eq!([&planned, &after_loss, &moved].map(|table| is_planned_move(table, POOL)), [true, false, false]);
         let second_shard = BucketSet::from_fn(|bucket: Bucket| bucket.index() % 2 == 1);
         assert_eq!(recovered_buckets(&moved, &after_loss, POOL), second_shard);

@@ -196,7 +196,8 @@ fn retry_limit(err: &CallError) -> Duration {
 /// Stores notices for every endpoint and returns the time of the newest row. After an error, some endpoints may have
 /// them already.
 async fn write_spools(spools: &[Spool], items: &[SpoolItem]) -> Result<u64, CallError> {
-    let (rows, mut newest_ms) = (split_into_rows(items), 0);
+    let rows = split_into_rows(items);
+    let mut newest_ms = 0;
     for spool in spools {
         newest_ms =
             spool.append(&rows).await.map_err(|unwritten| unwritten.err)?.last().map_or(0, |key| key.0).max(newest_ms);
@@ -250,12 +251,11 @@ mod tests {
     #[test]
     fn only_transient_cluster_errors_are_retried() {
         let refused = |code: Code| CallError::from(Error { code: code.into(), ..Error::default() });
-        assert!(
-            !is_permanent(&CallError::NotSent)
-                && !is_permanent(&CallError::UnknownOutcome)
-                && !is_permanent(&refused(Code::Overloaded))
-        );
+        assert!(!is_permanent(&CallError::NotSent));
+        assert!(!is_permanent(&CallError::UnknownOutcome));
+        assert!(!is_permanent(&refused(Code::Overloaded)));
         // A cluster of an earlier release rejects the command that stores notices.
-        assert!(is_permanent(&refused(Code::Rejected)) && is_permanent(&refused(Code::DiskFull)));
+        assert!(is_permanent(&refused(Code::Rejected)));
+        assert!(is_permanent(&refused(Code::DiskFull)));
     }
 }

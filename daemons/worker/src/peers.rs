@@ -149,7 +149,8 @@ mod tests {
     fn assigns_one_id_per_incarnation() {
         let mut peers = Peers::default();
         let name = InstanceName { daemon: Daemon::Gateway, slot: 1 };
-        let (old, new) = (Peer::detached(name, 5), Peer::detached(name, 6));
+        let old = Peer::detached(name, 5);
+        let new = Peer::detached(name, 6);
         let sender = peers.register(&old);
         assert_eq!(peers.register(&old), sender);
         assert_ne!(peers.register(&new).id, sender.id);
@@ -171,7 +172,8 @@ mod tests {
         };
         let mut peers = Peers::new(CrashRecord::open(&dir.path().join("note")).expect("a file").0);
         let sender = peers.register(&Peer::detached(InstanceName { daemon: Daemon::Gateway, slot: 1 }, 5));
-        let (first, replayed) = (SettleToken::new(sender.id, 1), SettleToken::new(sender.id, 2));
+        let first = SettleToken::new(sender.id, 1);
+        let replayed = SettleToken::new(sender.id, 2);
         peers.begin_item(first, false);
         assert_eq!(last_exit(), wk_link::PreviousExit::Unknown);
         peers.begin_item(replayed, true);

@@ -143,10 +143,8 @@ impl WorkerContext {
         let config = Arc::clone(context.config());
         let env = Env::from_process();
         let test_var = |name| env.get(name).filter(|_| config.mode == Mode::Test);
-        let (abort_payloads, bug) = (
-            test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned),
-            test_var(fault::BUG_ENV).and_then(InjectedBug::parse),
-        );
+        let abort_payloads = test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned);
+        let bug = test_var(fault::BUG_ENV).and_then(InjectedBug::parse);
         Self {
             incarnation: context.incarnation(),
             generation: context.generation(),
@@ -334,7 +332,8 @@ impl WorkerContext {
             metrics,
         };
         let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
-        let (cluster, table) = (self.cluster.clone(), self.table.clone());
+        let cluster = self.cluster.clone();
+        let table = self.table.clone();
         let pending_updates = self.start_pending_updates(instance, change_tracker.clone());
         let backend_signs_tokens = !self.config.clients.secret.is_empty();
         let admin = UserAdminService {
@@ -361,10 +360,12 @@ impl WorkerContext {
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
         let push_workers = self.start_links(instance, Daemon::Worker(Pool::Push), &inbox);
         let apis = self.start_links(instance, Daemon::Api, &inbox);
-        let (context_clone, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let context_clone = self.clone();
+        let plugin_inbox = Arc::clone(&inbox);
         let plugins = LazyLinks::new(move || context_clone.start_links(instance, Daemon::PluginHost, &plugin_inbox));
         let change_tracker = ChangeTracker::default();
-        let (cluster, table) = (self.cluster.clone(), self.table.clone());
+        let cluster = self.cluster.clone();
+        let table = self.table.clone();
         let metrics = ChannelMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let pool = ChannelPool {
@@ -411,9 +412,10 @@ impl WorkerContext {
         let (crash_record, last_exit) = self.open_crash_record(instance);
         let policy = config::retry_policy(&self.config);
         let first_scan_ms = wk_base::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
-        let (gateways, notices) =
-            (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
-        let (context_clone, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
+        let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
+        let notices = self.start_notices(instance, MSG_OFFLINE, &inbox);
+        let context_clone = self.clone();
+        let plugin_inbox = Arc::clone(&inbox);
         let plugins = LazyLinks::new(move || context_clone.start_links(instance, Daemon::PluginHost, &plugin_inbox));
         let metrics = PushMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];

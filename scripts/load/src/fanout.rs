@@ -34,7 +34,8 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
 
 async fn send_loop(mut client: Client, options: Options, counter: SharedCounter) -> anyhow::Result<()> {
     let payload = vec![b'x'; options.payload];
-    let (mut in_flight, mut sent) = (0_usize, 0_u64);
+    let mut in_flight = 0_usize;
+    let mut sent = 0_u64;
     while !counter.is_stopped() {
         while in_flight < options.in_flight && (options.messages == 0 || sent < options.messages) {
             sent += 1;
@@ -56,7 +57,8 @@ async fn send_loop(mut client: Client, options: Options, counter: SharedCounter)
 async fn paced_send_loop(mut client: Client, options: Options, counter: SharedCounter) -> anyhow::Result<()> {
     let payload = vec![b'x'; options.payload];
     let receivers = options.connections.saturating_sub(1).max(1) as u64;
-    let (start, mut sent) = (Instant::now(), 0_u64);
+    let start = Instant::now();
+    let mut sent = 0_u64;
     let is_due = |sent| options.rate == 0 || Duration::from_secs(sent) / options.rate <= start.elapsed();
     while !counter.is_stopped() {
         while sent < counter.total() / receivers + options.in_flight as u64 && is_due(sent) {

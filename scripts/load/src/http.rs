@@ -41,7 +41,8 @@ fn format_post(host: SocketAddr, path: &str, body: &str) -> String {
 /// Reads one response and discards its body. Returns whether the status is 200.
 async fn read_response<R: AsyncBufRead + Unpin>(reader: &mut R) -> anyhow::Result<bool> {
     let status = read_line(reader).await?;
-    let (mut length, mut is_chunked) = (0_usize, false);
+    let mut length = 0_usize;
+    let mut is_chunked = false;
     loop {
         let line = read_line(reader).await?.to_ascii_lowercase();
         match line.split_once(':') {

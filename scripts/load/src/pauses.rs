@@ -73,11 +73,13 @@ async fn run_user(
     let pause = Duration::from_millis(options.pause);
     // Stagger the senders over one pause.
     tokio::time::sleep(pause * u32::try_from(index)? / u32::try_from(options.connections)?).await;
-    let (mut longest, mut sent) = (Duration::ZERO, 0_u64);
+    let mut longest = Duration::ZERO;
+    let mut sent = 0_u64;
     while !state.stop.get() {
         sent += 1;
         let client_msg_no = format!("{:x}-{index}-{sent}", std::process::id());
-        let (start, is_measured) = (Instant::now(), state.measuring.get());
+        let start = Instant::now();
+        let is_measured = state.measuring.get();
         let send = async {
             while !try_send(&mut client, &peer_uid, &client_msg_no, &payload).await? {
                 state.refused.set(state.refused.get() + 1);

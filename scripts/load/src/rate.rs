@@ -100,7 +100,8 @@ pub(crate) async fn run_with(options: &Options, traffic: Arc<dyn Traffic>) -> an
 
 /// Runs users on this thread until the run ends. Returns the number of connections that have failed.
 async fn run_users(clients: Vec<Client>, first_index: usize, run: &Arc<Run>) -> usize {
-    let (local, mut tasks) = (LocalSet::new(), JoinSet::new());
+    let local = LocalSet::new();
+    let mut tasks = JoinSet::new();
     for (index, client) in (first_index..).zip(clients) {
         tasks.spawn_local_on(run_user(client, index, Arc::clone(run)), &local);
     }

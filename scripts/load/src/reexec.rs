@@ -43,7 +43,8 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     std::thread::spawn(move || {
         std::io::stdin().lines().map_while(Result::ok).all(|_| line_tx.blocking_send(()).is_ok())
     });
-    let (connections, pingers) = (clients.len(), options.senders);
+    let connections = clients.len();
+    let pingers = options.senders;
     let mut tasks = JoinSet::new();
     let mut stalls = Vec::new();
     let mut reexecs = 0;

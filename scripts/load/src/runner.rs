@@ -43,7 +43,8 @@ pub(crate) async fn run(
     in_flight: usize,
     spawn_tasks: impl FnOnce(Vec<Client>, &SharedCounter, &mut JoinSet<anyhow::Result<()>>),
 ) -> anyhow::Result<Report> {
-    let (cpu_share, counter) = (available_cpu_share(), SharedCounter::default());
+    let cpu_share = available_cpu_share();
+    let counter = SharedCounter::default();
     let clients = connect_all(options).await?;
     let local = LocalSet::new();
     let run_clients = local.run_until(async {

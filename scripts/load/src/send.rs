@@ -83,7 +83,8 @@ fn pick_channel(options: &Options, index: usize, n: u64) -> (String, ChannelType
 /// Receiver of message `n` of user `index`: its partner, or in turn one of `peers` neighbours on each side. So two
 /// users write to each channel.
 fn pick_peer(options: &Options, index: usize, n: u64) -> usize {
-    let (connections, peers) = (options.connections, options.peers);
+    let connections = options.connections;
+    let peers = options.peers;
     if peers == 0 {
         return index ^ 1;
     }

@@ -73,8 +73,10 @@ mod tests {
         let mut read_buf = vec![0x82, 2, b'a'];
         assert!(!strip_header(&mut read_buf));
         read_buf.push(b'b');
-        assert!(strip_header(&mut read_buf) && read_buf == b"ab");
+        assert!(strip_header(&mut read_buf));
+        assert_eq!(read_buf, b"ab");
         let mut long = [&[0x82, 126, 0, 200][..], &[7; 200]].concat();
-        assert!(strip_header(&mut long) && long.len() == 200);
+        assert!(strip_header(&mut long));
+        assert_eq!(long.len(), 200);
     }
 }

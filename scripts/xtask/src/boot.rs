@@ -74,7 +74,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     let work_dir = tempfile::tempdir()?;
     let input = work_dir.path().join("in");
     fs::create_dir_all(&input)?;
-    let (profile, package) = (Profile::from_release_flag(options.release), input.join(PACKAGE_FILE));
+    let profile = Profile::from_release_flag(options.release);
+    let package = input.join(PACKAGE_FILE);
     if options.no_build {
         deb::pack(profile, &target_dir(&root()), Some(&package))
     } else {

@@ -47,7 +47,8 @@ const TSC_ARGS: [&str; 12] = [
 /// Builds the programs, checks the scripts, and runs one file of tests for each core.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let (bin_dir, sdk) = (build_programs(&root, Profile::Dev, &[])?, PathBuf::from(prepare_sdks(&root)?));
+    let bin_dir = build_programs(&root, Profile::Dev, &[])?;
+    let sdk = PathBuf::from(prepare_sdks(&root)?);
     let manager = root.join("daemons/api/manager/assets");
     let demo = root.join("daemons/api/assets");
     let tests = root.join("daemons/api/tests/pages");
@@ -87,10 +88,12 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
 /// Calls `test` with the name and path of each file, on one thread for each core, and reports the results.
 fn run_in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
-    let (next, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let failed = AtomicUsize::new(0);
     let worker = || {
         while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let (name, started) = (file.file_name().unwrap_or_default().to_string_lossy(), Instant::now());
+            let name = file.file_name().unwrap_or_default().to_string_lossy();
+            let started = Instant::now();
             let outcome = test(&name, file);
             report_step(&name, started, &outcome);
             failed.fetch_add(usize::from(outcome.is_err()), Ordering::Relaxed);

@@ -58,7 +58,8 @@ impl Manifests {
 
     /// Checks the settings of each pod of the StatefulSet.
     fn check_nodes(&self, bin_dir: &Path) -> anyhow::Result<()> {
-        let (set, config_map) = (self.object("StatefulSet")?, self.object("ConfigMap")?);
+        let set = self.object("StatefulSet")?;
+        let config_map = self.object("ConfigMap")?;
         let name = set["metadata"]["name"].as_str().context("the StatefulSet has no name")?;
         (0..set["spec"]["replicas"].as_u64().context("the StatefulSet has no size")?).try_for_each(|ordinal| {
             pod_settings::check(bin_dir, &format!("{name}-{ordinal}"), &set["spec"]["template"]["spec"], config_map)

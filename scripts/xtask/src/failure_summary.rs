@@ -69,7 +69,8 @@ fn read(file: &Path) -> anyhow::Result<String> {
 /// Failures in an output. If there are none, the first compiler error, or the end of the output.
 fn summarize(output: &str) -> String {
     let lines: Vec<&str> = output.lines().collect();
-    let (mut found, mut failure_start) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut failure_start = None;
     // After its line "Summary", nextest repeats the names of the failed tests. If it is called again, a line "Starting"
     // follows.
     let mut in_summary = false;

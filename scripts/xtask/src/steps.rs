@@ -123,7 +123,8 @@ pub fn run_quiet(command: &mut Command) -> anyhow::Result<()> {
 /// Runs a command and returns its standard output. The error has both outputs.
 pub fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("run {}", command_line(command)))?;
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
         bail!("{} ended with {}\n{stdout}{}", command_line(command), output.status, stderr.trim_end());
     }

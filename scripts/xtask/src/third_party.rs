@@ -156,6 +156,7 @@ mod tests {
         for words in ["The LevelDB Authors", "Yann Collet", "Meta Platforms, Inc."] {
             assert!(texts.contains(words), "{words}");
         }
-        assert!(!list.contains("wk-api") && !list.contains("indicatif"), "only what is linked, and not our own");
+        assert!(!list.contains("wk-api"), "only what is linked, and not our own");
+        assert!(!list.contains("indicatif"), "only what is linked, and not our own");
     }
 }

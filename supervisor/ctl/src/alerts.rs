@@ -79,6 +79,7 @@ mod tests {
         let text = render_table(&[receiver("ops", 1_797_854_400_000, ""), receiver("boss", 0, "mail: 550")]);
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[2], ["boss", "mail", "-", "mail:", "550"]);
-        assert!(text.contains("2026-12-21 12:00:00") && render_table(&[]).contains("alerts.receivers"), "{text}");
+        assert!(text.contains("2026-12-21 12:00:00"), "{text}");
+        assert!(render_table(&[]).contains("alerts.receivers"), "{text}");
     }
 }

@@ -73,7 +73,8 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
     let to_columns = |us: u64| usize::try_from(us * columns / total_us).unwrap_or(0);
     let format_row = |row: &pb::TimingRow| {
         // Exec and initialisation come first, then the wait for requirements, and the handshake last.
-        let (startup, handshake) = (to_columns(row.exec_us + row.init_us), to_columns(row.handshake_us).max(1));
+        let startup = to_columns(row.exec_us + row.init_us);
+        let handshake = to_columns(row.handshake_us).max(1);
         let end = to_columns(row.ready_at_us).max(1);
         let wait = end.saturating_sub(startup + handshake);
         let bar = format!("{}{}{}", "=".repeat(startup), "-".repeat(wait), "=".repeat(handshake));
@@ -125,6 +126,7 @@ mod tests {
         assert!(narrow.lines().take(2).all(|l| l.chars().count() <= 60), "{narrow}");
         let plot = render_plot(&timing(), None);
         let api = plot.lines().nth(1).unwrap();
-        assert!(api.contains("===---") && api.ends_with("400.0 ms *"), "{plot}");
+        assert!(api.contains("===---"), "{plot}");
+        assert!(api.ends_with("400.0 ms *"), "{plot}");
     }
 }

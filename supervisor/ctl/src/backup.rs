@@ -311,7 +311,8 @@ impl Sink {
                 folder.join(folder::file_name(now_ms))
             }
         };
-        let (signals, partial_file) = (ShutdownSignals::new()?, PartialFile::create(&path)?);
+        let signals = ShutdownSignals::new()?;
+        let partial_file = PartialFile::create(&path)?;
         // Check the free space only now, because the leftovers of a killed run have just been deleted.
         check_disk_space(&path, total_bytes)?;
         Ok(Self::File { partial_file, path, signals })
@@ -411,7 +412,8 @@ fn print_result(completed: &CompletedBackup, deleted: &[String], output: OutputF
         Location::Snapshot(id) => ("snapshot", id.clone()),
     };
     let is_full = completed.manifest.base.is_none();
-    let (manifest, size) = (&completed.manifest, format_bytes(completed.bytes));
+    let manifest = &completed.manifest;
+    let size = format_bytes(completed.bytes);
     let time = format_utc(i64::try_from(manifest.created_at_ms).unwrap_or(i64::MAX));
     let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
     let value = json!({ key: path, "bytes": completed.bytes, "moment_ms": manifest.created_at_ms, "full": is_full,

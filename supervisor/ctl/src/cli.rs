@@ -626,6 +626,7 @@ mod tests {
     #[test]
     fn parses_signal_by_name_or_number() {
         assert_eq!([parse_signal("usr1"), parse_signal("SIGUSR1"), parse_signal("10")], [Ok(10), Ok(10), Ok(10)]);
-        assert!(parse_signal("nothing").is_err() && parse_signal("99").is_err());
+        assert!(parse_signal("nothing").is_err());
+        assert!(parse_signal("99").is_err());
     }
 }

@@ -264,7 +264,8 @@ mod tests {
     fn offers_static_names_without_a_node() {
         let names = |kind| static_names(kind).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
         assert_eq!(names("pools"), ["worker.user=", "worker.channel=", "worker.push="]);
-        assert!(names("logs").contains(&"supervisor".to_owned()) && names("names").contains(&"plugin-host".to_owned()));
+        assert!(names("logs").contains(&"supervisor".to_owned()));
+        assert!(names("names").contains(&"plugin-host".to_owned()));
         assert!(names("names").iter().all(|n| !n.contains('@')));
         assert!(names("operations").is_empty());
     }

@@ -148,7 +148,8 @@ mod tests {
     #[test]
     fn renders_dot_and_mermaid() {
         let dot = draw(&graph(), GraphFormat::Dot, false, Paint { enabled: false });
-        assert!(dot.contains("\"api\" -> \"gateway\";") && !dot.contains("\"api\" -> \"cluster\""), "{dot}");
+        assert!(dot.contains("\"api\" -> \"gateway\";"), "{dot}");
+        assert!(!dot.contains("\"api\" -> \"cluster\""), "{dot}");
         let mermaid = draw(&graph(), GraphFormat::Mermaid, false, Paint { enabled: false });
         assert!(mermaid.contains("plugin_host --> api"), "{mermaid}");
     }

@@ -43,7 +43,8 @@ async fn call_with_retry<T>(
     dial: &impl AsyncFn() -> Result<ApiClient, Failure>,
     call: impl AsyncFn(ApiClient) -> Result<Response<T>, Status>,
 ) -> Result<T, Failure> {
-    let (deadline, mut is_first) = (Instant::now() + UNRESPONSIVE_TIMEOUT, true);
+    let deadline = Instant::now() + UNRESPONSIVE_TIMEOUT;
+    let mut is_first = true;
     loop {
         match await_response(call(dial().await?)).await {
             Err(failure) if failure.code == Exit::Unreachable.code() && Instant::now() < deadline => {
@@ -299,10 +300,9 @@ mod tests {
     #[test]
     fn table_lists_skipped_items() {
         let text = render_table(&state());
-        assert!(
-            text.contains("1,200") && !text.contains("streams") && text.ends_with("left out: too long (7): g1, …"),
-            "{text}"
-        );
+        assert!(text.contains("1,200"), "{text}");
+        assert!(!text.contains("streams"), "{text}");
+        assert!(text.ends_with("left out: too long (7): g1, …"), "{text}");
     }
 
     #[test]

@@ -229,7 +229,8 @@ fn parse_assignments(text: &str, file: &Path) -> Vec<Assignment> {
         if let Some(name) = line.strip_prefix('[') {
             section = name.trim_end_matches(']').to_owned();
         } else if let Some((key, value)) = line.split_once('=') {
-            let (key, value) = (key.trim().to_owned(), value.trim().to_owned());
+            let key = key.trim().to_owned();
+            let value = value.trim().to_owned();
             found.push(Assignment { file: file.to_path_buf(), section: section.clone(), key, value });
         }
     }
@@ -248,7 +249,8 @@ mod tests {
     #[test]
     fn drop_ins_apply_in_name_order_and_etc_wins() {
         let dir = tempfile::tempdir().unwrap();
-        let (etc_dir, usr_dir) = (dir.path().join("etc"), dir.path().join("usr"));
+        let etc_dir = dir.path().join("etc");
+        let usr_dir = dir.path().join("usr");
         write(
             usr_dir.join("x.service"),
             "# LimitNOFILE=1\n[Service]\nUser=im\nLimitNOFILE=10\nDelegate=cpu memory\nReadWritePaths=/a\n\

@@ -37,7 +37,8 @@ pub(crate) async fn with_cleanup<T>(
     work: impl Future<Output = Result<T, Failure>>,
     cleanup: impl FnOnce(),
 ) -> Result<T, Failure> {
-    let (blocked, mut work) = (BlockedInterrupt::new()?, pin!(work));
+    let blocked = BlockedInterrupt::new()?;
+    let mut work = pin!(work);
     // Cancel-safe: `work` is only borrowed, and the signal is not read.
     tokio::select! {
         result = &mut work => return result,

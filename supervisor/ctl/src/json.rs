@@ -15,7 +15,9 @@ use crate::failure::Failure;
 /// Fields of a message, extended or replaced by those in `extra`.
 pub(crate) fn merge(message: &impl Serialize, extra: Value) -> Value {
     let mut value = to_value(message);
-    if let (Value::Object(fields), Value::Object(extra)) = (&mut value, extra) {
+    if let Value::Object(fields) = &mut value
+        && let Value::Object(extra) = extra
+    {
         fields.extend(extra);
     }
     value
@@ -87,7 +89,8 @@ pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
         json!({ "op": summary.op, "kind": summary.kind, "names": summary.names,
         "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by })
     };
-    let (instances, ops) = (snapshot.instances.iter().map(instance_json), snapshot.ops.iter().map(op_json));
+    let instances = snapshot.instances.iter().map(instance_json);
+    let ops = snapshot.ops.iter().map(op_json);
     merge(snapshot, json!({ "schema": 1, "instances": instances.collect::<Value>(), "ops": ops.collect::<Value>() }))
 }
 

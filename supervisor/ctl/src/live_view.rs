@@ -50,7 +50,8 @@ impl LiveView {
 
     /// Takes the terminal, and waits until the user ends the view. During Ctrl-Z the shell gets the terminal back.
     async fn own_terminal_until_quit(&self) -> io::Result<()> {
-        let (mut signals, mut quit) = (ShutdownSignals::new()?, signal(SignalKind::quit())?);
+        let mut signals = ShutdownSignals::new()?;
+        let mut quit = signal(SignalKind::quit())?;
         let mut suspend = signal(SignalKind::from_raw(Signal::SIGTSTP as i32))?;
         loop {
             let guard = TerminalGuard::acquire()?;
@@ -73,7 +74,8 @@ impl LiveView {
     pub(crate) fn draw(&self, frame: &str) -> io::Result<()> {
         let text = if self.terminal.borrow().is_some() {
             // Cut long lines, because a wrapped line would push others off the screen.
-            let (rows, columns) = (height().unwrap_or(usize::MAX), width().unwrap_or(usize::MAX));
+            let rows = height().unwrap_or(usize::MAX);
+            let columns = width().unwrap_or(usize::MAX);
             let lines: Vec<String> = frame.lines().take(rows).map(|line| truncate(line, columns)).collect();
             // Overwrite the old frame line by line, and clear the rest of each line. This avoids flicker.
             format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))

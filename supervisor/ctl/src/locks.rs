@@ -64,7 +64,8 @@ mod tests {
     fn table_has_no_control_characters_of_callers() {
         let lock = Lock { name: "a\nb".into(), holder: "\x1b[2J".into(), seconds: 60, ..Lock::default() };
         let text = render_table(&[lock, Lock { name: "wk.serving".into(), ..Lock::default() }]);
-        assert!(text.contains("a b") && !text.contains('\x1b'), "{text}");
+        assert!(text.contains("a b"), "{text}");
+        assert!(!text.contains('\x1b'), "{text}");
         assert!(text.ends_with("1 of 256 locks in use, besides wk.serving"), "{text}");
     }
 }

@@ -28,7 +28,8 @@ pub(crate) fn instance_of_unit(unit: &str) -> Option<InstanceName> {
 /// All valid names for these instances: daemons, `worker` for all pools, and the instances themselves.
 #[must_use]
 pub fn valid_names(instances: impl IntoIterator<Item = InstanceName>) -> Vec<String> {
-    let (mut daemons, mut instance_names) = (Vec::new(), Vec::new());
+    let mut daemons = Vec::new();
+    let mut instance_names = Vec::new();
     for name in instances {
         let daemon = name.daemon.name().to_owned();
         if daemon.starts_with("worker.") && !daemons.iter().any(|d| d == "worker") {

@@ -66,6 +66,7 @@ mod tests {
         for (input, secret) in [("my own \n", "my own "), ("a\r\nb", "a"), ("a", "a")] {
             assert_eq!(first_line(&mut input.as_bytes()).unwrap(), secret);
         }
-        assert!(first_line(&mut "\nb".as_bytes()).is_err() && first_line(&mut "".as_bytes()).is_err());
+        assert!(first_line(&mut "\nb".as_bytes()).is_err());
+        assert!(first_line(&mut "".as_bytes()).is_err());
     }
 }

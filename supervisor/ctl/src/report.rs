@@ -99,7 +99,8 @@ pub(crate) fn fit_columns(
     right_align_from: usize,
     width: usize,
 ) -> (Vec<String>, Vec<&'static str>) {
-    let (mut visible, mut optional) = (columns.to_vec(), optional.iter());
+    let mut visible = columns.to_vec();
+    let mut optional = optional.iter();
     loop {
         let mut table = plain_table(&visible, right_align_from);
         table.set_content_arrangement(ContentArrangement::Disabled);
@@ -222,13 +223,12 @@ mod tests {
         let row = pb::TimingRow { name: "worker.channel@0".into(), own_us: 1_234_567, ..Default::default() };
         let timing = pb::Timing { rows: vec![row], total_us: 2_000_000, sum_us: 0, overhead_us: None };
         let titles = |width| timing_text(&timing, width).lines().next().unwrap_or_default().to_owned();
-        assert!(
-            titles(None).contains("FORK+EXEC")
-                && titles(Some(75)).contains("SHARE")
-                && !titles(Some(75)).contains("FORK+EXEC")
-        );
+        assert!(titles(None).contains("FORK+EXEC"));
+        assert!(titles(Some(75)).contains("SHARE"));
+        assert!(!titles(Some(75)).contains("FORK+EXEC"));
         let text = timing_text(&timing, Some(60));
-        assert!(text.lines().all(|l| l.chars().count() <= 60) && text.contains("1,234.6"), "{text}");
+        assert!(text.lines().all(|l| l.chars().count() <= 60), "{text}");
+        assert!(text.contains("1,234.6"), "{text}");
     }
 
     #[test]

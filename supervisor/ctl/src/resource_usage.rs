@@ -32,7 +32,8 @@ mod tests {
     #[test]
     fn reads_usage_of_own_process() {
         let usage = read_usage(std::process::id());
-        assert!(usage.memory_bytes > 0 && usage.open_fds > 0, "{usage:?}");
+        assert!(usage.memory_bytes > 0, "{usage:?}");
+        assert!(usage.open_fds > 0, "{usage:?}");
         assert_eq!(read_usage(u32::MAX), ResourceUsage::default());
     }
 }

@@ -79,7 +79,8 @@ pub(crate) async fn run(
 
 fn check(backup_inputs: BackupInputs, output: OutputFormat, cancelled: &AtomicBool) -> Result<Exit, Failure> {
     let mut progress = ProgressPrinter::new(output, false, backup_inputs.total_bytes());
-    let (mut done_bytes, mut lines) = (0, Vec::new());
+    let mut done_bytes = 0;
+    let mut lines = Vec::new();
     for BackupInput { name, reader } in backup_inputs.into_ordered() {
         let manifest = reader.manifest().clone();
         let on_progress = |read_bytes: u64| {
@@ -162,7 +163,8 @@ fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u6
         ));
     }
     if now_ms < manifest.created_at_ms {
-        let (now, backup_time) = (format_time(now_ms), format_time(manifest.created_at_ms));
+        let now = format_time(now_ms);
+        let backup_time = format_time(manifest.created_at_ms);
         return usage_failure(format!(
             "the clock of this machine says {now}, and the backup was made at {backup_time}: set the clock, or message \
              ids would repeat"
@@ -173,7 +175,8 @@ fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u6
     let needed_bytes = total_bytes.saturating_add(merge_bytes(manifest));
     match DiskSpace::for_folder(&paths.data) {
         Ok(disk_space) if disk_space.free_bytes < needed_bytes => {
-            let (needed, available) = (format_bytes(needed_bytes), format_bytes(disk_space.free_bytes));
+            let needed = format_bytes(needed_bytes);
+            let available = format_bytes(disk_space.free_bytes);
             let merge_note = if manifest.parts.is_empty() { "" } else { " while their parts are merged" };
             Err(Failure::new(
                 Exit::Incomplete,

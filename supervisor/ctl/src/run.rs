@@ -340,8 +340,8 @@ async fn stop(
     if !request.names.is_empty() || op_options.dry_run {
         return ops::run(client, Operation::Stop(request), op_options, output).await;
     }
-    let (supervisor_pid, stops_supervisor) =
-        (client.hello(pb::HelloRequest::default()).await?.into_inner().pid, request.supervisor_too);
+    let supervisor_pid = client.hello(pb::HelloRequest::default()).await?.into_inner().pid;
+    let stops_supervisor = request.supervisor_too;
     let exit = ops::run(client, Operation::Stop(request), op_options, output).await?;
     if stops_supervisor {
         supervisor_unit::wait_for_exit(supervisor_pid, env).await;

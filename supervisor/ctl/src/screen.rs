@@ -14,7 +14,8 @@ pub(crate) fn height() -> Option<usize> {
 /// Joins parts with `separator` into lines of at most `width` columns. All lines but the first begin with `indent`.
 /// Parts are never cut.
 pub(crate) fn wrap_parts(parts: &[String], separator: &str, indent: &str, width: Option<usize>) -> String {
-    let (mut text, mut column) = (String::new(), 0);
+    let mut text = String::new();
+    let mut column = 0;
     for (index, part) in parts.iter().enumerate() {
         let columns = visible_width(part);
         if index > 0 && width.is_some_and(|w| column + separator.len() + columns > w) {
@@ -51,7 +52,8 @@ pub(crate) fn truncate(line: &str, width: usize) -> String {
     if visible_width(line) <= width {
         return line.to_owned();
     }
-    let (mut text, mut column) = (String::new(), 0);
+    let mut text = String::new();
+    let mut column = 0;
     for (c, is_visible) in chars_with_visibility(line) {
         // Keep escape sequences after the cut, because they end colours.
         if !is_visible || column + 1 < width {

@@ -93,7 +93,8 @@ async fn watch(mut client: Client, options: &StatusOptions, layout: Layout) -> R
     let view = async |live_view: &LiveView| {
         let mut traffic_meter =
             if is_periodic && options.shows_traffic() { Some(TrafficMeter::start(client.clone()).await) } else { None };
-        let (mut tick, mut traffic) = (ticker(), None);
+        let mut tick = ticker();
+        let mut traffic = None;
         loop {
             // Both branches are cancel-safe: a stream, a timer.
             tokio::select! {
@@ -211,8 +212,9 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
     let request = pb::EventsRequest { since_ms: 600_000, follow: true, names: Vec::new() };
     let mut events = client.events(request).await?.into_inner();
     let view = async |live_view: &LiveView| {
-        let (mut traffic_meter, mut tick, mut recent_events) =
-            (TrafficMeter::start(client.clone()).await, ticker(), Vec::new());
+        let mut traffic_meter = TrafficMeter::start(client.clone()).await;
+        let mut tick = ticker();
+        let mut recent_events = Vec::new();
         loop {
             // Both branches are cancel-safe: a stream, a timer.
             tokio::select! {
@@ -232,8 +234,8 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
             before = snapshot.clone();
             snapshot.instances.sort_by_key(|i| std::cmp::Reverse(rates.get(&i.name).copied().unwrap_or(0)));
             let layout = Layout { paint: paint_for_stdout(env), wide: false, width: crate::screen::width() };
-            let (header, rows) =
-                (status_table::render_header(&snapshot, layout), status_table::render_flat(&snapshot, layout, &rates));
+            let header = status_table::render_header(&snapshot, layout);
+            let rows = status_table::render_flat(&snapshot, layout, &rates);
             let key_hint = if io::stdin().is_terminal() && io::stdout().is_terminal() { "   (q: quit)" } else { "" };
             live_view.draw(&format!("{header}\n  {traffic}{key_hint}\n\n{rows}\n\n{}", recent_events.join("\n")))?;
         }
@@ -286,20 +288,16 @@ mod tests {
 
     #[test]
     fn last_backup_is_shown_above_the_table() {
-        let (status, layout) =
-            (snapshot(&[(State::Ready, 0)]), Layout { paint: Paint { enabled: false }, wide: false, width: None });
+        let status = snapshot(&[(State::Ready, 0)]);
+        let layout = Layout { paint: Paint { enabled: false }, wide: false, width: None };
         let render_as = |output, backup| {
             render(&status, layout, output, &StatusExtras { backup, ..StatusExtras::default() }, || "head".to_owned())
         };
         let last_backup = LastBackup { created_at_ms: 0, bytes: 7 };
-        assert!(
-            render_as(OutputFormat::Table, Some(last_backup)).starts_with("head\n  no backup")
-                && render_as(OutputFormat::Table, None).starts_with("head\n\n")
-        );
-        assert!(
-            render_as(OutputFormat::Json, Some(last_backup)).contains("\"backup_bytes\": 7")
-                && !render_as(OutputFormat::Json, None).contains("backup")
-        );
+        assert!(render_as(OutputFormat::Table, Some(last_backup)).starts_with("head\n  no backup"));
+        assert!(render_as(OutputFormat::Table, None).starts_with("head\n\n"));
+        assert!(render_as(OutputFormat::Json, Some(last_backup)).contains("\"backup_bytes\": 7"));
+        assert!(!render_as(OutputFormat::Json, None).contains("backup"));
     }
 
     #[test]

@@ -42,7 +42,8 @@ impl StatusExtras {
     async fn query_cluster(node: NodeSelector<'_>) -> Self {
         let dialled = tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Cluster, node)).await;
         let Ok(Ok(channel)) = dialled else { return Self::default() };
-        let (mut admin, mut nodes) = (AdminClient::new(channel.clone()), NodesClient::new(channel));
+        let mut admin = AdminClient::new(channel.clone());
+        let mut nodes = NodesClient::new(channel);
         let (backup, cluster) = tokio::join!(
             tokio::time::timeout(QUERY_TIMEOUT, admin.status(StatusRequest {})),
             tokio::time::timeout(QUERY_TIMEOUT, nodes.list(NodesRequest {}))
@@ -51,7 +52,8 @@ impl StatusExtras {
             created_at_ms: reply.backup_ms,
             bytes: reply.backup_bytes,
         };
-        let (backup, cluster) = (backup.ok().and_then(Result::ok), cluster.ok().and_then(Result::ok));
+        let backup = backup.ok().and_then(Result::ok);
+        let cluster = cluster.ok().and_then(Result::ok);
         Self {
             backup: backup.map(|reply| to_last_backup(reply.into_inner())),
             cluster: cluster.map(tonic::Response::into_inner),
@@ -88,7 +90,8 @@ impl StatusExtras {
         let mut push_line = |text: &str, is_healthy: bool| {
             lines.push_str(&format!("\n  {}", if is_healthy { text.to_owned() } else { paint.warn(text) }))
         };
-        let (problems, error) = (self.listed_problems(), self.problems_error());
+        let problems = self.listed_problems();
+        let error = self.problems_error();
         if let Some(reply) = self.multi_node_cluster() {
             let summary = match problems.is_empty() && error.is_none() && self.units_warning.is_none() {
                 true => reply.summary.clone(),

@@ -132,8 +132,8 @@ fn with_reasons_below(lines: Vec<String>, rows: &[TableRow], width: usize) -> Ve
     for (line, row) in lines.zip(rows) {
         all.push(line);
         if let Some(reason_text) = row.get("WHY").filter(|w| !w.is_empty()) {
-            let (words, indent): (Vec<String>, usize) =
-                (reason_text.split(' ').map(str::to_owned).collect(), REASON_PREFIX.chars().count());
+            let words: Vec<String> = reason_text.split(' ').map(str::to_owned).collect();
+            let indent: usize = REASON_PREFIX.chars().count();
             let text = screen::wrap_parts(&words, " ", "", Some(width.saturating_sub(indent)));
             let prefix = std::iter::once(REASON_PREFIX.to_owned()).chain(std::iter::repeat(" ".repeat(indent)));
             all.extend(prefix.zip(text.lines()).map(|(prefix, line)| format!("{prefix}{line}")));
@@ -335,16 +335,14 @@ mod tests {
                 .any(|l| l.starts_with("worker.user ") && l.contains("degraded  1/2") && l.contains("7 (12s ago)")),
             "{text}"
         );
-        assert!(text.contains(" └ worker.user@1") && text.contains("exit 1; next try in 6.4 s"), "{text}");
+        assert!(text.contains(" └ worker.user@1"), "{text}");
+        assert!(text.contains("exit 1; next try in 6.4 s"), "{text}");
         assert!(text.lines().nth(1).is_some_and(|l| l.starts_with("cluster ") && l.contains("1m5s")), "{text}");
         assert!(text.contains("pending restart: binary changed"), "{text}");
         let left_out = vec!["retention.maxAge = \"90\" is ignored".to_owned()];
         let header = render_header(&pb::Snapshot { left_out, ..snapshot() }, layout(None));
-        assert!(
-            header.contains("override: worker.user=2 by command, the configuration says 1")
-                && header.contains("is ignored"),
-            "{header}"
-        );
+        assert!(header.contains("override: worker.user=2 by command, the configuration says 1"), "{header}");
+        assert!(header.contains("is ignored"), "{header}");
     }
 
     #[test]
@@ -377,7 +375,8 @@ mod tests {
     #[test]
     fn wide_table_shows_generation_and_fd_limit() {
         let text = render_tree(&snapshot(), Layout { wide: true, ..layout(Some(20)) }, &CpuRates::new());
-        assert!(text.contains("GEN") && text.contains("12/1024"), "{text}");
+        assert!(text.contains("GEN"), "{text}");
+        assert!(text.contains("12/1024"), "{text}");
     }
 
     #[test]
@@ -389,11 +388,9 @@ mod tests {
                 .unwrap_or_default()
                 .to_owned()
         };
-        assert!(
-            header_at(60).contains("CPU") && !header_at(60).contains("FDS") && !header_at(200).contains("READY"),
-            "{}",
-            header_at(60)
-        );
+        assert!(header_at(60).contains("CPU"), "{}", header_at(60));
+        assert!(!header_at(60).contains("FDS"), "{}", header_at(60));
+        assert!(!header_at(200).contains("READY"), "{}", header_at(60));
     }
 
     #[test]
@@ -406,14 +403,11 @@ mod tests {
         let text = render_tree(&status, layout(None), &CpuRates::new());
         let position = |part: &str| text.find(part).unwrap();
         let has_line = |part: &str, state: &str| text.lines().any(|line| line.contains(part) && line.contains(state));
-        assert!(
-            has_line("wk.part", " serving") && has_line("wk.tls", "not used") && has_line("wk.late", "not serving"),
-            "{text}"
-        );
-        assert!(
-            position("worker.user@0") < position("· wk.part") && position("· wk.part") < position("worker.user@1"),
-            "{text}"
-        );
+        assert!(has_line("wk.part", " serving"), "{text}");
+        assert!(has_line("wk.tls", "not used"), "{text}");
+        assert!(has_line("wk.late", "not serving"), "{text}");
+        assert!(position("worker.user@0") < position("· wk.part"), "{text}");
+        assert!(position("· wk.part") < position("worker.user@1"), "{text}");
     }
 
     #[test]
@@ -441,7 +435,8 @@ mod tests {
         status.instances.iter_mut().for_each(|i| i.set_state(State::Down));
         let text = render_tree(&status, layout(None), &CpuRates::new());
         let pool_line = |text: &str| text.lines().find(|l| l.starts_with("worker.user ")).unwrap().to_owned();
-        assert!(pool_line(&text).contains("down   0/2") && pool_line(&text).ends_with("2 of 2 not ready"), "{text}");
+        assert!(pool_line(&text).contains("down   0/2"), "{text}");
+        assert!(pool_line(&text).ends_with("2 of 2 not ready"), "{text}");
         status.instances.iter_mut().for_each(|i| (i.why, i.restarts) = ("not wanted".into(), 0));
         let text = render_tree(&status, layout(None), &CpuRates::new());
         assert!(pool_line(&text).ends_with("not wanted"), "{text}");
@@ -507,14 +502,11 @@ mod tests {
         status.instances[0].components =
             vec![pb::Component { name: "wk.part".into(), serving: true, ..Default::default() }];
         assert_eq!(json::status_document(&status), latest, "{:#}", json::status_document(&status));
-        assert!(
-            is_subset(&v1, &v1_1)
-                && is_subset(&v1_1, &v1_2)
-                && is_subset(&v1_2, &v1_3)
-                && is_subset(&v1_3, &v1_4)
-                && is_subset(&v1_4, &v1_5)
-                && is_subset(&v1_5, &latest),
-            "a field of an earlier form is gone"
-        );
+        assert!(is_subset(&v1, &v1_1), "a field of an earlier form is gone");
+        assert!(is_subset(&v1_1, &v1_2), "a field of an earlier form is gone");
+        assert!(is_subset(&v1_2, &v1_3), "a field of an earlier form is gone");
+        assert!(is_subset(&v1_3, &v1_4), "a field of an earlier form is gone");
+        assert!(is_subset(&v1_4, &v1_5), "a field of an earlier form is gone");
+        assert!(is_subset(&v1_5, &latest), "a field of an earlier form is gone");
     }
 }

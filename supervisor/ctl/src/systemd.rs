@@ -118,7 +118,8 @@ async fn watch_status(names: &[String], layout: Layout, output: OutputFormat) ->
 fn render_status(snapshot: &pb::Snapshot, layout: Layout, output: OutputFormat, extras: &StatusExtras) -> String {
     status::render(snapshot, layout, output, extras, || {
         let ready = snapshot.instances.iter().filter(|i| i.state() == wk_proto::node::v1::State::Ready).count();
-        let (name, total) = (layout.paint.bold("wukongim"), snapshot.instances.len());
+        let name = layout.paint.bold("wukongim");
+        let total = snapshot.instances.len();
         format!("{name}  {}   {ready}/{total} ready   systemd units ({TARGET_UNIT})", snapshot.overall)
     })
 }

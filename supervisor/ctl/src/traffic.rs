@@ -103,8 +103,8 @@ mod tests {
             )
         };
         let start = Instant::now();
-        let (before, now) =
-            (Sample::parse(&page(100, 500), start), Sample::parse(&page(5100, 20), start + Duration::from_secs(2)));
+        let before = Sample::parse(&page(100, 500), start);
+        let now = Sample::parse(&page(5100, 20), start + Duration::from_secs(2));
         assert_eq!(now.format_line(&before), "clients 1,200   messages/s: 2,500 from clients, – stored, – delivered");
     }
 }

@@ -96,7 +96,8 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
 
 /// Prints all dead letters, oldest first. For programs, prints one object a line.
 async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: OutputFormat) -> Result<Exit, Failure> {
-    let (mut after, mut rows) = (None, Vec::new());
+    let mut after = None;
+    let mut rows = Vec::new();
     loop {
         let request = cluster::DeadLettersRequest {
             endpoint: webhook.to_owned(),

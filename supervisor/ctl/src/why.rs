@@ -132,7 +132,8 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
 
 /// Jitter of the backoff, and when crashes are forgotten. Empty if the supervisor does not report them.
 fn format_backoff_policy(reply: &pb::WhyReply) -> String {
-    let (Some(jitter), Some(reset)) = (reply.backoff_jitter, reply.backoff_reset_ms) else { return String::new() };
+    let Some(jitter) = reply.backoff_jitter else { return String::new() };
+    let Some(reset) = reply.backoff_reset_ms else { return String::new() };
     format!(" (±{} %, reset after {} of being ready)", (jitter * 1000.0).round() / 10.0, format_delay(reset))
 }
 
@@ -159,9 +160,10 @@ mod tests {
             wanted,
             ..pb::InstanceStatus::default()
         };
-        let (ready, waiting) = (instance("cluster@0", State::Ready, true), instance("api@0", State::Waiting, true));
-        let (stopped, crashed) =
-            (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
+        let ready = instance("cluster@0", State::Ready, true);
+        let waiting = instance("api@0", State::Waiting, true);
+        let stopped = instance("plugin-host@0", State::Down, false);
+        let crashed = instance("gateway@0", State::Backoff, true);
         assert_eq!(
             find_culprit(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(),
             Some("gateway@0")

@@ -39,7 +39,8 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
 
 /// Reports a file that exists, but that the node cannot read.
 fn check_readable(file: &Path, run_as: &RunAs) -> Option<Finding> {
-    let (name, display_path) = (&run_as.account.name, file.display());
+    let name = &run_as.account.name;
+    let display_path = file.display();
     if run_as.is_hidden(file) {
         return Some(error(
             SUBJECT,
@@ -144,10 +145,8 @@ mod tests {
         let levels = |findings: &[Finding]| findings.iter().map(|f| f.level).collect::<Vec<_>>();
         assert_eq!(levels(&run_check(&chain, &key, "")), [Level::Ok]);
         let wrong_name = run_check(&chain, &key, "external: {wssAddr: \"wss://im.example.com:443/ws\"}\n");
-        assert!(
-            wrong_name[1].level == Level::Warning && wrong_name[1].text.contains("im.example.com,"),
-            "{wrong_name:?}"
-        );
+        assert!(wrong_name[1].level == Level::Warning, "{wrong_name:?}");
+        assert!(wrong_name[1].text.contains("im.example.com,"), "{wrong_name:?}");
         let day_s = 24 * 3600;
         let now_s = wk_base::clock::unix_s();
         for (days, level, word) in [
@@ -157,14 +156,13 @@ mod tests {
         ] {
             let [from, until] = days.map(|days| now_s.saturating_add_signed(days * day_s));
             let findings = run_check(&cert_authority.sign(&key, from, until).unwrap(), &key, "");
-            assert!(findings[0].level == level && findings[0].text.contains(word), "{findings:?}");
+            assert!(findings[0].level == level, "{findings:?}");
+            assert!(findings[0].text.contains(word), "{findings:?}");
         }
         let (other, _) = cert_authority.issue().unwrap();
         let findings = run_check(&other, &key, "");
-        assert!(
-            levels(&findings) == [Level::Error] && findings[0].text.contains("key.pem does not match"),
-            "{findings:?}"
-        );
+        assert!(levels(&findings) == [Level::Error], "{findings:?}");
+        assert!(findings[0].text.contains("key.pem does not match"), "{findings:?}");
     }
 
     #[test]

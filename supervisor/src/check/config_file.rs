@@ -41,7 +41,8 @@ pub(super) fn load_and_check(
         }
         Err(err) => err,
     };
-    let (mut findings, mut skipped_keys) = (error_findings(&first_error), invalid_keys(&first_error));
+    let mut findings = error_findings(&first_error);
+    let mut skipped_keys = invalid_keys(&first_error);
     let partial_config = loop {
         match load(&skipped_keys) {
             Ok(config) => break config,

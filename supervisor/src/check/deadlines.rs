@@ -13,7 +13,8 @@ pub(super) fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Find
     let (daemons_total, stop_path) = config.spec.longest_stop();
     let quiesce = QUIESCE_DEADLINE + CLOSE_DEADLINE;
     let names: Vec<&str> = stop_path.iter().map(|d| d.name()).collect();
-    let (uncapped, timeout) = (quiesce + daemons_total, config.spec.stop_timeout);
+    let uncapped = quiesce + daemons_total;
+    let timeout = config.spec.stop_timeout;
     let chain = format!("quiesce {} s, then {}", quiesce.as_secs(), names.join(" → "));
     // After the stop timeout, the current step (the quiesce or one daemon) and all remaining ones get at most
     // [`FAST_STOP_DEADLINE`] each.

@@ -13,7 +13,8 @@ const PT_INTERP: usize = 3;
 /// # Errors
 /// The file is not a program, is for another machine, or its loader is missing.
 pub(super) fn check_executable(path: &Path) -> Result<(), String> {
-    let (program, current_exe) = (read_header(path)?, read_header(Path::new("/proc/self/exe"))?);
+    let program = read_header(path)?;
+    let current_exe = read_header(Path::new("/proc/self/exe"))?;
     if program.starts_with(b"#!") {
         return Ok(());
     }

@@ -107,7 +107,8 @@ pub(super) fn check_folder(run_as: &RunAs, env: &Env, label: &'static str, path:
 
 /// Reports a runtime folder that belongs to another user. The node would refuse to start.
 pub(super) fn check_runtime_owner(run_as: &RunAs, dir: &Path) -> Option<Finding> {
-    let (base, uid) = (dir.parent()?, run_as.account.uid);
+    let base = dir.parent()?;
+    let uid = run_as.account.uid;
     // systemd gives the folders that it creates to the user of the unit.
     if run_as.systemd_dirs().iter().any(|created| base.starts_with(created)) {
         return None;

@@ -157,7 +157,8 @@ mod tests {
             (KernelSupport { caller_has_access: false, ..UNRESTRICTED }, Level::Warning, "seccomp"),
         ] {
             let finding = first_finding(Reactor::Auto, kernel, unit);
-            assert!(finding.level == level && finding.text.contains(word), "{finding:?}");
+            assert!(finding.level == level, "{finding:?}");
+            assert!(finding.text.contains(word), "{finding:?}");
             assert!(level == Level::Ok || finding.text.contains("epoll"), "{finding:?}");
             let finding = first_finding(Reactor::IoUring, kernel, unit);
             assert_eq!(finding.level == Level::Error, level == Level::Warning, "{finding:?}");

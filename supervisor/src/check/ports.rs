@@ -167,7 +167,8 @@ fn is_child_of_a_supervisor(process: &Process) -> bool {
 /// Whether a process has the lock file of this node's supervisor or of one of its daemons open. The parent would not
 /// tell, because adopted daemons are not children of their supervisor.
 fn has_node_lock_open(process: &Process, runtime_dir: &Path) -> bool {
-    let (Ok(dir), Ok(fds)) = (runtime_dir.canonicalize(), process.fd()) else { return false };
+    let Ok(dir) = runtime_dir.canonicalize() else { return false };
+    let Ok(fds) = process.fd() else { return false };
     let is_lock = |path: &Path| path == dir.join("lock") || path.starts_with(dir.join("l"));
     fds.flatten().any(|fd| matches!(&fd.target, FDTarget::Path(path) if is_lock(path)))
 }
@@ -209,13 +210,11 @@ mod tests {
         assert_eq!(check(&[holder(1, None), PortHolder { is_own: true, ..holder(70, None) }]).level, Level::Ok);
         assert_eq!(check(&[holder(72, None)]).level, Level::Error);
         let unit_finding = check(&[holder(1, None), holder(80, Some("wk-gateway.service"))]);
-        assert!(
-            unit_finding.text.contains("wk-gateway.service of the native set")
-                && unit_finding.advice.starts_with("systemctl stop wukongim.target"),
-            "{unit_finding:?}"
-        );
+        assert!(unit_finding.text.contains("wk-gateway.service of the native set"), "{unit_finding:?}");
+        assert!(unit_finding.advice.starts_with("systemctl stop wukongim.target"), "{unit_finding:?}");
         let other = check(&[holder(72, Some("nginx.service"))]);
-        assert!(other.text.contains("pid 72, x of nginx.service") && other.advice.contains("addr"), "{other:?}");
+        assert!(other.text.contains("pid 72, x of nginx.service"), "{other:?}");
+        assert!(other.advice.contains("addr"), "{other:?}");
         assert!(check(&[holder(1, None)]).advice.contains("socket unit"));
         assert!(check(&[]).text.contains("only root can see"));
     }

@@ -22,7 +22,8 @@ pub fn render_report(findings: &[Finding]) -> (String, Exit) {
         }
     }
     let count = |level: Level| findings.iter().filter(|finding| finding.level == level).count();
-    let (errors, warnings) = (count(Level::Error), count(Level::Warning));
+    let errors = count(Level::Error);
+    let warnings = count(Level::Warning);
     text.push_str(&format!("\n{errors} errors, {warnings} warnings\n"));
     (text, if errors > 0 { Exit::BadConfig } else { Exit::Success })
 }

@@ -120,7 +120,8 @@ mod tests {
             (small.level, &*small.text),
             (crate::check::Level::Warning, "256 MiB; a node needs at least 512 MiB")
         );
-        assert!(enough.advice.is_empty() && enough.text.contains("shrink"), "{enough:?}");
+        assert!(enough.advice.is_empty(), "{enough:?}");
+        assert!(enough.text.contains("shrink"), "{enough:?}");
     }
 
     #[test]

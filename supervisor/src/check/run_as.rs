@@ -314,10 +314,8 @@ pub(super) mod tests {
         set_mode(&inner, 0o700);
         set_mode(dir.path(), 0o755);
         let root = Account { uid: 0, ..member };
-        assert!(
-            root.mode_allows(&fs::metadata(&inner).unwrap(), 3)
-                && !root.mode_allows(&fs::metadata(inner.join("file")).unwrap(), 1)
-        );
+        assert!(root.mode_allows(&fs::metadata(&inner).unwrap(), 3));
+        assert!(!root.mode_allows(&fs::metadata(inner.join("file")).unwrap(), 1));
     }
 
     #[test]
@@ -330,12 +328,9 @@ pub(super) mod tests {
             assert_eq!(run_as.write_restriction(Path::new(writable)), None, "{writable}");
         }
         let (reason, advice) = run_as.write_restriction(Path::new("/data/im")).unwrap();
-        assert!(
-            reason.contains("ProtectSystem=strict")
-                && advice.contains("ReadWritePaths=/data/im")
-                && advice.contains("/var/lib/im"),
-            "{reason} {advice}"
-        );
+        assert!(reason.contains("ProtectSystem=strict"), "{reason} {advice}");
+        assert!(advice.contains("ReadWritePaths=/data/im"), "{reason} {advice}");
+        assert!(advice.contains("/var/lib/im"), "{reason} {advice}");
         assert!(run_as.write_restriction(Path::new("/home/im")).unwrap().0.contains("ProtectHome"));
         let caller = RunAs { account: Account::caller(), unit: None };
         assert_eq!(caller.write_restriction(Path::new("/data/im")), None);
@@ -348,7 +343,9 @@ pub(super) mod tests {
             (shipped.nofile_limit(), shipped.delegated_controllers()),
             (Some(2000), Some(vec!["cpu".into(), "memory".into()]))
         );
-        assert!(!shipped.can_bind(1) && shipped.can_bind(5100) && shipped.can_bind(0));
+        assert!(!shipped.can_bind(1));
+        assert!(shipped.can_bind(5100));
+        assert!(shipped.can_bind(0));
         let other = run_as("LimitNOFILE=infinity\nDelegate=no\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n");
         assert_eq!((other.nofile_limit(), other.delegated_controllers()), (Some(u64::MAX), None));
         assert!(other.can_bind(1));
@@ -367,10 +364,8 @@ pub(super) mod tests {
         let uses_unit = |config_source: ConfigSource| RunAs::resolve(&config_source, Some(&unit)).0.unit.is_some();
         let config_source = ConfigSource { file: Some(file.clone()), ..ConfigSource::default() };
         assert!(uses_unit(config_source.clone()));
-        assert!(
-            !uses_unit(ConfigSource { data: Some(dir.path().into()), ..config_source.clone() })
-                && !uses_unit(ConfigSource::default())
-        );
+        assert!(!uses_unit(ConfigSource { data: Some(dir.path().into()), ..config_source.clone() }));
+        assert!(!uses_unit(ConfigSource::default()));
         assert!(!uses_unit(ConfigSource { file: Some(dir.path().join("other.yaml")), ..ConfigSource::default() }));
         let env = RunAs::resolve(&config_source, Some(&unit))
             .0

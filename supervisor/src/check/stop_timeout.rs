@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn last_assignment_in_unit_or_drop_in_wins() {
-        let (etc, usr) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let etc = tempfile::tempdir().unwrap();
+        let usr = tempfile::tempdir().unwrap();
         let dirs = [etc.path(), usr.path()];
         let read = || for_unit(Unit::find(&dirs, "wukongim.service").as_ref());
         assert_eq!(read(), ("systemd's default".to_owned(), secs(90)));

@@ -17,7 +17,8 @@ fn expect_finding<'a>(findings: &'a [Finding], subject: &str, word: &str) -> &'a
 #[test]
 fn reports_all_problems_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (bin, file) = (dir.path().join("bin"), dir.path().join("wukongim.yaml"));
+    let bin = dir.path().join("bin");
+    let file = dir.path().join("wukongim.yaml");
     fs::create_dir(&bin).unwrap();
     fs::write(bin.join("wk-gateway"), "text").unwrap();
     fs::write(bin.join("wk-api"), "text").unwrap();
@@ -51,7 +52,8 @@ fn reports_all_problems_at_once() {
 #[test]
 fn fault_51_warns_about_parent_writable_by_others() {
     let dir = tempfile::tempdir().unwrap();
-    let (parent, child) = (dir.path().join("open"), dir.path().join("open/below"));
+    let parent = dir.path().join("open");
+    let child = dir.path().join("open/below");
     fs::create_dir_all(&child).unwrap();
     let run_as = RunAs { account: run_as::Account::caller(), unit: None };
     let check = || check_folder(&run_as, &Env::default(), "runtime folder", &child.join("run"));
@@ -111,22 +113,19 @@ fn fault_73_warns_if_stop_may_exceed_unit_timeout() {
     };
     let shipped = check_with("", include_str!("../../../systemd/wukongim.service"), "");
     assert_eq!(shipped.level, Level::Ok, "{shipped:?}");
-    assert!(shipped.text.contains("at most 82 s") && shipped.text.contains("gateway → cluster"), "{shipped:?}");
-    assert!(
-        shipped.text.contains("cluster is given up to 300 s") && shipped.text.contains("TimeoutStopSec is 90 s"),
-        "{shipped:?}"
-    );
+    assert!(shipped.text.contains("at most 82 s"), "{shipped:?}");
+    assert!(shipped.text.contains("gateway → cluster"), "{shipped:?}");
+    assert!(shipped.text.contains("cluster is given up to 300 s"), "{shipped:?}");
+    assert!(shipped.text.contains("TimeoutStopSec is 90 s"), "{shipped:?}");
     let short = check_with("", include_str!("../../../systemd/wukongim.service"), "[Service]\nTimeoutStopSec=1min\n");
     assert_eq!(short.level, Level::Warning, "{short:?}");
-    assert!(
-        short.text.contains("60 s") && short.text.contains("stop.conf") && short.advice.contains("TimeoutStopSec=82"),
-        "{short:?}"
-    );
+    assert!(short.text.contains("60 s"), "{short:?}");
+    assert!(short.text.contains("stop.conf"), "{short:?}");
+    assert!(short.advice.contains("TimeoutStopSec=82"), "{short:?}");
     let long = check_with("supervisor:\n  stopTimeout: 200s\n", "[Service]\nTimeoutStopSec=90\n", "");
-    assert!(
-        long.level == Level::Warning && long.text.contains("at most 133 s") && !long.text.contains("stopTimeout"),
-        "{long:?}"
-    );
+    assert!(long.level == Level::Warning, "{long:?}");
+    assert!(long.text.contains("at most 133 s"), "{long:?}");
+    assert!(!long.text.contains("stopTimeout"), "{long:?}");
 }
 
 #[test]
@@ -158,7 +157,8 @@ fn secret_file_must_be_readable_by_the_user_of_the_unit() {
 fn installed_config_is_checked_with_unit_settings() {
     let dir = tempfile::tempdir().unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    let (file, base) = (dir.path().join("wukongim.yaml"), dir.path().join("run/im"));
+    let file = dir.path().join("wukongim.yaml");
+    let base = dir.path().join("run/im");
     let root = dir.path().display();
     let daemons = "supervisor:\n  daemons:\n    api: {memoryMax: 1GB, pidsMax: 9}\n";
     let listeners = "addr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}\n";
@@ -203,13 +203,15 @@ fn fault_79_probes_kernel_features() {
 #[test]
 fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let (base, file) = (dir.path().join("run"), dir.path().join("wukongim.yaml"));
+    let base = dir.path().join("run");
+    let file = dir.path().join("wukongim.yaml");
     fs::create_dir_all(base.join("1001")).unwrap();
     let mut run_as = RunAs { account: run_as::Account::caller(), unit: None };
     assert_eq!(check_runtime_owner(&run_as, &base.join("1001")), None);
     run_as.account.uid += 1;
     let found = check_runtime_owner(&run_as, &base.join("1001")).unwrap();
-    assert!(found.level == Level::Error && found.advice.contains("supervisor.runtimeDir"), "{found:?}");
+    assert!(found.level == Level::Error, "{found:?}");
+    assert!(found.advice.contains("supervisor.runtimeDir"), "{found:?}");
 
     fs::create_dir_all(dir.path().join("data/cluster")).unwrap();
     let marker = RestoreMarker {
@@ -226,7 +228,8 @@ fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
         run(&config_source, &Env::default(), &[]).0.into_iter().find(|finding| finding.subject == "data")
     };
     let finding = data_finding("").unwrap();
-    assert!(finding.level == Level::Error && finding.text.ends_with("missing: tokenAuthOn: true"), "{finding:?}");
+    assert!(finding.level == Level::Error, "{finding:?}");
+    assert!(finding.text.ends_with("missing: tokenAuthOn: true"), "{finding:?}");
     assert_eq!(data_finding("tokenAuthOn: true\n"), None);
 }
 
@@ -244,7 +247,8 @@ fn demo_port_in_use_is_only_a_warning() {
     assert_eq!(demo("127.0.0.1:0").level, Level::Ok);
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let found = demo(&occupied.local_addr().unwrap().to_string());
-    assert!(found.level == Level::Warning && found.advice.contains("demo.addr"), "{found:?}");
+    assert!(found.level == Level::Warning, "{found:?}");
+    assert!(found.advice.contains("demo.addr"), "{found:?}");
 }
 
 /// Invalid keys do not hide other problems. A port is only checked if its key is valid.
@@ -253,7 +257,8 @@ fn invalid_keys_do_not_hide_other_findings() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("wukongim.yaml");
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let (root, port) = (dir.path().display(), occupied.local_addr().unwrap());
+    let root = dir.path().display();
+    let port = occupied.local_addr().unwrap();
     let invalid_keys = "raft:\n  heartbeat: 1h\nworkers:\n  user: 99\n\
             supervisor:\n  adminGroup: no-such-group-here\nwsAddr: nowhere\nodd: 1\n";
     fs::write(&file, format!("rootDir: {root}\naddr: tcp://{port}\n{invalid_keys}")).unwrap();

@@ -47,7 +47,8 @@ impl LogFollower {
     /// Reads the next piece of each log, and returns the lines merged by time. `None`: there is nothing new.
     pub(super) fn read(&mut self) -> Option<Vec<String>> {
         self.add_new_logs(LogTail::from_start);
-        let (mut merged, mut has_new_lines) = (Vec::new(), false);
+        let mut merged = Vec::new();
+        let mut has_new_lines = false;
         for (process, (tail, header)) in &mut self.logs {
             let mut lines = tail.read_new_lines();
             has_new_lines |= !lines.is_empty();

@@ -153,7 +153,8 @@ mod tests {
             (Some(Exit::StartFailed), None, "ERROR", "start failed"),
             (None, Some("panicked at a.rs:1:\nbug".to_owned()), "ERROR", "panicked at a.rs:1:\nbug"),
         ] {
-            let (dir, (reader, out)) = (tempfile::tempdir().unwrap(), std::io::pipe().unwrap());
+            let dir = tempfile::tempdir().unwrap();
+            let (reader, out) = std::io::pipe().unwrap();
             let output = Output::new(out, LogFormat::Json, true);
             output.follow_logs(dir.path());
             std::fs::write(dir.path().join("api@0.log"), "cause\n").unwrap();

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn finds_ancestors_across_sessions() {
-        let (own_pid, uid) = (std::process::id(), rustix::process::geteuid().as_raw());
+        let own_pid = std::process::id();
+        let uid = rustix::process::geteuid().as_raw();
         let mut shell = Command::new("sh")
             .args(["-c", "exec 3<&0; setsid sh -c 'echo $$; read line' <&3 & wait"])
             .stdin(Stdio::piped())

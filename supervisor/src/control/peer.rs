@@ -138,8 +138,10 @@ impl<S> AuthGuard<S> {
     fn check_access(&self, peer: Option<&Arc<Peer>>, path: &str) -> Option<Status> {
         let unknown = Peer { uid: u32::MAX, ..Peer::default() };
         let peer = peer.map_or(&unknown, |p| &**p);
-        let (role, required) = (self.policy.role(peer), required_role(path));
-        let (from_manager, from_node) = (peer.operator.is_some(), self.is_node_process(peer));
+        let role = self.policy.role(peer);
+        let required = required_role(path);
+        let from_manager = peer.operator.is_some();
+        let from_node = self.is_node_process(peer);
         let is_allowed = if from_manager {
             is_allowed_for_manager(path, self.snapshot.borrow().allow_kill)
         } else {

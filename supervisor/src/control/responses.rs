@@ -169,8 +169,10 @@ fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
         ProcessExit::OutOfMemory => (None, Some(9), false),
         ProcessExit::Unknown => (None, None, false),
     };
-    let (up_ms, ago_ms) = (millis(last_exit.uptime), millis(ago));
-    let (text, from_outside) = (last_exit.text(), last_exit.is_from_outside());
+    let up_ms = millis(last_exit.uptime);
+    let ago_ms = millis(ago);
+    let text = last_exit.text();
+    let from_outside = last_exit.is_from_outside();
     pb::LastExit { generation: last_exit.generation, code, signal, core, up_ms, ago_ms, text, from_outside }
 }
 

@@ -130,7 +130,8 @@ impl Engine {
         }
         let log_tail = self.log_tails(&result.failed);
         let partial = request.as_ref().is_some_and(|r| !r.is_whole_node());
-        let (exit, is_ready) = (result.exit, result.is_ready);
+        let exit = result.exit;
+        let is_ready = result.is_ready;
         let op_end = pb::OpEnd { partial, ..op_result_to_proto(result, log_tail) };
         self.console.print_op_end(&op_end, is_ready, &self.addresses());
         self.operations.publish(

@@ -65,7 +65,8 @@ impl Engine {
     }
 
     fn adopt_process(&mut self, watched: WatchedProcess) {
-        let (name, generation) = (watched.marker.name, watched.marker.generation);
+        let name = watched.marker.name;
+        let generation = watched.marker.generation;
         let process = self.process_table.instances().find(|i| i.name == name).and_then(|i| i.process.as_ref());
         let (was_up, activated, accepts_clients) = process.map_or((false, false, false), |p| {
             (p.times.first_response.is_some(), p.times.activate.is_some(), p.accepts_clients)

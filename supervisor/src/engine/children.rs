@@ -84,7 +84,8 @@ impl Children {
     /// Adds a process and starts all tasks that watch it. `was_up`: it has answered health checks before.
     pub(super) fn watch(&mut self, config: &Config, watched: WatchedProcess, was_up: bool) {
         let WatchedProcess { marker, pid, start_time, process, .. } = watched;
-        let (name, generation) = (marker.name, marker.generation);
+        let name = marker.name;
+        let generation = marker.generation;
         let (health_socket, _) = config.socket_paths(name, generation);
         let channel = wk_rpc::dial::dial_lazy_with(health_socket, health::DIAL_OPTIONS);
         let event_tx = ProcessEventSender { tx: self.engine_tx.clone(), name, generation };
@@ -273,7 +274,8 @@ impl Children {
 
     /// Sets the limits of an adopted process again, if they were lost with the earlier supervisor.
     pub(super) fn restore_limits(&self, config: &Config, name: InstanceName) {
-        let (Some(cgroups), Some(spec)) = (&self.cgroups, config.spec.daemons.get(&name.daemon)) else { return };
+        let Some(cgroups) = &self.cgroups else { return };
+        let Some(spec) = config.spec.daemons.get(&name.daemon) else { return };
         let leaf = cgroups.leaf(name);
         if let Some(Err(err)) = leaf.is_populated().then(|| cgroups.restore_limits(&leaf, &spec.policy)) {
             tracing::warn!(%name, %err, "limits of an adopted process not set");

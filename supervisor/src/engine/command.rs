@@ -225,8 +225,8 @@ impl Engine {
         sent_signal: SentSignal,
         restart_delay: Option<Duration>,
     ) -> Result<Vec<InstanceName>, Refusal> {
-        let (found, restart_delay) =
-            (self.process_table.resolve_names(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
+        let found = self.process_table.resolve_names(names)?;
+        let restart_delay = restart_delay.filter(|_| sent_signal.signal == SIGKILL);
         if restart_delay.is_some() {
             self.process_table.check_restartable(&found)?;
         }

@@ -43,7 +43,8 @@ impl SocketKind {
     /// Creates the socket and replaces an existing file. If other users have a role, they may connect to the control
     /// socket. Their credentials decide what they may do, not the mode of the file.
     pub fn bind(self, config: &Config) -> io::Result<StdListener> {
-        let (path, allow_others) = (self.path(config), self == Self::Control && config.access_policy.has_groups());
+        let path = self.path(config);
+        let allow_others = self == Self::Control && config.access_policy.has_groups();
         if allow_others {
             // Other users need access to the folder of the control socket. The folders of the other sockets stay
             // closed.
@@ -104,7 +105,8 @@ fn register(listener: StdListener) -> io::Result<UnixListener> {
 
 impl Acceptor {
     fn recheck(&mut self) {
-        let (kind, path) = (self.kind, self.kind.path(&self.config));
+        let kind = self.kind;
+        let path = self.kind.path(&self.config);
         if path.exists() {
             return;
         }

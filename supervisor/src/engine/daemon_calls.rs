@@ -24,7 +24,8 @@ pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
     // The first response may take as long as the daemon needs to start. The start timeout limits that.
     let capabilities = activate_with_retry(channel.clone()).await;
     event_tx.send(ProcessEvent::Activated(capabilities)).await;
-    let (mut client, mut last_reason) = (LifecycleClient::new(channel), String::new());
+    let mut client = LifecycleClient::new(channel);
+    let mut last_reason = String::new();
     loop {
         let reason = match client.waits(WaitsRequest { known: last_reason.clone() }).await {
             Ok(reply) => reply.into_inner().why,
@@ -54,7 +55,8 @@ pub(crate) async fn reexec(
     let sockets = proc::process(pid).and_then(|process| process.status().ok()).map_or(0, |status| status.fdsize);
     let pause = reexec_extra_time(sockets.into()) * REEXEC_SLOW_STEPS;
     event_tx.send(ProcessEvent::ReexecStarted { pause }).await;
-    let (reexec_id, mut client) = (request.number, LifecycleClient::new(channel.clone()));
+    let reexec_id = request.number;
+    let mut client = LifecycleClient::new(channel.clone());
     let outcome = match timeout(REEXEC_TIMEOUT + pause, client.reexec(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             ReexecReply { why: reason, restart: true } => ReexecOutcome::NeedsRestart(reason),
@@ -66,7 +68,8 @@ pub(crate) async fn reexec(
         // The connection ends when the program is replaced, so the result comes with the next activation.
         Ok(Err(_)) => match timeout(REEXEC_TIMEOUT + pause, activate_with_retry(channel)).await {
             Ok(reply) => {
-                let (completed_id, text) = (reply.reexec_number, reply.reexec_result.clone());
+                let completed_id = reply.reexec_number;
+                let text = reply.reexec_result.clone();
                 event_tx.send(ProcessEvent::Activated(reply)).await;
                 if completed_id == reexec_id {
                     ReexecOutcome::Done { text, config_fingerprint }

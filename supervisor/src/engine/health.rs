@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn checks_are_aligned_to_the_period() {
-        let (clock_origin, period) = (Instant::now(), Duration::from_secs(10));
+        let clock_origin = Instant::now();
+        let period = Duration::from_secs(10);
         let tick_after = |ms| {
             next_tick_after(clock_origin, clock_origin + Duration::from_millis(ms), period).duration_since(clock_origin)
         };

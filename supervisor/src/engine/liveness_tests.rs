@@ -119,7 +119,8 @@ async fn fault_20_daemon_under_debugger_is_not_flagged() {
     let received = tokio::time::timeout(LIVENESS_PERIOD * 6, rx.recv()).await;
     assert!(received.is_err(), "{received:?}");
     drop(debugger);
-    let (mut missed, mut lost) = (false, false);
+    let mut missed = false;
+    let mut lost = false;
     while !(missed && lost) {
         match rx.recv().await {
             Some(Msg::ProcessEvent(_, 1, ProcessEvent::LivenessChecked(ProbeResult::NoResponse))) => missed = true,

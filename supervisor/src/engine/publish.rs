@@ -75,7 +75,8 @@ impl PublishedState {
 
 impl Engine {
     pub(super) fn publish(&mut self) {
-        let (now, is_frozen) = (self.now(), self.published.is_frozen(self.process_table.has_unconfirmed()));
+        let now = self.now();
+        let is_frozen = self.published.is_frozen(self.process_table.has_unconfirmed());
         // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what
         // was published.
         if self.save_epoch() && !is_frozen {
@@ -97,7 +98,8 @@ impl Engine {
 
     /// Snapshot from which the control thread answers all queries.
     pub(super) fn build_snapshot(&self, now: Time) -> Snapshot {
-        let (mut node_state, mut instances) = (self.process_table.node_state(), self.process_table.views(now));
+        let mut node_state = self.process_table.node_state();
+        let mut instances = self.process_table.views(now);
         if let Some(wait) = self.address_wait() {
             node_state = NodeState::Starting;
             wait.apply_to(&mut instances);

@@ -183,7 +183,8 @@ pub fn transient_error(step: &str, error: &io::Error) -> FailureCause {
 }
 
 fn launch_error(exe: &Path, error: &LaunchError) -> FailureCause {
-    let (step, error) = (error.step, &error.source);
+    let step = error.step;
+    let error = &error.source;
     let errno = Errno::from_io_error(error);
     let text = match errno {
         Some(Errno::AGAIN) => {
@@ -295,7 +296,8 @@ mod tests {
             [(libc::EAGAIN, "spawn:EAGAIN"), (libc::ENOMEM, "spawn:ENOMEM"), (libc::EMFILE, "spawn:EMFILE")]
         {
             let cause = cause(errno);
-            assert!(!cause.is_permanent() && cause.to_string().starts_with(name), "{cause}");
+            assert!(!cause.is_permanent(), "{cause}");
+            assert!(cause.to_string().starts_with(name), "{cause}");
         }
         assert!(cause(libc::EAGAIN).to_string().contains("pids.max"), "{}", cause(libc::EAGAIN));
     }
@@ -304,7 +306,8 @@ mod tests {
     fn fault_7_exec_failure_is_permanent() {
         for errno in [libc::ENOENT, libc::EACCES, libc::ENOEXEC, libc::ELIBBAD] {
             let cause = launch_failure(EXEC_STEP, errno);
-            assert!(cause.is_permanent() && cause.to_string().contains("/x/wk-api"), "{cause}");
+            assert!(cause.is_permanent(), "{cause}");
+            assert!(cause.to_string().contains("/x/wk-api"), "{cause}");
         }
     }
 }

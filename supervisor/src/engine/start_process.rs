@@ -74,7 +74,8 @@ impl Engine {
         };
         let spawned = spawn::spawn(request)?;
         let process = Process::new(spawned.pid, spawned.pidfd, &marker.identity());
-        let (pid, incarnation) = (process.pid(), marker.incarnation);
+        let pid = process.pid();
+        let incarnation = marker.incarnation;
         self.children.set_log_start(name, spawned.log_start);
         self.watch_child(WatchedProcess { marker, pid, start_time: 0, process, in_registry: true }, false);
         let config_fingerprint = self.config.fingerprints.get(&name.daemon).copied().unwrap_or(0);

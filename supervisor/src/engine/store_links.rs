@@ -52,7 +52,8 @@ fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
 /// Ensures that `<dataDir>/raft` is the raft log or a link to it. With the link, a store still finds its log after
 /// `storage.raftDir` was changed.
 fn link_raft_log(config: &Config) -> io::Result<()> {
-    let (default_dir, configured) = (config.data_dir.join("raft"), &config.raft_dir);
+    let default_dir = config.data_dir.join("raft");
+    let configured = &config.raft_dir;
     stale_raft_link(config).map_or(Ok(()), fs::remove_file)?;
     if default_dir == *configured {
         return Ok(());
@@ -78,7 +79,8 @@ fn link_raft_log(config: &Config) -> io::Result<()> {
 /// Link to a wrong folder that a failed first start has left, and that the next start removes. Once a node has run, its
 /// link is never stale, because it may lead to a disk that is not mounted.
 pub(crate) fn stale_raft_link(config: &Config) -> Option<PathBuf> {
-    let (link, cluster_dir) = (config.data_dir.join("raft"), config.data_dir.join("cluster"));
+    let link = config.data_dir.join("raft");
+    let cluster_dir = config.data_dir.join("cluster");
     let has_never_run = !cluster_dir.join("identity").exists() || cluster_dir.join("creating").exists();
     (has_never_run && link.is_symlink() && !has_store(&link)).then_some(link)
 }
@@ -88,13 +90,15 @@ pub(crate) fn stale_raft_link(config: &Config) -> Option<PathBuf> {
 /// # Errors
 /// `storage.raftDir` exists, so it cannot become a link to that folder.
 pub(crate) fn raft_log_elsewhere(config: &Config) -> io::Result<Option<PathBuf>> {
-    let (default_dir, configured) = (config.data_dir.join("raft"), &config.raft_dir);
+    let default_dir = config.data_dir.join("raft");
+    let configured = &config.raft_dir;
     if has_store(configured) || !has_store(&default_dir) {
         return Ok(None);
     }
     let actual = fs::canonicalize(&default_dir)?;
     if configured.exists() {
-        let (configured, actual) = (configured.display(), actual.display());
+        let configured = configured.display();
+        let actual = actual.display();
         return Err(io::Error::other(format!(
             "storage.raftDir {configured} has no log, because the log of this node is in {actual}: stop the node and \
              move its files, or set {actual}"
@@ -157,7 +161,8 @@ mod tests {
     #[test]
     fn does_not_link_empty_or_absolute_paths() {
         let dir = tempfile::tempdir().unwrap();
-        let (legacy_dir, linked) = (dir.path().join("then"), dir.path().join("start/data/data/cluster"));
+        let legacy_dir = dir.path().join("then");
+        let linked = dir.path().join("start/data/data/cluster");
         fs::create_dir_all(legacy_dir.join("data/data/cluster")).unwrap();
         let relative_config = config(dir.path(), "rootDir: ./data\n");
         link_stores(&relative_config, &legacy_dir).unwrap();
@@ -185,7 +190,8 @@ mod tests {
         }
         fs::create_dir_all(dir.path().join("start/made")).unwrap();
         let error = link_stores(&config_with("storage: {raftDir: made}"), dir.path()).unwrap_err().to_string();
-        assert!(error.contains("start/made has no log") && error.contains("start/own"), "{error}");
+        assert!(error.contains("start/made has no log"), "{error}");
+        assert!(error.contains("start/own"), "{error}");
     }
 
     #[test]

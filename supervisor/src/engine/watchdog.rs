@@ -30,7 +30,8 @@ mod tests {
     /// sends none.
     #[tokio::test(start_paused = true)]
     async fn control_thread_requests_engine_pings() {
-        let (started_at, (commands, mut commands_rx)) = (tokio::time::Instant::now(), mpsc::channel(8));
+        let started_at = tokio::time::Instant::now();
+        let (commands, mut commands_rx) = mpsc::channel(8);
         let four_pings = async {
             for _ in 0..4 {
                 drop(commands_rx.recv().await.unwrap());

@@ -198,7 +198,8 @@ fn append(path: &Path, event: &pb::Event) -> io::Result<()> {
         file = open()?;
     }
     // If the writer was killed or the disk was full, the last line is incomplete. Then begin a new line.
-    let (mut last, len) = ([b'\n'], file.metadata()?.len());
+    let mut last = [b'\n'];
+    let len = file.metadata()?.len();
     if len > 0 {
         file.read_exact_at(&mut last, len - 1)?;
     }
@@ -325,7 +326,8 @@ mod tests {
         let read =
             || reader.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned()).unwrap();
         let entries: Vec<String> = std::iter::repeat_with(read).filter(|text| text != "filling").take(2).collect();
-        assert!(entries[0].contains("WK_SEQ=1\n") && entries[1].contains("WK_SEQ=2\n"), "{entries:?}");
+        assert!(entries[0].contains("WK_SEQ=1\n"), "{entries:?}");
+        assert!(entries[1].contains("WK_SEQ=2\n"), "{entries:?}");
         dropper.join().unwrap();
     }
 

@@ -65,7 +65,8 @@ impl Sampler {
 /// be ending.
 pub fn has_binary_changed(pid: u32, exe: &Path) -> bool {
     let file_id = |path: &Path| fs::metadata(path).ok().map(|m| (m.dev(), m.ino()));
-    let (running, installed) = (file_id(Path::new(&format!("/proc/{pid}/exe"))), file_id(exe));
+    let running = file_id(Path::new(&format!("/proc/{pid}/exe")));
+    let installed = file_id(exe);
     running.is_some() && installed.is_some() && running != installed
 }
 
@@ -89,13 +90,12 @@ mod tests {
 
     #[test]
     fn cache_is_keyed_by_process_and_state() {
-        let (own_pid, sampler) = (std::process::id(), Sampler::default());
+        let own_pid = std::process::id();
+        let sampler = Sampler::default();
         let fresh = (Instant::now() + Duration::from_secs(3600), Sample::default());
         sampler.cache.lock().unwrap().insert((own_pid, 1, State::Starting), fresh);
         assert_eq!(sampler.sample(own_pid, 1, State::Starting).fds_max, 0);
-        assert!(
-            sampler.sample(own_pid, 1, State::Ready).fds_max > 0
-                && sampler.sample(own_pid, 2, State::Starting).fds_max > 0
-        );
+        assert!(sampler.sample(own_pid, 1, State::Ready).fds_max > 0);
+        assert!(sampler.sample(own_pid, 2, State::Starting).fds_max > 0);
     }
 }

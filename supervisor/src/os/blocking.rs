@@ -14,7 +14,8 @@ static THREAD_PERMITS: Semaphore = Semaphore::const_new(8);
 pub(crate) async fn run_blocking<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(work: W) -> T {
     // The semaphore is never closed.
     let permit = THREAD_PERMITS.acquire().await;
-    let ((work_tx, work_rx), (result_tx, result_rx)) = (sync_channel::<W>(1), oneshot::channel());
+    let (work_tx, work_rx) = sync_channel::<W>(1);
+    let (result_tx, result_rx) = oneshot::channel();
     let run = move || {
         // Hold the permit until the work is done, even if its caller is gone.
         let _permit = permit;

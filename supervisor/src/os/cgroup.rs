@@ -82,8 +82,8 @@ impl Cgroups {
             tracing::warn!(%err, group = %base.display(),
                 "cannot leave the delegated control group: its child groups get no limits");
         }
-        let (available, enabled_before) =
-            (read_words(&base.join("cgroup.controllers")), read_words(&base.join("cgroup.subtree_control")));
+        let available = read_words(&base.join("cgroup.controllers"));
+        let enabled_before = read_words(&base.join("cgroup.subtree_control"));
         let mut controllers = Vec::new();
         for name in CONTROLLERS.iter().filter(|c| vacated.is_ok() && available.iter().any(|o| o == *c)) {
             match fs::write(base.join("cgroup.subtree_control"), format!("+{name}")) {

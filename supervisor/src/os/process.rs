@@ -211,7 +211,8 @@ mod tests {
     use super::*;
 
     fn shell(script: &CStr, cgroup_procs: Option<std::fs::File>) -> sys::Program {
-        let (path, args) = (c"/bin/sh".into(), [c"sh", c"-c", script].map(CStr::to_owned).into());
+        let path = c"/bin/sh".into();
+        let args = [c"sh", c"-c", script].map(CStr::to_owned).into();
         sys::Program {
             path,
             args,
@@ -239,14 +240,16 @@ mod tests {
             tid_tx.send(nix::unistd::gettid().as_raw()).unwrap();
             program.launch().map(|(_, pidfd)| pidfd)
         });
-        let (own_pid, thread) = (std::process::id(), tid_rx.recv().unwrap());
+        let own_pid = std::process::id();
+        let thread = tid_rx.recv().unwrap();
         let deadline = Instant::now() + std::time::Duration::from_secs(30);
         let is_in_io_wait =
             |thread| proc::process(own_pid)?.task_from_tid(thread).ok()?.stat().ok().map(|stat| stat.state == 'D');
         while is_in_io_wait(thread) != Some(true) && Instant::now() < deadline {
             std::thread::yield_now();
         }
-        assert!(is_in_io_wait(thread) == Some(true) && measure_activity(own_pid).in_io_wait);
+        assert!(is_in_io_wait(thread) == Some(true));
+        assert!(measure_activity(own_pid).in_io_wait);
         reader.read_exact(&mut vec![0; capacity]).unwrap();
         let pidfd = parent_thread.join().unwrap().unwrap();
         waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap();

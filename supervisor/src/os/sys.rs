@@ -411,7 +411,8 @@ mod tests {
 
     #[test]
     fn landlock_limits_writes_of_child_and_descendants() {
-        let (inside, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let inside = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         let script = "sh -c 'echo a > $0/sub/a && mv $0/sub/a $0/b && echo moved' $0; echo a > $1/a || echo outside; \
                       mv $0/b $1/b || echo kept; cat $0/b; ls -d $1; echo gone > /dev/null && echo null";
         let paths = [inside.path(), outside.path()].map(|p| p.to_str().unwrap());

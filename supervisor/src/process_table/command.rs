@@ -127,7 +127,8 @@ impl ProcessTable {
     /// repeated stop can shorten the deadlines.
     fn join_existing(&mut self, now: Time, request: &Request) -> Option<u64> {
         let is_same = |other: &Request| {
-            let (new, old) = (&request.params, &other.params);
+            let new = &request.params;
+            let old = &other.params;
             let same_key = !new.idempotency_key.is_empty() && old.idempotency_key == new.idempotency_key;
             let is_identical = other.kind == request.kind
                 && old.names == new.names

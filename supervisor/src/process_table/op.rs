@@ -117,7 +117,8 @@ impl ProcessTable {
         targets: BTreeSet<InstanceName>,
         already_running: BTreeSet<InstanceName>,
     ) {
-        let (kind, fast) = (request.kind, request.params.fast);
+        let kind = request.kind;
+        let fast = request.params.fast;
         let phase = match kind {
             OpKind::Start => Phase::Start { required_ready_at: None },
             OpKind::Restart | OpKind::Roll if !request.is_stop_then_start() => {

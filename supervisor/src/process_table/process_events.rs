@@ -225,7 +225,8 @@ impl ProcessTable {
 
     /// Starts the instance again after a delay, without counting a crash or a failed attempt.
     fn delay_start(&mut self, now: Time, name: InstanceName, cause: FailureCause) {
-        let (jitter, policy) = (self.restart_limiter.jitter(), self.spec.policy(name.daemon).backoff);
+        let jitter = self.restart_limiter.jitter();
+        let policy = self.spec.policy(name.daemon).backoff;
         let Some(instance) = self.instances.get_mut(&name) else { return };
         let delay = instance.backoff.delay_restart(&policy, jitter);
         let text = format!("restarts in {:.1} s, because this node has a new id or role", delay.as_secs_f64());
@@ -242,7 +243,8 @@ impl ProcessTable {
             self.log_instance(name, false, text);
             return self.report_transition(now, name);
         }
-        let (jitter, policy) = (self.restart_limiter.jitter(), self.spec.policy(name.daemon).backoff);
+        let jitter = self.restart_limiter.jitter();
+        let policy = self.spec.policy(name.daemon).backoff;
         let Some(instance) = self.instances.get_mut(&name) else { return };
         instance.restarts += 1;
         instance.last_restart = Some(now);

@@ -49,7 +49,8 @@ impl ProcessTable {
         match &mut instance.inactive_state {
             InactiveState::Spawning => {}
             _ if !has_slot => {
-                let (from, generation) = (instance.reported_state, instance.generation);
+                let from = instance.reported_state;
+                let generation = instance.generation;
                 self.instances.remove(&name);
                 self.removed_generations.insert(name, generation);
                 self.stopped.remove(&name);
@@ -176,7 +177,8 @@ impl ProcessTable {
         }
         for instance in self.instances.values_mut() {
             let is_client_facing = self.spec.daemons.get(&instance.name.daemon).is_some_and(|s| s.is_client_facing);
-            let (name, generation) = (instance.name, instance.generation);
+            let name = instance.name;
+            let generation = instance.generation;
             if let Some(process) =
                 instance.process.as_mut().filter(|p| is_client_facing && p.is_ready() && !p.accepts_clients)
             {

@@ -149,7 +149,8 @@ impl ProcessTable {
             process.accepts_clients &= self.accepts_clients;
         }
         let is_terminating = !is_reexec && self.apply_orphan_policy(now, &mut instance, is_live);
-        let (name, should_insert) = (instance.name, is_live || self.instances.contains_key(&instance.name));
+        let name = instance.name;
+        let should_insert = is_live || self.instances.contains_key(&instance.name);
         if should_insert {
             self.instances.insert(name, instance);
             if is_live && !is_reexec {
@@ -163,7 +164,8 @@ impl ProcessTable {
     /// planned, not as a crash, even if the process has already ended. If the process was set to die with the
     /// supervisor, the kernel has sent it SIGTERM. Otherwise it gets SIGTERM now.
     fn apply_orphan_policy(&mut self, now: Time, instance: &mut Instance, is_live: bool) -> bool {
-        let (name, generation) = (instance.name, instance.generation);
+        let name = instance.name;
+        let generation = instance.generation;
         let deadline = now + self.step_timeout(name, TerminationStep::Term);
         let kill_orphans = self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
         let Some(process) =

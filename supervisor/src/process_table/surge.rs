@@ -158,7 +158,8 @@ impl ProcessTable {
             return;
         };
         if self.instances.get(&next).is_some_and(Instance::is_ready) {
-            let (daemon, base) = (next.daemon, self.slots(next.daemon));
+            let daemon = next.daemon;
+            let base = self.slots(next.daemon);
             let slots = base..base.saturating_add(roll.surge.count).min(SLOTS_MAX);
             roll.surge.unverified = slots.map(|slot| self.surge_replacement(InstanceName { daemon, slot })).collect();
             roll.surge.active_pool = Some(daemon);
@@ -210,7 +211,8 @@ impl ProcessTable {
     /// Text that says what happens to the added slots when the roll ends early.
     pub(super) fn surge_cleanup_text(&self, roll: &Roll) -> String {
         let Some(daemon) = roll.surge.active_pool else { return String::new() };
-        let (base, names) = (self.slots(daemon), surge_slot_names(daemon, self.slots(daemon), roll.surge.count));
+        let base = self.slots(daemon);
+        let names = surge_slot_names(daemon, self.slots(daemon), roll.surge.count);
         match self.spec.daemons_in_process(daemon).any(|pool| self.owner_count(pool) > base) {
             true => format!(
                 "; the added {names} is removed after its work has moved back, which needs all of {daemon} ready"

@@ -304,7 +304,8 @@ fn rollback_stops_everything_in_reverse_order() {
         sim.last_result().message
     );
     assert_eq!(sim.stopped.last(), Some(&slot0(Daemon::Cluster)));
-    assert!(sim.live.is_empty() && sim.accepting_clients.is_empty());
+    assert!(sim.live.is_empty());
+    assert!(sim.accepting_clients.is_empty());
 }
 
 #[test]
@@ -335,14 +336,16 @@ fn failed_start_waits_briefly_for_starting_daemons() {
         sim.start();
         sim.exit_process(user, ProcessExit::Code(78));
         sim.advance_ms(500);
-        assert!(sim.results.is_empty() && sim.signals.is_empty());
+        assert!(sim.results.is_empty());
+        assert!(sim.signals.is_empty());
         sim
     };
     let first = "worker.user@0 failed: exit 78 (configuration refused)";
     let mut sim = failing();
     sim.exit_process(CHANNEL, ProcessExit::Code(3));
     assert_eq!(sim.last_result().message, format!("{first}; worker.channel@0 failed: exit 3"));
-    assert!(sim.table.is_down() && sim.accepting_clients.is_empty());
+    assert!(sim.table.is_down());
+    assert!(sim.accepting_clients.is_empty());
 
     let mut sim = failing();
     sim.advance_ms(2500);
@@ -443,7 +446,8 @@ fn stop_runs_in_reverse_and_counts_no_crash() {
     assert_eq!(order.first(), Some(&Daemon::PluginHost));
     assert_eq!(order.get(4..), Some([Daemon::Api, Daemon::Gateway, Daemon::Cluster].as_slice()));
     assert!(sim.last_result().stops.iter().all(|s| s.outcome == "clean"));
-    assert!(sim.table.is_down() && sim.table.views(sim.now).iter().all(|v| v.restarts == 0));
+    assert!(sim.table.is_down());
+    assert!(sim.table.views(sim.now).iter().all(|v| v.restarts == 0));
     sim.start();
     assert_eq!(sim.table.node_state(), NodeState::Ready);
 }
@@ -638,7 +642,8 @@ proptest! {
         sim.apply_step(Step::ClearFaults);
         sim.begin(OpKind::Stop, &[], Flags::default()).unwrap();
         sim.advance_ms(200_000);
-        prop_assert!(sim.table.is_down() && sim.live.is_empty());
+        prop_assert!(sim.table.is_down());
+        prop_assert!(sim.live.is_empty());
         sim.start();
         sim.advance_ms(10_000);
         prop_assert_eq!(sim.table.node_state(), NodeState::Ready);

@@ -120,8 +120,8 @@ pub fn phases(start_times: &StartTimes) -> Option<[Duration; PHASES.len()]> {
 }
 
 fn build_row(name: InstanceName, started_at: Time, start_times: &StartTimes) -> Option<InstanceTiming> {
-    let (first_response, ready) =
-        (start_times.first_response?, start_times.ready.filter(|ready| *ready >= started_at)?);
+    let first_response = start_times.first_response?;
+    let ready = start_times.ready.filter(|ready| *ready >= started_at)?;
     let active = start_times.activate.unwrap_or(first_response).max(first_response);
     Some(InstanceTiming {
         name,
@@ -141,7 +141,8 @@ fn critical_predecessor(
     times: &[(InstanceName, StartTimes)],
     name: InstanceName,
 ) -> Option<InstanceName> {
-    let (start_times, own_row) = (find_times(times, name)?, rows.iter().find(|r| r.name == name)?);
+    let start_times = find_times(times, name)?;
+    let own_row = rows.iter().find(|r| r.name == name)?;
     let earlier = rows.iter().filter(|r| !r.critical && r.ready_at <= own_row.ready_at);
     let last = if start_times.activate? > start_times.first_response? {
         earlier.filter(|r| spec.requires(name.daemon).any(|daemon| daemon == r.name.daemon)).max_by_key(|r| r.ready_at)

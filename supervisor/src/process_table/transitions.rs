@@ -20,11 +20,13 @@ impl ProcessTable {
     /// Reports one instance now, before the next step changes its state again.
     pub(super) fn report_transition(&mut self, now: Time, name: InstanceName) {
         let Some(instance) = self.instances.get(&name) else { return };
-        let (from, to) = (instance.reported_state, self.state(now, instance));
+        let from = instance.reported_state;
+        let to = self.state(now, instance);
         if from == to {
             return;
         }
-        let (cause, generation) = (self.transition_cause(instance, to), instance.generation);
+        let cause = self.transition_cause(instance, to);
+        let generation = instance.generation;
         let text = self.view(now, name).map(|v| v.reason.text).unwrap_or_default();
         let details = match instance.failure() {
             Some(&FailureCause::Exit(ProcessExit::Signal { signal, .. })) => {
@@ -53,8 +55,8 @@ impl ProcessTable {
     }
 
     fn transition_cause(&self, instance: &Instance, to: State) -> EventCause {
-        if let (InactiveState::Backoff { cause, .. } | InactiveState::Failed(cause), State::Backoff | State::Failed) =
-            (&instance.inactive_state, to)
+        if let InactiveState::Backoff { cause, .. } | InactiveState::Failed(cause) = &instance.inactive_state
+            && let State::Backoff | State::Failed = to
         {
             return EventCause::for_crash(cause);
         }

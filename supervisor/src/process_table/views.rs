@@ -356,7 +356,8 @@ impl ProcessTable {
     }
 
     fn waiting_reason(&self, now: Time, name: InstanceName) -> Reason {
-        let (mut list, mut more) = (Vec::new(), 0);
+        let mut list = Vec::new();
+        let mut more = 0;
         for instance in self.unready_requirements(now, name) {
             match &instance.inactive_state {
                 InactiveState::Failed(cause) => {

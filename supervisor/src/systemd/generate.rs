@@ -200,7 +200,8 @@ mod tests {
         }
         assert_eq!((version_drop_in(252), version_drop_in(0)), (None, None));
         let (name, text) = version_drop_in(254).unwrap();
-        assert!(name.ends_with("50-254.conf") && text.contains("DelegateSubgroup=supervisor"));
+        assert!(name.ends_with("50-254.conf"));
+        assert!(text.contains("DelegateSubgroup=supervisor"));
         assert!(!text.contains("Reload"), "a reload by a signal cannot fail");
     }
 }

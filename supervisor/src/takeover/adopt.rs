@@ -230,7 +230,8 @@ mod tests {
             .stdin(std::process::Stdio::piped())
             .spawn()
             .unwrap();
-        let (pid, start_time) = (child.id(), proc::stat(child.id()).unwrap().starttime);
+        let pid = child.id();
+        let start_time = proc::stat(child.id()).unwrap().starttime;
         let (_, pidfd) = proc::open_pidfd(pid).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(42));
         let name: InstanceName = "api@0".parse().unwrap();

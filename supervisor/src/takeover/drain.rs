@@ -44,7 +44,9 @@ pub fn run(options: Options) -> Result<Exit, ServiceError> {
     let Options { ref dir, speed, uid, gid } = options;
     // With the rights of the daemons, their files cannot make it signal or change anything of another user. Without an
     // exec after the switch, that user cannot trace it, and so cannot reach the terminal of root.
-    if let (Some(uid), Some(gid)) = (uid, gid) {
+    if let Some(uid) = uid
+        && let Some(gid) = gid
+    {
         let switched = setgroups(&[]).and_then(|()| setgid(gid.into())).and_then(|()| setuid(uid.into()));
         switched.map_err(|err| ServiceError::Io { context: format!("switch to user {uid}"), source: err.into() })?;
     }

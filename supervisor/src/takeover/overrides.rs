@@ -86,7 +86,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("overrides.json");
         let channel = Daemon::Worker(Pool::Channel);
-        let (slots, configured) = (BTreeMap::from([(channel, 4)]), BTreeMap::from([(channel, 1)]));
+        let slots = BTreeMap::from([(channel, 4)]);
+        let configured = BTreeMap::from([(channel, 1)]);
         let open = || Overrides::read(path.clone());
         assert!(open().effective(&configured).is_empty());
         open().save(&slots, &configured).unwrap();

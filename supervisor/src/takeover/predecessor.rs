@@ -88,7 +88,8 @@ pub fn recover_state(
         &wait_policy,
     );
     let sockets = |w: &WatchedProcess| {
-        let (name, generation) = (w.marker.name, w.marker.generation);
+        let name = w.marker.name;
+        let generation = w.marker.generation;
         let links = config
             .spec
             .daemons_in_process(name.daemon)
@@ -152,7 +153,8 @@ fn resume(
     };
     let epoch = node_dirs.epoch()?;
     let mut table = new_table(config, epoch);
-    let (unfinished_op, saved_copy) = (saved.node.desired.unfinished_op, saved.clone());
+    let unfinished_op = saved.node.desired.unfinished_op;
+    let saved_copy = saved.clone();
     table.restore(saved.node.desired, &saved.node.configured_slots);
     for (name, (instance, _)) in saved.instances {
         let live = scan.alive.iter().any(|w| w.in_registry && w.marker.name == name);

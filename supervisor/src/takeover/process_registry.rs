@@ -246,7 +246,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let mut registry = ProcessRegistry::new(path.clone(), RegistryState::default());
-        let (a, b) = (instance("api@0", 1, 10), instance("cluster@0", 3, 11));
+        let a = instance("api@0", 1, 10);
+        let b = instance("cluster@0", 3, 11);
         registry.save(node(), [(&a, 7), (&b, 8)].into_iter()).unwrap();
         let size = fs::metadata(&path).unwrap().len();
         registry.save(node(), [(&a, 7), (&b, 8)].into_iter()).unwrap();
@@ -297,7 +298,8 @@ mod tests {
     fn fault_46_parsing_stops_at_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let mut registry = ProcessRegistry::new(dir.path().join("state"), RegistryState::default());
-        let (a, b) = (instance("api@0", 1, 10), instance("cluster@0", 3, 11));
+        let a = instance("api@0", 1, 10);
+        let b = instance("cluster@0", 3, 11);
         registry.save(node(), [(&a, 7), (&b, 8)].into_iter()).unwrap();
         let text = fs::read_to_string(dir.path().join("state")).unwrap();
         for truncate_at in 0..text.len() {
@@ -325,7 +327,8 @@ mod tests {
                 "version {version}"
             );
             let (push, start_time) = &state.instances[&"worker.push@0".parse().unwrap()];
-            assert!((push.generation, push.restarts) == (2, 1) && *start_time > 0, "version {version}");
+            assert!((push.generation, push.restarts) == (2, 1), "version {version}");
+            assert!(*start_time > 0, "version {version}");
         }
         let next = encode(&[RegistryLine::Head { version: FORMAT_VERSION + 1, boot_id: BOOT.into() }]).unwrap();
         assert_eq!(RegistryState::parse(&next, BOOT), None);

@@ -152,11 +152,13 @@ mod tests {
     /// Catalogue row 23: a process that makes progress is waited for beyond its deadline, and one that hangs is not.
     #[test]
     fn fault_23_active_leftover_outlives_its_deadline() {
-        let (grace, hard_timeout) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
+        let grace = Duration::from_secs(2);
+        let hard_timeout = Some(Duration::from_secs(60));
         // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU
         // time.
         let mut reader = TermIgnoringShell::new("trap 'exit 0' USR1; while :; do head -c 4M /dev/zero; done");
-        let (started_at, pid) = (Instant::now(), reader.0.id());
+        let started_at = Instant::now();
+        let pid = reader.0.id();
         let finish = || {
             if started_at.elapsed() > grace * 2 {
                 signal_group(pid, nix::sys::signal::SIGUSR1);

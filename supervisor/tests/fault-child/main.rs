@@ -330,7 +330,8 @@ fn main() -> anyhow::Result<()> {
     let mut fds = NamedFds::inherit(&var("WK_LISTEN_FDS")?, &var("WK_LISTEN_FDNAMES")?)?;
     let identity = var("WK_INSTANCE")?;
     let mut parts = identity.split('/').map(str::to_owned);
-    let (instance, generation) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let instance = parts.next().unwrap_or_default();
+    let generation = parts.next().unwrap_or_default();
     let incarnation = u64::from_str_radix(&parts.next().unwrap_or_default(), 16)?;
     let node_sock = PathBuf::from(var("WK_RUNTIME")?).join(wk_rpc::table::NODE_SOCKET);
     let faults_dir = PathBuf::from(var("WK_FAULTS")?);

@@ -42,10 +42,8 @@ async fn assert_adopted(node: &TestNode, before: &Snapshot) -> Snapshot {
     assert!(status.instances.iter().all(|i| i.adopted), "{status:?}");
     let expected: Vec<u32> = status.instances.iter().map(|i| i.pid).collect();
     let running: Vec<u32> = node.processes().into_keys().collect();
-    assert!(
-        running.iter().all(|pid| expected.contains(pid)) && running.len() == expected.len(),
-        "{running:?} but wanted {expected:?}"
-    );
+    assert!(running.iter().all(|pid| expected.contains(pid)), "{running:?} but wanted {expected:?}");
+    assert_eq!(running.len(), expected.len(), "{running:?} but wanted {expected:?}");
     status
 }
 
@@ -64,7 +62,8 @@ async fn fault_40_one_process_per_instance_after_each_supervisor_kill() {
         node.kill_and_respawn_supervisor().await;
         let status = node.wait_for_status("ready again", |s| s.overall == "ready" && pids(s) == pids(&before)).await;
         durations.push(started_at.elapsed());
-        assert!(status.admitted && status.addresses == before.addresses, "{status:?}");
+        assert!(status.admitted, "{status:?}");
+        assert!(status.addresses == before.addresses, "{status:?}");
         assert!(status.instances.iter().all(|i| i.restarts == 0), "{status:?}");
     }
     let status = assert_adopted(&node, &Snapshot { supervisor_pid: 0, ..before.clone() }).await;

@@ -56,7 +56,8 @@ const COMMANDS: [&str; 13] = [
 ];
 
 async fn run_random_command(node: &TestNode, rng: &mut SplitMix64) {
-    let (pool, slots) = (rng.choose(&POOLS), rng.choose(&["=1", "=2", "=3"]));
+    let pool = rng.choose(&POOLS);
+    let slots = rng.choose(&["=1", "=2", "=3"]);
     let name = if rng.next().is_multiple_of(4) { "plugin-host" } else { pool };
     let line = rng.choose(&COMMANDS).replace("NAME", name).replace("POOL", pool).replace("=N", slots);
     let words: Vec<&str> = line.split(' ').chain(["--timeout", COMMAND_TIMEOUT]).collect();
@@ -106,7 +107,8 @@ async fn run_random_step(node: &mut TestNode, rng: &mut SplitMix64) {
 async fn random_faults_leave_one_process_per_instance() {
     let env = Env::from_process();
     let env_number = |name: &str, default: u64| env.get(name).map_or(default, |n| n.parse().unwrap());
-    let (seed, steps) = (env_number("WK_STORM_SEED", 1), env_number("WK_STORM_STEPS", 30));
+    let seed = env_number("WK_STORM_SEED", 1);
+    let steps = env_number("WK_STORM_STEPS", 30);
     let mut rng = SplitMix64(seed);
     let daemons: String = ["cluster", "gateway", "api", "plugin-host"]
         .into_iter()
@@ -131,10 +133,8 @@ async fn random_faults_leave_one_process_per_instance() {
         node.output()
     );
     let status = node.wait_for_status("ready", |s| s.overall == "ready" && s.instances.len() == 7).await;
-    assert!(
-        status.admitted && status.instances.iter().all(|instance| instance.state() == State::Ready),
-        "seed {seed}: {status:?}"
-    );
+    assert!(status.admitted, "seed {seed}: {status:?}");
+    assert!(status.instances.iter().all(|instance| instance.state() == State::Ready), "seed {seed}: {status:?}");
     let expected: BTreeSet<u32> = status.instances.iter().map(|instance| instance.pid).collect();
     assert_eq!(node.processes().into_keys().collect::<BTreeSet<u32>>(), expected, "seed {seed}: {}", node.output());
     let events = node.daemon_events();

@@ -186,7 +186,8 @@ async fn fault_61_survives_sigpipe_sigusr1_and_sigquit() {
     let dump = wait_for_supervisor_event(&node, "dump", |e| event_text(e).starts_with('[')).await;
     let dumped: Value = serde_json::from_str(event_text(&dump)).unwrap();
     assert_eq!(dumped.as_array().map(Vec::len), Some(7), "{dumped}");
-    assert!(log.exists() && node.dir().join("logs/events.jsonl").exists());
+    assert!(log.exists());
+    assert!(node.dir().join("logs/events.jsonl").exists());
     assert_eq!(node.status().await.overall, "ready");
 }
 
@@ -202,7 +203,8 @@ async fn fault_63_start_waits_for_running_stop() {
         node.wait_for_status("a start that waits", |s| s.ops.len() == 2).await;
         node.set_fault("cluster@0", "");
     });
-    assert!(started.contains("waits: operation") && started.contains("total ready"), "{started}");
+    assert!(started.contains("waits: operation"), "{started}");
+    assert!(started.contains("total ready"), "{started}");
     assert!(node.status().await.instances.iter().all(|i| i.generation == 2));
 }
 
@@ -212,14 +214,13 @@ async fn fault_67_roll_stops_at_bad_version_with_resume_hint() {
     node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     node.set_fault("worker.channel@1", "exit=3 log=bad_version");
     let output = node.wkctl(&["roll", "worker.channel", "--min-ready", "50ms"]).await;
-    let (out, err) =
-        (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned());
+    let out = String::from_utf8_lossy(&output.stdout).into_owned();
+    let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(8), "{out}{err}");
-    assert!(
-        err.contains("worker.channel@1 failed: exit 3") && err.contains("wkctl roll worker.channel@1 worker.channel@2"),
-        "{err}"
-    );
-    assert!(out.contains("| bad version") && out.contains("proved (1 of 3)"), "{out}");
+    assert!(err.contains("worker.channel@1 failed: exit 3"), "{err}");
+    assert!(err.contains("wkctl roll worker.channel@1 worker.channel@2"), "{err}");
+    assert!(out.contains("| bad version"), "{out}");
+    assert!(out.contains("proved (1 of 3)"), "{out}");
     assert_eq!(node.instance("worker.channel@2").await.generation, 1);
     node.set_fault("worker.channel@1", "");
     let text = node.wkctl_ok(&["roll", "worker.channel@1", "worker.channel@2", "--min-ready", "50ms"]).await;
@@ -285,11 +286,8 @@ async fn fault_69_peer_without_role_is_refused_and_logged() {
     assert_eq!(as_nobody(65534, &["reexec"]).status.code(), Some(77));
     assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group, even status is refused");
     let denied = wait_for_supervisor_event(&node, "denied", |e| e["kind"] == "denied").await;
-    assert!(
-        denied["actor"].as_str().unwrap().starts_with("uid 65534 pid ")
-            && event_text(&denied).contains("Stop needs the role operator"),
-        "{denied}"
-    );
+    assert!(denied["actor"].as_str().unwrap().starts_with("uid 65534 pid "), "{denied}");
+    assert!(event_text(&denied).contains("Stop needs the role operator"), "{denied}");
     assert_eq!(node.status().await.overall, "ready");
     // Catalogue row 51: the mode is set before any process can connect. The other sockets stay closed.
     let mode = |name: &str| {
@@ -308,12 +306,9 @@ async fn fault_71_invalid_config_is_refused_entirely() {
     let output = node.wkctl(&["reload"]).await;
     assert_eq!(output.status.code(), Some(78), "{output:?}");
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        err.contains("workers.channel")
-            && err.contains("wukongim.yaml:")
-            && err.contains("the old configuration stays in use"),
-        "{err}"
-    );
+    assert!(err.contains("workers.channel"), "{err}");
+    assert!(err.contains("wukongim.yaml:"), "{err}");
+    assert!(err.contains("the old configuration stays in use"), "{err}");
     let after = node.status().await;
     assert_eq!((after.config_hash, after.instances.len()), (before.config_hash, 7));
     node.signal_supervisor(Signal::SIGHUP);
@@ -328,10 +323,8 @@ async fn fault_74_reload_applies_live_keys_and_marks_the_rest() {
     edit_config(&node, "channel: 2", "channel: 1");
     edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s");
     let dry_run_output = node.wkctl_ok(&["reload", "--dry-run"]).await;
-    assert!(
-        dry_run_output.contains("connIdleTime") && dry_run_output.contains("nothing was changed"),
-        "{dry_run_output}"
-    );
+    assert!(dry_run_output.contains("connIdleTime"), "{dry_run_output}");
+    assert!(dry_run_output.contains("nothing was changed"), "{dry_run_output}");
     let text = node.wkctl_ok(&["reload"]).await;
     assert!(text.contains("pending restart: gateway"), "{text}");
     let status = node.wait_for_status("drained", |s| s.instances.iter().all(|i| i.name != "worker.channel@1")).await;
@@ -370,7 +363,9 @@ async fn fault_70_reports_outdated_supervisor() {
     let mut wkctl = tokio::process::Command::new(env!("CARGO_BIN_EXE_wkctl"));
     let output = wkctl.arg("--runtime").arg(dir.path()).arg("status").output().await.unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(70) && text.contains("older") && text.contains("wkctl reexec"), "{output:?}");
+    assert_eq!(output.status.code(), Some(70), "{output:?}");
+    assert!(text.contains("older"), "{output:?}");
+    assert!(text.contains("wkctl reexec"), "{output:?}");
     server.abort();
 }
 
@@ -397,7 +392,8 @@ async fn scale_override_is_persisted_and_shown() {
     let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert_eq!((status.instances.len(), status.overrides.len()), (8, 1));
     node.wkctl_ok(&["scale", "worker.channel=1"]).await;
-    assert!(node.status().await.overrides.is_empty() && !node.dir().join("data/supervisor/overrides.json").exists());
+    assert!(node.status().await.overrides.is_empty());
+    assert!(!node.dir().join("data/supervisor/overrides.json").exists());
 }
 
 #[tokio::test]
@@ -438,10 +434,12 @@ async fn logs_events_graph_and_plan_output_formats() {
     assert!(node.wkctl_ok(&["analyze", "blame"]).await.contains("ms  cluster@0"));
     assert!(node.wkctl_ok(&["analyze", "critical-chain"]).await.contains("└─"));
     let plan = node.wkctl_ok(&["stop", "--dry-run"]).await;
-    assert!(plan.contains("quiesce") && plan.contains("stop cluster@0"), "{plan}");
+    assert!(plan.contains("quiesce"), "{plan}");
+    assert!(plan.contains("stop cluster@0"), "{plan}");
     assert_eq!(node.status().await.overall, "ready", "a dry run changes nothing");
     let start = supervisor_events(&node).await.into_iter().find(|e| e["kind"] == "operation").unwrap();
-    assert!(start["cause"] == "start" && event_text(&start).contains("everything"), "{start}");
+    assert_eq!(start["cause"], "start", "{start}");
+    assert!(event_text(&start).contains("everything"), "{start}");
     let signalled = node.wkctl_ok(&["signal", "api", "CONT"]).await;
     assert_eq!(signalled, "signalled: api@0\n");
     let signal_event = wait_for_supervisor_event(&node, "signal", |e| event_text(e) == "signal 18 sent").await;

@@ -26,7 +26,8 @@ fn bash_candidates(line: &str) -> Vec<String> {
         .args(["--norc", "-c", COMPLETION_SCRIPT, "bash", env!("CARGO_BIN_EXE_wkctl"), line])
         .output()
         .unwrap();
-    assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
+    assert!(output.status.success(), "{line}: {output:?}");
+    assert!(output.stderr.is_empty(), "{line}: {output:?}");
     String::from_utf8_lossy(&output.stdout).lines().filter(|l| !l.is_empty()).map(str::to_owned).collect()
 }
 
@@ -37,7 +38,8 @@ fn candidates_for(runtime_dir: &Path, rest: &str) -> Vec<String> {
 /// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the completion
 /// timeout of half a second.
 fn wait_for_candidates(runtime_dir: &Path, rest: &str, expected: &[&str]) {
-    let (started_at, mut candidates) = (Instant::now(), Vec::new());
+    let started_at = Instant::now();
+    let mut candidates = Vec::new();
     while candidates != expected {
         assert!(started_at.elapsed() < WAIT_TIMEOUT, "{rest}: {candidates:?}, not {expected:?}");
         candidates = candidates_for(runtime_dir, rest);
@@ -101,7 +103,8 @@ async fn unknown_name_exits_with_4_and_suggests_a_name() {
         let output = node.wkctl(args).await;
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(4), "{args:?}: {output:?}");
-        assert!(err.contains("did you mean gateway?") && err.lines().count() == 1, "{args:?}: {err}");
+        assert!(err.contains("did you mean gateway?"), "{args:?}: {err}");
+        assert_eq!(err.lines().count(), 1, "{args:?}: {err}");
     }
     let scale = node.wkctl(&["scale", "channel=2"]).await;
     assert!(String::from_utf8_lossy(&scale.stderr).contains("did you mean worker.channel?"), "{scale:?}");
@@ -122,10 +125,7 @@ async fn inaccessible_node_exits_with_77() {
         let mut command = Command::new(&wkctl_path);
         let output = command.arg("--runtime").arg(&runtime_dir).arg("status").uid(65534).gid(65534).output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(
-            output.status.code() == Some(77) && err.contains("permission denied"),
-            "{}: {output:?}",
-            runtime_dir.display()
-        );
+        assert_eq!(output.status.code(), Some(77), "{}: {output:?}", runtime_dir.display());
+        assert!(err.contains("permission denied"), "{}: {output:?}", runtime_dir.display());
     }
 }

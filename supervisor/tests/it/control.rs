@@ -25,20 +25,21 @@ async fn invalid_command_line_exits_with_64() {
     };
     for invalid in [&["nonsense"] as &[&str], &["run", "--nonsense"], &[]] {
         let output = run(invalid).await.unwrap();
-        assert!(output.status.code() == Some(64) && !output.stderr.is_empty(), "{invalid:?}: {output:?}");
+        assert_eq!(output.status.code(), Some(64), "{invalid:?}: {output:?}");
+        assert!(!output.stderr.is_empty(), "{invalid:?}: {output:?}");
     }
     let help = run(&["--help"]).await.unwrap();
-    assert!(
-        help.status.success() && String::from_utf8_lossy(&help.stdout).contains("64   wrong command line"),
-        "{help:?}"
-    );
+    assert!(help.status.success(), "{help:?}");
+    assert!(String::from_utf8_lossy(&help.stdout).contains("64   wrong command line"), "{help:?}");
 }
 
 #[tokio::test]
 async fn status_output_formats_and_unknown_names() {
     let node = TestNode::start().await;
     let table = node.wkctl_ok(&["status"]).await;
-    assert!(table.contains("● ready") && table.contains("cluster") && table.contains("tcp 127.0.0.1:"), "{table}");
+    assert!(table.contains("● ready"), "{table}");
+    assert!(table.contains("cluster"), "{table}");
+    assert!(table.contains("tcp 127.0.0.1:"), "{table}");
     assert!(!table.contains('\x1b'), "no colours on a pipe");
     let json: serde_json::Value = serde_json::from_str(&node.wkctl_ok(&["status", "-o", "json"]).await).unwrap();
     assert_eq!((&json["overall"], &json["instances"][0]["state"]), (&"ready".into(), &"ready".into()));
@@ -102,15 +103,13 @@ async fn scales_a_pool_up_and_down() {
         status.instances.iter().filter(|i| i.name.starts_with("worker.channel@") && i.state() == State::Ready).count(),
         3
     );
-    let (before, old_pid) = (status.epoch, node.instance("worker.channel@0").await.pid);
+    let before = status.epoch;
+    let old_pid = node.instance("worker.channel@0").await.pid;
     let text = node.wkctl_ok(&["scale", "worker.channel=1"]).await;
     assert!(text.contains("clean 2"), "{text}");
     let status = node.status().await;
-    assert!(
-        is_rebalanced(before, status.epoch, &text) && status.instances.len() == 7,
-        "{before} {}: {text}",
-        status.epoch
-    );
+    assert!(is_rebalanced(before, status.epoch, &text), "{before} {}: {text}", status.epoch);
+    assert_eq!(status.instances.len(), 7, "{before} {}: {text}", status.epoch);
     assert_eq!(node.instance("worker.channel@0").await.pid, old_pid);
     let epoch = std::fs::read_to_string(node.dir().join("data/supervisor/epoch")).unwrap();
     assert_eq!(epoch.trim(), status.epoch.to_string());
@@ -131,7 +130,8 @@ async fn fault_05_restarts_one_daemon_without_counting_a_crash() {
 async fn restarts_everything() {
     let node = TestNode::start().await;
     let text = node.wkctl_ok(&["restart"]).await;
-    assert!(text.contains("clean 7") && text.contains("total ready"), "{text}");
+    assert!(text.contains("clean 7"), "{text}");
+    assert!(text.contains("total ready"), "{text}");
     assert!(node.status().await.instances.iter().all(|i| i.generation == 2 && i.restarts == 0));
 }
 
@@ -154,10 +154,8 @@ async fn aggregates_metrics_of_all_daemons() {
     let node = TestNode::start().await;
     let page = node.wkctl_ok(&["metrics"]).await;
     assert_eq!(page.matches("# TYPE fault_up gauge").count(), 1, "{page}");
-    assert!(
-        page.contains("fault_up{instance=\"cluster@0\"} 1") && page.contains("wk_supervisor_signals_total"),
-        "{page}"
-    );
+    assert!(page.contains("fault_up{instance=\"cluster@0\"} 1"), "{page}");
+    assert!(page.contains("wk_supervisor_signals_total"), "{page}");
 }
 
 #[tokio::test]
@@ -168,5 +166,6 @@ async fn writes_completions_and_man_pages() {
     }
     let dir = node.dir().join("man");
     node.wkctl_ok(&["man", dir.to_str().unwrap()]).await;
-    assert!(dir.join("wkctl.1").exists() && dir.join("wkctl-status.1").exists());
+    assert!(dir.join("wkctl.1").exists());
+    assert!(dir.join("wkctl-status.1").exists());
 }

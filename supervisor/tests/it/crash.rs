@@ -39,7 +39,8 @@ async fn crash_loop_backs_off_and_shows_reason() {
     let looping = node
         .wait_for_instance("worker.user@0", "in a crash loop", |i| i.crash_loop && i.state() == State::Backoff)
         .await;
-    assert!(looping.why.contains("exit 1; next try in") && looping.why.contains("crash loop"), "{}", looping.why);
+    assert!(looping.why.contains("exit 1; next try in"), "{}", looping.why);
+    assert!(looping.why.contains("crash loop"), "{}", looping.why);
     // The instance leaves the state `backoff` for each restart, so repeat the command until it shows the backoff.
     let (code, out) = node.wkctl_until_contains(&["status"], &["backoff", "exit 1"]).await;
     assert_eq!(code, Some(1), "{out}");
@@ -68,9 +69,11 @@ async fn stall_report_does_not_restart_healthy_daemon() {
     let mut client = NodeTableClient::new(channel);
     let mut tables = client.watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
     let table = tables.message().await.unwrap().unwrap();
-    assert!(table.epoch == 1 && table.node_id == 1001);
+    assert_eq!(table.epoch, 1);
+    assert_eq!(table.node_id, 1001);
     let api = table.instances.iter().find(|i| i.name == "api@0").unwrap();
-    assert!(std::path::Path::new(&api.link_socket).exists() && std::path::Path::new(&api.health_socket).exists());
+    assert!(std::path::Path::new(&api.link_socket).exists());
+    assert!(std::path::Path::new(&api.health_socket).exists());
     for incarnation in [api.incarnation, 7] {
         let report = StallReport { reporter: "test".into(), instance: "api@0".into(), incarnation, stalled_ms: 2000 };
         client.report_stall(report).await.unwrap();

@@ -46,7 +46,8 @@ async fn supervisor_stops_while_reading_config() {
 #[tokio::test]
 async fn entrypoint_stops_while_preparing_folders() {
     let builder = NodeBuilder::new("");
-    let (bin, fifo) = (builder.path().join("bin"), builder.path().join("slow"));
+    let bin = builder.path().join("bin");
+    let fifo = builder.path().join("slow");
     // Shell functions replace the programs of the image. `wksupervisor folders` never ends.
     let script = format!(
         "HOME={0}; busybox() {{ :; }}; setpriv() {{ :; }}; wksupervisor() {{ cat {1}; }}; . {2}/../scripts/entrypoint",

@@ -21,7 +21,8 @@ fn paths_and_pids(status: &Snapshot) -> (String, String, Vec<(String, u32)>) {
 #[tokio::test]
 async fn relative_folders_resolve_against_original_cwd() {
     let builder = NodeBuilder::new("storage:\n  raftDir: raft");
-    let (file, dir) = (builder.path().join("wukongim.yaml"), builder.path().to_path_buf());
+    let file = builder.path().join("wukongim.yaml");
+    let dir = builder.path().to_path_buf();
     let text = fs::read_to_string(&file).unwrap().replace(&format!("rootDir: {}", dir.display()), "rootDir: ./root");
     fs::write(&file, text).unwrap();
     let mut node = builder.spawn_with(|mut command| {
@@ -30,7 +31,8 @@ async fn relative_folders_resolve_against_original_cwd() {
     });
     let first = node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert_eq!(Path::new(&first.data_dir), dir.join("root/data"));
-    assert!(dir.join("root/logs/gateway@0.log").exists() && dir.join("raft").exists());
+    assert!(dir.join("root/logs/gateway@0.log").exists());
+    assert!(dir.join("raft").exists());
     assert!(node.wkctl_ok(&["reload"]).await.contains("no key differs"));
     // The next supervisor is started in another folder, as by a service manager.
     node.kill_supervisor().await;
@@ -48,7 +50,8 @@ async fn relative_folders_resolve_against_original_cwd() {
 /// Waits until the process writes to the file that is at the usual path of its log.
 async fn wait_for_log_reopened(node: &TestNode, log: &str, pid: u32) {
     let inode = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
-    let (path, stderr_path) = (node.dir().join("logs").join(log), format!("/proc/{pid}/fd/2"));
+    let path = node.dir().join("logs").join(log);
+    let stderr_path = format!("/proc/{pid}/fd/2");
     let is_reopened = || inode(&path).is_some_and(|current| Some(current) == inode(Path::new(&stderr_path)));
     node.wait_until(&format!("a reopened {log}"), is_reopened).await;
 }
@@ -104,5 +107,6 @@ async fn status_and_reload_say_whether_the_node_has_a_file() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert!(node.wkctl_ok(&["status"]).await.contains("config file none"));
     let text = node.wkctl_ok(&["reload", "--apply"]).await;
-    assert!(text.contains("started without a configuration file") && text.contains("--config FILE"), "{text}");
+    assert!(text.contains("started without a configuration file"), "{text}");
+    assert!(text.contains("--config FILE"), "{text}");
 }

@@ -22,11 +22,11 @@ fn wkctl(args: &[&str]) -> (Option<i32>, String) {
 fn help_is_short_and_grouped_by_task() {
     for (args, exit) in [(&["--help"][..], 0), (&["-h"], 0), (&["help"], 0), (&[], 2)] {
         let (code, text) = wkctl(args);
-        assert!(code == Some(exit) && text.contains("\nLook at the node:\n  status "), "{args:?}: {text}");
-        assert!(
-            text.lines().count() <= 70 && !text.contains("quiesce") && !text.contains("complete "),
-            "{args:?}: {text}"
-        );
+        assert!(code == Some(exit), "{args:?}: {text}");
+        assert!(text.contains("\nLook at the node:\n  status "), "{args:?}: {text}");
+        assert!(text.lines().count() <= 70, "{args:?}: {text}");
+        assert!(!text.contains("quiesce"), "{args:?}: {text}");
+        assert!(!text.contains("complete "), "{args:?}: {text}");
     }
 }
 
@@ -43,7 +43,8 @@ fn all_help_fits_into_80_columns() {
 async fn full_restart_output_is_brief_and_suggests_roll() {
     let node = TestNode::start().await;
     let text = node.wkctl_ok(&["restart"]).await;
-    assert!(text.contains("`wkctl roll`") && text.contains("lost 0"), "{text}");
+    assert!(text.contains("`wkctl roll`"), "{text}");
+    assert!(text.contains("lost 0"), "{text}");
     assert!(text.lines().filter(|line| !line.contains("waiting for")).count() <= 6, "{text}");
     assert!(node.wkctl_ok(&["restart", "--verbose"]).await.contains("COMPONENT"));
     node.set_fault("api@0", "exit=78");

@@ -28,12 +28,9 @@ async fn fault_52_invalid_config_aborts_reexec() {
     edit_config(&node, "90s", "ninety");
     let output = node.wkctl(&["reexec"]).await;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        output.status.code() == Some(78)
-            && text.contains("connIdleTime")
-            && text.contains("the old supervisor keeps running"),
-        "{output:?}"
-    );
+    assert_eq!(output.status.code(), Some(78), "{output:?}");
+    assert!(text.contains("connIdleTime"), "{output:?}");
+    assert!(text.contains("the old supervisor keeps running"), "{output:?}");
     assert_eq!(incarnations(&wait_ready(&node).await), incarnations(&before));
     node.wkctl_ok(&["restart", "worker.user"]).await;
     // A changed node id only takes effect in a new supervisor process. After `wkctl reexec`, the supervisor still finds
@@ -57,12 +54,11 @@ async fn fault_40_successor_adopts_despite_invalid_config() {
     let refusal_count =
         node.output().lines().filter(|l| l.contains("configuration refused") && l.contains("wkctl reload")).count();
     assert_eq!(refusal_count, 1, "{}", node.output());
-    assert!(first.config_refused.is_empty() && second.config_refused.contains("wkctl reload"), "{second:?}");
+    assert!(first.config_refused.is_empty(), "{second:?}");
+    assert!(second.config_refused.contains("wkctl reload"), "{second:?}");
     let status_text = String::from_utf8(node.wkctl(&["status"]).await.stdout).unwrap();
-    assert!(
-        status_text.contains("configuration refused") && status_text.contains("correct it, then `wkctl reload`"),
-        "{status_text}"
-    );
+    assert!(status_text.contains("configuration refused"), "{status_text}");
+    assert!(status_text.contains("correct it, then `wkctl reload`"), "{status_text}");
     assert_eq!(node.wkctl(&["reload"]).await.status.code(), Some(78), "still bad");
     assert_eq!(node.status().await.config_refused, second.config_refused);
     edit_config(&node, "connIdleTime: [", "cluster:\n  nodeId: 1002");
@@ -90,7 +86,8 @@ async fn reap_works_despite_invalid_config() {
         .arg("--runtime")
         .arg(node.dir().join("r"));
     let output = command.env("SERVICE_RESULT", "success").stdin(Stdio::null()).output().await.unwrap();
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
     assert!(node.processes().is_empty(), "{:?}", node.processes());
     // No daemon is running, so an invalid file is an error.
     let output = crate::harness::supervisor_command(node.dir()).output().await.unwrap();
@@ -126,11 +123,13 @@ async fn start_ignores_implausible_limits_but_reload_refuses() {
     }
     let reload = node.wkctl(&["reload"]).await;
     let text = String::from_utf8_lossy(&reload.stderr).into_owned();
-    assert!(reload.status.code() == Some(78) && lists_refusals(&text), "{reload:?}");
+    assert_eq!(reload.status.code(), Some(78), "{reload:?}");
+    assert!(lists_refusals(&text), "{reload:?}");
     let mut check = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
     let check_output = check.arg("check").arg("--config").arg(node.dir().join("wukongim.yaml")).output().await.unwrap();
     let text = String::from_utf8_lossy(&check_output.stdout).into_owned();
-    assert!(check_output.status.code() == Some(78) && lists_refusals(&text), "{text}");
+    assert_eq!(check_output.status.code(), Some(78), "{text}");
+    assert!(lists_refusals(&text), "{text}");
     for (invalid, valid) in [
         ("totalBytes: 50", "totalBytes: 50GB"),
         ("connIdleTime: 180", "connIdleTime: 180s"),
@@ -139,10 +138,8 @@ async fn start_ignores_implausible_limits_but_reload_refuses() {
         edit_config(&node, invalid, valid);
     }
     let text = node.wkctl_ok(&["reload", "--dry-run"]).await;
-    assert!(
-        text.contains("warning: unknown key: worker.push") && text.contains("did you mean workers.push?"),
-        "{text}"
-    );
+    assert!(text.contains("warning: unknown key: worker.push"), "{text}");
+    assert!(text.contains("did you mean workers.push?"), "{text}");
     node.wkctl_ok(&["reload"]).await;
     assert!(node.status().await.left_out.is_empty());
 }
@@ -157,10 +154,8 @@ async fn emptied_config_file_is_refused() {
         for args in [&["reload", "--dry-run"][..], &["reload", "--apply"], &["reexec"]] {
             let output = node.wkctl(args).await;
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(
-                output.status.code() == Some(78) && text.contains("has lost all of its keys"),
-                "{content:?} {output:?}"
-            );
+            assert_eq!(output.status.code(), Some(78), "{content:?} {output:?}");
+            assert!(text.contains("has lost all of its keys"), "{content:?} {output:?}");
         }
     }
     assert_eq!(node.status().await.config_hash, before.config_hash);
@@ -175,10 +170,7 @@ async fn files_max_above_hard_limit_is_refused_at_start() {
     let checked = check.arg("check").arg("--config").arg(builder.path().join("wukongim.yaml")).output().await.unwrap();
     for output in [started, checked] {
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        assert!(
-            output.status.code() == Some(78)
-                && text.contains("gateway.filesMax = 999999999999 is above the hard limit"),
-            "{text}"
-        );
+        assert_eq!(output.status.code(), Some(78), "{text}");
+        assert!(text.contains("gateway.filesMax = 999999999999 is above the hard limit"), "{text}");
     }
 }

@@ -14,7 +14,8 @@ type Entry = BTreeMap<String, String>;
 
 /// Reads entries until `predicate` accepts one.
 fn read_until(journal: &UnixDatagram, predicate: impl Fn(&Entry) -> bool) -> Vec<Entry> {
-    let (deadline, mut entries) = (Instant::now() + Duration::from_secs(60), Vec::new());
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let mut entries = Vec::new();
     let mut buffer = [0; 32 << 10];
     while Instant::now() < deadline {
         let Ok(length) = journal.recv(&mut buffer) else { continue };
@@ -69,11 +70,8 @@ async fn crash_is_logged_with_structured_fields() {
         .iter()
         .find(|e| field_of(e, "WK_INSTANCE") == "plugin-host@0" && field_of(e, "WK_TO") == "degraded")
         .unwrap();
-    assert!(
-        field_of(degraded, "WK_CAUSE") == "dependency"
-            && field_of(degraded, "MESSAGE").contains("dependency not ready: api@0 is"),
-        "{degraded:?}"
-    );
+    assert_eq!(field_of(degraded, "WK_CAUSE"), "dependency", "{degraded:?}");
+    assert!(field_of(degraded, "MESSAGE").contains("dependency not ready: api@0 is"), "{degraded:?}");
     node.wait_for_restart("api@0", 1).await;
     node.wkctl_ok(&["hold", "api"]).await;
     let entries = read_until(&journal, |e| field_of(e, "WK_KIND") == "command");

@@ -32,7 +32,8 @@ fn ran_in_own_network() -> bool {
     command.arg("--net").arg(std::env::current_exe().unwrap()).env(INSIDE_VAR, "1");
     let output = command.args(["--exact", std::thread::current().name().unwrap()]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    assert!(output.status.success(), "{text}");
+    assert!(text.contains(" 1 passed"), "{text}");
     true
 }
 
@@ -55,7 +56,8 @@ async fn start_waits_for_each_address_and_says_so() {
     for (command, code) in [("status", 1), ("why", 0), ("start", 75)] {
         let output = node.wkctl(&[command]).await;
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(output.status.code() == Some(code) && text.contains(WAITS), "{command}: {}: {text}", output.status);
+        assert!(output.status.code() == Some(code), "{command}: {}: {text}", output.status);
+        assert!(text.contains(WAITS), "{command}: {}: {text}", output.status);
     }
     node.kill_and_respawn_supervisor().await;
     assert!(ip("address add 192.0.2.1/32 dev lo"));
@@ -90,11 +92,14 @@ async fn wait_has_a_deadline_and_does_not_hide_a_port_in_use() {
     }
     let short_limit = "supervisor: {daemons: {api: {startTimeout: 1s, startTimeoutMax: 1s}}}";
     let (code, text) = run_until_exit(&NodeBuilder::new(LATE_CLIENTS_PORT).with_config(short_limit)).await.unwrap();
-    assert!(code == 100 && text.contains("did not get that address within 1s"), "{code}: {text}");
+    assert_eq!(code, 100, "{code}: {text}");
+    assert!(text.contains("did not get that address within 1s"), "{code}: {text}");
     assert_eq!(text.matches(WAITS).count(), 1, "{text}");
 
     let _occupied = std::net::TcpListener::bind("127.0.0.1:11110").unwrap();
     let builder = NodeBuilder::new(LATE_CLIENTS_PORT).with_config("cluster: {token: 0123456789abcdef}");
     let (code, text) = run_until_exit(&builder).await.unwrap();
-    assert!(code == 100 && text.contains("already in use") && !text.contains(WAITS), "{code}: {text}");
+    assert_eq!(code, 100, "{code}: {text}");
+    assert!(text.contains("already in use"), "{code}: {text}");
+    assert!(!text.contains(WAITS), "{code}: {text}");
 }

@@ -25,7 +25,8 @@ async fn fault_12_reloaded_liveness_checks_detect_hang() {
         &format!("supervisor:\n  daemons:\n    worker.user:\n      {FAST_LIVENESS}\nmanager:\n"),
     );
     let output = node.wkctl_ok(&["reload"]).await;
-    assert!(output.contains("3 keys apply at once") && !output.contains("pending restart"), "{output}");
+    assert!(output.contains("3 keys apply at once"), "{output}");
+    assert!(!output.contains("pending restart"), "{output}");
     assert_eq!(pids(&node.status().await), pids(&before), "{}", node.output());
     node.signal("worker.user@0", Signal::SIGUSR1).await;
     node.wait_for_restart("worker.user@0", 1).await;
@@ -66,11 +67,8 @@ async fn fault_15_crash_loop_uses_configured_backoff() {
         (&serde_json::json!([20, 20, 20, 20, 20, 20]), &serde_json::json!(0.0))
     );
     let text = node.wkctl_ok(&["why", "api"]).await;
-    assert!(
-        text.contains("next delays   20 ms, 20 ms, 20 ms")
-            && text.contains("… (±0 %, reset after 60 s of being ready)"),
-        "{text}"
-    );
+    assert!(text.contains("next delays   20 ms, 20 ms, 20 ms"), "{text}");
+    assert!(text.contains("… (±0 %, reset after 60 s of being ready)"), "{text}");
     std::fs::remove_file(node.dir().join(FAULTS_DIR).join("api@0")).unwrap();
     node.wkctl_ok(&["restart", "api"]).await;
     node.wait_for_status("ready", |s| s.overall == "ready").await;

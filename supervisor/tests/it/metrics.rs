@@ -56,7 +56,8 @@ async fn start_is_timed_per_phase() {
         .iter()
         .map(|p| metric_value(&metrics, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", p)]))
         .sum();
-    assert!((total - sum).abs() < 1e-6 && total > 0.0, "the phases add up to the total: {total} {sum}");
+    assert!((total - sum).abs() < 1e-6, "the phases add up to the total: {total} {sum}");
+    assert!(total > 0.0, "the phases add up to the total: {total} {sum}");
     assert_eq!(metric_value(&metrics, "wk_supervisor_op_seconds_count", &[("op", "start"), ("result", "ok")]), 1.0);
     for family in [
         "wk_supervisor_restarts_total",

@@ -25,7 +25,8 @@ async fn json_streams_are_line_delimited_and_yaml_has_tables() {
     let stop = node.wkctl_ok(&["stop", "worker.push", "--cascade", "-o", "yaml"]).await;
     assert!(stop.contains("name: \"worker.push@0\"\n    outcome: \"clean\""), "{stop}");
     let start = node.wkctl_ok(&["start", "-o", "yaml"]).await;
-    assert!(start.contains("timing:\n") && start.contains("handshake_us: "), "{start}");
+    assert!(start.contains("timing:\n"), "{start}");
+    assert!(start.contains("handshake_us: "), "{start}");
     let reexec_result: Value = serde_json::from_str(&node.wkctl_ok(&["reexec", "-o", "json"]).await).unwrap();
     assert_eq!(reexec_result["pid"], node.status().await.supervisor_pid);
 }
@@ -41,7 +42,8 @@ async fn commands_time_out_on_sigstopped_supervisor() {
     let outputs = futures_util::future::join_all(commands.iter().map(|args| node.wkctl(args))).await;
     for (args, output) in commands.iter().zip(outputs) {
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(69) && err.contains("no answer within 5 s"), "{args:?}: {output:?}");
+        assert_eq!(output.status.code(), Some(69), "{args:?}: {output:?}");
+        assert!(err.contains("no answer within 5 s"), "{args:?}: {output:?}");
         assert!(err.contains(&format!("`kill -CONT {pid}`")), "{args:?}: {err}");
     }
     node.signal_supervisor(Signal::SIGCONT);

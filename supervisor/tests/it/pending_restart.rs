@@ -77,7 +77,8 @@ async fn deferred_keys_apply_only_when_no_daemon_runs() {
     );
     let text = node.wkctl_ok(&["reload"]).await;
     let deferred_text = "with the next start of the supervisor: dataDir, workers.oneProcess";
-    assert!(text.contains(deferred_text) && text.contains("pending restart: gateway"), "{text}");
+    assert!(text.contains(deferred_text), "{text}");
+    assert!(text.contains("pending restart: gateway"), "{text}");
     let after = node.status().await;
     assert_eq!(
         (after.waiting_keys.join(" ").as_str(), pending_instances(&after)),

@@ -35,10 +35,8 @@ async fn fault_41_orphan_policy_kill_ends_daemon_with_supervisor() {
             .position(|(event_generation, event)| event_generation == generation && event.starts_with(word))
             .unwrap()
     };
-    assert!(
-        position("1", "term") < position("1", "end") && position("1", "end") < position("2", "spawn"),
-        "{events:?}"
-    );
+    assert!(position("1", "term") < position("1", "end"), "{events:?}");
+    assert!(position("1", "end") < position("2", "spawn"), "{events:?}");
     assert_eq!(
         events.iter().filter(|(_, event)| event == "term").count(),
         1,
@@ -73,15 +71,13 @@ async fn escalate_after_exits_with_101_on_crash_loop() {
     node.signal("api@0", Signal::SIGKILL).await;
     assert_eq!(node.wait_for_exit().await.code(), Some(101), "{}", node.output());
     node.wait_for_output("supervisor.daemons.api.escalateAfter").await;
-    assert!(node.processes().is_empty() && !node.runtime_dir().join("state").exists(), "{:?}", node.processes());
+    assert!(node.processes().is_empty(), "{:?}", node.processes());
+    assert!(!node.runtime_dir().join("state").exists(), "{:?}", node.processes());
     let events = std::fs::read_to_string(node.dir().join("logs/events.jsonl")).unwrap();
     let crash_loop_events: Vec<&str> = events.lines().filter(|l| l.contains(r#""kind":"crash-loop""#)).collect();
-    assert!(
-        crash_loop_events.len() == 2
-            && crash_loop_events[0].contains("5 crashes within 60 s")
-            && crash_loop_events[1].contains("the node ends"),
-        "{crash_loop_events:#?}"
-    );
+    assert_eq!(crash_loop_events.len(), 2, "{crash_loop_events:#?}");
+    assert!(crash_loop_events[0].contains("5 crashes within 60 s"), "{crash_loop_events:#?}");
+    assert!(crash_loop_events[1].contains("the node ends"), "{crash_loop_events:#?}");
     // The next supervisor starts the whole node again.
     std::fs::remove_file(node.dir().join(FAULTS_DIR).join("api@0")).unwrap();
     node.spawn_supervisor();
@@ -102,7 +98,8 @@ async fn max_restarts_and_never_stay_failed_until_restart() {
         node.signal("api@0", Signal::SIGUSR1).await;
     }
     let api = node.wait_for_instance("api@0", "given up", |i| i.state() == State::Failed).await;
-    assert!(api.generation == 3 && api.why.contains("exit 3; not restarted"), "{}", api.why);
+    assert_eq!(api.generation, 3, "{}", api.why);
+    assert!(api.why.contains("exit 3; not restarted"), "{}", api.why);
     node.wkctl_ok(&["restart", "api", "plugin-host"]).await;
     node.signal("api@0", Signal::SIGUSR1).await;
     node.wait_for_restart("api@0", 4).await;

@@ -60,7 +60,8 @@ fn read_proc(pid: u32, file: &str) -> String {
 async fn assert_grandchild_is_killed(builder: NodeBuilder) -> TestNode {
     let node = builder.with_fault("worker.push@0", "grandchild-session once").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
-    let (grandchild, old) = (wait_for_grandchild(&node).await, node.instance("worker.push@0").await);
+    let grandchild = wait_for_grandchild(&node).await;
+    let old = node.instance("worker.push@0").await;
     assert!(!has_exited(grandchild));
     node.signal("worker.push@0", Signal::SIGKILL).await;
     node.wait_for_daemon_events("next generation", |events| {
@@ -103,7 +104,8 @@ async fn fault_24_cgroup_is_emptied_by_successor_and_reap() {
     let Some(cgroup) = TestCgroup::new() else { return };
     let mut node = cgroup.node_builder().with_fault("worker.push@0", "grandchild-hidden").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
-    let (grandchild, old) = (wait_for_grandchild(&node).await, node.instance("worker.push@0").await);
+    let grandchild = wait_for_grandchild(&node).await;
+    let old = node.instance("worker.push@0").await;
     node.kill_supervisor().await;
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(i32::try_from(old.pid).unwrap()), Signal::SIGKILL).unwrap();
     node.wait_for_pid_exit(old.pid).await;
@@ -124,7 +126,8 @@ async fn fault_24_cgroup_is_emptied_by_successor_and_reap() {
     reap.arg("reap").arg("--config").arg(node.dir().join("wukongim.yaml")).arg("--runtime").arg(node.dir().join("r"));
     let output = reap.env("SERVICE_RESULT", "success").output().await.unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success() && stdout.contains("the control group of worker.push@0"), "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(stdout.contains("the control group of worker.push@0"), "{output:?}");
     node.wait_for_pid_exit(next_grandchild).await;
     assert!(node.processes().is_empty(), "{:?}", node.processes());
 }
@@ -202,7 +205,8 @@ async fn fault_29_low_fd_limit_refuses_scale_but_allows_restart() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let output = node.wkctl(&["scale", "worker.channel=60"]).await;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(75) && text.contains("descriptors"), "{output:?}");
+    assert_eq!(output.status.code(), Some(75), "{output:?}");
+    assert!(text.contains("descriptors"), "{output:?}");
     let old = node.instance("gateway@0").await;
     node.signal("gateway@0", Signal::SIGKILL).await;
     node.wait_for_restart("gateway@0", old.generation).await;

@@ -53,10 +53,12 @@ async fn fault_52_reexec_refuses_no_connection() {
     let (node, path) = spawn_with_own_binary(NodeBuilder::new(""));
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let before = node.status().await;
-    let (stop, connects) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let connects = Arc::new(AtomicU32::new(0));
     let socket = node.runtime_dir().join("control.sock");
     let connector = std::thread::spawn({
-        let (stop, connects) = (stop.clone(), connects.clone());
+        let stop = stop.clone();
+        let connects = connects.clone();
         move || {
             let mut waiting = VecDeque::new();
             while !stop.load(Ordering::Relaxed) {
@@ -134,7 +136,8 @@ async fn fault_52_bad_binary_leaves_old_supervisor_running() {
         std::fs::rename(staged, &path).unwrap();
         let output = node.wkctl(&["reexec"]).await;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(6) && stderr.contains(expected), "{output:?}");
+        assert_eq!(output.status.code(), Some(6), "{output:?}");
+        assert!(stderr.contains(expected), "{output:?}");
     }
     std::fs::remove_file(&path).unwrap();
     assert_eq!(node.wkctl(&["reexec"]).await.status.code(), Some(6));

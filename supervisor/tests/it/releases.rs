@@ -30,7 +30,8 @@ fn deploy(dir: &Path, release: &str) {
 
 /// Command that runs the supervisor as `program`, without `WK_BIN_DIR`.
 fn command_for_program(dir: &Path, program: impl AsRef<Path>) -> Command {
-    let (base_command, mut command) = (supervisor_command(dir), Command::new(program.as_ref()));
+    let base_command = supervisor_command(dir);
+    let mut command = Command::new(program.as_ref());
     command
         .args(base_command.as_std().get_args())
         .envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));

@@ -41,7 +41,8 @@ fn set_soft_limit(pid: u32, (option, line): Resource, value: Option<u64>) {
 
 /// Starts a node that runs as [`UNUSED_UID`].
 fn spawn_as_unused_uid(builder: NodeBuilder) -> TestNode {
-    let (supervisor, child) = (builder.path().join("bin/wksupervisor"), builder.path().join("bin/wk-fault-child"));
+    let supervisor = builder.path().join("bin/wksupervisor");
+    let child = builder.path().join("bin/wk-fault-child");
     copy_program(env!("CARGO_BIN_EXE_wksupervisor"), &supervisor);
     copy_program(std::fs::read_link(builder.path().join("bin/wk-api")).unwrap(), &child);
     for entry in
@@ -86,10 +87,12 @@ async fn fault_30_failed_fork_is_retried_without_side_effects() {
         |i: &InstanceStatus| i.crash_loop && i.state() == State::Backoff && i.why.contains("spawn:EAGAIN");
     let backing_off =
         node.wait_for_instance("worker.user@0", "refused by the kernel again and again", spawn_failed).await;
-    assert!(backing_off.why.contains("RLIMIT_NPROC") && backing_off.why.contains("next try in"), "{}", backing_off.why);
+    assert!(backing_off.why.contains("RLIMIT_NPROC"), "{}", backing_off.why);
+    assert!(backing_off.why.contains("next try in"), "{}", backing_off.why);
     // Reading events and reloading normally use a new thread. They must succeed although no thread can be started.
     let events = node.wkctl_ok(&["events"]).await;
-    assert!(events.contains("spawn:EAGAIN") && events.contains("RLIMIT_NPROC"), "{events}");
+    assert!(events.contains("spawn:EAGAIN"), "{events}");
+    assert!(events.contains("RLIMIT_NPROC"), "{events}");
     node.signal_supervisor(Signal::SIGHUP);
     node.wait_for_output("reload: no key differs").await;
     assert_eq!(
@@ -154,7 +157,8 @@ async fn assert_restarts_at_fd_limit(killed: &[&str]) {
     let open_fds = || std::fs::read_dir(format!("/proc/{supervisor}/fd")).unwrap().flatten().map(|e| e.file_name());
     let highest = open_fds().filter_map(|name| name.to_str()?.parse::<u64>().ok()).max().unwrap();
     set_soft_limit(supervisor, OPEN_FILES, Some(highest + 1));
-    let (mut conns, started_at) = (Vec::new(), Instant::now());
+    let mut conns = Vec::new();
+    let started_at = Instant::now();
     while failed_accepts(&node) == 0 {
         assert!(started_at.elapsed() < WAIT_TIMEOUT, "{} callers:\n{}", conns.len(), node.output());
         conns.push(UnixStream::connect(node.runtime_dir().join("control.sock")).unwrap());
@@ -206,7 +210,8 @@ async fn fault_29_keeps_supervising_without_fds() {
     // A failed accept is repeated only after a pause.
     let conn = UnixStream::connect(node.runtime_dir().join("control.sock")).unwrap();
     let mut status = watch.wait_until(&node, "a caller waits", |_| failed_accepts(&node) >= 3).await;
-    let (count, attempts_max) = (failed_accepts(&node), 2 * (started_at.elapsed().as_millis() / 50 + 1));
+    let count = failed_accepts(&node);
+    let attempts_max = 2 * (started_at.elapsed().as_millis() / 50 + 1);
     assert!(u128::try_from(count).unwrap() <= attempts_max, "{count} tries, at most {attempts_max} with their pauses");
     assert_eq!(pids(&status, &killed), pids(&before, &killed), "somebody else was disturbed");
     set_soft_limit(supervisor, OPEN_FILES, None);

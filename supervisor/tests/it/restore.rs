@@ -32,12 +32,15 @@ async fn restore(node: &TestNode, option: &str, path: &Path) -> (Option<i32>, St
 #[tokio::test]
 async fn restore_is_refused_for_running_node_with_moved_data() {
     let mut node = TestNode::start().await;
-    let (config, data, link) = (node.dir().join("wukongim.yaml"), node.dir().join("data"), node.dir().join("link"));
+    let config = node.dir().join("wukongim.yaml");
+    let data = node.dir().join("data");
+    let link = node.dir().join("link");
     fs::rename(&data, node.dir().join("data.old")).unwrap();
     std::os::unix::fs::symlink(node.dir(), &link).unwrap();
     for (option, path) in [("--config", &config), ("--data", &link.join("data"))] {
         let (code, text) = restore(&node, option, path).await;
-        assert!(code == Some(75) && text.contains("stop --supervisor"), "{option}: {code:?} {text}");
+        assert_eq!(code, Some(75), "{option}: {code:?} {text}");
+        assert!(text.contains("stop --supervisor"), "{option}: {code:?} {text}");
     }
     assert!(!data.join("cluster").exists());
     assert_eq!(
@@ -57,7 +60,8 @@ async fn restore_is_refused_for_running_node_with_moved_data() {
 #[tokio::test]
 async fn restore_is_refused_while_orphaned_daemons_run() {
     let mut node = TestNode::start().await;
-    let (config, status) = (node.dir().join("wukongim.yaml"), node.status().await);
+    let config = node.dir().join("wukongim.yaml");
+    let status = node.status().await;
     node.kill_supervisor().await;
     fs::remove_dir_all(node.dir().join("data")).unwrap();
     let (code, text) = restore(&node, "--config", &config).await;

@@ -25,7 +25,8 @@ async fn start_with_two_slots() -> TestNode {
 async fn surge_roll_keeps_capacity_and_removes_extra_slot() {
     let node = start_with_two_slots().await;
     let plan = node.wkctl_ok(&[&ROLL_ARGS[..], &["--dry-run"]].concat()).await;
-    assert!(plan.contains("add worker.channel@2") && plan.contains("drain worker.channel@2"), "{plan}");
+    assert!(plan.contains("add worker.channel@2"), "{plan}");
+    assert!(plan.contains("drain worker.channel@2"), "{plan}");
     assert_eq!(channel_generations(&node.status().await), [1, 1], "a dry run changes nothing");
     let text = node.wkctl_ok(&ROLL_ARGS).await;
     let order = [
@@ -35,7 +36,8 @@ async fn surge_roll_keeps_capacity_and_removes_extra_slot() {
         "proved (2 of 2)",
     ];
     let positions: Vec<Option<usize>> = order.iter().map(|part| text.find(part)).collect();
-    assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{positions:?}\n{text}");
+    assert!(positions.iter().all(Option::is_some), "{positions:?}\n{text}");
+    assert!(positions.is_sorted(), "{positions:?}\n{text}");
     assert!(text.ends_with("rolled 2\n"), "{text}");
     let status = node.status().await;
     assert_eq!((channel_generations(&status), status.overall.as_str()), (vec![2, 2], "ready"));
@@ -54,10 +56,8 @@ async fn failed_surge_slot_aborts_roll_before_replacing() {
     let output = node.wkctl(&ROLL_ARGS).await;
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(8), "{output:?}");
-    assert!(
-        err.contains("worker.channel@2 failed: exit 3") && err.contains("the added worker.channel@2 is removed"),
-        "{err}"
-    );
+    assert!(err.contains("worker.channel@2 failed: exit 3"), "{err}");
+    assert!(err.contains("the added worker.channel@2 is removed"), "{err}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("| bad version"), "{output:?}");
     let status = node.wait_for_status("as before", |s| channel_generations(s).len() == 2).await;
     assert_eq!(channel_generations(&status), [1, 1]);

@@ -13,7 +13,8 @@ async fn signed_number_adds_or_removes_workers() {
     assert!(node.wkctl_ok(&["scale", "worker.push=+2", "--dry-run"]).await.contains("worker.push: 3 → 5"));
     for (number, size) in [("+1", 4), ("-2", 2), ("+0", 2), ("+1", 3)] {
         let text = node.wkctl_ok(&["scale", &format!("worker.push={number}")]).await;
-        assert!(text.ends_with(&format!("worker.push has {size} workers\n")) && !text.contains("slot"), "{text}");
+        assert!(text.ends_with(&format!("worker.push has {size} workers\n")), "{text}");
+        assert!(!text.contains("slot"), "{text}");
         assert_eq!(push_worker_count(&node).await, size, "{number}");
     }
     for _ in 0..2 {

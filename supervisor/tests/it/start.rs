@@ -39,7 +39,8 @@ async fn starts_in_order_and_allows_clients_last() {
         status.instances.iter().map(|instance| instance.name.as_str()).collect::<BTreeSet<_>>(),
         BTreeSet::from(ALL_INSTANCES)
     );
-    assert!(status.admitted && status.epoch == 1);
+    assert!(status.admitted);
+    assert_eq!(status.epoch, 1);
     let kinds: Vec<&str> = status.addresses.iter().filter_map(|a| a.split(' ').next()).collect();
     assert_eq!(kinds, ["tcp", "ws", "api", "manager", "demo"]);
     let fds = node
@@ -78,7 +79,8 @@ async fn rolls_back_on_permanent_failure() {
     assert_eq!(code, 100, "{text}");
     assert!(text.contains("api@0 failed: exit 78 (configuration refused)"), "{text}");
     assert!(text.contains("| bad key webhook.httpAddr"), "{text}");
-    assert!(text.contains("cluster@0") && text.contains("clean"), "{text}");
+    assert!(text.contains("cluster@0"), "{text}");
+    assert!(text.contains("clean"), "{text}");
 }
 
 #[tokio::test]
@@ -92,10 +94,8 @@ async fn reports_all_missing_binaries_without_retrying() {
         text.lines().last().is_some_and(|l| l.contains("gateway@0 failed") && l.contains("api@0 failed")),
         "{text}"
     );
-    assert!(
-        text.contains("gateway@0 failed: cannot execute") && text.contains("bin/wk-gateway: No such file"),
-        "{text}"
-    );
+    assert!(text.contains("gateway@0 failed: cannot execute"), "{text}");
+    assert!(text.contains("bin/wk-gateway: No such file"), "{text}");
     let events = std::fs::read_to_string(builder.path().join(FAULTS_DIR).join("events")).unwrap_or_default();
     assert!(!events.contains("cluster@0 2 spawn"), "{events}");
 }
@@ -108,10 +108,9 @@ async fn full_disk_fails_start_before_any_spawn() {
     std::fs::create_dir_all(&folder).unwrap();
     std::os::unix::fs::symlink("/dev/full", folder.join("epoch.new")).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
-    assert!(
-        code != 0 && text.contains("supervisor/epoch") && text.contains("No space left on device"),
-        "{code}: {text}"
-    );
+    assert_ne!(code, 0, "{code}: {text}");
+    assert!(text.contains("supervisor/epoch"), "{code}: {text}");
+    assert!(text.contains("No space left on device"), "{code}: {text}");
     assert!(!builder.path().join(FAULTS_DIR).join("events").exists(), "{text}");
 }
 
@@ -230,10 +229,8 @@ async fn port_in_use_error_names_the_holder() {
     std::fs::write(&file, text).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_eq!(code, 100, "{text}");
-    assert!(
-        text.contains("gateway: addr = 127.0.0.1:") && text.contains(&format!("held by pid {}", std::process::id())),
-        "{text}"
-    );
+    assert!(text.contains("gateway: addr = 127.0.0.1:"), "{text}");
+    assert!(text.contains(&format!("held by pid {}", std::process::id())), "{text}");
 }
 
 /// Catalogue row 17: another process answers on the health socket.
@@ -261,7 +258,8 @@ async fn missing_binary_error_omits_log_of_earlier_process() {
     let output = node.wkctl(&["restart", "api"]).await;
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(5), "{text}");
-    assert!(text.contains("cannot execute") && !text.contains("all is well"), "{text}");
+    assert!(text.contains("cannot execute"), "{text}");
+    assert!(!text.contains("all is well"), "{text}");
     assert!(!node.wkctl_ok(&["why", "api"]).await.contains("all is well"));
 }
 

@@ -16,7 +16,8 @@ use crate::harness::{NodeBuilder, TestNode, WAIT_TIMEOUT, edit_config};
 
 /// Collects messages until one contains `expected`.
 fn recv_until(socket: &UnixDatagram, expected: &str) -> Vec<String> {
-    let (deadline, mut messages) = (Instant::now() + WAIT_TIMEOUT, Vec::new());
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let mut messages = Vec::new();
     while Instant::now() < deadline {
         let mut buffer = [0; 1024];
         let Ok(length) = socket.recv(&mut buffer) else { continue };
@@ -184,7 +185,8 @@ async fn reap_kills_daemons_after_stop_but_not_after_crash() {
     assert!(reap(&node, "signal").await.status.success());
     assert!(!node.processes().is_empty(), "left to the next supervisor");
     let output = reap(&node, "success").await;
-    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
     assert!(node.processes().is_empty(), "{:?}", node.processes());
 }
 

@@ -236,6 +236,7 @@ async fn typed_secret_is_hidden_and_echo_returns() {
             wkctl.master_input.write_all(b"hunter2\n").unwrap();
         }
         wkctl.wait_for_exit().await;
-        assert!(wkctl.is_restored() && wkctl.lines_with("hunter2").is_empty(), "{:#?}", wkctl.lines());
+        assert!(wkctl.is_restored(), "{:#?}", wkctl.lines());
+        assert!(wkctl.lines_with("hunter2").is_empty(), "{:#?}", wkctl.lines());
     }
 }

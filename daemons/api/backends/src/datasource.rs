@@ -146,8 +146,8 @@ impl SystemAccountSync {
         let difference =
             |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
         // An empty list removes no accounts: a backend that manages none also answers with an empty list.
-        let (to_add, to_remove) =
-            (difference(&remote, &stored), difference(if remote.is_empty() { &remote } else { &stored }, &remote));
+        let to_add = difference(&remote, &stored);
+        let to_remove = difference(if remote.is_empty() { &remote } else { &stored }, &remote);
         let changed = to_add.uids.len() + to_remove.uids.len();
         if !to_add.uids.is_empty() {
             system_accounts::add(&*self.node, to_add).await.map_err(DatasourceError::Api)?;
@@ -209,6 +209,7 @@ mod tests {
             .unwrap_err();
         let logged =
             format!("{failure} {failure:?} {:?}", std::error::Error::source(&failure).map(ToString::to_string));
-        assert!(matches!(failure, DatasourceError::Http(_)) && !logged.contains("hunter2"), "{logged}");
+        assert!(matches!(failure, DatasourceError::Http(_)), "{logged}");
+        assert!(!logged.contains("hunter2"), "{logged}");
     }
 }

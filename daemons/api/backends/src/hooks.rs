@@ -221,7 +221,8 @@ impl HookDispatcher {
             };
             let count = self.queue.iter().take(batch_max).take_while(fits).count().max(1);
             let checks: Vec<PendingCheck> = self.queue.drain(..count).collect();
-            let (client, latency) = (Arc::clone(&self.client), self.metrics.hook_seconds.clone());
+            let client = Arc::clone(&self.client);
+            let latency = self.metrics.hook_seconds.clone();
             self.in_flight.spawn(async move {
                 let decisions = client.check(&checks).await;
                 latency.observe(now.elapsed().as_secs_f64());

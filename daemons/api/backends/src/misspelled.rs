@@ -5,7 +5,8 @@
 pub(super) fn is_misspelled(candidate: &str, name: &str) -> bool {
     let normalize =
         |text: &str| text.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect::<String>();
-    let (actual, expected) = (normalize(candidate), normalize(name));
+    let actual = normalize(candidate);
+    let expected = normalize(name);
     candidate != name
         && actual.chars().next() == expected.chars().next()
         && strsim::osa_distance(&actual, &expected) <= 1

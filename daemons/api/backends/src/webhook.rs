@@ -155,7 +155,8 @@ pub async fn prepare(ctx: &WebhookContext, endpoints: &[Arc<Endpoint>]) -> Resul
     let consumers = &ctx.consumers;
     let mut registered = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
-        let (consumer, replay_consumer) = (consumer_name(endpoint.name()), replay_consumer_name(endpoint.name()));
+        let consumer = consumer_name(endpoint.name());
+        let replay_consumer = replay_consumer_name(endpoint.name());
         let (live, replay) = if endpoint.settings.wants_notify || endpoint.settings.wants_updated {
             (Some(consumers.register(&consumer).await?), consumers.unfinished_replay(&replay_consumer).await?)
         } else {

@@ -187,7 +187,8 @@ pub(crate) async fn is_receiver_of(
         results.extend(chunk.iter().map(|channel| match recipients(channel.kind, &channel.id) {
             Recipients::Fixed(uids) => uids.contains(&uid),
             Recipients::Members(embedded_uid) => {
-                let (is_denied, is_member) = (in_list.next() == Some(true), in_list.next() == Some(true));
+                let is_denied = in_list.next() == Some(true);
+                let is_member = in_list.next() == Some(true);
                 !(apply_denylist && is_denied) && (embedded_uid == Some(uid) || is_member)
             }
         }));
@@ -267,7 +268,8 @@ pub(crate) async fn permission_reason(
         let row = pb::ChannelInfoRow::decode(&*response.value.unwrap_or_default()).ok_or_report_row("channel row", id);
         row.map(|row| row.without_expired(now_ms)).ok_or_else(decode_error)
     };
-    let (is_muted, info) = (decode_info(user, uid)?.send_ban, decode_info(info, &channel.id)?);
+    let is_muted = decode_info(user, uid)?.send_ban;
+    let info = decode_info(info, &channel.id)?;
     let is_present = |response: pb::QueryResult| Some(response.number > 0);
     let permission_data = PermissionData {
         channel_flags: Some(ChannelFlags { ban: info.ban, disband: info.disband }),
@@ -386,7 +388,8 @@ mod tests {
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, SECRET.as_bytes());
         let token =
             wk_token::sign(&key, &serde_json::json!({"sub": "ann", "exp": 4_102_444_800_u64, "iat": 1000, "flag": 2}));
-        let (cluster, user_token_keys) = (test_node(0), UserTokenKeys::new([SECRET]));
+        let cluster = test_node(0);
+        let user_token_keys = UserTokenKeys::new([SECRET]);
         let auth_error = async |uid: &str, user_token_keys: &UserTokenKeys| {
             error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await)
         };
@@ -409,19 +412,15 @@ mod tests {
         // Personal and agent channels: the two users in the id may read, regardless of the lists.
         let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
         assert_eq!(person_channel, authorize_read(&cluster, "ben", "ann", 1).await.unwrap().channel);
-        assert!(
-            !can_read("eve", &person_channel.id, 1).await
-                && !can_read("ann", &person_channel.id, 1).await
-                && !can_read("ann", "ben____cmd", 1).await
-        );
+        assert!(!can_read("eve", &person_channel.id, 1).await);
+        assert!(!can_read("ann", &person_channel.id, 1).await);
+        assert!(!can_read("ann", "ben____cmd", 1).await);
         set_membership(&cluster, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), "ann", true).await;
         assert!(can_read("ann", "ben", 1).await, "a blocked user still reads the old messages");
         assert_eq!(&*authorize_read(&cluster, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
-        assert!(
-            can_read("ann", "ann@bot", 11).await
-                && can_read("bot", "ann@bot", 11).await
-                && !can_read("eve", "ann@bot", 11).await
-        );
+        assert!(can_read("ann", "ann@bot", 11).await);
+        assert!(can_read("bot", "ann@bot", 11).await);
+        assert!(!can_read("eve", "ann@bot", 11).await);
         for kind in (2..=12).filter(|kind| *kind != 11) {
             let (id, embedded_uid) = match kind {
                 3 => ("vic|shop", Some("vic")),
@@ -433,7 +432,8 @@ mod tests {
             assert!(!can_read("ann", id, kind).await, "{kind}: a stranger, or a channel that does not exist");
             assert_eq!(can_read("vic", id, kind).await, embedded_uid.is_some(), "{kind}");
             set_membership(&cluster, pb::List::Subscribers, &channel, "ann", true).await;
-            assert!(can_read("ann", id, kind).await && !can_read("eve", id, kind).await, "{kind}");
+            assert!(can_read("ann", id, kind).await, "{kind}");
+            assert!(!can_read("eve", id, kind).await, "{kind}");
             assert!(!can_read("ann", &format!("{id}____cmd"), kind).await, "{kind}: its commands");
             set_membership(&cluster, pb::List::Deny, &channel, "ann", true).await;
             assert!(!can_read("ann", id, kind).await, "{kind}: denied");
@@ -441,10 +441,8 @@ mod tests {
             set_membership(&cluster, pb::List::Subscribers, &channel, "ann", false).await;
             assert!(!can_read("ann", id, kind).await, "{kind}: removed");
         }
-        assert!(
-            authorize_read(&cluster, "ann", "", 2).await.is_err()
-                && authorize_read(&cluster, "ann", "room", 0).await.is_err()
-        );
+        assert!(authorize_read(&cluster, "ann", "", 2).await.is_err());
+        assert!(authorize_read(&cluster, "ann", "room", 0).await.is_err());
     }
 
     #[tokio::test]
@@ -468,7 +466,8 @@ mod tests {
         set_membership(&cluster, pb::List::Allow, &ben, "ann", true).await;
         assert!(!is_refused(&person_channel, true).await, "on the allow list of ben");
         set_membership(&cluster, pb::List::Deny, &ben, "ann", true).await;
-        assert!(is_refused(&person_channel, false).await && !is_refused(&group, false).await, "blocked by ben");
+        assert!(is_refused(&person_channel, false).await, "blocked by ben");
+        assert!(!is_refused(&group, false).await, "blocked by ben");
         set_membership(&cluster, pb::List::Deny, &ben, "ann", false).await;
         set_membership(&cluster, pb::List::Allow, &group, "eve", true).await;
         assert!(is_refused(&group, false).await, "only eve may write there");
@@ -478,7 +477,8 @@ mod tests {
             put_row(&cluster, pb::Table::ChannelInfo, id, kind, row.encode_to_vec()).await
         };
         put_info("room", 2, pb::ChannelInfoRow { disband: true, ..Default::default() }).await;
-        assert!(is_refused(&group, false).await && !is_refused(&person_channel, false).await, "disbanded");
+        assert!(is_refused(&group, false).await, "disbanded");
+        assert!(!is_refused(&person_channel, false).await, "disbanded");
         put_info("ann", 1, pb::ChannelInfoRow { send_ban: true, ..Default::default() }).await;
         assert!(is_refused(&person_channel, false).await, "muted");
     }

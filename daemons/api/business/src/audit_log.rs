@@ -78,7 +78,8 @@ fn rotated_path(path: &Path) -> PathBuf {
 
 fn open_for_append(path: &Path) -> io::Result<(File, u64)> {
     let mut file = OpenOptions::new().create(true).read(true).append(true).mode(0o600).open(path)?;
-    let (size, mut last) = (file.metadata()?.len(), [b'\n']);
+    let size = file.metadata()?.len();
+    let mut last = [b'\n'];
     if size > 0 {
         file.read_exact_at(&mut last, size - 1)?;
     }

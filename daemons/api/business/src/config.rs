@@ -295,7 +295,8 @@ mod tests {
         assert_eq!(at_startup.client_addrs()[0], format!("{}:5100", wk_config::machine_ip()));
         file_config.external.ip = "1.2.3.4".into();
         let fixed = Config::new(&file_config).unwrap();
-        assert!(fixed.dynamic_addr_config.is_none() && fixed.client_addrs()[0] == "1.2.3.4:5100");
+        assert!(fixed.dynamic_addr_config.is_none());
+        assert_eq!(fixed.client_addrs()[0], "1.2.3.4:5100");
     }
 
     #[test]

@@ -49,7 +49,8 @@ pub async fn list(monitor: &dyn Monitor, node: NodeId, query: ConnzQuery) -> Res
     if !replies.select(query.node_id) && query.node_id != u64::from(node.0) {
         return Err(ApiError::bad_request("节点不存在！"));
     }
-    let (missing_nodes, replies) = (replies.missing(), replies.into_values());
+    let missing_nodes = replies.missing();
+    let replies = replies.into_values();
     if replies.is_empty() && !missing_nodes.is_empty() {
         return Err(ApiError::bad_request("获取连接失败！"));
     }

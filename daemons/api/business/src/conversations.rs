@@ -333,7 +333,9 @@ pub(crate) async fn newest_views(
     count: usize,
     is_wanted: impl Fn(&ChannelKey) -> bool + Send + Sync,
 ) -> Result<(Vec<ChannelView>, bool), NodeError> {
-    let (mut pager, mut rows, mut has_more) = (ConversationPager::new(node, uid), Vec::new(), false);
+    let mut pager = ConversationPager::new(node, uid);
+    let mut rows = Vec::new();
+    let mut has_more = false;
     while let Some(page) = pager.next_page().await? {
         rows.extend(page.into_iter().filter(|(channel, row)| is_chat(row) && is_wanted(channel)));
         // The times are in the heads of the channels, which most users do not need to read.

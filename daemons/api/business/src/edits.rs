@@ -106,7 +106,8 @@ impl Recall {
 
     /// Encodes the payload.
     pub fn to_payload(&self) -> Vec<u8> {
-        let (extra, revoker) = ([serde_json::json!({ "uid": self.revoker, "name": self.revoker })], &self.revoker);
+        let extra = [serde_json::json!({ "uid": self.revoker, "name": self.revoker })];
+        let revoker = &self.revoker;
         let fields = serde_json::json!({ "type": RECALL_TYPE, "content": "{0} recalled a message", "extra": extra,
             "revoke": 1, "revoker": revoker });
         fields.to_string().into_bytes()

@@ -74,7 +74,8 @@ pub(crate) async fn disconnect(services: Services<'_>, uid: &str) -> Result<bool
 /// Bans the user until the erasure is over.
 async fn ban_during_erasure(node: &dyn Node, uid: &str) -> Result<(), NodeError> {
     let _guard = lock_row(uid).await;
-    let (user, now_ms) = (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), unix_ms());
+    let user = ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0);
+    let now_ms = unix_ms();
     let info = user.read_info_to_replace(node).await?.unwrap_or_default();
     let Some(ban) = erasure_ban(&info, now_ms) else { return Ok(()) };
     user.submit(
@@ -333,8 +334,8 @@ async fn erase_user_rows(
     deleted.conversations += erase_conversations(services, uid).await?;
     deleted.lists += remove_from_lists(services, uid, &[(uid.to_owned(), ChannelType::PERSON.0)]).await?
         + remove_from_global_lists(services, uid).await?;
-    let (user, devices) =
-        (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), read_devices(services, uid).await?);
+    let user = ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0);
+    let devices = read_devices(services, uid).await?;
     let row = |table: pb::Table, sub| pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
     let _guard = lock_row(uid).await;
     let mut commands = vec![user.clear_command(pb::List::Deny), user.clear_command(pb::List::Allow)];
@@ -389,7 +390,8 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
         }
         for rows in rows.chunks(COMMAND_BATCH_SIZE) {
             let leave = |channel| {
-                let (channel, merge_mode) = (Some(channel_ref(channel)), pb::MergeMode::Leave.into());
+                let channel = Some(channel_ref(channel));
+                let merge_mode = pb::MergeMode::Leave.into();
                 let change = pb::ConversationChange { uid: uid.to_owned(), channel, merge_mode, ..Default::default() };
                 pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
             };
@@ -476,19 +478,13 @@ mod tests {
         let only_human = |id: &str, kind: ChannelType| {
             has_no_other_human("ann", &pb::ChannelRef { id: id.into(), r#type: kind.0.into() })
         };
-        assert!(
-            only_human("ann@____system", ChannelType::PERSON)
-                && only_human("____system@ann", ChannelType::PERSON)
-                && only_human("ann@ann", ChannelType::PERSON)
-        );
-        assert!(
-            only_human("ann@bot", ChannelType::AGENT) && !only_human("bob@ann", ChannelType::AGENT),
-            "other users talk to an agent too"
-        );
-        assert!(
-            !only_human("ann@bob", ChannelType::PERSON)
-                && !only_human("ann", ChannelType::GROUP)
-                && !only_human("hannah@bob", ChannelType::PERSON)
-        );
+        assert!(only_human("ann@____system", ChannelType::PERSON));
+        assert!(only_human("____system@ann", ChannelType::PERSON));
+        assert!(only_human("ann@ann", ChannelType::PERSON));
+        assert!(only_human("ann@bot", ChannelType::AGENT), "other users talk to an agent too");
+        assert!(!only_human("bob@ann", ChannelType::AGENT), "other users talk to an agent too");
+        assert!(!only_human("ann@bob", ChannelType::PERSON));
+        assert!(!only_human("ann", ChannelType::GROUP));
+        assert!(!only_human("hannah@bob", ChannelType::PERSON));
     }
 }

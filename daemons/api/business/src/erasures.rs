@@ -137,9 +137,11 @@ impl Erasures {
         let record = match self.find(uid)? {
             Some(record) if record.done_ms == 0 => record,
             existing => {
-                let (old, now_ms) = (existing.unwrap_or_default(), unix_ms());
+                let old = existing.unwrap_or_default();
+                let now_ms = unix_ms();
                 let requested_ms = if old.requested_ms == 0 { now_ms } else { old.requested_ms };
-                let (uid, requested_by) = (uid.to_owned(), requested_by.to_owned());
+                let uid = uid.to_owned();
+                let requested_by = requested_by.to_owned();
                 let record = ErasureRecord {
                     uid,
                     requested_by,
@@ -221,9 +223,11 @@ impl Erasures {
 
     /// Returns the record of a user when the erasure ends, or after `timeout`.
     async fn wait_until_done(&self, uid: &str, timeout: Duration) -> io::Result<Option<ErasureRecord>> {
-        let (deadline, mut progress) = (Instant::now() + timeout, self.0.progress.subscribe());
+        let deadline = Instant::now() + timeout;
+        let mut progress = self.0.progress.subscribe();
         loop {
-            let (erasures, owned_uid) = (self.clone(), uid.to_owned());
+            let erasures = self.clone();
+            let owned_uid = uid.to_owned();
             let Some(record) = spawn_blocking(move || erasures.find(&owned_uid)).await?? else { return Ok(None) };
             if record.done_ms != 0 || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(()))) {
                 return Ok(Some(record));
@@ -236,7 +240,8 @@ impl Erasures {
         let _lock = self.lock_folder().await;
         let mut failures = Failures::new();
         loop {
-            let (erasures, failure_counts) = (self.clone(), failures.clone());
+            let erasures = self.clone();
+            let failure_counts = failures.clone();
             match spawn_blocking(move || erasures.next_pending(&failure_counts)).await.ok().flatten() {
                 // A pending record may be unreadable until it is repaired.
                 None => drop(timeout_at(Instant::now() + RESCAN_INTERVAL, self.0.wake.notified()).await),
@@ -327,10 +332,8 @@ impl Erasures {
         self.save(&record).await;
         let DeletedCounts { messages, lists, devices, conversations, .. } = record.deleted;
         let result = reasons::erased(messages, lists, devices, conversations);
-        let (audit_log, requested_by) = (
-            services.audit_log.clone(),
-            if record.requested_by.is_empty() { BACKEND_AUTHOR.to_owned() } else { record.requested_by },
-        );
+        let audit_log = services.audit_log.clone();
+        let requested_by = if record.requested_by.is_empty() { BACKEND_AUTHOR.to_owned() } else { record.requested_by };
         drop(
             spawn_blocking(move || audit_log.record(&requested_by, &Action::Erased { user: uid.into() }, result)).await,
         );
@@ -338,7 +341,8 @@ impl Erasures {
     }
 
     async fn save(&self, record: &ErasureRecord) {
-        let (path, record) = (self.path(&record.uid), record.clone());
+        let path = self.path(&record.uid);
+        let record = record.clone();
         if let Ok(Err(err)) = spawn_blocking(move || write_record(&path, &record)).await {
             tracing::warn!(%err, "cannot save the progress of an erasure: a restart will repeat some work");
         }

@@ -219,7 +219,8 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let is_write_attempted = matches!(self, Self::NotStored(_));
-        let (mut code, mut retry_after) = (None, RETRY_AFTER_S);
+        let mut code = None;
+        let mut retry_after = RETRY_AFTER_S;
         let (status, body_status, text): (_, u16, Cow<'static, str>) = match self {
             Self::Refused(text) => (StatusCode::BAD_REQUEST, 400, text),
             Self::Forbidden => (StatusCode::BAD_REQUEST, 403, Cow::Borrowed(FORBIDDEN)),

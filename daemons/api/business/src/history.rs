@@ -93,7 +93,8 @@ impl PageQuery {
     fn ranges_around_gap(self, range: SeqRange, messages: &[MessageResp]) -> Option<(SeqRange, SeqRange)> {
         let [found] = messages else { return None };
         let is_wide = self.limit > 1 && range.last.saturating_sub(range.first) >= range.limit;
-        let (end, limit) = (if range.from_newest { range.first } else { range.last }, range.limit - 1);
+        let end = if range.from_newest { range.first } else { range.last };
+        let limit = range.limit - 1;
         if !is_wide || self.end == 0 || range.first == 1 || found.message_seq != end {
             return None;
         }
@@ -356,8 +357,10 @@ async fn read_range(
         if reply.has_reactions {
             reactions::add_to_page(node, channel, &mut page).await?;
         }
-        let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq))
-        else {
+        let Some(first) = page.first().map(|m| m.message_seq) else {
+            break;
+        };
+        let Some(last) = page.last().map(|m| m.message_seq) else {
             break;
         };
         rest.limit = rest.limit.saturating_sub(u64::try_from(page.len()).unwrap_or(u64::MAX));

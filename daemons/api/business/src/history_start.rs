@@ -114,7 +114,8 @@ mod tests {
     async fn read_all_ways(cluster: &TestNode, uid: &str, peer: &str) -> [Vec<u64>; 6] {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
         let page = async |start_message_seq, pull_mode| {
-            let (login_uid, channel_id) = (uid.to_owned(), peer.to_owned());
+            let login_uid = uid.to_owned();
+            let channel_id = peer.to_owned();
             let request = MessageSync {
                 login_uid,
                 channel_id,
@@ -148,13 +149,14 @@ mod tests {
 
     #[tokio::test]
     async fn reused_uid_reads_only_messages_after_erasure() {
-        let (cluster, person_channel) =
-            (test_node(0), ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON));
+        let cluster = test_node(0);
+        let person_channel = ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON);
         let write = |read_seq: u32| {
             cluster.store_message(&person_channel, "ben");
             for uid in ["kim", "ben"] {
                 // The channel worker changes conversations in this way.
-                let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::IfMissing.into());
+                let kinds = pb::Kinds::Chat.into();
+                let merge_mode = pb::MergeMode::IfMissing.into();
                 cluster.change_conversation(
                     uid,
                     &person_channel,
@@ -180,16 +182,12 @@ mod tests {
     fn only_channels_containing_the_uid_get_a_history_start() {
         let has_command =
             |id: &str, kind, last_seq| hide_command("kim", &ChannelKey::new(id, kind), last_seq).is_some();
-        assert!(
-            has_command("kim@ben", ChannelType::PERSON, 1) && has_command("zoe@kim____cmd", ChannelType::PERSON, 1)
-        );
-        assert!(
-            has_command("kim|shop", ChannelType::CUSTOMER_SERVICE, 1) && has_command("kim", ChannelType::VISITORS, 1)
-        );
-        assert!(
-            !has_command("kim", ChannelType::GROUP, 1)
-                && !has_command("kimmy@ben", ChannelType::PERSON, 1)
-                && !has_command("kim@ben", ChannelType::PERSON, 0)
-        );
+        assert!(has_command("kim@ben", ChannelType::PERSON, 1));
+        assert!(has_command("zoe@kim____cmd", ChannelType::PERSON, 1));
+        assert!(has_command("kim|shop", ChannelType::CUSTOMER_SERVICE, 1));
+        assert!(has_command("kim", ChannelType::VISITORS, 1));
+        assert!(!has_command("kim", ChannelType::GROUP, 1));
+        assert!(!has_command("kimmy@ben", ChannelType::PERSON, 1));
+        assert!(!has_command("kim@ben", ChannelType::PERSON, 0));
     }
 }

@@ -68,10 +68,11 @@ pub const SENDBATCH_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// Time after which the messages of a `/message/sendbatch` that still wait, as for a failover, count as failed.
 pub const SENDBATCH_DEADLINE: Duration = Duration::from_secs(28);
 const _: () = assert!(
-    SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < SENDBATCH_DEADLINE.as_secs()
-        && SENDBATCH_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(),
+    SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < SENDBATCH_DEADLINE.as_secs(),
     "the last messages are settled in time"
 );
+const _: () =
+    assert!(SENDBATCH_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(), "the last messages are settled in time");
 /// Largest `limit` of `/channel/messagesync`. Source: `docs/reference/semantics.md` §8.
 pub const SYNC_LIMIT_MAX: u64 = 10_000;
 /// Edited messages in a response of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.

@@ -105,10 +105,8 @@ async fn find_candidates(
 
 /// Selects the id in `candidates` that `requested` refers to. `candidates` must be sorted.
 fn select_id(requested: RequestedId, candidates: &[MessageId]) -> Result<MessageId, ApiError> {
-    let (from, to) = (
-        candidates.partition_point(|id| *id < requested.first),
-        candidates.partition_point(|id| *id <= requested.last),
-    );
+    let from = candidates.partition_point(|id| *id < requested.first);
+    let to = candidates.partition_point(|id| *id <= requested.last);
     match candidates.get(from..to).unwrap_or_default() {
         _ if requested.is_exact() => Ok(requested.literal),
         [] => Ok(requested.literal),
@@ -143,11 +141,8 @@ mod tests {
         assert_eq!(select_id(requested, &[1, out_of_range]), Ok(requested.literal));
         assert_eq!(select_id(RequestedId::exact(other), &[first, other]), Ok(other));
         let text = select_id(requested, &[first, other, out_of_range]).unwrap_err().to_string();
-        assert!(
-            text.contains("2134882005774475300 ")
-                && text.contains(r#""2134882005774475264", "2134882005774475265". Send"#),
-            "{text}"
-        );
+        assert!(text.contains("2134882005774475300 "), "{text}");
+        assert!(text.contains(r#""2134882005774475264", "2134882005774475265". Send"#), "{text}");
         let many: Vec<i64> = (0..9).map(|n| first + n).collect();
         assert!(select_id(requested, &many).unwrap_err().to_string().contains(r#"268", 4 more. Send"#));
     }

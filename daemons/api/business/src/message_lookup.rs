@@ -77,7 +77,8 @@ pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<Me
         return Err(ApiError::bad_request("login_uid不能为空！"));
     }
     let channel = internal_channel_key(&request.channel_id, kind, &request.login_uid);
-    let (client_msg_no, requested) = (request.client_msg_no, request.message_idstr.unwrap_or(request.message_id));
+    let client_msg_no = request.client_msg_no;
+    let requested = request.message_idstr.unwrap_or(request.message_id);
     let key = match resolve_ids(node, &channel, &[requested], READ_FAILED).await?.first() {
         None | Some(0) if client_msg_no.is_empty() => return Ok(None),
         None | Some(0) => LookupKey::ClientMsgNo(client_msg_no.clone()),

@@ -231,8 +231,8 @@ impl Authenticator {
     }
 
     async fn verify_hash(&self, hash: String, provided_password: &str) -> bool {
-        let (provided_password, permit) =
-            (provided_password.to_owned(), Arc::clone(&self.hash_permits).acquire_owned().await);
+        let provided_password = provided_password.to_owned();
+        let permit = Arc::clone(&self.hash_permits).acquire_owned().await;
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             password::verify(&hash, &provided_password)
@@ -418,17 +418,20 @@ mod tests {
         );
         assert_eq!(auth.verify_session(&auth.issue_token(&admin).0), None, "a token of a program is no session");
         let token = auth.issue_token(&admin).0;
-        assert!(auth.verify_token(&token).is_ok() && auth.verify_token(&session).is_err());
+        assert!(auth.verify_token(&token).is_ok());
+        assert!(auth.verify_token(&session).is_err());
         PasswordFile::in_data_dir(&config.data_path()).set("another").unwrap();
-        assert!(auth.verify_session(&session).is_none() && auth.verify_token(&token).is_err());
+        assert!(auth.verify_session(&session).is_none());
+        assert!(auth.verify_token(&token).is_err());
 
         let ann = auth.sign_in(LOCALHOST, "ann", "pwd").await.unwrap();
-        let (token, external_token) = (auth.issue_token(&ann).0, auth.issue(&ann, SESSION_TTL, String::new()).0);
+        let token = auth.issue_token(&ann).0;
+        let external_token = auth.issue(&ann, SESSION_TTL, String::new()).0;
         let mut changed = config.clone();
         changed.auth.users = vec![Secret::new("ann:new:*")];
+        assert!(auth.verify_token(&token).is_ok(), "it ends with the password");
         assert!(
-            auth.verify_token(&token).is_ok()
-                && Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
+            Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
             "it ends with the password"
         );
         assert!(Authenticator::open(&changed, |_| String::new()).verify_token(&external_token).is_ok());
@@ -450,7 +453,8 @@ mod tests {
         let other_ip = IpAddr::from([10, 0, 0, 1]);
         let ann = auth.sign_in(other_ip, "ann", "pwd").await.unwrap();
         let cookie = auth.issue_browser_cookie(&ann);
-        assert!(auth.verify_session(&cookie).is_none() && auth.verify_token(&cookie).is_err(), "it gives no access");
+        assert!(auth.verify_session(&cookie).is_none(), "it gives no access");
+        assert!(auth.verify_token(&cookie).is_err(), "it gives no access");
         assert_eq!(auth.browser_id(&cookie, "guest"), None);
         let known_origin = SignInOrigin { address: LOCALHOST, browser: auth.browser_id(&cookie, "ann") };
         assert!(

@@ -154,7 +154,8 @@ pub(crate) async fn add_to_page(
     channel: &ChannelKey,
     page: &mut [MessageResp],
 ) -> Result<(), NodeError> {
-    let (Some(first), Some(last)) = (page.first(), page.last()) else { return Ok(()) };
+    let Some(first) = page.first() else { return Ok(()) };
+    let Some(last) = page.last() else { return Ok(()) };
     let request = pb::MessageReactionsRequest {
         channel: Some(channel_ref(channel)),
         first_message_seq: first.message_seq,

@@ -149,7 +149,8 @@ pub async fn store(
     if stored.is_none() && restriction.is_none() {
         return Ok(());
     }
-    let (mut info, now_ms) = (stored.unwrap_or_default(), unix_ms());
+    let mut info = stored.unwrap_or_default();
+    let now_ms = unix_ms();
     match kind {
         RestrictionKind::Ban => (info.ban, info.banned) = (restriction.is_some(), restriction),
         RestrictionKind::Mute => (info.send_ban, info.muted) = (restriction.is_some(), restriction),
@@ -254,10 +255,8 @@ mod tests {
             (with_duration(None), with_duration(Some(60))),
             (Ok((0, "spam".into())), Ok((65_000, "spam".into())))
         );
-        assert!(
-            with_duration(Some(0)).unwrap_err().contains("leave it out")
-                && with_duration(Some(86_400_000_000)).is_err()
-        );
+        assert!(with_duration(Some(0)).unwrap_err().contains("leave it out"));
+        assert!(with_duration(Some(86_400_000_000)).is_err());
         assert!(new_restriction(None, &"x".repeat(REASON_CHARS_MAX + 1), "", 0).is_err());
         for invalid in ["", " ", "a@b", &"u".repeat(ID_BYTES_MAX + 1)] {
             assert!(check_uid(invalid).is_err(), "{invalid}");

@@ -121,7 +121,8 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
     }
     // COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
     let at_least = |limit: Option<u64>, min: u64| limit.map(|limit| if limit == 0 { 0 } else { limit.max(min) });
-    let (routing_id, key) = (channel.routing_id().to_owned(), row_key(&channel));
+    let routing_id = channel.routing_id().to_owned();
+    let key = row_key(&channel);
     let row = pb::RetentionRow {
         max_age_s: at_least(request.max_age, AGE_MIN_S),
         max_count: request.max_count,

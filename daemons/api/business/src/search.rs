@@ -168,7 +168,8 @@ pub async fn read_page(
     chats: Chats,
     request: pb::TextSearchRequest,
 ) -> Result<SearchPage, ApiError> {
-    let (uid, limit) = (&params.uid, request.limit as usize);
+    let uid = &params.uid;
+    let limit = request.limit as usize;
     let channels = readable_channels(node, uid, &chats.views).await?;
     let reply = run_for_user(node, permit, pb::TextSearchRequest { channels, ..request }).await?;
     let messages = async {
@@ -197,7 +198,8 @@ pub async fn read_page(
 }
 
 async fn page_excerpts(messages: &[MessageResp], text: &str) -> Result<Vec<Vec<Vec<ExcerptPart>>>, ApiError> {
-    let (words, mut page) = (parse_words(text)?, Vec::new());
+    let words = parse_words(text)?;
+    let mut page = Vec::new();
     for message in messages {
         page.push(excerpts(&message.payload, &words));
         // Other requests share this thread.

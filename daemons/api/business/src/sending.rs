@@ -540,7 +540,8 @@ mod tests {
         let chunks = split_receivers(&uids);
         assert_eq!(chunks.concat(), uids);
         let bytes = |chunk: &&[String]| chunk.iter().map(String::len).sum::<usize>();
-        assert!(chunks.len() > 1 && chunks.iter().all(|chunk| bytes(chunk) <= COMMAND_RECEIVERS_BYTES + ID_BYTES_MAX));
+        assert!(chunks.len() > 1);
+        assert!(chunks.iter().all(|chunk| bytes(chunk) <= COMMAND_RECEIVERS_BYTES + ID_BYTES_MAX));
     }
 
     #[test]

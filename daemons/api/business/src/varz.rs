@@ -42,7 +42,8 @@ pub(crate) fn uptime(report: &NodeReport) -> String {
 
 /// Average number of cores that a node has used since its start.
 fn cores_used(report: &NodeReport) -> f64 {
-    let (cpu_s, uptime_s) = (metric_values(report, "process_cpu_seconds_total").sum::<f64>(), uptime_s(report));
+    let cpu_s = metric_values(report, "process_cpu_seconds_total").sum::<f64>();
+    let uptime_s = uptime_s(report);
     if uptime_s > 0.0 { cpu_s / uptime_s } else { 0.0 }
 }
 
@@ -58,7 +59,8 @@ pub async fn fetch(monitor: &dyn Monitor, config: &Config, node_id: u64) -> Resu
 
 /// Id, addresses and uptime are those of the first node. `None`: there is no report.
 fn build(config: &Config, reports: &NodeReplies<NodeReport>) -> Option<VarzResponse> {
-    let (sums, (node, first)) = (MetricSums(reports), reports.replies.first()?);
+    let sums = MetricSums(reports);
+    let (node, first) = reports.replies.first()?;
     let slow_reasons = ["output_full", "output_budget", "output_stalled"];
     let addrs = first.client_addrs.clone().unwrap_or_default();
     Some(VarzResponse {

@@ -79,10 +79,13 @@ mod tests {
     fn invalid_address_error_suggests_a_command() {
         for input in ["", "tcp://old:5100", "ws://old:5200", "http://", "http://old:99999"] {
             let text = parse(input).unwrap_err();
-            assert!(text.contains("http://old") && text.contains("5001"), "{input}: {text}");
+            assert!(text.contains("http://old"), "{input}: {text}");
+            assert!(text.contains("5001"), "{input}: {text}");
         }
         let hint = |input: &str| wrong_address_hint(&parse(input).unwrap());
-        assert!(hint("old:5300").ends_with("wkctl import http://old:5001") && hint("old:5100").contains("for clients"));
-        assert!(hint("http://old:5001/web").contains("has no path") && !hint("old").contains("wkctl"));
+        assert!(hint("old:5300").ends_with("wkctl import http://old:5001"));
+        assert!(hint("old:5100").contains("for clients"));
+        assert!(hint("http://old:5001/web").contains("has no path"));
+        assert!(!hint("old").contains("wkctl"));
     }
 }

@@ -128,7 +128,8 @@ mod tests {
         assert_eq!((&*checkpoint.token, checkpoint.steps_done, checkpoint.state.run), ("secret", 3, 7));
         assert_eq!(fs::metadata(folder.path().join("run")).unwrap().permissions().mode() & 0o777, 0o600);
         let lock = folder.lock().unwrap();
-        assert!(lock.is_some() && folder.lock().unwrap().is_none());
+        assert!(lock.is_some());
+        assert!(folder.lock().unwrap().is_none());
         drop(lock);
         assert!(folder.lock().unwrap().is_some());
     }

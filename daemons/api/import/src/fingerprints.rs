@@ -116,15 +116,11 @@ mod tests {
         fs::OpenOptions::new().append(true).open(dir.path().join("prints")).unwrap().write_all(b"half").unwrap();
         for _ in 0..2 {
             let fingerprints = Fingerprints::open(dir.path()).unwrap();
-            assert!(
-                fingerprints.is_unchanged(token_fingerprint("b"))
-                    && !fingerprints.is_unchanged(token_fingerprint("a"))
-                    && fingerprints.contains_key(token_fingerprint("c"))
-            );
-            assert!(
-                !fingerprints.contains_key(Fingerprint::new("token", "ann", 2, "b"))
-                    && !fingerprints.contains_key(Fingerprint::new("list", "ann", 1, "b"))
-            );
+            assert!(fingerprints.is_unchanged(token_fingerprint("b")));
+            assert!(!fingerprints.is_unchanged(token_fingerprint("a")));
+            assert!(fingerprints.contains_key(token_fingerprint("c")));
+            assert!(!fingerprints.contains_key(Fingerprint::new("token", "ann", 2, "b")));
+            assert!(!fingerprints.contains_key(Fingerprint::new("list", "ann", 1, "b")));
         }
         assert_eq!(fs::metadata(dir.path().join("prints")).unwrap().len(), 16);
     }

@@ -101,7 +101,8 @@ impl ImportRun {
         let mut last_seqs: BTreeMap<SourceChannelKey, u64> = BTreeMap::new();
         let mut after = first_id(since_ms - OVERLAP_MS, NodeId(0), 0).max(1);
         for _ in 0..IMPORT_SCAN_MESSAGES_MAX / IMPORT_SCAN_PAGE_SIZE {
-            let (from, limit) = (after.to_string(), IMPORT_SCAN_PAGE_SIZE.to_string());
+            let from = after.to_string();
+            let limit = IMPORT_SCAN_PAGE_SIZE.to_string();
             let query = [("pre", "1"), ("offset_message_id", &*from), ("limit", &*limit)];
             let page: ListPage<Message> = match self.source.get(&["cluster", "messages"], &query).await {
                 Ok(page) => page,
@@ -183,7 +184,8 @@ impl ImportRun {
         // conversation for it.
         let chats = keys.into_iter().zip(seqs).zip(kinds).filter(|(_, kinds)| kinds & Kinds::Chat as i32 != 0);
         let commands = chats.map(|((pb::ConversationKey { uid, channel }, seq), _)| {
-            let (deleted, mode) = (Some(seq), MergeMode::IfPresent.into());
+            let deleted = Some(seq);
+            let mode = MergeMode::IfPresent.into();
             conversation_command(
                 &uid,
                 pb::ConversationChange {

@@ -35,7 +35,8 @@ impl ReplayedLists {
         if !is_wanted(&channel_id) {
             return;
         }
-        let (list, uids) = (self.0.entry((channel_id, channel_type, list_name)).or_default(), uids.unwrap_or_default());
+        let list = self.0.entry((channel_id, channel_type, list_name)).or_default();
+        let uids = uids.unwrap_or_default();
         if entry.cmd.contains("Add") {
             list.extend(uids);
         } else if entry.cmd.contains("RemoveAll") {

@@ -97,8 +97,8 @@ impl ImportRun {
         let mut position = ListPosition::default();
         while let Some(channels) = self.source.next_page::<Channel>(&["cluster", "channels"], &mut position).await? {
             let to_channel_ref = |channel: Channel| {
-                let (id, channel_type) =
-                    (to_internal_id(&channel.channel_id, channel.channel_type)?, channel.channel_type);
+                let id = to_internal_id(&channel.channel_id, channel.channel_type)?;
+                let channel_type = channel.channel_type;
                 (ChannelType(channel_type) != ChannelType::PERSON)
                     .then(|| pb::ChannelRef { id, r#type: channel_type.into() })
             };
@@ -140,7 +140,8 @@ impl ImportRun {
         }
         // `cursor` is the position in the old channel. It can be ahead of `head`, because some messages cannot be
         // imported.
-        let (mut cursor, mut limit) = (head, IMPORT_MESSAGES_INITIAL);
+        let mut cursor = head;
+        let mut limit = IMPORT_MESSAGES_INITIAL;
         while cursor.seq < last_seq {
             let limit_min = if cursor.message_id == 0 { 1 } else { 2 };
             let page = match self.fetch_page(&pair, cursor, limit.max(limit_min)).await {

@@ -400,7 +400,8 @@ mod tests {
         assert!(all_known);
         assert_eq!(changes.users.iter().map(String::as_str).collect::<Vec<_>>(), ["ann", "ben", "dan", "eve", "fay"]);
         assert_eq!(changes.channels.len(), 2);
-        assert!(changes.flags[&("cat".to_owned(), 1)].send_ban && changes.devices.len() == 1);
+        assert!(changes.flags[&("cat".to_owned(), 1)].send_ban);
+        assert_eq!(changes.devices.len(), 1);
         assert_eq!(changes.deleted_seqs[&("ann".to_owned(), ("g".to_owned(), 2))], 9);
     }
 

@@ -87,7 +87,8 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
 }
 
 fn manager_port_error(url: &Url) -> (Exit, String) {
-    let (host, display_url) = (url.host_str().unwrap_or("old-server"), redact_url(url.as_str()));
+    let host = url.host_str().unwrap_or("old-server");
+    let display_url = redact_url(url.as_str());
     let text = format!(
         "{display_url} has the pages for operators; an import reads the HTTP API, usually on port 5001: wkctl import \
          http://{host}:5001"
@@ -126,17 +127,17 @@ mod tests {
     #[test]
     fn warns_about_node_id_clash_and_clock_skew() {
         let warnings = collect_warnings(&[1, 2, 7], NodeId(7), 90_500);
-        assert!(
-            warnings[0].contains("nodeId 7") && warnings[0].contains("3 is free") && warnings[1].contains("90 s"),
-            "{warnings:?}"
-        );
+        assert!(warnings[0].contains("nodeId 7"), "{warnings:?}");
+        assert!(warnings[0].contains("3 is free"), "{warnings:?}");
+        assert!(warnings[1].contains("90 s"), "{warnings:?}");
         assert!(collect_warnings(&[1], NodeId(7), -5_000).is_empty());
     }
 
     #[test]
     fn error_text_omits_the_url_password() {
         let (_, text) = manager_port_error(&parse("http://ann:hunter2@old:5300").unwrap());
-        assert!(text.starts_with("http://old:5300/ has the pages") && !text.contains("hunter2"), "{text}");
+        assert!(text.starts_with("http://old:5300/ has the pages"), "{text}");
+        assert!(!text.contains("hunter2"), "{text}");
     }
 
     async fn run_probe(original: &FakeOriginal, token: &str) -> Result<ProbeResult, (Exit, String)> {
@@ -149,7 +150,8 @@ mod tests {
         let original = FakeOriginal::start("secret").await.unwrap();
         for token in ["", "another"] {
             let (exit, text) = run_probe(&original, token).await.unwrap_err();
-            assert!(exit == Exit::Denied && text.contains("WK_IMPORT_TOKEN"), "{text}");
+            assert!(exit == Exit::Denied, "{text}");
+            assert!(text.contains("WK_IMPORT_TOKEN"), "{text}");
         }
         let found = run_probe(&original, "secret").await.unwrap();
         assert_eq!((found.nodes, found.warnings), (vec![NODE_ID], Vec::new()));

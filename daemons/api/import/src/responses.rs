@@ -253,7 +253,8 @@ mod tests {
     #[test]
     fn null_decodes_as_an_empty_list() {
         let page: ListPage<User> = serde_json::from_str(r#"{"total":0,"data":null}"#).unwrap();
-        assert!(page.data.is_empty() && page.more == 0);
+        assert!(page.data.is_empty());
+        assert_eq!(page.more, 0);
         assert!(serde_json::from_str::<MessageSyncResponse>(r#"{"messages":null}"#).unwrap().messages.is_empty());
     }
 

@@ -319,8 +319,10 @@ mod tests {
             done.lock().push(item);
             async move { if item == 7 { Err(ImportError::Io(io::Error::other("full"))) } else { Ok(()) } }
         };
-        assert!(try_for_each((0..7).collect(), 3, work).await.is_ok() && done.lock().len() == 7);
-        assert!(try_for_each(vec![7, 8], 1, work).await.is_err() && done.lock().len() == 8);
+        assert!(try_for_each((0..7).collect(), 3, work).await.is_ok());
+        assert_eq!(done.lock().len(), 7);
+        assert!(try_for_each(vec![7, 8], 1, work).await.is_err());
+        assert_eq!(done.lock().len(), 8);
         assert!(try_for_each(Vec::new(), 3, work).await.is_ok());
     }
 }

@@ -169,7 +169,8 @@ impl ImportService {
     }
 
     fn spawn_run(&self, checkpoint: Checkpoint, progress: Progress) {
-        let (shared, stop) = (Arc::clone(&self.0), self.0.stop.child_token());
+        let shared = Arc::clone(&self.0);
+        let stop = self.0.stop.child_token();
         *self.0.current.lock() =
             CurrentRun { progress: progress.clone(), address: checkpoint.address.clone(), stop: Some(stop.clone()) };
         self.0.clear_status_text();
@@ -360,7 +361,8 @@ impl Import for ImportService {
         let progress = Progress::from_state(checkpoint.state.clone());
         if !checkpoint.state.dry_run {
             // Once this is written, the run continues after any crash.
-            let (folder, checkpoint) = (self.0.folder.clone(), checkpoint.clone());
+            let folder = self.0.folder.clone();
+            let checkpoint = checkpoint.clone();
             let write_result =
                 tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
             if let Err(err) = write_result.unwrap_or_else(|err| Err(io::Error::other(err))) {
@@ -425,7 +427,8 @@ mod tests {
     /// The previous process may still use the folder, and complete the run.
     #[tokio::test]
     async fn resume_is_idempotent_and_keeps_a_saved_result() {
-        let (dir, metrics) = (tempfile::tempdir().unwrap(), ApiMetrics::new(&Metrics::new()));
+        let dir = tempfile::tempdir().unwrap();
+        let metrics = ApiMetrics::new(&Metrics::new());
         let (_table_tx, table) = watch::channel(Arc::new(Table::default()));
         let table = NodeTableWatch::from_channel(table);
         let deps = ImportDeps {

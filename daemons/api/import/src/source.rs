@@ -125,7 +125,8 @@ impl Source {
             builder.redirect(Policy::none()).no_proxy()
         };
         let client = sender::build_client(&[base_url.as_str()], builder).map_err(SourceError::Client)?;
-        let (limiter, last_success) = (AdaptiveLimiter::new(concurrency), Mutex::new(Instant::now()));
+        let limiter = AdaptiveLimiter::new(concurrency);
+        let last_success = Mutex::new(Instant::now());
         Ok(Self {
             client,
             base_url,
@@ -247,7 +248,8 @@ impl Source {
             Ok(response) => response,
             Err(err) => return AttemptResult::Retry(0, root_cause(&err.without_url())),
         };
-        let (status, new_base) = (response.status(), self.redirect_base(source_request, &response));
+        let status = response.status();
+        let new_base = self.redirect_base(source_request, &response);
         let date = response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         let mut body = Vec::new();
         loop {
@@ -300,7 +302,8 @@ impl Source {
             if position.is_exhausted {
                 return Ok(None);
             }
-            let (limit, offset) = (IMPORT_PAGE_SIZE.to_string(), position.next_offset().to_string());
+            let limit = IMPORT_PAGE_SIZE.to_string();
+            let offset = position.next_offset().to_string();
             let page: ListPage<T> = self.get(path, &[("limit", &limit), ("offset_created_at", &offset)]).await?;
             if let Some(entries) = position.advance(page) {
                 return Ok(Some(entries));
@@ -424,12 +427,9 @@ mod tests {
         assert_eq!(uids(position.advance(page(&[("a", 9), ("b", 7)], 1))), ["a", "b"]);
         assert_eq!((position.created_at, position.is_boundary_done), (7, false));
         assert_eq!(uids(position.advance(page(&[("b", 7), ("c", 7)], 1))), ["c"]);
-        assert!(
-            position.advance(page(&[("b", 7), ("c", 7)], 1)).is_none()
-                && position.is_boundary_done
-                && !position.is_exhausted,
-            "the next request skips that time"
-        );
+        assert!(position.advance(page(&[("b", 7), ("c", 7)], 1)).is_none(), "the next request skips that time");
+        assert!(position.is_boundary_done, "the next request skips that time");
+        assert!(!position.is_exhausted, "the next request skips that time");
         assert_eq!(uids(position.advance(page(&[("d", 5)], 0))), ["d"]);
         assert!(position.is_exhausted);
     }
@@ -451,7 +451,8 @@ mod tests {
     fn empty_list_ends_paging() {
         for empty in [page(&[], 1), page(&[("", 0)], 0)] {
             let mut position = ListPosition::default();
-            assert!(position.advance(empty).is_none() && position.is_exhausted);
+            assert!(position.advance(empty).is_none());
+            assert!(position.is_exhausted);
         }
     }
 
@@ -481,7 +482,8 @@ mod tests {
         original.fail_every(2);
         let url = super::super::address::parse(&original.url()).unwrap();
         let source = Source::new(url, Secret::new(""), 4, Progress::default()).unwrap();
-        let (mut position, mut found) = (ListPosition::default(), Vec::new());
+        let mut position = ListPosition::default();
+        let mut found = Vec::new();
         while let Some(users) = source.next_page::<User>(&["cluster", "users"], &mut position).await.unwrap() {
             found.extend(users.into_iter().map(|user| user.uid));
         }

@@ -163,7 +163,8 @@ impl Target {
 
     /// Reads all members of a list.
     pub(super) async fn read_members(&self, list: &pb::ListKey) -> Result<HashSet<String>, TargetError> {
-        let (mut members, mut after) = (HashSet::new(), String::new());
+        let mut members = HashSet::new();
+        let mut after = String::new();
         loop {
             let request =
                 pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
@@ -271,7 +272,8 @@ impl Target {
     /// Returns the ids of up to `limit` channels that an import has closed for writing. If there are fewer, this scans
     /// all channels.
     pub(super) async fn closed_channels(&self, limit: usize) -> Result<Vec<String>, TargetError> {
-        let (mut after, mut closed) = (Vec::new(), Vec::new());
+        let mut after = Vec::new();
+        let mut closed = Vec::new();
         while closed.len() < limit {
             let request =
                 pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };
@@ -293,7 +295,8 @@ impl Target {
 
     /// Opens all channels that an import has closed for writing; returns how many there were.
     pub(super) async fn open_all_channels(&self) -> Result<usize, TargetError> {
-        let (mut after, mut opened) = (Vec::new(), 0);
+        let mut after = Vec::new();
+        let mut opened = 0;
         loop {
             let request =
                 pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };

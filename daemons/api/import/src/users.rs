@@ -55,7 +55,8 @@ impl ImportRun {
     /// Reads some users, to estimate the duration for all.
     async fn measure_user_time(&self, users: &[User]) -> Result<(), ImportError> {
         if self.time_per_user.lock().is_zero() {
-            let (sample, started) = (users.iter().take(TIMING_SAMPLE_SIZE), Instant::now());
+            let sample = users.iter().take(TIMING_SAMPLE_SIZE);
+            let started = Instant::now();
             try_for_each(sample.collect(), self.concurrency, |user| async move {
                 self.fetch_conversations(&user.uid).await.map(drop)
             })
@@ -123,7 +124,8 @@ impl ImportRun {
             let page_number = page_number.to_string();
             let query = [("uid", uid), ("limit", &*limit), ("current_page", &*page_number)];
             let page: ListPage<Conversation> = self.source.get(&["cluster", "conversations"], &query).await?;
-            let (count, len_before) = (page.data.len(), all.len());
+            let count = page.data.len();
+            let len_before = all.len();
             let rows = page.data.into_iter().filter(|row| row.uid == uid);
             all.extend(rows.filter(|row| unique_keys.insert((row.r#type, row.channel_type, row.channel_id.clone()))));
             if count != IMPORT_PAGE_SIZE || all.len() == len_before {
@@ -403,7 +405,8 @@ pub(super) fn put_command(routing_id: &str, key: pb::RowKey, value: Vec<u8>) -> 
 /// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a
 /// one-to-one chat can change, because the original does not sort two uids that have equal checksums.
 pub(super) fn to_internal_id(id: &str, channel_type: u8) -> Option<String> {
-    let (channel_type, base) = (ChannelType(channel_type), strip_cmd_suffix(id));
+    let channel_type = ChannelType(channel_type);
+    let base = strip_cmd_suffix(id);
     if channel_type != ChannelType::PERSON {
         let len_max = if channel_type == ChannelType::AGENT { 2 * ID_BYTES_MAX } else { ID_BYTES_MAX };
         return (1..=len_max).contains(&base.len()).then(|| id.to_owned());
@@ -463,7 +466,8 @@ mod tests {
             Some(Change::Conversation(change)) => change,
             other => unreachable!("{other:?}"),
         };
-        let (chat, commands) = (change(row(0, "g")), change(row(1, "g____cmd")));
+        let chat = change(row(0, "g"));
+        let commands = change(row(1, "g____cmd"));
         assert_eq!(chat.channel, commands.channel);
         assert_eq!((chat.read, chat.commands, commands.read, commands.commands), (Some(5), None, None, Some(5)));
         assert_eq!(read_position_command("u", &Conversation { channel_type: 1, ..row(0, "ann") }), None);

@@ -264,13 +264,13 @@ mod tests {
         let differs = |local: &ReadStates, is_first_run| {
             super::find_read_mismatch(&states(5, 4, 9), local, is_first_run).is_some()
         };
-        assert!(differs(&states(4, 5, 9), false) && differs(&states(6, 3, 9), true) && differs(&states(5, 5, 9), true));
-        assert!(
-            !differs(&states(5, 4, 9), true)
-                && !differs(&states(6, 3, 9), false)
-                && !differs(&states(4, 6, 10), true)
-                && !differs(&ReadStates::new(), true)
-        );
+        assert!(differs(&states(4, 5, 9), false));
+        assert!(differs(&states(6, 3, 9), true));
+        assert!(differs(&states(5, 5, 9), true));
+        assert!(!differs(&states(5, 4, 9), true));
+        assert!(!differs(&states(6, 3, 9), false));
+        assert!(!differs(&states(4, 6, 10), true));
+        assert!(!differs(&ReadStates::new(), true));
         assert!(!differs(&states(5, 2, 9), true), "the user has deleted some");
     }
 }

@@ -115,7 +115,8 @@ impl Alerts {
     /// Sends alerts for ever, beginning with the state of the last process. Cancel-safe: an alert that is not yet saved
     /// as sent is sent again. `failures` counts failed messages.
     pub async fn run(self, source: ProblemSource, failures: IntCounter) {
-        let (inner, state_file) = (&*self.0, self.0.state_file.clone());
+        let inner = &*self.0;
+        let state_file = self.0.state_file.clone();
         let loaded = tokio::task::spawn_blocking(move || state_file::read::<ProblemTracker>(&state_file)).await;
         let mut tracker = loaded.ok().flatten().unwrap_or_default();
         tracker.resume(
@@ -195,7 +196,8 @@ impl Inner {
     /// Saves the tracker for the next process.
     async fn save(&self) {
         let _guard = self.write_lock.lock().await;
-        let (tracker, state_file) = (self.tracker.lock().clone(), self.state_file.clone());
+        let tracker = self.tracker.lock().clone();
+        let state_file = self.state_file.clone();
         let result = tokio::task::spawn_blocking(move || state_file::write(&state_file, &tracker)).await;
         if let Ok(Err(err)) = result {
             tracing::warn!(%err, path = %self.state_file.display(),

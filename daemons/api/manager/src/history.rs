@@ -120,7 +120,8 @@ impl History {
 
     /// Returns at most `count` values for the span of length `span_ms` that ends at `to_ms`.
     pub(crate) fn window(&self, to_ms: i64, span_ms: i64, count: u32) -> Window {
-        let (to_s, span_s) = (to_seconds(to_ms), to_seconds(span_ms));
+        let to_s = to_seconds(to_ms);
+        let span_s = to_seconds(span_ms);
         let tier: Tier = if span_s <= 6 * 3600 { FINE_TIER } else { COARSE_TIER };
         let rows_per_step = (span_s / tier.step_s).div_ceil(count).max(1);
         let step_s = rows_per_step * tier.step_s;
@@ -220,8 +221,8 @@ impl Recorder {
         let folders = self.disk_folders.clone();
         let task = tokio::task::spawn_blocking(move || {
             let disk_space = folders.first().and_then(|data_dir| DiskSpace::for_folder(data_dir).ok());
-            let (total_bytes, used_bytes) =
-                (disk_space.as_ref().map(|space| space.total_bytes), disk_space.as_ref().map(|space| space.used_bytes));
+            let total_bytes = disk_space.as_ref().map(|space| space.total_bytes);
+            let used_bytes = disk_space.as_ref().map(|space| space.used_bytes);
             [disk_usage(&folders), total_bytes, used_bytes].map(|bytes| bytes.map_or(f64::NAN, |bytes| bytes as f64))
         });
         task.await.unwrap_or([f64::NAN; 3])
@@ -240,7 +241,8 @@ impl Recorder {
             if is_cluster { Some(self.monitor.connections(request, MANAGER_PAGE_DEADLINE).await) } else { None }
         };
         let (reports, gateways) = join(self.monitor.reports(self.report_request()), gateways).await;
-        let (table, at_s) = (self.node_table.get(), started.elapsed().as_secs_f64());
+        let table = self.node_table.get();
+        let at_s = started.elapsed().as_secs_f64();
         let running_on = |node: NodeId| -> Vec<_> {
             let rows = SCRAPED_DAEMONS.into_iter().flat_map(|daemon| table.rows_on_all_nodes(daemon));
             rows.filter(|(address, row)| address.node() == node && row.is_dialable()).map(|(_, row)| row.name).collect()

@@ -121,9 +121,11 @@ mod tests {
     fn cursor_sorts_just_before_the_name() {
         for name in ["carla", "a", "é", "user10", "\u{E000}"] {
             let cursor = cursor_before(name);
-            assert!(cursor.as_str() < name && format!("{cursor}z").as_str() < name, "{name}");
+            assert!(cursor.as_str() < name, "{name}");
+            assert!(format!("{cursor}z").as_str() < name, "{name}");
         }
-        assert!(cursor_before("carla").as_str() > "carl" && cursor_before("carla").as_str() > "carl_z");
+        assert!(cursor_before("carla").as_str() > "carl");
+        assert!(cursor_before("carla").as_str() > "carl_z");
         assert_eq!((cursor_before(""), cursor_before("a\0")), (String::new(), "a".into()));
     }
 

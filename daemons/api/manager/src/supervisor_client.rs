@@ -46,7 +46,8 @@ const SAMPLE_GAP_MS_MIN: u64 = 1500;
 impl CpuTracker {
     /// Returns the processor use of a process since an earlier check, or since its start. Unit: thousandths of a core.
     fn usage(&mut self, instance: &InstanceStatus) -> u64 {
-        let (sample, average) = ((instance.up_ms, instance.cpu_ms), instance.cpu_ms * 1000 / instance.up_ms.max(1));
+        let sample = (instance.up_ms, instance.cpu_ms);
+        let average = instance.cpu_ms * 1000 / instance.up_ms.max(1);
         let [old, new] = self.0.entry(instance.pid).or_insert([sample; 2]);
         if sample.0 < new.0 {
             // The pid now belongs to another process.
@@ -156,7 +157,9 @@ mod tests {
             ..TableProto::default()
         }))
         .unwrap();
-        assert!(status.admitted && status.instances.len() == 1 && status.instances[0].state() == State::Ready);
+        assert!(status.admitted);
+        assert_eq!(status.instances.len(), 1);
+        assert!(status.instances[0].state() == State::Ready);
         assert_eq!(status_from_table(&Table::default()), None);
     }
 

@@ -102,10 +102,8 @@ mod tests {
     fn split_words_preserves_the_text() {
         for lang in [Lang::English, Lang::Chinese] {
             let text = Texts(lang).reply(7);
-            assert!(
-                split_words(&text).count() > 30 && split_words(&text).collect::<String>() == text.replace('|', ""),
-                "{text}"
-            );
+            assert!(split_words(&text).count() > 30, "{text}");
+            assert!(split_words(&text).collect::<String>() == text.replace('|', ""), "{text}");
         }
         assert!(Texts(Lang::Chinese).reply(7).replace('|', "").contains("经过了 7 个进程，"));
     }

@@ -53,7 +53,8 @@ fn daemon_statuses(previous: &[DaemonStatus], table: &Table, now: Instant) -> Ve
         let (ready, total) = table
             .local_instances(daemon)
             .fold((0, 0), |(ready, total), row| (ready + usize::from(row.state == RowState::Ready), total + 1));
-        let (last, is_all_ready) = (previous.get(i), ready == total && total > 0);
+        let last = previous.get(i);
+        let is_all_ready = ready == total && total > 0;
         let (down_since, outage_ms) = match last.and_then(|last| last.down_since) {
             Some(down_since) if is_all_ready => (None, Some((now - down_since).as_millis())),
             Some(down_since) => (Some(down_since), None),
@@ -107,7 +108,8 @@ fn single_sse_event(statuses: &[DaemonStatus]) -> Response {
 
 /// Sends the states until the page closes the connection.
 async fn stream_statuses(mut socket: PageSocket, table: &mut NodeTableWatch) -> Result<(), Error> {
-    let (mut current, mut last_sent) = (table.get(), Vec::new());
+    let mut current = table.get();
+    let mut last_sent = Vec::new();
     loop {
         let statuses = daemon_statuses(&last_sent, &current, Instant::now());
         if statuses != last_sent {
@@ -197,7 +199,8 @@ mod tests {
 
     #[test]
     fn stopped_daemon_is_not_reported_as_recovered() {
-        let (now, name) = (Instant::now(), "worker.channel@0");
+        let now = Instant::now();
+        let name = "worker.channel@0";
         let channel_worker = |statuses: &[DaemonStatus]| {
             statuses
                 .iter()

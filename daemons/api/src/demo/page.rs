@@ -133,7 +133,8 @@ fn request_host(headers: &HeaderMap) -> Option<&str> {
 
 pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body::Body>) -> Response {
     let (parts, _) = request.into_parts();
-    let (visitor, config) = (RequestInfo::from_parts(&parts, &demo.api.config.proxies), &demo.api.config);
+    let visitor = RequestInfo::from_parts(&parts, &demo.api.config.proxies);
+    let config = &demo.api.config;
     let host = request_host(&parts.headers);
     let ws_url = host.map(|host| format!("ws://{host}:{}", demo.config.gateway.port())).unwrap_or_default();
     let manager_url = match (config.monitoring.manager_on, config.monitoring.manager_addr.rsplit_once(':'), host) {
@@ -151,8 +152,8 @@ pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body:
     );
     // Browsers cannot send the manager token, and a visitor on another machine cannot reach an address that is open to
     // this machine only.
-    let (api_url, is_local_visitor) =
-        (&config.monitoring.api_url, host.is_some_and(|host| host == "localhost" || host.starts_with("127.")));
+    let api_url = &config.monitoring.api_url;
+    let is_local_visitor = host.is_some_and(|host| host == "localhost" || host.starts_with("127."));
     let has_public_docs =
         !config.is_release_mode && config.manager_token.is_empty() && (is_local_visitor || !api_url.contains("//127."));
     let docs_url = if has_public_docs { format!("{api_url}/docs/") } else { String::new() };

@@ -12,7 +12,9 @@ use crate::limits::{DEMO_BIND_RETRY_DELAYS, DEMO_BIND_WARN_AFTER};
 /// Dropping the future closes the port.
 pub(crate) async fn bind_with_retry(addr: Option<SocketAddr>) -> TcpListener {
     let Some(addr) = addr else { return std::future::pending().await };
-    let (started, (mut delay, long_delay), mut has_warned) = (Instant::now(), DEMO_BIND_RETRY_DELAYS, false);
+    let started = Instant::now();
+    let (mut delay, long_delay) = DEMO_BIND_RETRY_DELAYS;
+    let mut has_warned = false;
     loop {
         match TcpListener::bind(addr) {
             Ok(listener) => {

@@ -84,7 +84,8 @@ pub(super) async fn create_session(State(demo): State<Demo>, request: Request) -
     let key = demo.session_key(&session);
     if let Err(err) = create_users(&*demo.api.node, &session, &key).await {
         tracing::warn!(%err, "cannot create the users of a demo session");
-        let (sessions, id) = (demo.sessions.clone(), session.clone());
+        let sessions = demo.sessions.clone();
+        let id = session.clone();
         let expired = tokio::task::spawn_blocking(move || sessions.expire(&id)).await;
         tracing::debug!(?expired, "the incomplete session will be removed with the expired ones");
         let is_disk_full = err == ApiError::bad_request(DISK_FULL) || err == ApiError::NotStored(DISK_FULL);
@@ -192,7 +193,8 @@ pub(super) async fn list_settings(State(demo): State<Demo>, user: DemoUser) -> H
 
 /// `POST /message/update`: edits or recalls one of the user's own messages.
 pub(super) async fn update_message(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let (RequestedChannel { channel_id, channel_type }, uid) = (requested_channel(&user)?, user.uid());
+    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
+    let uid = user.uid();
     let request = MessageUpdate { login_uid: uid.clone(), channel_id, channel_type, ..decode_body(body).await? };
     let author = Author { uid: &uid, edit_window: Duration::from_secs(DEMO_SESSION_TTL_S.unsigned_abs()) };
     Ok(json_response(

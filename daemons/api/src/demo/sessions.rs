@@ -221,7 +221,8 @@ mod tests {
     #[test]
     fn two_processes_share_the_file_without_losing_sessions() {
         let folder = tempfile::tempdir().unwrap();
-        let (old, new) = (Sessions::open(folder.path()), Sessions::open(folder.path()));
+        let old = Sessions::open(folder.path());
+        let new = Sessions::open(folder.path());
         old.add("late", None, 1).unwrap();
         assert_eq!(new.count_request("late", Instant::now()), Some(true), "the new process finds it");
         new.add("first", None, 2).unwrap();

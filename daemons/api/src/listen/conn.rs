@@ -98,7 +98,8 @@ impl Conn {
 
     /// Returns the deadline of the answer that is being written. It is counted from the answer's first write.
     fn write_deadline(&mut self) -> Option<Instant> {
-        let (timeout, response_id) = (self.timeouts.response?, self.slot.state.response_id());
+        let timeout = self.timeouts.response?;
+        let response_id = self.slot.state.response_id();
         let current = self.response_deadline.filter(|(id, _)| *id == response_id);
         let (_, deadline) =
             *self.response_deadline.insert(current.unwrap_or_else(|| (response_id, Instant::now() + timeout)));

@@ -51,7 +51,8 @@ struct Inner {
 
 impl ConnectionLimit {
     pub(super) fn new(max: usize, can_evict_busy: bool) -> Self {
-        let (permits, large_head_permits) = (Arc::new(Semaphore::new(max)), Arc::new(Semaphore::new(LARGE_HEADS_MAX)));
+        let permits = Arc::new(Semaphore::new(max));
+        let large_head_permits = Arc::new(Semaphore::new(LARGE_HEADS_MAX));
         Self(Arc::new(Inner {
             max,
             can_evict_busy,
@@ -233,7 +234,8 @@ mod tests {
         }
         limit.evict_idle();
         slots.clear();
-        assert!(limit.0.conns.lock().is_empty() && limit.0.permits.available_permits() == 4);
+        assert!(limit.0.conns.lock().is_empty());
+        assert_eq!(limit.0.permits.available_permits(), 4);
     }
 
     #[tokio::test(start_paused = true)]
@@ -254,10 +256,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_connection_waits_for_requests_in_flight() {
-        let (limit, stop) = (ConnectionLimit::new(1, false), CancellationToken::new());
+        let limit = ConnectionLimit::new(1, false);
+        let stop = CancellationToken::new();
         let slot = limit.acquire(&stop).await;
         slot.state.begin_request(&mut Extensions::new());
-        let (shared_limit, shared_stop) = (limit.clone(), stop.clone());
+        let shared_limit = limit.clone();
+        let shared_stop = stop.clone();
         let next = tokio::spawn(async move { shared_limit.acquire(&shared_stop).await });
         tokio::time::sleep(EVICT_INTERVAL * 10).await;
         assert!(!slot.state.is_evicted());

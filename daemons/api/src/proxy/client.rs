@@ -107,8 +107,8 @@ impl Proxy {
             .pool_idle_timeout(PROXY_IDLE_TIMEOUT)
             .pool_max_idle_per_host(PROXY_IDLE_CONNS_MAX)
             .build(Connector(upstream.subscribe()));
-        let (request_permits, replay_budget_kib) =
-            (new_semaphore(REQUESTS_MAX), new_semaphore(REPLAY_BUDGET_KIB.get()));
+        let request_permits = new_semaphore(REQUESTS_MAX);
+        let replay_budget_kib = new_semaphore(REPLAY_BUDGET_KIB.get());
         Self {
             upstream,
             client,
@@ -125,8 +125,8 @@ impl Proxy {
     /// backends. Requests share a few connections, and wait for them.
     #[must_use]
     pub fn for_clients(&self) -> Self {
-        let (request_permits, upload_permits) =
-            (new_semaphore(PROXY_CLIENT_REQUESTS_MAX), Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX)));
+        let request_permits = new_semaphore(PROXY_CLIENT_REQUESTS_MAX);
+        let upload_permits = Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX));
         Self {
             request_permits,
             upload_permits,
@@ -296,7 +296,8 @@ impl ProxyRequest {
         let protocol = strip_hop_by_hop(response.headers_mut());
         response.headers_mut().remove(UNPROCESSED_HEADER);
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
-            && let (Some(protocol), Some(client)) = (protocol, self.upgrade)
+            && let Some(protocol) = protocol
+            && let Some(client) = self.upgrade
         {
             // The relay ends when either side closes the connection, and when another node serves.
             drop(tokio::spawn(relay_upgraded(client, hyper::upgrade::on(&mut response))));

@@ -261,7 +261,8 @@ mod tests {
             let body = ReplayBody::new(chunked_body(chunks, 1000), &budget_kib);
             let before = budget_kib.available_permits();
             assert_eq!(to_bytes(Body::new(body.start_upload()), 1 << 30).await.unwrap().len(), chunks * 1000);
-            assert!(!body.is_replayable() && !body.is_aborted());
+            assert!(!body.is_replayable());
+            assert!(!body.is_aborted());
             assert_eq!(budget_kib.available_permits(), before);
         }
     }

@@ -58,8 +58,8 @@ pub struct ProxyServer {
 impl ProxyServer {
     /// `request_gate` tells whether this process accepts requests.
     pub fn new(request_gate: RequestGate) -> Self {
-        let (routers, permits) =
-            (watch::channel(Default::default()).0, Arc::new(Port::ALL.map(|_| Semaphore::new(CONNECTIONS_MAX))));
+        let routers = watch::channel(Default::default()).0;
+        let permits = Arc::new(Port::ALL.map(|_| Semaphore::new(CONNECTIONS_MAX)));
         Self { routers, request_gate, permits, stop: CancellationToken::new(), connections: TaskTracker::new() }
     }
 

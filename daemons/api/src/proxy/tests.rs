@@ -61,12 +61,13 @@ impl ServingNode {
 
     /// Starts a node that accepts no requests yet.
     fn start_without_routes(id: u32) -> Self {
-        let (folder, request_gate, (stop_tx, stop_rx)) =
-            (tempfile::tempdir().unwrap(), RequestGate::default(), oneshot::channel());
+        let folder = tempfile::tempdir().unwrap();
+        let request_gate = RequestGate::default();
+        let (stop_tx, stop_rx) = oneshot::channel();
         request_gate.open();
         let server = ProxyServer::new(request_gate.clone());
-        let (listener, handlers) =
-            (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![server.socket_handler()]);
+        let listener = UnixListener::bind(folder.path().join("link.sock")).unwrap();
+        let handlers = vec![server.socket_handler()];
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
@@ -128,9 +129,11 @@ impl Follower {
         let folder = tempfile::tempdir().unwrap();
         let stop = CancellationToken::new();
         let (table_tx, table) = watch::channel(Arc::new(Table::default()));
-        let (metrics, table) = (ApiMetrics::new(&registry), NodeTableWatch::from_channel(table));
+        let metrics = ApiMetrics::new(&registry);
+        let table = NodeTableWatch::from_channel(table);
         let proxy = Proxy::new(metrics.clone());
-        let (tracking_proxy, tracked_table) = (proxy.clone(), table.clone());
+        let tracking_proxy = proxy.clone();
+        let tracked_table = table.clone();
         let tracking_task = tokio::spawn(async move { tracking_proxy.track_upstream(tracked_table).await });
         write_serving_lease(folder.path(), true, u64::MAX);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -218,7 +221,8 @@ impl Follower {
 }
 
 async fn status_and_body(mut response: Response) -> (u16, String) {
-    let (status, mut body) = (response.status().as_u16(), Vec::new());
+    let status = response.status().as_u16();
+    let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.unwrap() {
         body.extend_from_slice(&chunk);
     }

@@ -88,8 +88,8 @@ pub(super) struct Components {
 impl Components {
     pub(super) fn new(context: &Context, metrics: ApiMetrics) -> Result<Self, Failure> {
         let config = Arc::new(Config::new(context.config()).or_exit(Exit::BadConfig)?);
-        let (public_listeners, manager_listener) =
-            (port::take_public_listeners(context)?, context.take_listener("manager").map(TcpListener::from));
+        let public_listeners = port::take_public_listeners(context)?;
+        let manager_listener = context.take_listener("manager").map(TcpListener::from);
         let background_stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let node_table = context.node_table();
@@ -117,10 +117,8 @@ impl Components {
         let link_server = LinkServer::new(context.instance(), context.incarnation(), Arc::new(dispatcher));
         link_server.follow_table(node_table.clone());
         register_in_flight_source(context, links.clone(), link_server.clone(), request_limits.clone(), &metrics);
-        let (owners, id_allocator) = (
-            Owners::new(node_table.clone(), metrics.owner_retries.clone()),
-            start_id_allocator(context, &cluster, &tasks, &background_stop),
-        );
+        let owners = Owners::new(node_table.clone(), metrics.owner_retries.clone());
+        let id_allocator = start_id_allocator(context, &cluster, &tasks, &background_stop);
         let monitor = Arc::new(live_monitor(context, &config, &cluster, &owners, &metrics));
         let node: Arc<dyn Node> = Arc::new(LiveNode {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
@@ -160,10 +158,10 @@ impl Components {
         let business_router = routes::business_router(api.clone());
         let client_threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;
         let client_router = client_threads.map(|client_threads| routes::clients::router(&api, client_threads));
-        let (internal_api, imports) =
-            (InternalApi::new(business_router.clone()), open_imports(context, &api, &cluster));
-        let (proxy_server, alerts) =
-            (ProxyServer::new(request_gate.clone()), Alerts::new(&config, &context.config().data_path()));
+        let internal_api = InternalApi::new(business_router.clone());
+        let imports = open_imports(context, &api, &cluster);
+        let proxy_server = ProxyServer::new(request_gate.clone());
+        let alerts = Alerts::new(&config, &context.config().data_path());
         Ok(Self {
             config,
             metrics,
@@ -292,7 +290,8 @@ fn open_links(
     let mut config = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
     config.outbox_items_max = LINK_OUTBOX_ITEMS_MAX;
     config.window = Window::new(context.config().links.batches, context.config().links.batch_items);
-    let (done_responder, poison_responder) = (hook_responder.clone(), hook_responder.clone());
+    let done_responder = hook_responder.clone();
+    let poison_responder = hook_responder.clone();
     let handle_poison = move |item: wk_link::sender::PoisonedItem| {
         tracing::error!(slot = item.slot, kind = ?item.kind, bytes = item.body.len(), "a message was dropped");
         poison_responder.on_done(&[item.token]);

@@ -13,7 +13,8 @@ use crate::limits::LOAD_CHECK_INTERVAL;
 
 /// Never returns.
 pub(super) async fn monitor(context: Context, admission: SendAdmission, shed_total: IntCounter) {
-    let (mut table, mut status) = (context.node_table(), ShedStatus::default());
+    let mut table = context.node_table();
+    let mut status = ShedStatus::default();
     context.set_problem(LOAD_COMPONENT, None);
     loop {
         // Cancel-safe: both futures only wait.

@@ -50,7 +50,8 @@ impl RunningPort {
         router: Router,
         connection_gauge: IntGauge,
     ) -> std::io::Result<Self> {
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let (server, shutdown) =
             listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
         tasks.spawn(async move {

@@ -48,7 +48,8 @@ pub(super) async fn start(
     if components.alerts.is_enabled() {
         let source = ProblemSource::Serving(StateCache::new(components.api.problem_sources(context.runtime_dir())));
         let alerts_task = Box::pin(components.alerts.clone().run(source, components.metrics.alert_failures.clone()));
-        let (threads, background_stop) = (components.api.thread_pool.clone(), components.background_stop.clone());
+        let threads = components.api.thread_pool.clone();
+        let background_stop = components.background_stop.clone();
         components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(alerts_task)).await });
     }
     wait_for_cluster(&components.cluster).await;
@@ -57,10 +58,8 @@ pub(super) async fn start(
     let background_stop = components.background_stop.clone();
     let erasures_task = Box::pin(erasures.run(components.api.erasure_services()));
     components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(erasures_task)).await });
-    let (idle_streams_task, background_stop) = (
-        end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout),
-        components.background_stop.clone(),
-    );
+    let idle_streams_task = end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout);
+    let background_stop = components.background_stop.clone();
     components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
     let reaction_notifier = components.api.reaction_notifier.clone();
     running
@@ -70,11 +69,10 @@ pub(super) async fn start(
     let endpoints = webhook_config.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
     if let Some(url) = &components.config.datasource {
-        let (account_sync, stop) = (
+        let account_sync =
             SystemAccountSync::new(url, Arc::clone(&components.api.node), components.metrics.datasource_down.clone())
-                .or_exit(Exit::BadConfig)?,
-            running.backends_stop.clone(),
-        );
+                .or_exit(Exit::BadConfig)?;
+        let stop = running.backends_stop.clone();
         running.backends_tasks.spawn(async move { stop.run_until_cancelled(account_sync.run()).await });
     }
     let identity = ProcessIdentity { node: components.config.node, incarnation: context.incarnation() };
@@ -105,8 +103,8 @@ pub(super) async fn start(
         let ApiState { metrics_history: history, monitor, node_table, .. } = ApiState::clone(&components.api);
         let folder = context.config().data_path().join("api");
         let disk_folders = components.config.monitoring.data_dirs.clone();
-        let (recorder, background_stop) =
-            (Recorder { history, folder, monitor, node_table, disk_folders }, components.background_stop.clone());
+        let recorder = Recorder { history, folder, monitor, node_table, disk_folders };
+        let background_stop = components.background_stop.clone();
         components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }
     context.component(MANAGER_COMPONENT).set_serving();
@@ -179,7 +177,8 @@ pub(super) async fn serve(
     running: &mut RunningTasks,
 ) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
-    let (mut allow_clients, mut quiesce) = (context.on_allow_clients(), context.on_quiesce());
+    let mut allow_clients = context.on_allow_clients();
+    let mut quiesce = context.on_quiesce();
     let mut demo_port =
         std::pin::pin!(demo::port::bind_with_retry(components.config.demo.as_ref().map(|demo| demo.addr)));
     loop {

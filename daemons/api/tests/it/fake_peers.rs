@@ -143,7 +143,8 @@ impl FakePeers {
         let outgoing =
             Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until: RetainUntil::Received };
         let links = self.state.api_links.lock().clone().expect("the links are open");
-        let (peer, position) = (peer.clone(), item.position);
+        let peer = peer.clone();
+        let position = item.position;
         tokio::spawn(async move {
             if links.push_to_acked(ProcessAddr::local(0), outgoing).await.is_ok() {
                 peer.settle(position);

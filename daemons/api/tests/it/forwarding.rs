@@ -30,10 +30,13 @@ struct Follower {
 
 impl Follower {
     fn start() -> Self {
-        let (registry, (table_tx, table)) = (Metrics::new(), watch::channel(Arc::default()));
-        let (metrics, table) = (ApiMetrics::new(&registry), NodeTableWatch::from_channel(table));
+        let registry = Metrics::new();
+        let (table_tx, table) = watch::channel(Arc::default());
+        let metrics = ApiMetrics::new(&registry);
+        let table = NodeTableWatch::from_channel(table);
         let proxy = Proxy::new(metrics.clone());
-        let (tracking_proxy, tracked_table) = (proxy.clone(), table.clone());
+        let tracking_proxy = proxy.clone();
+        let tracked_table = table.clone();
         tokio::spawn(async move { tracking_proxy.track_upstream(tracked_table).await });
         let token = Secret::default();
         let runtime_dir = Arc::default();
@@ -50,7 +53,8 @@ impl Follower {
         };
         let serve_port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-            let (router, connections) = (router(port, state.clone()), state.metrics.connections.clone());
+            let router = router(port, state.clone());
+            let connections = state.metrics.connections.clone();
             let (server, _) = listen::serve(
                 &listener,
                 None,
@@ -78,7 +82,8 @@ impl Follower {
 
 #[tokio::test]
 async fn forwarded_send_survives_failover() {
-    let (mut first, follower) = (ApiProcess::start("").await, Follower::start());
+    let mut first = ApiProcess::start("").await;
+    let follower = Follower::start();
     follower.follow(&first, 1002);
     first.allow_clients().await;
     assert_eq!(follower.http.get("/health").await.unwrap(), first.http.get("/health").await.unwrap());

@@ -71,9 +71,11 @@ impl ApiProcess {
         fcntl_add_seals(&config_fd, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).unwrap();
         let bind_unix = |name: &str| UnixListener::bind(dir.path().join(name)).unwrap();
         let bind_tcp = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (http, manager) = (bind_tcp(), bind_tcp());
+        let http = bind_tcp();
+        let manager = bind_tcp();
         let addr_of = |listener: &TcpListener| -> SocketAddr { listener.local_addr().unwrap() };
-        let (http_addr, manager_addr) = (addr_of(&http), addr_of(&manager));
+        let http_addr = addr_of(&http);
+        let manager_addr = addr_of(&manager);
         let fds = [
             config_fd,
             bind_unix("api-health.sock").into(),

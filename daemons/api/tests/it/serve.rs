@@ -62,7 +62,8 @@ async fn charts_work_without_ca_certificates() {
         process.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
     let token = login["token"].as_str().unwrap();
     let (status, chart) = process.manager.get(&format!("/metrics/app?Authorization={token}")).await.unwrap();
-    assert!(status == 200 && chart.contains(r#""conn_count":4"#), "{chart}");
+    assert_eq!(status, 200, "{chart}");
+    assert!(chart.contains(r#""conn_count":4"#), "{chart}");
 }
 
 #[tokio::test]

@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn clocks_are_valid_since_the_start_or_their_correction() {
-        let (mut history, start) = (ClockHistory::default(), Instant::now());
+        let mut history = ClockHistory::default();
+        let start = Instant::now();
         let mut step = |second: u64, unix_ms, peer_offset_ms| {
             history.step(start + Duration::from_secs(second), unix_ms, offsets(&[(peer_offset_ms, 0)]).has_large_skew())
         };
@@ -128,11 +129,9 @@ mod tests {
 
     #[test]
     fn small_skew_does_not_pause_retention() {
-        assert!(
-            !offsets(&[]).has_large_skew()
-                && !offsets(&[(5_000, 0)]).has_large_skew()
-                && !offsets(&[(300_000, 86_400)]).has_large_skew()
-        );
+        assert!(!offsets(&[]).has_large_skew());
+        assert!(!offsets(&[(5_000, 0)]).has_large_skew());
+        assert!(!offsets(&[(300_000, 86_400)]).has_large_skew());
         assert!(offsets(&[(0, 0), (-300_000, 0)]).has_large_skew());
     }
 }

@@ -35,7 +35,8 @@ impl Defects {
 
 /// Current defects of each member.
 pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
-    let (clocks, voters) = (seen.clock_offsets(), seen.members.voters());
+    let clocks = seen.clock_offsets();
+    let voters = seen.members.voters();
     let defects_of = |Member { id, drained, .. }: &Member| {
         let is_leaving = if *id == seen.local_id { seen.is_leaving } else { is_stopping(seen.peer(*id)) };
         let has_work = seen.members.has_shards(*id) || seen.members.serving_node() == Some(*id);

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn transfer_goes_to_another_voter_when_its_target_dies() {
-        let (mut seen, id) = (Observation::for_test(), channel_group_id(1));
+        let mut seen = Observation::for_test();
+        let id = channel_group_id(1);
         let group = seen.groups.iter_mut().find(|group| group.id() == id).unwrap();
         // The transfer to node 2 has stopped the heartbeats.
         let since_last_ack = Some(Duration::from_millis(1_200));

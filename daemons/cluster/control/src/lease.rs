@@ -195,10 +195,14 @@ mod tests {
             )
         };
         assert!(has_majority(3, &[60, 1], 0, 60), "one of the others is enough");
-        assert!(has_majority(3, &[5, 5], 0, 60) && !has_majority(3, &[6, 6], 0, 60));
-        assert!(has_majority(3, &[14, 14], 15, 60) && !has_majority(3, &[16, 16], 15, 60));
-        assert!(has_majority(3, &[], 0, 4) && !has_majority(3, &[], 0, 6), "they were never heard");
-        assert!(has_majority(5, &[1, 1, 9, 9], 0, 60) && !has_majority(5, &[1, 9, 9, 9], 0, 60));
+        assert!(has_majority(3, &[5, 5], 0, 60));
+        assert!(!has_majority(3, &[6, 6], 0, 60));
+        assert!(has_majority(3, &[14, 14], 15, 60));
+        assert!(!has_majority(3, &[16, 16], 15, 60));
+        assert!(has_majority(3, &[], 0, 4), "they were never heard");
+        assert!(!has_majority(3, &[], 0, 6), "they were never heard");
+        assert!(has_majority(5, &[1, 1, 9, 9], 0, 60));
+        assert!(!has_majority(5, &[1, 9, 9, 9], 0, 60));
     }
 
     #[test]
@@ -211,21 +215,18 @@ mod tests {
                 ..PeerStatus::default()
             }
         };
-        assert!(is_serving_node_ready(&status(false, 100), 9) && !is_serving_node_ready(&status(false, 100), 8));
-        assert!(
-            !is_serving_node_ready(&status(true, 100), 9)
-                && !is_serving_node_ready(&status(false, 2_500), 9)
-                && !is_serving_node_ready(&PeerStatus::default(), 9)
-        );
+        assert!(is_serving_node_ready(&status(false, 100), 9));
+        assert!(!is_serving_node_ready(&status(false, 100), 8));
+        assert!(!is_serving_node_ready(&status(true, 100), 9));
+        assert!(!is_serving_node_ready(&status(false, 2_500), 9));
+        assert!(!is_serving_node_ready(&PeerStatus::default(), 9));
     }
 
     #[test]
     fn delivery_requires_matching_gateway_incarnation() {
         let serving_state = |incarnation| State { incarnation, gateways: [(1, 7)].into(), ..State::default() };
-        assert!(
-            delivers_to(&serving_state(3), LOCAL_ID, 7)
-                && !delivers_to(&serving_state(3), LOCAL_ID, 8)
-                && !delivers_to(&serving_state(3), NodeId(2), 7)
-        );
+        assert!(delivers_to(&serving_state(3), LOCAL_ID, 7));
+        assert!(!delivers_to(&serving_state(3), LOCAL_ID, 8));
+        assert!(!delivers_to(&serving_state(3), NodeId(2), 7));
     }
 }

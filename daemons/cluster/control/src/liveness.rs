@@ -45,8 +45,10 @@ mod tests {
             ..PeerStatus::default()
         };
         let lost = |status: &PeerStatus| is_lost(status, LEASE, Duration::from_secs(1));
-        assert!(!lost(&status(1_900, 0)) && lost(&status(2_100, 0)));
-        assert!(!lost(&status(14_000, 15_000)) && lost(&status(15_001, 15_000)));
+        assert!(!lost(&status(1_900, 0)));
+        assert!(lost(&status(2_100, 0)));
+        assert!(!lost(&status(14_000, 15_000)));
+        assert!(lost(&status(15_001, 15_000)));
         assert!(!lost(&PeerStatus::default()), "the node may still be starting, like this one");
         assert!(is_lost(&PeerStatus::default(), LEASE, Duration::from_secs(3)));
         let connected = PeerStatus { is_connected: true, ..PeerStatus::default() };
@@ -54,10 +56,8 @@ mod tests {
             !is_lost(&connected, LEASE, Duration::from_secs(4)),
             "it is alive, and has yet to connect to this restarted node"
         );
-        assert!(
-            is_lost(&connected, LEASE, Duration::from_secs(6))
-                && lost(&PeerStatus { is_connected: true, ..status(2_100, 0) })
-        );
+        assert!(is_lost(&connected, LEASE, Duration::from_secs(6)));
+        assert!(lost(&PeerStatus { is_connected: true, ..status(2_100, 0) }));
     }
 
     #[test]
@@ -67,11 +67,11 @@ mod tests {
                 .map(|(since_ms, absence_ms)| (Duration::from_millis(since_ms), Duration::from_millis(absence_ms)));
             is_restart_overdue(&PeerStatus { silence: Some(Duration::ZERO), restart, ..PeerStatus::default() }, LEASE)
         };
-        assert!(!is_overdue(None) && !is_overdue(Some((1_900, 0))) && is_overdue(Some((2_100, 0))));
-        assert!(
-            !is_overdue(Some((14_000, 15_000))) && is_overdue(Some((15_001, 15_000))),
-            "a restart that was announced"
-        );
+        assert!(!is_overdue(None));
+        assert!(!is_overdue(Some((1_900, 0))));
+        assert!(is_overdue(Some((2_100, 0))));
+        assert!(!is_overdue(Some((14_000, 15_000))), "a restart that was announced");
+        assert!(is_overdue(Some((15_001, 15_000))), "a restart that was announced");
     }
 
     #[test]

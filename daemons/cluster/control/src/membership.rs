@@ -65,7 +65,10 @@ fn has_reached(seen: &Observation, id: NodeId, reference: &[u64]) -> bool {
 /// Whether a step would disconnect a removed node before it has applied its removal. That node would keep its clients
 /// for some seconds, although it can do nothing for them.
 fn hides_removal(seen: &Observation, status: &Status, step: &MembershipStep) -> bool {
-    let (NODE_GROUP, MembershipStep::RemoveLearner(id)) = (status.group, step) else { return false };
+    if status.group != NODE_GROUP {
+        return false;
+    }
+    let MembershipStep::RemoveLearner(id) = step else { return false };
     let applied = seen.peer(*id).last_state.as_ref().and_then(|state| state.applied.first().copied());
     seen.is_reachable(*id) && applied.is_some_and(|applied| applied < status.applied.unwrap_or(0))
 }
@@ -248,7 +251,8 @@ mod tests {
     fn old_replica_stays_until_the_new_one_votes() {
         let mut members = Members::distributed_for_test(5, &[1]);
         let replicas = wk_node::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
-        assert!(members.apply(MemberChange::SetCopies(3)) && members.change_map_for_test(replicas));
+        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.change_map_for_test(replicas));
         let next = |group, voters, learners, matched| {
             let status = status(voters, learners, &[(2, 1_000), (3, 1_000), (4, matched)]);
             next_step(&Status { group: GroupId(group), ..status }, &members, NodeId(1))
@@ -275,10 +279,8 @@ mod tests {
     #[test]
     fn only_caught_up_responsive_nodes_can_lead() {
         let with_matched = |matched| status(&[1, 2, 3], &[], &[(1, matched), (3, 1_000)]);
-        assert!(
-            can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2))
-                && !can_lead_now(&with_matched(10), NodeId(1), NodeId(2))
-        );
+        assert!(can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2)));
+        assert!(!can_lead_now(&with_matched(10), NodeId(1), NodeId(2)));
     }
 
     #[test]

@@ -188,7 +188,8 @@ impl Round<'_> {
 
     /// The first reason why a shard stores nothing at this moment.
     fn outage(&self, shard: u16) -> Option<Outage> {
-        let (seen, groups) = (self.seen, [channel_group_id(shard), slot_group_id(shard)]);
+        let seen = self.seen;
+        let groups = [channel_group_id(shard), slot_group_id(shard)];
         let leader = seen.members.preferred_leader(channel_group_id(shard))?;
         let homes = self.homes(shard);
         let at_home = |cause, has_fault: &dyn Fn(NodeId) -> bool| {
@@ -239,7 +240,8 @@ impl Round<'_> {
     }
 
     fn missing_quorum(&self, group: GroupId) -> Option<Outage> {
-        let (seen, voters) = (self.seen, self.voters(group));
+        let seen = self.seen;
+        let voters = self.voters(group);
         let is_intact = |id| seen.is_reachable(id) && seen.state(id).is_some_and(|state| state.incomplete_groups == 0);
         let nodes: Vec<NodeId> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
         (!nodes.is_empty() && 2 * nodes.len() >= voters.len()).then_some(Outage { cause: OutageCause::NoQuorum, nodes })

@@ -84,7 +84,8 @@ impl NodeReporter {
     }
 
     fn fitness(&mut self, now: Instant, members: &Members, member: &Member, seen: &MemberState) -> Fitness {
-        let (MemberState { state, defects, .. }, has_shards) = (seen, members.has_shards(member.id));
+        let MemberState { state, defects, .. } = seen;
+        let has_shards = members.has_shards(member.id);
         let has_workers = has_working_workers(state);
         let workers_due_at = self.workers_due_at.entry(member.id).or_insert(now + WORKERS_START_TIMEOUT);
         if !is_booting(state) {
@@ -143,12 +144,14 @@ mod tests {
 
     #[test]
     fn short_faults_do_not_cost_a_node_its_shards() {
-        let (members, start, mut reporter) =
-            (Members::distributed_for_test(3, &[1, 2]), Instant::now(), NodeReporter::default());
+        let members = Members::distributed_for_test(3, &[1, 2]);
+        let start = Instant::now();
+        let mut reporter = NodeReporter::default();
         let mut fitness = |id, at_s, seen: &MemberState| {
             reporter.report(start + Duration::from_secs(at_s), &members, members.get(NodeId(id)).unwrap(), seen).fitness
         };
-        let (ready, starting) = (with_workers(InstanceState::Ready), with_workers(InstanceState::Starting));
+        let ready = with_workers(InstanceState::Ready);
+        let starting = with_workers(InstanceState::Starting);
         assert_eq!([0, 29].map(|at_s| fitness(2, at_s, &starting)), [Fitness::Fit; 2], "its first start may take long");
         assert_eq!(fitness(3, 0, &starting), Fitness::NoWorkers, "a node without shards must really be ready");
         assert_eq!(fitness(2, 40, &ready), Fitness::Fit);
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn second_of_two_nodes_gets_no_shards() {
-        let (members, seen) = (Members::distributed_for_test(2, &[1]), with_workers(InstanceState::Ready));
+        let members = Members::distributed_for_test(2, &[1]);
+        let seen = with_workers(InstanceState::Ready);
         let fitness = |member| NodeReporter::default().report(Instant::now(), &members, member, &seen).fitness;
         assert!(members.list().iter().map(fitness).eq([Fitness::Fit, Fitness::Unavailable]));
     }

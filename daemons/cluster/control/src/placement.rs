@@ -68,7 +68,8 @@ impl PlacementController {
     }
 
     fn next_action(&mut self, seen: &Observation) -> Option<Action> {
-        let (members, serving_node) = (&seen.members, seen.members.serving_node()?);
+        let members = &seen.members;
+        let serving_node = seen.members.serving_node()?;
         let states = member_states(seen, serving_node);
         let Some(map) = members.shard_map() else {
             let is_supported = seen.feature_level >= LEVEL_DISTRIBUTED

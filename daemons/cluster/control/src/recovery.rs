@@ -21,7 +21,8 @@ pub struct Survivor {
 /// # Errors
 /// The shards that have no intact replica.
 pub fn choose_survivors(replies: &[(NodeId, RecoveryReply)], shard_count: u16) -> Result<Vec<Survivor>, Vec<u16>> {
-    let (mut survivors, mut lost_shards) = (Vec::new(), Vec::new());
+    let mut survivors = Vec::new();
+    let mut lost_shards = Vec::new();
     for shard in 0..shard_count {
         for group in [channel_group_id(shard), slot_group_id(shard)] {
             let replicas =

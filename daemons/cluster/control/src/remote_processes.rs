@@ -84,7 +84,8 @@ impl RemoteProcesses {
             if *reported_losses != u64::from(*session_losses) && !is_legacy_serving_node {
                 continue;
             }
-            let (mut table, has_workers) = (table.clone(), distributed || *id == serving_node);
+            let mut table = table.clone();
+            let has_workers = distributed || *id == serving_node;
             table.instances.retain(|row| connectable_name(row).is_some() && (has_workers || is_gateway(row)));
             if !has_workers {
                 table.pools.clear();

@@ -52,7 +52,8 @@ impl ReplicaView {
         let newest =
             reports.filter(|report| report.group == group.0).max_by_key(|report| (report.term, report.index))?;
         let ids = |nodes: &[u32]| nodes.iter().filter_map(|id| u16::try_from(*id).ok()).map(NodeId).collect();
-        let (voters, learners) = (ids(&newest.voters), ids(&newest.learners));
+        let voters = ids(&newest.voters);
+        let learners = ids(&newest.learners);
         Some(CommittedMembers { term: newest.term, index: newest.index, voters, learners })
     }
 
@@ -79,7 +80,8 @@ impl ReplicaView {
     /// Whether the replicas of a channel group are on the right number of nodes, and nowhere else.
     pub fn is_settled(&self, members: &Members, group: GroupId) -> bool {
         let Some(replication) = members.replication() else { return true };
-        let (all, actual) = (members.list(), self.members_of(group).unwrap_or_default());
+        let all = members.list();
+        let actual = self.members_of(group).unwrap_or_default();
         let planned: Vec<NodeId> = all.iter().map(|member| member.id).filter(|id| members.keeps(*id, group)).collect();
         let copies = if replication.copies == 0 { all.len() } else { all.len().min(replication.copies.into()) };
         // If too few nodes stay, each of them keeps everything. Then the replicas of a retiring node cannot move.
@@ -108,8 +110,10 @@ mod tests {
 
     #[test]
     fn retiring_one_of_three_nodes_with_three_copies_moves_nothing() {
-        let (mut members, group) = (Members::distributed_for_test(3, &[1]), channel_group_id(0));
-        assert!(members.apply(MemberChange::SetCopies(3)) && members.apply(MemberChange::Retire(NodeId(3))));
+        let mut members = Members::distributed_for_test(3, &[1]);
+        let group = channel_group_id(0);
+        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::Retire(NodeId(3))));
         let report = GroupMembers { group: group.0, voters: vec![1, 2, 3], ..GroupMembers::default() };
         let state = Arc::new(State { channel_groups: vec![report], applied: vec![1; 64], ..State::default() });
         assert!(ReplicaView::new(&members, |_| Some((Arc::clone(&state), true))).is_settled(&members, group));

@@ -17,7 +17,8 @@ const LAST_INDEX: u64 = 10;
 impl Observation {
     /// Three healthy nodes, as node 1 sees them. It serves, and node `n` is the home of shard `n - 1`.
     pub(crate) fn for_test() -> Self {
-        let (members, groups) = (Members::distributed_for_test(3, &[1, 2, 3]), (0..7).map(GroupId));
+        let members = Members::distributed_for_test(3, &[1, 2, 3]);
+        let groups = (0..7).map(GroupId);
         let state = |id: u16| {
             let leader_index = |group| LAST_INDEX * u64::from(members.preferred_leader(group) == Some(NodeId(id)));
             Arc::new(State {

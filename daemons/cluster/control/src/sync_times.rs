@@ -39,7 +39,10 @@ mod tests {
 
     /// Each check comes a second after the previous one, and finds this number of syncs of this duration.
     fn sync_times_ms<const N: usize>(checks: [(u32, u64); N]) -> [u128; N] {
-        let (mut times, mut now, mut count, mut time) = (SyncTimes::default(), Instant::now(), 0, Duration::ZERO);
+        let mut times = SyncTimes::default();
+        let mut now = Instant::now();
+        let mut count = 0;
+        let mut time = Duration::ZERO;
         checks.map(|(syncs, each_ms)| {
             now += Duration::from_secs(1);
             count += u64::from(syncs);

@@ -27,7 +27,8 @@ mod tests {
 
     #[test]
     fn fence_lasts_until_the_node_has_restarted_with_the_current_map() {
-        let (mut members, node) = (Members::distributed_for_test(3, &[3]), NodeId(3));
+        let mut members = Members::distributed_for_test(3, &[3]);
+        let node = NodeId(3);
         assert!(!is_fenced(&members, node, None));
         assert!(members.change_map_for_test(MapChange::Down { node, successors: vec![NodeId(2)] }));
         let restarted = State { oldest_session_losses: 1, known_epoch: members.table_epoch(), ..State::default() };

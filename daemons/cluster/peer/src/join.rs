@@ -77,9 +77,11 @@ pub async fn find_cluster(
         auto_id: peers.auto_id,
         ..pb::JoinRequest::default()
     };
-    let (mut last_reasons, mut next_report_at) = (String::new(), Instant::now());
+    let mut last_reasons = String::new();
+    let mut next_report_at = Instant::now();
     loop {
-        let (mut reasons, mut are_all_empty) = (String::new(), true);
+        let mut reasons = String::new();
+        let mut are_all_empty = true;
         for other in peers.other_nodes(node) {
             let reason = match ask_leader(links, &other.addr.to_string(), request).await {
                 Ok(pb::JoinReply { refusal, .. }) if !refusal.is_empty() => {
@@ -189,6 +191,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = load_or_create_nonce(&folder.path().join("cluster")).unwrap();
         assert_eq!(load_or_create_nonce(&folder.path().join("cluster")).unwrap(), first);
-        assert!(first > 0 && load_or_create_nonce(folder.path()).unwrap() != first);
+        assert!(first > 0);
+        assert!(load_or_create_nonce(folder.path()).unwrap() != first);
     }
 }

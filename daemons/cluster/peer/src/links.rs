@@ -301,8 +301,8 @@ impl PeerLinks {
         status.is_connected = self.shared.clients.lock().contains_key(&node);
         // Show the address that has answered, because a node in a container may report a wrong IP address. A host
         // name is from its configuration.
-        if let (Some(state), Some(last_good)) =
-            (&mut status.last_state, self.shared.address_book.borrow().last_good(node))
+        if let Some(state) = &mut status.last_state
+            && let Some(last_good) = self.shared.address_book.borrow().last_good(node)
             && state.address != last_good
             && (state.address.is_empty() || state.address.parse::<SocketAddr>().is_ok())
         {
@@ -382,7 +382,8 @@ impl PeerLinks {
     /// # Errors
     /// [`HandshakeError`], with a text for the operator.
     pub async fn request_join(&self, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, HandshakeError> {
-        let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
+        let shared = Arc::clone(&self.shared);
+        let address = address.to_owned();
         // Sockets must be used on the thread of the links.
         let task = self.shared.runtime.spawn(async move { client::request_join(&shared, &address, request).await });
         task.await.map_err(io::Error::other)?
@@ -406,7 +407,8 @@ impl PeerLinks {
     /// # Errors
     /// The reasons why no address answers.
     pub async fn probe_joiner(&self, node: NodeId, advertised: &str) -> Result<(String, String), String> {
-        let (shared, advertised) = (Arc::clone(&self.shared), advertised.to_owned());
+        let shared = Arc::clone(&self.shared);
+        let advertised = advertised.to_owned();
         let task = self.shared.runtime.spawn(async move {
             let addresses = shared.address_book.borrow().candidates(node, [advertised.clone()]);
             let found = shared.dial_any(node, Purpose::Join, &addresses, &RECONNECT_BACKOFF).await;
@@ -419,7 +421,8 @@ impl PeerLinks {
 
     /// Id of the cluster to which the node at an address belongs. Empty: it has none yet.
     pub async fn cluster_id_at(&self, address: &str) -> Result<String, HandshakeError> {
-        let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
+        let shared = Arc::clone(&self.shared);
+        let address = address.to_owned();
         let task = self
             .shared
             .runtime

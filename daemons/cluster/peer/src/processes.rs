@@ -353,7 +353,8 @@ mod tests {
             processes.record_lease(&lease, LOCAL_ID);
         };
         let report = |incarnation, losses, epoch| {
-            let (tables, features) = ([(1, epoch)].into(), LEVEL_DISTRIBUTED);
+            let tables = [(1, epoch)].into();
+            let features = LEVEL_DISTRIBUTED;
             processes.record_epoch_report(AppliedTablesRequest {
                 incarnation,
                 session_losses: losses,

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn node_that_is_down_uses_relayed_members_until_its_log_has_caught_up() {
-        let (node, old) = (NodeId(3), Arc::new(Members::distributed_for_test(3, &[3])));
+        let node = NodeId(3);
+        let old = Arc::new(Members::distributed_for_test(3, &[3]));
         let mut new = Members::clone(&old);
         assert!(new.change_map_for_test(MapChange::Down { node, successors: vec![NodeId(2)] }));
         let message_for = |receiver: &Members| {

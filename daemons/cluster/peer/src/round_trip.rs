@@ -57,7 +57,8 @@ mod tests {
 
     /// Records samples that are `interval_ms` apart.
     fn after(samples_ms: &[&[u64]], interval_ms: u64) -> RoundTrip {
-        let (mut round_trip, mut sent_at) = (RoundTrip::default(), Instant::now());
+        let mut round_trip = RoundTrip::default();
+        let mut sent_at = Instant::now();
         for sample_ms in samples_ms.concat() {
             sent_at += Duration::from_millis(interval_ms);
             round_trip.record(sent_at, Duration::from_millis(sample_ms), ROUND_TRIP_MAX);

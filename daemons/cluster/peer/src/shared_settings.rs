@@ -23,7 +23,8 @@ mod tests {
 
     #[test]
     fn mismatch_is_reported_once_until_it_reappears() {
-        let (mut reported, node) = (ReportedMismatches::default(), NodeId(2));
+        let mut reported = ReportedMismatches::default();
+        let node = NodeId(2);
         assert_eq!(reported.record(node, Vec::new()), None);
         assert_eq!(reported.record(node, vec!["tokenAuthOn"]).as_deref(), Some("tokenAuthOn"));
         assert_eq!(reported.record(node, vec!["tokenAuthOn"]), None);

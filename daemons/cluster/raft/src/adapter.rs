@@ -147,7 +147,8 @@ impl StateMachineAdapter {
         let Some(damage) = error.damage().cloned() else { return Err(self.report_fatal(error)) };
         tracing::error!(group = self.group.0, err = %damage, "a group applies no more entries");
         let applied = self.progress.applied.lock().log_id;
-        let (is_in_replay, applied) = (applied < self.last_at_open, applied.map_or(0, |id| id.index));
+        let is_in_replay = applied < self.last_at_open;
+        let applied = applied.map_or(0, |id| id.index);
         self.progress.stall.get_or_init(|| Stall { damage, applied, is_in_replay });
         Ok(())
     }
@@ -265,7 +266,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let Some(staged) = snapshot_rows.or_else(|| cfg!(test).then(StagedSnapshot::default)) else {
             return Err(self.report_fatal(MachineError { what: "a snapshot without rows", source: None }));
         };
-        let (rows, applied_record) = (self.rows.clone(), context.applied_record);
+        let rows = self.rows.clone();
+        let applied_record = context.applied_record;
         // Installing the files of a large group takes seconds. On a blocking thread, it does not delay the other
         // groups.
         let installed = tokio::task::spawn_blocking(move || rows.install(staged, &applied_record)).await;

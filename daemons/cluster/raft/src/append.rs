@@ -80,7 +80,8 @@ impl FirstRequest {
 /// Answers an append stream of another node. A frame that cannot be decoded ends the stream.
 pub(crate) fn serve(group: &Group, frames: Frames) -> Replies {
     // The reference is weak, so that a stream does not keep the group open.
-    let (first, inner) = (Arc::new(OnceLock::new()), Arc::downgrade(&group.inner));
+    let first = Arc::new(OnceLock::new());
+    let inner = Arc::downgrade(&group.inner);
     let pending = PendingStream { first: Arc::clone(&first), inner: inner.clone() };
     let requests = frames.scan(LogMatch::Inconclusive, move |log_match, frame| {
         let request = append_request_decode(frame);
@@ -114,7 +115,10 @@ struct PendingStream {
 impl PendingStream {
     /// Checks the first response of a stream, which shows whether this node lacks entries that it had confirmed.
     async fn check_first_response(&self, result: &AppendResult<TypeConfig>) -> Result<(), NetworkError> {
-        let (Some(inner), Some(first)) = (self.inner.upgrade(), self.first.get()) else {
+        let Some(inner) = self.inner.upgrade() else {
+            return Err(NetworkError::Refused);
+        };
+        let Some(first) = self.first.get() else {
             return Err(NetworkError::Refused);
         };
         let Inner { id, log, progress, .. } = &*inner;

@@ -139,7 +139,8 @@ impl Groups {
             None => self.build_boxed(id, machine, prior_flushed.clone()).await,
             // All tasks of the group must start on its thread, because they stay on the thread on which they start.
             Some(runtime) => {
-                let (this, prior_flushed) = (self.clone(), prior_flushed.clone());
+                let this = self.clone();
+                let prior_flushed = prior_flushed.clone();
                 let built = runtime.spawn(async move { this.build_boxed(id, machine, prior_flushed).await }).await;
                 built.unwrap_or_else(|error| Err(unreadable_state(id, &error)))
             }
@@ -201,7 +202,8 @@ impl Groups {
         let (applied, membership) = codec::applied_decode(record)
             .ok_or_else(|| state_error(&StoreError::Malformed { what: "applied record" }))?;
         let Some(applied) = applied.filter(|applied| !log.covers(applied)) else { return Ok(()) };
-        let (loss_accepted, local_id) = (self.shared.options.accept_log_loss, to_raw_node_id(self.shared.node));
+        let loss_accepted = self.shared.options.accept_log_loss;
+        let local_id = to_raw_node_id(self.shared.node);
         if !membership.membership().voter_ids().eq([local_id]) || log.has_lost_entries() {
             return if loss_accepted { Ok(()) } else { mark_log_lost().await.map_err(|error| state_error(&error)) };
         }
@@ -214,7 +216,8 @@ impl Groups {
 
     /// Removes the state and the log, so that this node gets them again from the leader.
     async fn reset_replica(log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), MachineError> {
-        let (rows, empty_record) = (machine.rows(), codec::applied_encode(None, &StoredMembership::default()));
+        let rows = machine.rows();
+        let empty_record = codec::applied_encode(None, &StoredMembership::default());
         let emptied = tokio::task::spawn_blocking(move || rows.install(StagedSnapshot::default(), &empty_record)).await;
         emptied
             .unwrap_or(Err(StoreError::Stopped))
@@ -475,7 +478,8 @@ impl Groups {
     pub async fn delete(&self, id: GroupId, members: &CommittedMembers) -> Result<(), StoreError> {
         let Some(group) = self.get(id) else { return Ok(()) };
         self.close(id).await;
-        let (log, rows) = (&group.inner.log, group.inner.rows.clone());
+        let log = &group.inner.log;
+        let rows = group.inner.rows.clone();
         let removed_by = Some(codec::log_id(members.term, members.index));
         // If the node was added again at the last moment, the entries that it has confirmed since then count as lost.
         let required_log_id = log.last().filter(|_| group.membership_index() > members.index);

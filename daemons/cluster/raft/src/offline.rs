@@ -22,9 +22,11 @@ pub fn check_replica(
 ) -> Result<(), ReplicaError> {
     MetaTag::ALL.into_iter().try_for_each(|tag| log.meta(group, tag).map(drop))?;
     let (applied, membership) = decode_applied(applied_record)?;
-    let (purged, defects) = (read_purged(log, group)?, read_defects(log, group)?);
+    let purged = read_purged(log, group)?;
+    let defects = read_defects(log, group)?;
     if !defects.needs_reset && next_index(purged.as_ref()) > next_index(applied.as_ref()) {
-        let (missing_from, log_start) = (next_index(applied.as_ref()), next_index(purged.as_ref()));
+        let missing_from = next_index(applied.as_ref());
+        let log_start = next_index(purged.as_ref());
         return Err(ReplicaError::StateBehindLog { group, missing_from, log_start });
     }
     let mut end = next_index(purged.as_ref());

@@ -124,7 +124,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     {
         Box::pin(async move {
             let target = self.target.ok_or(NetworkError::Unreachable).map_err(rpc_error)?;
-            let (group, network) = (self.factory.group, &self.factory.network);
+            let group = self.factory.group;
+            let network = &self.factory.network;
             let input = commit_notice::coalesce(input, &self.factory.progress.urgent_index);
             let mut frames = Box::pin(input.map(|request| append_request_encode(&request)).peekable());
             let replies = once(async move {

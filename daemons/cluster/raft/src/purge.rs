@@ -49,7 +49,8 @@ impl PurgeBounds {
                 .map(|peer| peer.matched_index)
                 .fold(flushed, u64::min)
         };
-        let (max_index, safe_index) = (min_matched(true), min_matched(false));
+        let max_index = min_matched(true);
+        let safe_index = min_matched(false);
         Self {
             group,
             max_index,

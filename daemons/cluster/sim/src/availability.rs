@@ -161,7 +161,8 @@ impl Simulator {
         for id in self.healthy_nodes().filter(|id| !self.committed.members.is_down(*id)).collect::<Vec<_>>() {
             let Some(health) = self.nodes[&id].daemon.as_ref().map(|daemon| daemon.health.clone()) else { continue };
             for (shard, outage) in (0..).zip(&health.outages) {
-                let (pause, reported_at) = (self.availability.pause(self.now, Service::Shard(shard)), (id, shard));
+                let pause = self.availability.pause(self.now, Service::Shard(shard));
+                let reported_at = (id, shard);
                 if outage.is_none() {
                     self.availability.reported_since.remove(&reported_at);
                     if pause > OBSERVATION_PERIOD {

@@ -60,7 +60,8 @@ impl Simulator {
             return;
         };
         let conns: Vec<ConnId> = gateway.sessions().filter(|body| body.uid < USERS).map(|body| body.conn).collect();
-        let (pid, uid) = (*pid, self.rng.in_range(0..USERS));
+        let pid = *pid;
+        let uid = self.rng.in_range(0..USERS);
         match (self.rng.choose(&conns), self.rng.in_range(0..10)) {
             (None, _) | (_, 0..3) => self.login(pid, uid),
             (Some(conn), 3..5) => self.with_gateway(pid, |gateway, io| gateway.logout(io, conn)),

@@ -86,7 +86,9 @@ pub(crate) struct ClusterDaemon {
 
 impl Simulator {
     pub(crate) fn start_cluster_daemon(&mut self, id: NodeId) {
-        let (now, incarnation, processes) = (self.now, self.rng.next_u64(), ProcessDirectory::default());
+        let now = self.now;
+        let incarnation = self.rng.next_u64();
+        let processes = ProcessDirectory::default();
         let mut tracker = PeerTracker::new(incarnation, RAFT_LEASE);
         self.other_nodes(id).into_iter().for_each(|other| tracker.add(self.instant(), other));
         self.node_mut(id).daemon = Some(ClusterDaemon {
@@ -113,7 +115,8 @@ impl Simulator {
     }
 
     pub(crate) fn stop_cluster_daemon(&mut self, id: NodeId) {
-        let (now, node) = (self.now, self.node_mut(id));
+        let now = self.now;
+        let node = self.node_mut(id);
         if node.daemon.take().is_some() {
             node.replicas.values_mut().for_each(|replica| replica.stop(now));
             self.other_nodes(id).into_iter().for_each(|other| self.disconnect(id, other));
@@ -122,7 +125,8 @@ impl Simulator {
 
     /// Announces that the cluster daemon stops after `delay`.
     pub(crate) fn announce_restart(&mut self, id: NodeId, delay: Time) {
-        let (now, node) = (self.now, self.node_mut(id));
+        let now = self.now;
+        let node = self.node_mut(id);
         let Some(daemon) = node.daemon.as_mut().filter(|_| node.deferred_events.is_none()) else { return };
         daemon.tracker.announce_absence(RESTART_GRACE);
         daemon.is_stopping = true;
@@ -217,13 +221,15 @@ impl Simulator {
     }
 
     fn send_state(&mut self, id: NodeId) {
-        let (now, local_state) = (self.instant(), self.local_state(id));
+        let now = self.instant();
+        let local_state = self.local_state(id);
         let state = self.daemon_mut(id).tracker.next_message(now, local_state);
         for other in self.other_nodes(id) {
             let mut state = state.clone();
             self.daemon(id).tracker.add_relayed_states(id, other, &mut state);
             let receive = move |sim: &mut Self| {
-                let (now, unix_ms) = (sim.instant(), sim.unix_ms());
+                let now = sim.instant();
+                let unix_ms = sim.unix_ms();
                 if sim.daemon_mut(other).tracker.record_message(now, other, unix_ms, id, state) {
                     sim.wake(other, &[Task::PublishTable, Task::Placement]);
                 }
@@ -254,8 +260,10 @@ impl Simulator {
     }
 
     fn renew_lease(&mut self, id: NodeId) {
-        let (seen, node) = (self.observe(id, false), &self.nodes[&id]);
-        let (members, node_group) = (&seen.members, &node.replicas[&NODE_GROUP]);
+        let seen = self.observe(id, false);
+        let node = &self.nodes[&id];
+        let members = &seen.members;
+        let node_group = &node.replicas[&NODE_GROUP];
         let proof = if !seen.is_serving() {
             ServingProof::None
         } else if node_group.lease_read_index(self.now).is_some() {
@@ -342,7 +350,8 @@ impl Simulator {
     }
 
     fn execute(&mut self, id: NodeId, task: Task, action: Action) {
-        let (now, deadline) = (self.now, self.now + micros(action.timeout(RAFT_LEASE)));
+        let now = self.now;
+        let deadline = self.now + micros(action.timeout(RAFT_LEASE));
         let (group, index) = match action {
             Action::Campaign(group) => {
                 self.with_replica(id, group, |replica, io| replica.campaign(io));
@@ -366,7 +375,9 @@ impl Simulator {
     }
 
     fn open_and_delete_replicas(&mut self, seen: &Observation) {
-        let (id, now, view) = (seen.local_id, self.now, seen.replica_view());
+        let id = seen.local_id;
+        let now = self.now;
+        let view = seen.replica_view();
         for (group, replica) in &mut self.node_mut(id).replicas {
             if seen.members.keeps(id, *group) {
                 replica.is_open = true;

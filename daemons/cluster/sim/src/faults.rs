@@ -110,7 +110,8 @@ impl Simulator {
             Fault::SlowDisk(node, sync_time) if node == id => Some(sync_time),
             _ => None,
         });
-        let (now, sync_time) = (self.now, sync_times.max());
+        let now = self.now;
+        let sync_time = sync_times.max();
         self.node_mut(id).disk.set_sync_time(now, sync_time);
         match (self.nodes[&id].is_running, self.has_fault(Fault::Crash(id))) {
             (true, true) => self.crash(id),

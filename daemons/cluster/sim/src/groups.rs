@@ -80,7 +80,8 @@ impl Simulator {
         id: NodeId,
         call: impl FnOnce(&mut BTreeMap<GroupId, Replica>, &mut Io<'_>) -> T,
     ) -> Option<T> {
-        let (now, node) = (self.now, self.node_mut(id));
+        let now = self.now;
+        let node = self.node_mut(id);
         node.daemon.as_ref()?;
         let mut io = Io { now, disk: &mut node.disk, outbox: BTreeMap::new() };
         let result = call(&mut node.replicas, &mut io);
@@ -103,7 +104,8 @@ impl Simulator {
                 *group == NODE_GROUP || !matches!(message, Message::Append(_) | Message::VoteRequest(_))
             });
         }
-        let (mut committed, is_stuck) = (Vec::new(), self.has_fault(Fault::StuckApply(id)));
+        let mut committed = Vec::new();
+        let is_stuck = self.has_fault(Fault::StuckApply(id));
         self.with_replicas(id, |replicas, io| {
             for (group, message) in batch {
                 let Some(replica) = replicas.get_mut(&group).filter(|replica| replica.is_open) else { continue };

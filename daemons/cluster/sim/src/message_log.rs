@@ -79,7 +79,8 @@ impl Simulator {
     /// Proposes a write. It is never forwarded: if the node does not lead the group, the channel worker retries. The
     /// worker reads permissions and cursors first, so the slot group needs a leader too.
     pub(crate) fn write_log(&mut self, write: Write) {
-        let (id, shard) = (write.pid.node, write.bucket.index());
+        let id = write.pid.node;
+        let shard = write.bucket.index();
         let slot_replica = |id: NodeId| &self.nodes[&id].replicas[&slot_group_id(shard)];
         let confirms_reads =
             |leader| self.can_call(id, leader) && slot_replica(leader).lease_read_index(self.now).is_some();

@@ -113,7 +113,8 @@ impl Simulator {
 
     /// Sets the faults of one direction. A connection survives a short loss of packets.
     pub(crate) fn set_path(&mut self, from: NodeId, to: NodeId, is_broken: bool, added_delay: Time) {
-        let (now, path) = (self.now, self.network.path(from, to));
+        let now = self.now;
+        let path = self.network.path(from, to);
         path.added_delay = added_delay;
         if is_broken == path.broken_since.is_some() {
             return;

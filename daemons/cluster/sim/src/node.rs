@@ -139,7 +139,8 @@ impl Simulator {
             has_changed |= self.supervise_daemon(id, daemon);
         }
         if has_changed {
-            let (epoch, node) = (self.next_id(), self.node_mut(id));
+            let epoch = self.next_id();
+            let node = self.node_mut(id);
             node.table_epoch = epoch;
             node.daemon.iter().for_each(|daemon| daemon.processes.set_table(node.table(id)));
             self.publish_tables(id);
@@ -148,7 +149,9 @@ impl Simulator {
 
     /// Returns whether the daemon has started, has begun to work, or has ended.
     fn supervise_daemon(&mut self, id: NodeId, daemon: Daemon) -> bool {
-        let (is_dead, has_lease, incarnation) = (self.is_dead(id, daemon), self.has_lease(id), self.next_id());
+        let is_dead = self.is_dead(id, daemon);
+        let has_lease = self.has_lease(id);
+        let incarnation = self.next_id();
         let ignores_lease = daemon == Daemon::Gateway && self.scenario.disabled == Some(Protection::GatewayRestart);
         let can_start = !is_dead && self.nodes[&id].has_dependencies(daemon);
         let Node { instances, processes, lease, .. } = self.node_mut(id);

@@ -195,7 +195,8 @@ impl ProcessIo {
     }
 
     fn apply_table(&mut self, disabled: Option<Protection>) -> Vec<u64> {
-        let (table, mut lost) = (&self.table, Vec::new());
+        let table = &self.table;
+        let mut lost = Vec::new();
         for (target, links) in &mut self.links {
             for addr in table.addrs(*target) {
                 links.senders.entry(addr).or_default();
@@ -294,7 +295,8 @@ impl Process {
 
     /// In the second step of a move, a gateway sends its sessions to their next owners.
     fn transfer_sessions(&mut self) {
-        let (Role::Gateway(gateway), ProcessIo { table, links, .. }) = (&self.role, &mut self.io) else { return };
+        let Role::Gateway(gateway) = &self.role else { return };
+        let ProcessIo { table, links, .. } = &mut self.io;
         for body in gateway.sessions() {
             let bucket = body.user_bucket();
             let next_owner = table.next_owner(USER, bucket).filter(|_| table.is_bucket_draining(USER, bucket));
@@ -411,14 +413,12 @@ impl Simulator {
         let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) else {
             return false;
         };
-        let (restart, first) = (
-            if sender.receiver_incarnation == to.incarnation {
-                Restart::NotRestarted
-            } else {
-                Restart::AfterUnrelatedExit
-            },
-            sender.outbox.first_position(),
-        );
+        let restart = if sender.receiver_incarnation == to.incarnation {
+            Restart::NotRestarted
+        } else {
+            Restart::AfterUnrelatedExit
+        };
+        let first = sender.outbox.first_position();
         (sender.receiver_incarnation, sender.stream) = (to.incarnation, stream);
         let Some(receiver) = self.process(to) else { return false };
         let is_first_stream = !receiver.io.receivers.contains_key(&self_peer);
@@ -431,7 +431,8 @@ impl Simulator {
         });
         receiver_end.stream = stream;
         receiver_end.inbox.on_hello(first);
-        let (received, has_preamble) = (receiver_end.inbox.received(), receiver_end.has_preamble);
+        let received = receiver_end.inbox.received();
+        let has_preamble = receiver_end.has_preamble;
         if is_first_stream {
             receiver.role.on_new_sender(self_peer);
         }
@@ -480,7 +481,8 @@ impl Simulator {
     /// Sends items as far as possible, applies the results, and acknowledges the table when that is due.
     pub(crate) fn flush(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else { return };
-        let (mut batches, mut pending_acks) = (Vec::new(), Vec::new());
+        let mut batches = Vec::new();
+        let mut pending_acks = Vec::new();
         for (target, links) in &mut process.io.links {
             for (addr, sender) in links.senders.iter_mut().filter(|(_, sender)| sender.stream > 0) {
                 let node = if addr.is_local() { pid.node } else { addr.node() };
@@ -524,7 +526,8 @@ impl Simulator {
         for item in items {
             let io = &mut process.io;
             io.last_token += 1;
-            let (token, body) = (io.last_token, ItemBody::decode(item.body));
+            let token = io.last_token;
+            let body = ItemBody::decode(item.body);
             if item.position > 0 {
                 io.unsettled.insert(token, (from, item.position));
             }

@@ -61,7 +61,9 @@ impl Role {
 
     /// Handles the first connection of a sender.
     pub(crate) fn on_new_sender(&mut self, (addr, daemon, incarnation): PeerId) {
-        if let (Self::UserWorker(user), Daemon::Gateway) = (self, daemon) {
+        if let Self::UserWorker(user) = self
+            && let Daemon::Gateway = daemon
+        {
             let filter = user.gateways.on_new_incarnation(GatewayIncarnation { addr, incarnation });
             user.remove_stale(filter);
         }

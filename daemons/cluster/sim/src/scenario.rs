@@ -218,7 +218,8 @@ fn random_incident(rng: &mut Rng, ids: &[NodeId]) -> Vec<Fault> {
 
 /// Some or all links of `node`, those between two sides, or any links. Each has a random direction.
 fn random_links(rng: &mut Rng, ids: &[NodeId], node: NodeId) -> Vec<(NodeId, NodeId)> {
-    let (shape, percent) = (rng.in_range(0..6), rng.in_range(10..45));
+    let shape = rng.in_range(0..6);
+    let percent = rng.in_range(10..45);
     let side: Vec<NodeId> = ids.iter().copied().filter(|_| rng.chance(40)).collect();
     let mut links = Vec::new();
     for (one, other) in ids.iter().flat_map(|one| ids.iter().filter(move |id| one < *id).map(move |id| (*one, *id))) {

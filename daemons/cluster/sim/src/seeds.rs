@@ -44,7 +44,8 @@ pub fn run_seeds(seeds: Range<u64>, scenario: fn(u64) -> Scenario, mut on_outcom
     let (outcome_tx, outcome_rx) = sync_channel(threads);
     thread::scope(|scope| {
         for offset in 0..threads {
-            let (mut seeds, outcome_tx) = (seeds.clone().skip(offset).step_by(threads), outcome_tx.clone());
+            let mut seeds = seeds.clone().skip(offset).step_by(threads);
+            let outcome_tx = outcome_tx.clone();
             let run_seed = move |seed| outcome_tx.send((seed, run_catching_panics(&scenario(seed)))).is_ok();
             scope.spawn(move || seeds.all(run_seed));
         }

@@ -184,7 +184,8 @@ impl Simulator {
 
     /// Checks that all nodes work, that no move is left, and that all messages have arrived.
     fn check_converged(&mut self) -> Result<(), Violation> {
-        let (members, map) = (&self.committed.members, self.committed.map());
+        let members = &self.committed.members;
+        let map = self.committed.map();
         let late: Vec<&NodeId> =
             self.nodes.iter().filter(|(_, node)| !node.works_at(members.table_epoch())).map(|(id, _)| id).collect();
         let waiting: usize =

@@ -139,7 +139,8 @@ fn stat_file(name: String, path: PathBuf) -> Result<Option<SourceFile>, BackupEr
 
 /// Returns all files below a folder, sorted by name. Links to folders are not followed, because they may lead anywhere.
 fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError> {
-    let (mut files, mut folders) = (Vec::new(), vec![(name.to_owned(), folder.to_owned())]);
+    let mut files = Vec::new();
+    let mut folders = vec![(name.to_owned(), folder.to_owned())];
     while let Some((name, folder)) = folders.pop() {
         let entries = match fs::read_dir(&folder) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
@@ -179,7 +180,8 @@ mod tests {
             fs::write(&path, name).unwrap();
             path
         };
-        let (data_dir, plugins_dir) = (root_dir.path().join("data"), root_dir.path().join("plugins"));
+        let data_dir = root_dir.path().join("data");
+        let plugins_dir = root_dir.path().join("plugins");
         for name in ["plugins/plugindata/old", "kept/a/b"] {
             write_file(name);
         }
@@ -215,7 +217,8 @@ mod tests {
     #[test]
     fn protected_files_are_copied_before_the_checkpoint() {
         let root = tempfile::tempdir().unwrap();
-        let (data_dir, temp_dir) = (root.path().join("data"), root.path().join("copy"));
+        let data_dir = root.path().join("data");
+        let temp_dir = root.path().join("copy");
         for name in
             ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/charts", "api/password", "plugin-host/a.json"]
         {
@@ -234,11 +237,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let table = root.path().join("000007.sst");
         fs::write(&table, "rows").unwrap();
-        let (db_files, extra_files) =
-            (list_db_files(root.path()).unwrap(), list_folder("plugins", root.path()).unwrap());
-        assert!(db_files[0].open().is_ok() && extra_files[0].open().is_ok());
+        let db_files = list_db_files(root.path()).unwrap();
+        let extra_files = list_folder("plugins", root.path()).unwrap();
+        assert!(db_files[0].open().is_ok());
+        assert!(extra_files[0].open().is_ok());
         fs::remove_file(table).unwrap();
-        assert!(db_files[0].open().is_err() && extra_files[0].open().is_ok());
+        assert!(db_files[0].open().is_err());
+        assert!(extra_files[0].open().is_ok());
     }
 
     #[test]

@@ -180,9 +180,11 @@ mod tests {
 
     #[test]
     fn parts_are_rate_limited_and_first_has_total_size() {
-        let (folder, (sink, mut parts)) = (tempfile::tempdir().unwrap(), new_sink());
+        let folder = tempfile::tempdir().unwrap();
+        let (sink, mut parts) = new_sink();
         let disk_guard = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: 0 };
-        let (started, bytes) = (Instant::now(), vec![7; PART_BYTES_MIN]);
+        let started = Instant::now();
+        let bytes = vec![7; PART_BYTES_MIN];
         let mut writer = PartWriter::new(&sink, 600_000, 4 << 20, &disk_guard);
         for _ in 0..2 {
             writer.write_all(&bytes).unwrap();
@@ -221,7 +223,8 @@ mod tests {
         let sink = PartSink { tx, stop: CancellationToken::new() };
         let full_disk = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: u64::MAX };
         let writer = PartWriter::new(&sink, 1, 0, &full_disk);
-        assert!(writer.throttle().is_ok() && sink.send(Ok(pb::BackupPart::default())));
+        assert!(writer.throttle().is_ok());
+        assert!(sink.send(Ok(pb::BackupPart::default())));
         assert_eq!(writer.throttle().unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
@@ -229,7 +232,8 @@ mod tests {
     fn database_copy_needs_additional_disk_space() {
         let folder = tempfile::tempdir().unwrap();
         let disk_guard = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: 0 };
-        assert!(disk_guard.check().is_ok() && disk_guard.check_for_copy(0).is_ok());
+        assert!(disk_guard.check().is_ok());
+        assert!(disk_guard.check_for_copy(0).is_ok());
         assert_eq!(disk_guard.check_for_copy(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

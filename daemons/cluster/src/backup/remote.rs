@@ -166,7 +166,8 @@ pub(super) async fn serve(
     let send_chunks = async {
         // The other node closes the connection when it has all files that it needs.
         while let Ok(request) = conn.receive::<ChunkRequest>().await {
-            let (files, db) = (Arc::clone(&files), (!rescue).then(|| dispatcher.shards.db().clone()));
+            let files = Arc::clone(&files);
+            let db = (!rescue).then(|| dispatcher.shards.db().clone());
             let reply = match workspace.run(move |_| read_chunk(&files, request, db.as_ref())).await {
                 Ok(data) => ChunkReply { data, refusal: String::new() },
                 Err(error) => ChunkReply { data: Vec::new(), refusal: error.to_text() },

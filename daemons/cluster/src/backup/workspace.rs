@@ -98,7 +98,8 @@ impl Workspace {
         shards: Vec<u16>,
         rescue: bool,
     ) -> Result<Checkpoint, BackupError> {
-        let (_pin, members) = (dispatcher.shards.pin_replicas(), dispatcher.shards.cluster_state().members());
+        let _pin = dispatcher.shards.pin_replicas();
+        let members = dispatcher.shards.cluster_state().members();
         if let Some(shard) = shards.iter().find(|shard| !dispatcher.shards.can_read(&members, **shard)) {
             return Err(BackupError::ShardMoving(*shard));
         }
@@ -114,7 +115,8 @@ impl Workspace {
             groups: read_set.groups().filter(is_unconfirmed).collect(),
             shard_count: dispatcher.shards.shard_count(),
         });
-        let (db, disk_guard) = (dispatcher.shards.db().clone(), self.disk_guard.clone());
+        let db = dispatcher.shards.db().clone();
+        let disk_guard = self.disk_guard.clone();
         self.run(move |folder| {
             if !can_hard_link(db.path(), &folder) {
                 // RocksDB has to copy the files in this case, and does not check the free space.
@@ -158,7 +160,9 @@ impl Drop for Workspace {
             return;
         }
         // The job holds a handle of its thread, so that this call does not wait for the thread to end.
-        let (folder, permit, keep_alive) = (self.folder.clone(), self.permit.take(), self.pool.clone());
+        let folder = self.folder.clone();
+        let permit = self.permit.take();
+        let keep_alive = self.pool.clone();
         let remove = move || {
             remove_folder(&folder);
             drop((permit, keep_alive));

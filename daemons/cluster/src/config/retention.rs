@@ -170,11 +170,10 @@ mod tests {
         let mut config = Retention { max_age: Some(KeepZero(Duration::from_secs(90))), ..Retention::default() };
         config.types.live.max_age = Some(KeepZero(Duration::ZERO));
         let settings = RetentionSettings::from_config(&config);
-        assert!(settings.is_exempt(2, zeros) && settings.is_exempt(9, None));
-        assert!(
-            !settings.is_exempt(2, None)
-                && !settings.is_exempt(9, Some(RetentionLimits { count: Some(5), ..RetentionLimits::default() }))
-        );
+        assert!(settings.is_exempt(2, zeros));
+        assert!(settings.is_exempt(9, None));
+        assert!(!settings.is_exempt(2, None));
+        assert!(!settings.is_exempt(9, Some(RetentionLimits { count: Some(5), ..RetentionLimits::default() })));
         assert!(
             !settings.is_exempt(2, Some(RetentionLimits { count: Some(0), ..RetentionLimits::default() })),
             "the age still limits it"

@@ -41,10 +41,12 @@ impl Admission {
         reconciler: &Reconciler,
         request: pb::JoinRequest,
     ) -> Result<pb::JoinReply, String> {
-        let (local, links) = (reconciler.local(), reconciler.links());
-        let (Some(layout), members) = (local.cluster_state.layout(), local.cluster_state.members()) else {
+        let local = reconciler.local();
+        let links = reconciler.links();
+        let Some(layout) = local.cluster_state.layout() else {
             return Ok(pb::JoinReply::default());
         };
+        let members = local.cluster_state.members();
         let id = parse_id(request.node);
         let is_former_removed = parse_id(request.former_id).is_some_and(|id| members.is_removed(id));
         if is_former_removed && *request.former_cluster == *layout.cluster_id {
@@ -204,7 +206,8 @@ mod tests {
 
     #[test]
     fn nodes_that_start_together_get_different_ids_and_keep_them() {
-        let (admission, alone) = (Admission::default(), Members::default());
+        let admission = Admission::default();
+        let alone = Members::default();
         let assign = |nonce| admission.assign_id(&alone, NodeId(1001), nonce).map(|id| id.0);
         assert_eq!([70, 80, 70].map(assign), [1002, 1003, 1002].map(Some));
     }

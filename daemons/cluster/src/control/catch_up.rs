@@ -38,7 +38,8 @@ impl CatchUp {
     pub fn poll(&mut self, reconciler: &Reconciler) -> bool {
         if !self.is_done {
             // Read the members last, so that they are at least as new as the applied index of the node group.
-            let (local, groups) = (reconciler.local(), group_views(reconciler));
+            let local = reconciler.local();
+            let groups = group_views(reconciler);
             let members = local.cluster_state.members();
             self.is_done = match members.list() {
                 // A node that joins also knows no members at first, but it does not lead.
@@ -89,7 +90,8 @@ fn lacks_copies(members: &Members, groups: &[GroupView]) -> bool {
 
 /// Returns all groups of the cluster, also those that this node does not keep.
 fn group_views(reconciler: &Reconciler) -> Vec<GroupView> {
-    let (local, links) = (reconciler.local(), reconciler.links());
+    let local = reconciler.local();
+    let links = reconciler.links();
     let members = local.cluster_state.members();
     let replicas = reconciler.replica_view(&members);
     let applied_on = |id: NodeId| {
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn replica_under_load_is_whole_when_it_is_one_round_behind() {
-        let (members, mut catch_up) = (Members::for_test(3), CatchUp::default());
+        let members = Members::for_test(3);
+        let mut catch_up = CatchUp::default();
         let mut step = |own, other| catch_up.step(NodeId(3), &members, &[group(&[1, 2, 3], &[], own, &[(1, other)])]);
         assert_eq!([step(10, 500), step(400, 900), step(800, 1300), step(1350, 1700)], [false, false, false, true]);
     }

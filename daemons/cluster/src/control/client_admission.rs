@@ -30,9 +30,11 @@ impl Reconciler {
 
     /// Whether the api of this node may answer requests from the local replicas, instead of forwarding them.
     pub fn can_answer_requests(&self) -> bool {
-        let (local, members) = (self.local(), self.local().cluster_state.members());
+        let local = self.local();
+        let members = self.local().cluster_state.members();
         let Some(serving_node) = members.serving_node() else { return true };
-        let (replicas, serving_state) = (local.replicas(), self.links().peer_status(serving_node).last_state);
+        let replicas = local.replicas();
+        let serving_state = self.links().peer_status(serving_node).last_state;
         members.get(local.node).is_some_and(|member| member.is_synced)
             && replicas.iter().all(|replica| replica.is_intact)
             && serving_state.is_none_or(|state| {

@@ -66,7 +66,8 @@ impl Failover {
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut monitor, mut controller) = (HealthMonitor::default(), FailoverController::default());
+        let mut monitor = HealthMonitor::default();
+        let mut controller = FailoverController::default();
         let mut members_rx = self.reconciler.subscribe_members();
         let rounds = async {
             loop {
@@ -157,10 +158,9 @@ impl Failover {
             let progress = self.term_progress.lock();
             groups.into_iter().filter(|group| !progress.confirmed_groups.contains(&group.id())).collect()
         };
-        let (expected, mut responses) = (
-            unconfirmed.len(),
-            stream::iter(unconfirmed).map(confirm_leadership).buffer_unordered(MEMBER_CHANGE_CONCURRENCY),
-        );
+        let expected = unconfirmed.len();
+        let mut responses =
+            stream::iter(unconfirmed).map(confirm_leadership).buffer_unordered(MEMBER_CHANGE_CONCURRENCY);
         let mut confirmed = HashSet::new();
         while let Some(response) = responses.next().await {
             confirmed.extend(response);
@@ -192,7 +192,8 @@ impl Failover {
 
     /// Number of shards for whose move a stop of this node should still wait.
     pub fn leaving_shards(&self) -> usize {
-        let (members, links) = (self.local().cluster_state.members(), self.reconciler.links());
+        let members = self.local().cluster_state.members();
+        let links = self.reconciler.links();
         let is_in_time = self.reconciler.leaving_since().get().is_some_and(|since| since.elapsed() < LEAVE_TIMEOUT);
         let can_move = is_in_time && self.has_successor(&members, true);
         let is_possible = can_move && self.reconciler.reaches_majority(UNREACHABLE_AFTER, Duration::MAX);
@@ -211,7 +212,8 @@ impl Failover {
     /// informed, or after [`ANNOUNCE_STOP_TIMEOUT`].
     pub async fn announce_stop(&self) {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
-        let (members, links) = (cluster_state.members(), self.reconciler.links());
+        let members = cluster_state.members();
+        let links = self.reconciler.links();
         let groups = shards.groups().list();
         let has_work =
             members.shard_map().is_some() || members.has_shards(*local_id) || groups.iter().any(Group::is_leader);

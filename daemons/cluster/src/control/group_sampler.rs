@@ -26,11 +26,14 @@ impl<T: Clone> GroupSampler<T> {
     /// groups all are.
     pub(super) fn sample(&self, groups: &Groups) -> Vec<T> {
         let cached = self.cache.lock().as_ref().filter(|(at, _)| at.elapsed() < GROUP_SAMPLE_TTL).cloned();
-        if let (Some((_, mut samples)), Some(node_group)) = (cached, groups.get(NODE_GROUP)) {
+        if let Some((_, mut samples)) = cached
+            && let Some(node_group) = groups.get(NODE_GROUP)
+        {
             samples[0] = (self.read)(&node_group);
             return samples;
         }
-        let (now, samples) = (Instant::now(), groups.list().iter().map(self.read).collect::<Vec<T>>());
+        let now = Instant::now();
+        let samples = groups.list().iter().map(self.read).collect::<Vec<T>>();
         *self.cache.lock() = (samples.len() > MANY_GROUPS).then(|| (now, samples.clone()));
         samples
     }

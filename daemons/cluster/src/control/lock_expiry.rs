@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn running_time_adds_up_over_restarts() {
-        let (start, mut lock) = (Instant::now(), pb::Lock { seconds: 40, ..pb::Lock::default() });
+        let start = Instant::now();
+        let mut lock = pb::Lock { seconds: 40, ..pb::Lock::default() };
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut before = Deadlines::default();
         before.update(&[lock.clone()], at(0));

@@ -61,7 +61,8 @@ pub async fn maintain_lease_file(
         expiry_detector: ExpiryDetector::default(),
         expiry_counters,
     };
-    let (stop, mut next_report) = (context.shutdown_token(), Instant::now());
+    let stop = context.shutdown_token();
+    let mut next_report = Instant::now();
     while let Err(reason) = writer.renew().await? {
         if Instant::now() >= next_report {
             on_waiting(format!("waits for other nodes: it {reason}"));

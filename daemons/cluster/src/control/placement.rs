@@ -11,8 +11,10 @@ use super::reconciler::Reconciler;
 
 /// Never returns.
 pub async fn run(reconciler: Reconciler, stable_after: Duration) {
-    let (groups, processes) = (reconciler.local().shards.groups(), reconciler.links().processes());
-    let (mut local_rx, mut remote_rx) = (processes.subscribe_local(), processes.subscribe_remote());
+    let groups = reconciler.local().shards.groups();
+    let processes = reconciler.links().processes();
+    let mut local_rx = processes.subscribe_local();
+    let mut remote_rx = processes.subscribe_remote();
     let mut members_rx = reconciler.subscribe_members();
     let delays = Delays { stable_after, replace_after: reconciler.replace_after() };
     let mut controller = PlacementController::new(Instant::now(), delays);

@@ -262,9 +262,10 @@ impl Reconciler {
 
     /// Runs until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut members_rx, mut reported) =
-            (self.inner.local.cluster_state.subscribe(), ReportedMismatches::default());
-        let (mut ticks, mut controller) = (tokio::time::interval(RECONCILE_INTERVAL), MembershipController::default());
+        let mut members_rx = self.inner.local.cluster_state.subscribe();
+        let mut reported = ReportedMismatches::default();
+        let mut ticks = tokio::time::interval(RECONCILE_INTERVAL);
+        let mut controller = MembershipController::default();
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let members = Arc::clone(&members_rx.borrow_and_update());
@@ -288,7 +289,8 @@ impl Reconciler {
     fn update_peers(&self, members: &Members) {
         let Inner { local, links, .. } = &*self.inner;
         if local.cluster_state.layout().is_some() {
-            let (status, mut others) = (local.node_group.status(), peer_addresses(members, local.node));
+            let status = local.node_group.status();
+            let mut others = peer_addresses(members, local.node);
             // A removed node may connect until every group has removed it, so that it learns of its removal.
             let is_in_group =
                 |peer: &PeerAddress| status.voters.contains(&peer.node) || status.learners.contains(&peer.node);
@@ -300,7 +302,8 @@ impl Reconciler {
     /// Warns of settings that differ between nodes, because a failover would change them. The serving node checks all
     /// other nodes. Any other node compares only its own settings with those of the serving node.
     fn compare_settings(&self, members: &Members, reported: &mut ReportedMismatches) {
-        let (local_id, Some(serving_node)) = (self.inner.local.node, members.serving_node()) else { return };
+        let local_id = self.inner.local.node;
+        let Some(serving_node) = members.serving_node() else { return };
         for node in members
             .list()
             .iter()
@@ -401,7 +404,8 @@ impl PeerHandler for RequestHandler {
         let slow =
             slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
         let emptied = inner.admission.emptied_members(&members, &inner.links);
-        let (clients, zone) = (inner.peer_config.client_addrs().tcp, Some(inner.peer_config.zone.clone()));
+        let clients = inner.peer_config.client_addrs().tcp;
+        let zone = Some(inner.peer_config.zone.clone());
         let foreign_peers = inner.foreign_peers.lock().addresses();
         let lease_expiries = inner.lease_expiries.lock().clone().map(Box::new);
         pb::State { clients, slow, emptied, zone, foreign_peers, lease_expiries, ..inner.local.local_state() }

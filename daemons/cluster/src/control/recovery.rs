@@ -17,7 +17,8 @@ use super::reconciler::Reconciler;
 impl Reconciler {
     /// `None`: the request has failed, and the cause is logged.
     pub(crate) async fn serve_recovery(&self, request: RecoveryRequest) -> Option<RecoveryReply> {
-        let (members, links) = (self.local().cluster_state.members(), self.links());
+        let members = self.local().cluster_state.members();
+        let links = self.links();
         let lost: Vec<NodeId> = request.lost_nodes.iter().filter_map(|id| NodeId::try_from(*id).ok()).collect();
         let is_fenced = lost.iter().all(|id| members.is_removed(*id))
             && links.peers().iter().all(|peer| !members.is_removed(peer.node));
@@ -26,7 +27,8 @@ impl Reconciler {
         for group in self.local().shards.groups().list() {
             let is_usable = group.id() != NODE_GROUP && group.is_replica_intact();
             let Some((term, index)) = group.last_position().filter(|_| is_usable) else { continue };
-            let (id, lacks_quorum) = (group.id(), group.lacks_quorum(is_lost));
+            let id = group.id();
+            let lacks_quorum = group.lacks_quorum(is_lost);
             let shard = shard_of_group(id).filter(|shard| lacks_quorum && channel_group_id(*shard) == id);
             let newest_message_ms = match shard {
                 Some(shard) => Some(self.newest_message_ms(shard).await?),
@@ -38,8 +40,8 @@ impl Reconciler {
                 result.inspect_err(|err| tracing::error!(group = id.0, %err, "a group cannot be restarted")).ok()?;
                 tracing::warn!(group = id.0, index, "a group continues from this replica: later entries are lost");
             }
-            let (is_voter, newest_message_ms) =
-                (group.voters().contains(&self.local().node), newest_message_ms.unwrap_or(0));
+            let is_voter = group.voters().contains(&self.local().node);
+            let newest_message_ms = newest_message_ms.unwrap_or(0);
             replicas.push(ReplicaPosition { group: id.0, term, index, is_voter, lacks_quorum, newest_message_ms });
         }
         let is_reached = |id: &&NodeId| {
@@ -53,7 +55,8 @@ impl Reconciler {
     /// Time of the newest message of a shard. 0: it has none.
     async fn newest_message_ms(&self, shard: u16) -> Option<i64> {
         let shards = &self.local().shards;
-        let (db, placement) = (shards.db().clone(), shards.channel_group_at(shard.into())?.placement());
+        let db = shards.db().clone();
+        let placement = shards.channel_group_at(shard.into())?.placement();
         let newest_id = spawn_blocking(move || scan_newest_id(&db, placement.buckets())).await.ok()?;
         let newest_id =
             newest_id.inspect_err(|err| tracing::error!(err = error_chain(err), "a replica cannot be read"));

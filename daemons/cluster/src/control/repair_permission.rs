@@ -41,7 +41,8 @@ impl RepairPermissions {
     /// # Errors
     /// Why it must keep them, for the operator.
     pub(crate) fn request(&self, reconciler: &Reconciler, damaged: NodeId) -> Result<(), String> {
-        let (local, members) = (reconciler.local(), reconciler.local().cluster_state.members());
+        let local = reconciler.local();
+        let members = reconciler.local().cluster_state.members();
         let mut requests = self.0.lock();
         requests.retain(|_, at| at.elapsed() < REPAIR_REQUEST_TTL);
         // Only states from after a request count, because one event may have damaged and stopped several nodes.

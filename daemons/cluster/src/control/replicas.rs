@@ -36,7 +36,8 @@ impl Reconciler {
     }
 
     async fn follow_other_nodes(&self) {
-        let (shards, mut known_changes) = (&self.local().shards, 0);
+        let shards = &self.local().shards;
+        let mut known_changes = 0;
         loop {
             let view = self.replica_view(&shards.cluster_state().members());
             for channel_group in shards.channel_groups() {
@@ -57,10 +58,12 @@ impl Reconciler {
     }
 
     async fn delete_surplus(&self, stop: &CancellationToken) {
-        let (local_id, shards) = (self.local().node, &self.local().shards);
+        let local_id = self.local().node;
+        let shards = &self.local().shards;
         while timeout(until_next_tick(PEER_STATE_INTERVAL), stop.cancelled()).await.is_err() {
             for shard in 0..shards.shard_count() {
-                let (members, id) = (shards.cluster_state().members(), channel_group_id(shard));
+                let members = shards.cluster_state().members();
+                let id = channel_group_id(shard);
                 if !members.keeps(local_id, id)
                     && shards.shard_group(id).is_some()
                     && let Some(proof) = self.replica_view(&members).members_of(id)

@@ -266,7 +266,8 @@ impl Dispatcher {
 
     /// Runs a search, unless the request has waited for too long.
     fn submit_search(&self, pool: &ReadPool, db: DataDb, responder: PendingResponse, op: Op) {
-        let (age_cache, received_at) = (Arc::clone(&self.age_cache), Instant::now());
+        let age_cache = Arc::clone(&self.age_cache);
+        let received_at = Instant::now();
         self.submit_read(pool, responder, move |_| reads::search(&db, &age_cache, &op, received_at));
     }
 
@@ -351,16 +352,19 @@ impl Dispatcher {
             omit_messages: request.without_messages,
             include_changes: request.changes,
         };
-        let (shard, groups) = (channel_group.placement().shard, u32::from(self.shards.shard_count()));
+        let shard = channel_group.placement().shard;
+        let groups = u32::from(self.shards.shard_count());
         loop {
-            let (pin, was_open) = (self.shards.pin_replicas(), channel_group.raft_group().is_some());
+            let pin = self.shards.pin_replicas();
+            let was_open = channel_group.raft_group().is_some();
             if !self.can_read(&[shard]) {
                 // The next request goes to a node that has the journal.
                 return Ok(pb::JournalReply { entries: Vec::new(), upto: query.after, groups });
             }
             // The applied index is read before the rows: all rows up to it are then visible.
             let applied = channel_group.applied_index();
-            let (db, page_query) = (self.shards.db().clone(), query.clone());
+            let db = self.shards.db().clone();
+            let page_query = query.clone();
             let (entries, upto) =
                 self.read_pool.read(move || channel_read::read_journal(&db, &page_query, applied)).await?;
             drop(pin);

@@ -36,11 +36,14 @@ impl Dispatcher {
             request.change()
         };
         let Some(channel) = &request.channel else { return Err(Refusal::rejected("request has no channel")) };
-        let (type_code, id, seq) = (channel_type(channel)?, &*channel.id, request.message_seq.into());
+        let type_code = channel_type(channel)?;
+        let id = &*channel.id;
+        let seq = request.message_seq.into();
         let command = if change == pb::MessageChange::StreamEnd && request.payload.is_empty() {
             encode_stream_end(&StreamEnd { now_ms: unix_ms(), channel_type: type_code, channel_id: id, seq })
         } else {
-            let (db, owned_request) = (self.shards.db().clone(), request.clone());
+            let db = self.shards.db().clone();
+            let owned_request = request.clone();
             let Some(row) = self.read_pool.read(move || build_edited_row(&db, &owned_request)).await? else {
                 return Ok(to_edit_reply(EditResult::Missing));
             };

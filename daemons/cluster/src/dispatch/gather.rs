@@ -84,7 +84,8 @@ impl Dispatcher {
         shards: &'a [u16],
         deadline: Instant,
     ) -> BoxFuture<'a, Outcome> {
-        let (local_id, shard_count) = (self.shards.groups().node(), self.shards.shard_count());
+        let local_id = self.shards.groups().node();
+        let shard_count = self.shards.shard_count();
         let read_part = move |shards: Vec<u16>| async move {
             let outcome = self.read_shards(&split::restrict(op, shard_count, &shards), &shards, deadline).await;
             Part { shards, outcome }
@@ -113,7 +114,8 @@ impl Dispatcher {
 
     /// The node that reads each shard: this one if it can, and otherwise the shard's home.
     fn group_by_host(&self, shards: &[u16]) -> BTreeMap<NodeId, Vec<u16>> {
-        let (members, mut by_host) = (self.shards.cluster_state().members(), BTreeMap::<_, Vec<u16>>::new());
+        let members = self.shards.cluster_state().members();
+        let mut by_host = BTreeMap::<_, Vec<u16>>::new();
         for shard in shards {
             let home = members.preferred_leader(channel_group_id(*shard));
             let home = home.filter(|_| !self.shards.can_read(&members, *shard));

@@ -113,7 +113,8 @@ mod tests {
     fn search_is_refused_after_queue_timeout() {
         let folder = tempfile::tempdir().unwrap();
         let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
-        let (request, now) = (Op::Search(pb::SearchRequest { limit: 1, ..Default::default() }), Instant::now());
+        let request = Op::Search(pb::SearchRequest { limit: 1, ..Default::default() });
+        let now = Instant::now();
         let age_cache = AgeCache::default();
         assert!(search(&db, &age_cache, &request, now).is_ok());
         let late = search(&db, &age_cache, &request, now.checked_sub(SEARCH_QUEUE_TIMEOUT * 2).unwrap());

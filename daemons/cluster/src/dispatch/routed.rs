@@ -44,7 +44,8 @@ impl Dispatcher {
         responder: PendingResponse,
         is_backlogged: bool,
     ) -> Option<PendingWork> {
-        let (this, barrier) = (Arc::clone(self), Arc::clone(barrier));
+        let this = Arc::clone(self);
+        let barrier = Arc::clone(barrier);
         let work = match Route::of(&op, self.shards.shard_count()) {
             Route::Local => return self.execute(op, responder, is_backlogged),
             Route::Journal(shard) if self.can_read(&[shard]) => return self.execute(op, responder, is_backlogged),
@@ -61,7 +62,8 @@ impl Dispatcher {
                 if !self.can_read(&read_set.messages) {
                     return Some(async move { responder.finish(this.gather(&barrier, op).await) }.boxed());
                 }
-                let (groups, responder) = (barrier.unleased_groups(&read_set), responder.with_pin(pin));
+                let groups = barrier.unleased_groups(&read_set);
+                let responder = responder.with_pin(pin);
                 if groups.is_empty() {
                     return self.execute(op, responder, is_backlogged);
                 }
@@ -128,7 +130,8 @@ impl Dispatcher {
         if let Ok(permit) = reply_tx.try_reserve_owned()
             && let Some(barrier) = &self.barrier
         {
-            let (responder, shard_count) = (self.new_responder(0, Some(&op), permit), self.shards.shard_count());
+            let responder = self.new_responder(0, Some(&op), permit);
+            let shard_count = self.shards.shard_count();
             match Route::within(&op, shard_count, Some(&shards)) {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
                 Route::Read(read_set) => {

@@ -81,7 +81,8 @@ async fn serve_stream(
             Some((permit, request))
         };
         // A request that is there without waiting has queued up behind others.
-        let (mut next, mut is_backlogged) = (pin!(next), true);
+        let mut next = pin!(next);
+        let mut is_backlogged = true;
         let next = poll_fn(|context| {
             let polled = next.as_mut().poll(context);
             is_backlogged &= polled.is_ready();

@@ -77,7 +77,8 @@ impl SlicedSearch {
             Duration::ZERO => TEXT_SEARCH_TIME_LIMIT,
             requested => requested.min(TEXT_SEARCH_TIME_LIMIT),
         };
-        let (search, queued_at) = (TextSearch::new(db.without_cache_fill(), request)?, Instant::now());
+        let search = TextSearch::new(db.without_cache_fill(), request)?;
+        let queued_at = Instant::now();
         Ok(Self { search, queued_at, time_limit, deadline: None, busy: Duration::ZERO, pause_permit: None })
     }
 
@@ -91,7 +92,8 @@ impl SlicedSearch {
             return Poll::Ready(Err(overloaded()));
         }
         self.pause_permit = self.pause_permit.take().or_else(|| Arc::clone(pause_permits).try_acquire_owned().ok());
-        let (outcome, elapsed) = (self.run_steps(started + TEXT_SEARCH_SLICE), started.elapsed());
+        let outcome = self.run_steps(started + TEXT_SEARCH_SLICE);
+        let elapsed = started.elapsed();
         self.busy += elapsed;
         metrics.busy_micros.inc_by(micros(elapsed));
         metrics.messages_read.inc_by(std::mem::take(&mut self.search.messages_read));
@@ -136,8 +138,10 @@ impl Dispatcher {
             pool.cancel(request.id);
             return responder.respond(ReplyResult::TextSearch(pb::TextSearchReply::default()));
         }
-        let (id, metrics) = (request.id, self.metrics.text_search.clone());
-        let (cancelled, pause_permits) = (Arc::clone(&pool.cancelled), Arc::clone(&pool.pause_permits));
+        let id = request.id;
+        let metrics = self.metrics.text_search.clone();
+        let cancelled = Arc::clone(&pool.cancelled);
+        let pause_permits = Arc::clone(&pool.pause_permits);
         let mut search = match SlicedSearch::new(db, request) {
             Ok(search) => search,
             Err(refusal) => return responder.refuse(&refusal),

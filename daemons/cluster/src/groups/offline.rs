@@ -25,7 +25,8 @@ pub(crate) fn offline_machine(db: &DataDb, shard_count: u16) -> impl Fn(GroupId)
         if group == slot_group_id(shard) {
             return Box::new(MetadataStateMachine::new(placement, db.clone(), metrics.slot_apply.clone()));
         }
-        let (journal_head, newest_id) = (watch::Sender::default(), NewestIdTracker::default());
+        let journal_head = watch::Sender::default();
+        let newest_id = NewestIdTracker::default();
         let metrics = metrics.channel_apply.clone();
         Box::new(ChannelStateMachine::new(placement, db.clone(), CACHE_ROWS, journal_head, newest_id, metrics))
     }

@@ -122,8 +122,9 @@ impl Shards {
         };
         let channel_groups = (0..shard_count).map(new_channel_group).collect();
         let slot_groups = (0..shard_count).map(|_| OnceLock::new()).collect();
-        let (newest_id, content_epoch, last_change) =
-            (NewestIdTracker::default(), AtomicU64::new(0), LastChangeTime::default());
+        let newest_id = NewestIdTracker::default();
+        let content_epoch = AtomicU64::new(0);
+        let last_change = LastChangeTime::default();
         // Changes of an earlier process are not known.
         last_change.record(unix_ms());
         let reclaimer = Reclaimer::new(
@@ -275,7 +276,8 @@ impl Shards {
     /// Runs the queue of an open group on the thread of the group.
     fn spawn_queue(&self, channel_group: Arc<ChannelGroup>, group: Group) {
         // Each group has its own token, so that groups on different threads do not compete for one lock.
-        let (runtime, stop) = (group.runtime().clone(), self.inner.context.stop.child_token());
+        let runtime = group.runtime().clone();
+        let stop = self.inner.context.stop.child_token();
         if channel_group.attach(group) {
             self.inner.context.tasks.spawn_on(channel_group.run(stop), &runtime);
         }
@@ -312,7 +314,8 @@ impl Shards {
 
     /// Whether the messages of a shard can be read on this node. Call [`Shards::pin_replicas`] first.
     pub fn can_read(&self, members: &Members, shard: u16) -> bool {
-        let (local_id, id) = (self.groups().node(), channel_group_id(shard));
+        let local_id = self.groups().node();
+        let id = channel_group_id(shard);
         let is_usable = |channel_group: &Arc<ChannelGroup>| {
             let is_current = channel_group.is_in_sync() && members.keeps(local_id, id);
             channel_group.raft_group().is_some() && (is_current || members.preferred_leader(id) == Some(local_id))
@@ -411,7 +414,8 @@ impl Shards {
         if channel_group.is_started() || !self.keeps(channel_group) || !channel_group.try_mark_started() {
             return;
         }
-        let (this, channel_group) = (self.clone(), Arc::clone(channel_group));
+        let this = self.clone();
+        let channel_group = Arc::clone(channel_group);
         self.inner.context.tasks.spawn(async move {
             match this.open_channel_group(Arc::clone(&channel_group)).await {
                 Ok((channel_group, group)) => this.spawn_queue(channel_group, group),

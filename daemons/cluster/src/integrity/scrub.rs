@@ -67,7 +67,8 @@ impl Scrubber {
         damage: Arc<DamageRecord>,
         time_gauge: IntGauge,
     ) -> Self {
-        let (schedule_file, verifying) = (config.folder.join(FILE_NAME), Arc::new(Semaphore::new(1)));
+        let schedule_file = config.folder.join(FILE_NAME);
+        let verifying = Arc::new(Semaphore::new(1));
         let data_dir = config.backup_files.data_dir.clone();
         let this = Self { state, log, damage, data_dir, schedule_file, time_gauge, verifying };
         this.update_gauge(this.schedule());
@@ -82,7 +83,8 @@ impl Scrubber {
             if !self.schedule().is_due(unix_ms_u64(), settings.interval) {
                 continue;
             }
-            let (this, stop_scrub) = (Arc::clone(&self), stop.clone());
+            let this = Arc::clone(&self);
+            let stop_scrub = stop.clone();
             let scrub =
                 move || this.scrub(this.schedule(), settings.bytes_per_s, &mut |_, _| !stop_scrub.is_cancelled());
             match on_own_thread(scrub).await {
@@ -103,10 +105,12 @@ impl Scrubber {
         let permit = permit.map_err(|_| Status::resource_exhausted("another `wkctl verify` is running"))?;
         let bytes_per_s = if bytes_per_s == 0 { VERIFY_BYTES_PER_S } else { bytes_per_s };
         let (progress_tx, progress_rx) = mpsc::channel(1);
-        let (result_tx, stop_scrub) = (progress_tx.clone(), stop.clone());
+        let result_tx = progress_tx.clone();
+        let stop_scrub = stop.clone();
         let this = Arc::clone(&self);
         let scrub = move || {
-            let (mut reported_at, mut total) = (None::<Instant>, 0);
+            let mut reported_at = None::<Instant>;
+            let mut total = 0;
             let files = self.scrub(Schedule { last_table: 0, ..self.schedule() }, bytes_per_s, &mut |done, all| {
                 total = all;
                 if reported_at.is_none_or(|at| at.elapsed() >= VERIFY_PROGRESS_INTERVAL) {
@@ -167,7 +171,9 @@ impl Scrubber {
         files.retain(|(_, (number, ..))| number.is_none_or(|number| number > schedule.last_table));
         files.sort_by_key(|(_, (number, ..))| number.unwrap_or(u64::MAX));
         let total_bytes = files.iter().map(|(_, (.., bytes))| bytes).sum();
-        let (mut limiter, mut saved_at, mut done_bytes) = (RateLimiter::new(bytes_per_s), Instant::now(), 0);
+        let mut limiter = RateLimiter::new(bytes_per_s);
+        let mut saved_at = Instant::now();
+        let mut done_bytes = 0;
         for (database, (number, path, file_bytes)) in &files {
             let mut read_bytes = 0;
             let mut throttle = |bytes| {

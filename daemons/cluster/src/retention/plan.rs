@@ -100,7 +100,8 @@ impl TrimPlanner {
         let covers_all = self.size_cutoff_s.is_some() || self.settings.enforce_expire;
         let types = if covers_all { None } else { self.settings.limited_types() };
         let prefixes = types.as_ref().map_or(bucket_prefix, |types| types.iter().copied().map(type_prefix).collect());
-        let (mut trims, mut outcome) = (Vec::new(), Ok(()));
+        let mut trims = Vec::new();
+        let mut outcome = Ok(());
         let mut visit = |key: &[u8], value: &[u8]| {
             if outcome.is_ok() {
                 outcome = self.plan_channel(db, key, value, &overrides).map(|found| trims.extend(found));
@@ -157,7 +158,8 @@ impl TrimPlanner {
 
     /// Sequence number of the first message that the limits keep.
     fn first_retained_seq(&self, message_log: &MessageLog<'_>, limits: RetentionLimits) -> Result<u64, StoreError> {
-        let (row, non_zero) = (&message_log.row, |limit: Option<u64>| limit.filter(|limit| *limit > 0));
+        let row = &message_log.row;
+        let non_zero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
         let mut first_seq = row.first_seq;
         if let Some(count) = non_zero(limits.count) {
             first_seq = first_seq.max(tombstones::first_seq_of_newest(message_log.db, message_log.bucket, row, count)?);
@@ -211,7 +213,8 @@ fn first_seq_within_bytes(message_log: &MessageLog<'_>, first_seq: u64, bytes: u
     if message_log.estimate_bytes(first_seq, end) <= bytes {
         return first_seq;
     }
-    let (mut low, mut high) = (first_seq, end);
+    let mut low = first_seq;
+    let mut high = end;
     while low < high {
         let middle = low + (high - low) / 2;
         if message_log.estimate_bytes(middle, end) <= bytes { high = middle } else { low = middle + 1 }
@@ -225,7 +228,8 @@ pub(super) type LimitOverrides = BTreeMap<(u8, String), RetentionLimits>;
 /// Reads the limits of single channels in a bucket.
 pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrides, StoreError> {
     let prefix = keys::table_prefix(bucket, pb::Table::Retention);
-    let (mut overrides, mut outcome) = (LimitOverrides::new(), Ok(()));
+    let mut overrides = LimitOverrides::new();
+    let mut outcome = Ok(());
     db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         let row_key = keys::decode_row_key(key.get(prefix.len()..).unwrap_or_default());
         match (row_key.map(|(id, sub_id)| (id, u8::try_from(sub_id))), pb::RetentionRow::decode(value)) {
@@ -298,7 +302,8 @@ pub struct TrimmedChannel {
 /// Finds the trimmed channels of a bucket. This is needed after each start, because the list is kept only in memory.
 pub fn trimmed_channels(db: &DataDb, bucket: Bucket) -> Result<Vec<TrimmedChannel>, StoreError> {
     let prefix = bucket.index().to_be_bytes();
-    let (mut trimmed, mut outcome) = (Vec::new(), Ok(()));
+    let mut trimmed = Vec::new();
+    let mut outcome = Ok(());
     db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         match decode_channel(key, value) {
             Ok((bucket, row, _)) if row.first_seq > 1 => {

@@ -185,7 +185,8 @@ impl Remover {
     /// Removes the oldest messages of a channel on request of a backend.
     pub async fn clear(&self, request: pb::ClearRequest) -> Result<pb::RemovedReply, Refusal> {
         self.check_feature_level()?;
-        let (db, now_s) = (self.shards.db().clone(), unix_ms() / 1000);
+        let db = self.shards.db().clone();
+        let now_s = unix_ms() / 1000;
         let Some(planned) = self.read_pool.read(move || plan_clear(&db, request, now_s)).await? else {
             return Ok(pb::RemovedReply::default());
         };
@@ -209,7 +210,9 @@ impl Remover {
     ) -> Result<pb::RemovedReply, Refusal> {
         let mut removed = 0;
         loop {
-            let (db, query, now_ms) = (self.shards.db().clone(), request.clone(), unix_ms());
+            let db = self.shards.db().clone();
+            let query = request.clone();
+            let now_ms = unix_ms();
             let deletion = self.read_pool.read(move || Deletion::plan(&db, &query, now_ms)).await?;
             if !deletion.messages.is_empty() {
                 let id = &deletion.channel.id;
@@ -273,7 +276,8 @@ impl Deletion {
         rows.sort_unstable_by_key(|row| row.message_seq);
         rows.dedup_by_key(|row| row.message_seq);
         let channel = request.channel.clone().unwrap_or_default();
-        let (mut tombstones, mut stream_cleanups) = (BytesMut::new(), Vec::new());
+        let mut tombstones = BytesMut::new();
+        let mut stream_cleanups = Vec::new();
         for row in &rows {
             StoredMessage::encode_from_row(&mut tombstones, row.message_seq, &tombstone_row(row, now_ms));
             if row.message.setting & STREAM_FLAG != 0 && !row.message.client_msg_no.is_empty() {

@@ -25,7 +25,8 @@ fn oldest_unread_time(db: &DataDb, group: GroupId) -> Result<Option<i64>, StoreE
 
 /// Time at which the first message after an index of the journal was stored. Unit: s.
 pub(crate) fn next_message_time(db: &DataDb, group: GroupId, after_index: u64) -> Result<Option<i64>, StoreError> {
-    let (mut found, mut outcome) = (None, Ok(()));
+    let mut found = None;
+    let mut outcome = Ok(());
     db.scan(
         Cf::Jrnl,
         &keys::jrnl(group, after_index + 1),
@@ -62,7 +63,8 @@ fn first_message_time(db: &DataDb, journal_row: &[u8]) -> Result<Option<i64>, St
 /// ignored, because they may have been stored after the jump. The check uses only stored data, so a restart does not
 /// change the result.
 pub fn is_clock_plausible(db: &DataDb, now_s: i64) -> Result<bool, StoreError> {
-    let (mut newest_s, mut outcome) = (None, Ok(()));
+    let mut newest_s = None;
+    let mut outcome = Ok(());
     db.scan(Cf::Chan, &[], &[u8::MAX; 3], Direction::Forward, |key, value| {
         match newest_time_before(db, key, value, now_s - DAY_S) {
             Ok(timestamp_s) => newest_s = newest_s.max(timestamp_s),

@@ -47,8 +47,8 @@ impl StreamCleanup {
     /// Changes that remove what is stored for the stream. `can_mark_deleted`: the feature level allows marking it as
     /// deleted.
     pub(super) fn commands(&self, can_mark_deleted: bool) -> [pb::Command; 2] {
-        let (channel, client_msg_no) =
-            (self.stream_ref.channel.clone().unwrap_or_default(), &self.stream_ref.client_msg_no);
+        let channel = self.stream_ref.channel.clone().unwrap_or_default();
+        let client_msg_no = &self.stream_ref.client_msg_no;
         let row = match self.unfinished_row.clone().filter(|_| can_mark_deleted) {
             Some(row) => pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no),
             None => pb::Command {

@@ -83,7 +83,8 @@ impl Sweeper {
         barrier: Option<Arc<Barrier>>,
         clock_suspect_gauge: IntGauge,
     ) -> Self {
-        let (last_clock_jump_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
+        let last_clock_jump_at = Instant::now();
+        let clock_trust = ClockTrust::Unknown;
         Self {
             remover,
             settings,
@@ -101,7 +102,8 @@ impl Sweeper {
 
     /// Runs until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let (interval, short_interval) = (self.settings.sweep_interval(), self.settings.sweep_interval() / 10);
+        let interval = self.settings.sweep_interval();
+        let short_interval = self.settings.sweep_interval() / 10;
         let mut delay = short_interval;
         loop {
             // Cancel-safe: both only wait.
@@ -145,8 +147,8 @@ impl Sweeper {
             if group.raft_group().is_none_or(|group| !group.is_leader()) {
                 continue;
             }
-            let (now_s, min_age_s) =
-                (self.read_clock_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
+            let now_s = self.read_clock_s();
+            let min_age_s = i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX);
             let placement = group.placement();
             let cutoff_s = self
                 .remover
@@ -166,10 +168,9 @@ impl Sweeper {
                 if let Err(err) = self.expire_metadata(bucket, now_s, cutoff_s).await {
                     tracing::warn!(%err, "expired metadata is removed later");
                 }
-                let (planner, unused_since_s) = (
-                    planner.clone(),
-                    cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
-                );
+                let planner = planner.clone();
+                let unused_since_s =
+                    cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs()));
                 let (trims, unused) = self
                     .remover
                     .read(move |db| {

@@ -41,7 +41,8 @@ pub(super) fn find_unused(
             .get(&(ChannelType::TEMP.0, id.clone()))
             .is_some_and(|overrides| settings.is_exempt(ChannelType::TEMP.0, Some(*overrides)))
     };
-    let (mut ids, malformed) = (BTreeSet::new(), || StoreError::Malformed { what: "key of a temporary channel" });
+    let mut ids = BTreeSet::new();
+    let malformed = || StoreError::Malformed { what: "key of a temporary channel" };
     // Keys of logs contain type and id. Keys of subscriber counts contain type, length of the id, and id.
     let channel_rows = (Cf::Chan, store_keys::chan(bucket, ChannelType::TEMP.0, &[]), 0);
     let subscriber_counts = (Cf::Meta, [keys::subscriber_counts_prefix(bucket), vec![ChannelType::TEMP.0]].concat(), 2);
@@ -69,7 +70,8 @@ fn load_if_unused(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Resu
         if row.claimed_by_import || row.last_time_ms.div_euclid(1000) >= since_s {
             return Ok(None);
         }
-        let (mut message_ids, mut outcome) = (Vec::new(), Ok(()));
+        let mut message_ids = Vec::new();
+        let mut outcome = Ok(());
         MessageLog { db, bucket, row }.scan(u64::MAX, Direction::Backward, |_, row| {
             match decode_message(row) {
                 Ok((_, message)) if message.client_msg_no.is_empty() => message_ids.push(message.message_id),

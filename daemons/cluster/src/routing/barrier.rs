@@ -70,7 +70,8 @@ impl Barrier {
     /// # Cancel safety
     /// Safe.
     pub async fn wait(&self, groups: Vec<GroupId>, limit: Duration) -> Vec<u16> {
-        let (arrived_at, is_stopped) = (Instant::now(), |id: &GroupId| self.shards.is_stopped(*id));
+        let arrived_at = Instant::now();
+        let is_stopped = |id: &GroupId| self.shards.is_stopped(*id);
         let (mut failed, awaited): (Vec<_>, Vec<_>) = groups.into_iter().partition(is_stopped);
         let done = self.waiters.lock().add(arrived_at, awaited.clone());
         self.wake.notify_one();
@@ -95,9 +96,11 @@ impl Barrier {
 
     /// Serves the waiting reads. Never returns.
     pub async fn run(&self) {
-        let (mut requests, mut catch_ups) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut requests = FuturesUnordered::new();
+        let mut catch_ups = FuturesUnordered::new();
         // Nodes with a request in flight, and the earliest time of the next request to each node.
-        let (mut asked, mut next_request_at) = (HashSet::new(), HashMap::<NodeId, Instant>::new());
+        let mut asked = HashSet::new();
+        let mut next_request_at = HashMap::<NodeId, Instant>::new();
         // Groups that are catching up, with the time of the request that has shown their index.
         let mut catching_up = HashMap::new();
         loop {
@@ -128,10 +131,13 @@ impl Barrier {
     /// Releases the reads that can run. Returns the leaders that have to be asked, each with one of its groups, and
     /// whether any reads still wait.
     fn release(&self, catching_up: &HashMap<GroupId, Instant>) -> (BTreeMap<NodeId, GroupId>, bool) {
-        let (members, local_id) = (self.shards.cluster_state().members(), self.shards.groups().node());
+        let members = self.shards.cluster_state().members();
+        let local_id = self.shards.groups().node();
         let mut waiters = self.waiters.lock();
-        let (awaited, now) = (waiters.release(), Instant::now());
-        let (mut leaders, mut has_new_lease) = (BTreeMap::new(), false);
+        let awaited = waiters.release();
+        let now = Instant::now();
+        let mut leaders = BTreeMap::new();
+        let mut has_new_lease = false;
         for (id, newest_arrival) in &awaited {
             let Some(group) = self.shards.shard_group(*id) else { continue };
             if group.lease_read_index().is_some() {

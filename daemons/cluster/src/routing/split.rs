@@ -157,7 +157,8 @@ fn interleave<T>(
     size_bytes: impl Fn(&T) -> usize,
 ) -> Vec<T> {
     let mut parts: Vec<_> = parts.map(|(shards, items)| (shards, items.into_iter())).collect();
-    let (mut merged, mut bytes) = (Vec::with_capacity(item_shards.len()), 0);
+    let mut merged = Vec::with_capacity(item_shards.len());
+    let mut bytes = 0;
     for shard in item_shards {
         let part = parts.iter_mut().find(|(shards, _)| shards.binary_search(shard).is_ok());
         let Some(item) = part.and_then(|(_, items)| items.next()) else { break };

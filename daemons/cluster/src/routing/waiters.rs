@@ -75,16 +75,19 @@ mod tests {
 
     #[test]
     fn only_a_confirmation_from_after_its_arrival_releases_a_read() {
-        let (start, [one, two]) = (Instant::now(), [1, 2].map(GroupId));
+        let start = Instant::now();
+        let [one, two] = [1, 2].map(GroupId);
         let at = |ms| start + Duration::from_millis(ms);
         let mut waiters = Waiters::default();
-        let (mut early, mut late) = (waiters.add(at(1), vec![one, two]), waiters.add(at(3), vec![one]));
+        let mut early = waiters.add(at(1), vec![one, two]);
+        let mut late = waiters.add(at(3), vec![one]);
         waiters.confirm(one, at(2));
         assert_eq!(waiters.release(), [(one, at(3)), (two, at(1))].into());
         waiters.confirm(two, at(2));
         waiters.confirm(two, at(0));
         assert_eq!(waiters.release(), [(one, at(3))].into());
-        assert!(early.try_recv().is_ok() && late.try_recv().is_err());
+        assert!(early.try_recv().is_ok());
+        assert!(late.try_recv().is_err());
         drop(late);
         assert!(waiters.release().is_empty(), "nothing is asked for a read that has given up");
     }

@@ -140,7 +140,8 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
         groups.push(pb::Group { id, kind: "channel".into(), ..pb::Group::default() });
     }
     groups.sort_by_key(|group| group.id);
-    let (node_id, slot_groups) = (u32::from(shards.groups().node().0), u32::from(shards.shard_count()));
+    let node_id = u32::from(shards.groups().node().0);
+    let slot_groups = u32::from(shards.shard_count());
     pb::StatusReply { node_id, slot_groups, groups, ..pb::StatusReply::default() }
 }
 

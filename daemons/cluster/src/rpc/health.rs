@@ -46,7 +46,8 @@ pub(super) fn node_problems(
         };
         return vec![problem(TroubleKind::Away, reason)];
     }
-    let (mut problems, coded) = (Vec::new(), node.reasons.clone().unwrap_or_default());
+    let mut problems = Vec::new();
+    let coded = node.reasons.clone().unwrap_or_default();
     let storage_problem = match node.damaged.is_empty() {
         true => (TroubleKind::CannotStore, cannot_store_reason(node)),
         false => (TroubleKind::Damaged, reasons::reports(Reason::or_text(coded.damaged.as_ref(), &node.damaged))),
@@ -185,8 +186,8 @@ fn group_outages(reply: &NodesReply, health: &Health) -> Vec<ShardOutage> {
 }
 
 fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Reason {
-    let (names, [is, has]) =
-        (format_list("node", nodes), if nodes.len() > 1 { ["are", "have"] } else { ["is", "has"] });
+    let names = format_list("node", nodes);
+    let [is, has] = if nodes.len() > 1 { ["are", "have"] } else { ["is", "has"] };
     let mut states = nodes.iter().filter_map(|id| find(reply, *id));
     let ids = nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
     match cause {

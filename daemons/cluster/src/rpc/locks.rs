@@ -98,7 +98,8 @@ impl LocksService {
 
 /// Keeps the metric current, and warns when the table is nearly full. The next warning needs a half-empty table first.
 async fn report_usage(cluster_state: ClusterState, metrics: LockMetrics) {
-    let (mut table, mut has_warned) = (cluster_state.subscribe_locks(), false);
+    let mut table = cluster_state.subscribe_locks();
+    let mut has_warned = false;
     loop {
         let held = table.borrow_and_update().locks().len();
         metrics.held.set(i64::try_from(held).unwrap_or(i64::MAX));

@@ -16,7 +16,8 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
     if request.limit == 0 || request.limit > LOG_PAGE_ENTRIES_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let (status, limit) = (group.status(), u64::from(request.limit));
+    let status = group.status();
+    let limit = u64::from(request.limit);
     let last = status.last_index.unwrap_or(0);
     let (first, end) = if request.after > 0 {
         (request.after.saturating_add(1), request.after.saturating_add(1 + limit).min(last + 1))
@@ -93,9 +94,8 @@ mod tests {
         let command = SlotCommand { now_ms: 7, request: pb::ProposeRequest { commands } };
         let (at_ms, name, text) = describe_slot_command(&command.encode());
         assert_eq!((at_ms, name), (7, "rows"));
-        assert!(
-            text.starts_with("put u0, put u1") && text.ends_with(", and 2 more") && !text.contains("secret"),
-            "{text}"
-        );
+        assert!(text.starts_with("put u0, put u1"), "{text}");
+        assert!(text.ends_with(", and 2 more"), "{text}");
+        assert!(!text.contains("secret"), "{text}");
     }
 }

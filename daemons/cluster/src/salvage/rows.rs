@@ -22,10 +22,13 @@ const KEY_MAX: [u8; 32] = [u8::MAX; 32];
 
 /// Repairs the rows, and reports the messages that are missing. Reads all messages. Blocking.
 pub(super) fn reconcile(db: &DataDb, shard_count: u16) -> Result<SalvageReport, StoreError> {
-    let (db, mut report) = (db.without_cache_fill(), SalvageReport::default());
-    let (journal_keys, mut largest_numbers) = (channel_keys_in_journal(&db)?, BTreeMap::new());
+    let db = db.without_cache_fill();
+    let mut report = SalvageReport::default();
+    let journal_keys = channel_keys_in_journal(&db)?;
+    let mut largest_numbers = BTreeMap::new();
     for bucket in Bucket::all() {
-        let (mut channels, mut batch) = (read_channels(&db, bucket)?, Batch::new());
+        let mut channels = read_channels(&db, bucket)?;
+        let mut batch = Batch::new();
         for number in channels_with_messages(&db, bucket)? {
             channels.entry(number).or_insert_with(|| {
                 let key = journal_keys.get(&(bucket, number)).cloned().unwrap_or_default();
@@ -62,7 +65,8 @@ fn reconcile_channel(
     batch: &mut Batch,
     report: &mut SalvageReport,
 ) -> Result<(), StoreError> {
-    let (number, mut row) = (ChannelNumber(stored.channel_number), stored);
+    let number = ChannelNumber(stored.channel_number);
+    let mut row = stored;
     let [from, to] = [row.first_seq, u64::MAX].map(|seq| keys::msg(bucket, number, seq));
     let mut present: Vec<Range<u64>> = Vec::new();
     db.scan(Cf::Msg, &from, &to, Direction::Forward, |key, value| {
@@ -104,7 +108,8 @@ fn reconcile_channel(
 /// Parts of `all` that no range of `covered` contains.
 fn gaps(all: Range<u64>, mut covered: Vec<Range<u64>>) -> Vec<Range<u64>> {
     covered.sort_by_key(|seqs| seqs.start);
-    let (mut gaps, mut next) = (Vec::new(), all.start);
+    let mut gaps = Vec::new();
+    let mut next = all.start;
     for seqs in covered.into_iter().chain(std::iter::once(all.end..all.end)) {
         gaps.extend(Some(next..seqs.start.min(all.end)).filter(|gap| !gap.is_empty()));
         next = next.max(seqs.end);
@@ -121,7 +126,8 @@ fn read_channels(db: &DataDb, bucket: Bucket) -> Result<BTreeMap<u64, (Vec<u8>, 
 }
 
 fn channels_with_messages(db: &DataDb, bucket: Bucket) -> Result<Vec<u64>, StoreError> {
-    let (prefix, mut numbers) = (bucket.index().to_be_bytes(), Vec::new());
+    let prefix = bucket.index().to_be_bytes();
+    let mut numbers = Vec::new();
     db.scan_with_seek(Cf::Msg, &prefix, &keys::prefix_end(&prefix), |key, _| {
         let Some((_, ChannelNumber(number), _)) = keys::msg_decode(key) else { return ScanStep::Next };
         numbers.push(number);
@@ -151,7 +157,8 @@ fn read_tombstones(db: &DataDb, bucket: Bucket, number: ChannelNumber) -> Result
     let [from, to] = [0, u64::MAX].map(|seq| keys::idx_tombstone(bucket, number, seq));
     let mut found = Vec::new();
     db.scan(Cf::Idx, &from, &to, Direction::Forward, |key, value| {
-        if let (Some(IdxKey::Tombstone { seq, .. }), Ok(tombstone)) = (keys::idx_decode(key), Tombstone::decode(value))
+        if let Some(IdxKey::Tombstone { seq, .. }) = keys::idx_decode(key)
+            && let Ok(tombstone) = Tombstone::decode(value)
         {
             found.push(tombstone.seqs(seq));
         }

@@ -131,7 +131,9 @@ fn start_dispatcher(
         shards,
     });
     tasks.spawn(dispatcher.shards.reclaimer().clone().run(context.db.clone(), stop.clone()));
-    if let (Some(peers), Some(barrier)) = (peers, dispatcher.barrier.clone()) {
+    if let Some(peers) = peers
+        && let Some(barrier) = dispatcher.barrier.clone()
+    {
         peers.set_handler(Arc::<Dispatcher>::downgrade(&dispatcher));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move { barrier.run().await }));
     }
@@ -176,7 +178,8 @@ impl Engine {
         on_stage(StartupStage::Store);
 
         let groups = start_consensus(config, &storage, &log_writer, links.as_ref())?;
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let cluster_state = ClusterState::default();
         links.iter().for_each(|links| links.set_cluster_state(cluster_state.clone()));
         let group_context = GroupContext {
@@ -265,8 +268,9 @@ impl Engine {
     /// Waits until a database is damaged, and the other nodes can replace it. The process must then end, and the next
     /// one discards that database. The future does not keep the engine alive.
     pub fn wait_for_repair(&self) -> impl Future<Output = io::Result<()>> + use<> {
-        let (reconciler, identity, stop) =
-            (self.reconciler().cloned(), self.identity.clone(), self.streams_stop.clone());
+        let reconciler = self.reconciler().cloned();
+        let identity = self.identity.clone();
+        let stop = self.streams_stop.clone();
         async move {
             if let Some(reconciler) = reconciler
                 && let Some(result) =
@@ -299,7 +303,8 @@ impl Engine {
 
     /// gRPC services for the other daemons of this node.
     pub fn routes(&self) -> Routes {
-        let (tasks, stop) = (self.stream_tasks.clone(), self.streams_stop.clone());
+        let tasks = self.stream_tasks.clone();
+        let stop = self.streams_stop.clone();
         let admin = AdminService::new(
             Arc::clone(&self.dispatcher),
             Arc::clone(&self.backups),

@@ -64,9 +64,10 @@ pub(crate) async fn open<T, F>(
 where
     F: Future<Output = Result<T, OpenError>>,
 {
-    let (stop, report) = (context.shutdown_token(), |reason: &str| context.extend_start_timeout(reason));
-    let (mut opening, mut cancelled) =
-        (pin!(open_with_clock_retry(try_open, &stop, report)), pin!(wait_status.wait_cancelled()));
+    let stop = context.shutdown_token();
+    let report = |reason: &str| context.extend_start_timeout(reason);
+    let mut opening = pin!(open_with_clock_retry(try_open, &stop, report));
+    let mut cancelled = pin!(wait_status.wait_cancelled());
     loop {
         // Cancel-safe: the first two futures are kept and polled again, the third only sleeps.
         tokio::select! {
@@ -132,6 +133,7 @@ mod tests {
         ));
         assert!(started.elapsed() * 30 > Duration::from_secs(60), "systemd gives up after 30 starts a minute");
         stop.cancel();
-        assert!(succeed_on_attempt(u32::MAX).await.is_err() && attempts.get() == 1);
+        assert!(succeed_on_attempt(u32::MAX).await.is_err());
+        assert_eq!(attempts.get(), 1);
     }
 }

@@ -49,7 +49,8 @@ fn move_into(folder: &Path, archive_name: &str, is_moved: impl Fn(&Path) -> bool
     let archive = folder.join(archive_name);
     fs::create_dir_all(&archive)?;
     for entry in fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()? {
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         let is_archive =
             name.to_string_lossy().strip_prefix(ARCHIVE_PREFIX).is_some_and(|id| id.parse::<u16>().is_ok());
         if is_archive && path != archive {

@@ -42,8 +42,10 @@ const DATABASES: [Database; 2] = [Database::State, Database::Log];
 
 /// Waits until this node is damaged and may discard its replicas. The process must then end.
 pub(crate) async fn wait_for_permission(reconciler: &Reconciler, identity: &Identity) -> io::Result<()> {
-    let (local, links) = (reconciler.local(), reconciler.links());
-    let (record, mut damaged_since) = (&local.damage, None);
+    let local = reconciler.local();
+    let links = reconciler.links();
+    let record = &local.damage;
+    let mut damaged_since = None;
     loop {
         let members = local.cluster_state.members();
         if members.list().len() < 2 {
@@ -139,7 +141,8 @@ pub(crate) fn discard(config: &Config, options: &Options, record: &DamageRecord)
 
 /// Moves the files of a database into a subfolder, unless an earlier start has done that. Returns the subfolder.
 fn set_aside(folder: &Path) -> io::Result<PathBuf> {
-    let (incomplete, old_files) = (folder.join(INCOMPLETE_FOLDER), folder.join(OLD_FILES_FOLDER));
+    let incomplete = folder.join(INCOMPLETE_FOLDER);
+    let old_files = folder.join(OLD_FILES_FOLDER);
     if !old_files.exists() {
         move_database(folder, &incomplete)?;
         fs::rename(incomplete, &old_files)?;

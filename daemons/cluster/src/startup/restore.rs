@@ -255,8 +255,8 @@ fn restored_cursors(
     marker: &RestoreMarker,
 ) -> Result<Option<CursorsRow>, StoreError> {
     let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
-    let (mut row, journal_end) =
-        (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest_index().min(restore.applied_index));
+    let mut row = CursorsRow::decode(&value)?;
+    let journal_end = Cursors::load(db, group)?.newest_index().min(restore.applied_index);
     // A position can be beyond the end of the log only after a repair.
     row.truncated_upto = row.truncated_upto.min(restore.applied_index);
     for cursor in &mut row.cursors {

@@ -96,7 +96,8 @@ impl DataDb {
     /// # Errors
     /// [`OpenError`]: folder, lock, damage, or another version of the key format.
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        let (mut db_options, index_gc) = (rocksdb_options::data_options(options, path), IndexGc::default());
+        let mut db_options = rocksdb_options::data_options(options, path);
+        let index_gc = IndexGc::default();
         db_options.create_if_missing(folder::prepare(path)?);
         let db = Db::open_cf_descriptors(&db_options, path, rocksdb_options::data_families(options, &index_gc));
         let this = Self::new(
@@ -508,8 +509,8 @@ mod tests {
     #[test]
     fn indexes_and_filters_stay_within_the_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let (options, key) =
-            (Options::new(64 << 10), |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+        let options = Options::new(64 << 10);
+        let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
         let db = DataDb::open(dir.path(), &options).unwrap();
         let mut batch = Batch::new();
         (0..300_000).for_each(|number| batch.put(Cf::Meta, key(number), b"row"));

@@ -224,7 +224,8 @@ impl LogBackend for RaftDb {
     /// The estimate covers only table files. It is complete right after the database is opened, because all entries are
     /// in files then.
     fn bytes_since(&self, group: GroupId, from: u64) -> u64 {
-        let (from, to) = (keys::log(group, from), keys::log(group, u64::MAX));
+        let from = keys::log(group, from);
+        let to = keys::log(group, u64::MAX);
         self.inner
             .db
             .get_approximate_sizes_cf(self.cf_handle(rocksdb_options::LOG_CF), &[rocksdb::Range::new(&from, &to)])

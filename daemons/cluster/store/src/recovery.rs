@@ -167,7 +167,8 @@ fn damaged(what: &str) -> String {
 }
 
 fn loss_error(path: &Path, position: &WalPosition, what: &str) -> OpenError {
-    let (what, accept_token) = (format!("{what}, at {position}"), position.to_string());
+    let what = format!("{what}, at {position}");
+    let accept_token = position.to_string();
     OpenError::LogLoss { folder: path.into(), what, accept_token }
 }
 

@@ -170,8 +170,10 @@ impl Salvage<'_> {
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         for family in self.database.families() {
-            let (Some(from), Some(to)) = (readable.cf_handle(family), new.cf_handle(family)) else { continue };
-            let (mut iter, mut batch) = (readable.raw_iterator_cf(from), WriteBatch::default());
+            let Some(from) = readable.cf_handle(family) else { continue };
+            let Some(to) = new.cf_handle(family) else { continue };
+            let mut iter = readable.raw_iterator_cf(from);
+            let mut batch = WriteBatch::default();
             iter.seek_to_first();
             while let Some((key, value)) = iter.item() {
                 batch.put_cf(to, key, value);

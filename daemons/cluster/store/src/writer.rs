@@ -389,7 +389,8 @@ impl Worker {
     fn write(&self, items: Vec<LogItem>) -> Result<(), (StoreError, Vec<LogItem>)> {
         let writes: Vec<&LogWrite> = items.iter().map(|item| &item.write).collect();
         let bytes: usize = writes.iter().map(|write| write.bytes()).sum();
-        let (start, counters) = (Instant::now(), &self.shared.counters);
+        let start = Instant::now();
+        let counters = &self.shared.counters;
         counters.write_start_micros.store(micros(start.duration_since(self.shared.started)).max(1), Ordering::Relaxed);
         let written = self.backend.write(&writes, Durability::Synced);
         counters.write_start_micros.store(0, Ordering::Relaxed);

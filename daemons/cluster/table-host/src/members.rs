@@ -199,7 +199,8 @@ impl LocalMembers {
             slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect::<BTreeSet<u16>>().into_iter().collect()
         };
         for pool in table.pools {
-            let (slots, next): (Vec<u16>, Vec<u16>) = (sorted(pool.slots), sorted(pool.next));
+            let slots: Vec<u16> = sorted(pool.slots);
+            let next: Vec<u16> = sorted(pool.next);
             let Some(daemon) =
                 pool.daemon.parse().ok().filter(|d| self.configured_slots.contains_key(d) && !slots.is_empty())
             else {

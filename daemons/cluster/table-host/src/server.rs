@@ -203,7 +203,8 @@ impl TableHost {
             },
         );
         tracing::info!(epoch = first_epoch, restored, "hosting the node table");
-        let (config_fingerprints, table_tx) = (context.config().fingerprints(), watch::channel(Arc::default()).0);
+        let config_fingerprints = context.config().fingerprints();
+        let table_tx = watch::channel(Arc::default()).0;
         let state = HostState {
             members,
             config_fingerprints,
@@ -366,7 +367,8 @@ impl NodeTable for TableService {
             JoinRefusal::AlreadyRunning { .. } => Status::already_exists(refusal.to_string()),
             JoinRefusal::InvalidName(_) => Status::invalid_argument(refusal.to_string()),
         })?;
-        let (host, stop) = (Arc::clone(&self.host), self.stop.clone());
+        let host = Arc::clone(&self.host);
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             // Cancel-safe: at the end of this process a lost report does not matter.
             loop {

@@ -59,7 +59,8 @@ impl SimulatedJournal {
 
     /// Stores messages, and returns where they are: channel, sequence, group and index.
     async fn append(&self, channels: &[(&str, Vec<TestMessage>)]) -> Vec<(String, u64, u32, u64)> {
-        let (client, request) = (self.client.clone(), append_request(channels));
+        let client = self.client.clone();
+        let request = append_request(channels);
         let reply = self.in_real_time(async move { client.append(request, TIMEOUT).await }).await.expect("stored");
         let mut locations = Vec::new();
         for ((channel, _), stored) in channels.iter().zip(reply.channels) {
@@ -92,8 +93,10 @@ impl Journal for SimulatedJournal {
                 }
                 continue;
             }
-            let (client, request) = (self.client.clone(), pb::JournalRequest { wait_ms: 0, ..request.clone() });
-            let (group, bare) = (request.group, request.without_messages);
+            let client = self.client.clone();
+            let request = pb::JournalRequest { wait_ms: 0, ..request.clone() };
+            let group = request.group;
+            let bare = request.without_messages;
             let mut reply = self.in_real_time(async move { client.read_journal(request).await }).await?;
             if bare {
                 let stored_at_s = self.stored_at_s.lock();
@@ -113,7 +116,8 @@ impl Journal for SimulatedJournal {
     }
 
     async fn load_cursors(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError> {
-        let (client, consumer) = (self.client.clone(), consumer.to_owned());
+        let client = self.client.clone();
+        let consumer = consumer.to_owned();
         self.in_real_time(async move { client.load_cursors(&consumer, &[]).await }).await
     }
 
@@ -262,7 +266,8 @@ fn connect(socket: &std::path::Path) -> ClusterDataClient {
 /// Stores messages until the backend has gone through all of [`SCHEDULE`]. Some are messages that it refuses. Returns
 /// the position of each.
 async fn produce_messages(journal: &SimulatedJournal) -> Vec<(String, u64, u32, u64)> {
-    let (mut stored, mut id) = (Vec::new(), 0);
+    let mut stored = Vec::new();
+    let mut id = 0;
     let end = HOUR * (SCHEDULE[5].0 + 2);
     for round in 0.. {
         if journal.started.elapsed() >= end {
@@ -327,7 +332,8 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
         client.ready().await;
         (node, client)
     });
-    let (real_runtime, stop_runtime) = (node_runtime.handle().clone(), CancellationToken::new());
+    let real_runtime = node_runtime.handle().clone();
+    let stop_runtime = CancellationToken::new();
     let node_thread = std::thread::spawn({
         let stop = stop_runtime.clone();
         move || {
@@ -338,7 +344,8 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
     let simulated_runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     simulated_runtime.block_on(async {
         let started = Instant::now();
-        let (stored_at_s, appended) = (Mutex::default(), Notify::new());
+        let stored_at_s = Mutex::default();
+        let appended = Notify::new();
         let journal = Arc::new(SimulatedJournal { client, real_runtime, started, stored_at_s, appended });
         let backend = Arc::new(FakeBackend {
             started,
@@ -346,7 +353,8 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
             attempts: Mutex::default(),
             accepted: Mutex::default(),
         });
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let consumers = ConsumerRegistry::new(journal.clone(), &tasks, &stop);
         let registered = consumers.register("webhook:crm").await.expect("registered");
         let feed = registered.start(
@@ -357,7 +365,8 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
 
         let stored = produce_messages(&journal).await;
         assert_eq!(feed.lag().await.expect("the lag").messages, 0, "two hours later everything is done");
-        let (dead_letters, arrivals) = (list_dead_letters(&journal).await, backend.accepted.lock().clone());
+        let dead_letters = list_dead_letters(&journal).await;
+        let arrivals = backend.accepted.lock().clone();
         let accepted: BTreeSet<_> = arrivals.iter().cloned().collect();
         let missing: Vec<_> = stored
             .iter()
@@ -382,7 +391,9 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
             stored.len(),
             accepted.len()
         );
-        assert!(refused_count >= 5 && skipped_ranges > 0 && accepted.len() > stored.len() * 8 / 10);
+        assert!(refused_count >= 5);
+        assert!(skipped_ranges > 0);
+        assert!(accepted.len() > stored.len() * 8 / 10);
         // A request every 30 s for each of two groups.
         assert!(refused_connections < 2 * 2 * 60 * 24 * 8 + 100, "{refused_connections}");
         stop.cancel();

@@ -39,7 +39,8 @@ fn rare_flush_config(folder: &Path) -> Config {
 /// Makes a backup, and returns the whole file.
 pub(crate) async fn backup(socket: &Path, request: pb::BackupRequest) -> Result<Vec<u8>, Status> {
     let mut parts = AdminClient::new(wk_rpc::dial(socket).await.expect("a node")).backup(request).await?.into_inner();
-    let (mut file, mut total) = (Vec::new(), 0);
+    let mut file = Vec::new();
+    let mut total = 0;
     while let Some(part) = parts.message().await? {
         total += part.total;
         file.extend(part.data);
@@ -118,7 +119,8 @@ async fn read_all(client: &mut Client) -> Vec<pb::ReadReply> {
 async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
     let source_dir = tempfile::tempdir().unwrap();
     let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 4)).await.unwrap();
-    let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
+    let mut client = Client::connect(&node.socket).await;
+    let mut view = ClientView::default();
     view.send(&mut client, 100).await;
     let before = read_all(&mut client).await;
     // Messages arrive during the backup, so some of them are included.
@@ -130,23 +132,23 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
     // Restore the same file twice: as if one hour later, and as if two hours later.
     for hours in 1..=2 {
         let folder = tempfile::tempdir().unwrap();
-        let (manifest, config) = (unpack(&file, folder.path()), node_config(folder.path(), 4));
+        let manifest = unpack(&file, folder.path());
+        let config = node_config(folder.path(), 4);
         finish_restore(&config, &Options::default(), unix_ms() + hours * HOUR_MS).unwrap();
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let restored = read_all(&mut client).await;
         for (restored, before) in restored.iter().zip(&before) {
-            assert!(restored.last_seq >= before.last_seq && restored.records.starts_with(&before.records));
+            assert!(restored.last_seq >= before.last_seq);
+            assert!(restored.records.starts_with(&before.records));
         }
         let journal_request = |shard| pb::JournalRequest { group: shard, limit: 1000, ..Default::default() };
         assert!(client.journal(journal_request(0)).await.entries.iter().all(|entry| entry.delivered));
         view.send(&mut client, 60).await;
         let entries =
             client.journal(journal_request(u32::from(wk_types::Bucket::for_key("g0").index()) % 4)).await.entries;
-        assert!(
-            entries.first().is_some_and(|entry| entry.delivered)
-                && entries.last().is_some_and(|entry| !entry.delivered)
-        );
+        assert!(entries.first().is_some_and(|entry| entry.delivered));
+        assert!(entries.last().is_some_and(|entry| !entry.delivered));
         let current = read_all(&mut client).await;
         assert!(current.iter().zip(&restored).all(|(current, earlier)| current.last_seq > earlier.last_seq + 10_000));
         // Pages must be full after the gap in the sequences, and across it.
@@ -191,7 +193,8 @@ impl FaultInjector for CrashImages {
 async fn first_start_after_restore_survives_kill_at_any_write() {
     let source_dir = tempfile::tempdir().unwrap();
     let node = Node::open_with(source_dir.path(), &rare_flush_config(source_dir.path())).await.unwrap();
-    let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
+    let mut client = Client::connect(&node.socket).await;
+    let mut view = ClientView::default();
     view.send(&mut client, 30).await;
     let before = read_all(&mut client).await;
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
@@ -211,7 +214,8 @@ async fn first_start_after_restore_survives_kill_at_any_write() {
         assert_eq!(read_all(&mut client).await, before);
         ClientView { seqs: view.seqs.clone(), ..ClientView::default() }.send(&mut client, 10).await;
         node.close().await;
-        assert!(!folder.path().join(RestoreMarker::PATH).exists() && !folder.path().join("raft/restored").exists());
+        assert!(!folder.path().join(RestoreMarker::PATH).exists());
+        assert!(!folder.path().join("raft/restored").exists());
     }
 }
 
@@ -222,21 +226,20 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
     let folder = tempfile::tempdir().unwrap();
-    let (manifest, config) = (unpack(&file, folder.path()), node_config(folder.path(), 1));
+    let manifest = unpack(&file, folder.path());
+    let config = node_config(folder.path(), 1);
     RestoreMarker { created_at_ms: 1_900_000_000_000, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
     let open_error = async || Node::open_with(folder.path(), &config).await.err().expect("an error").to_string();
     let clock_error = open_error().await;
-    assert!(clock_error.contains("2030-03-17T17:46:40Z") && clock_error.contains("set the clock"), "{clock_error}");
+    assert!(clock_error.contains("2030-03-17T17:46:40Z"), "{clock_error}");
+    assert!(clock_error.contains("set the clock"), "{clock_error}");
     let security_settings = vec!["tokenAuthOn: true".to_owned(), "managerToken".to_owned()];
     RestoreMarker { security_settings: security_settings.clone(), ..restore_marker(&manifest) }
         .write(folder.path())
         .unwrap();
     let protection_error = open_error().await;
-    assert!(
-        protection_error.contains("lacks: tokenAuthOn: true, managerToken")
-            && folder.path().join(RestoreMarker::PATH).exists(),
-        "{protection_error}"
-    );
+    assert!(protection_error.contains("lacks: tokenAuthOn: true, managerToken"), "{protection_error}");
+    assert!(folder.path().join(RestoreMarker::PATH).exists(), "{protection_error}");
     let backup_files = ExtraFiles { security_settings, ..config.backup_files.clone() };
     finish_restore(&Config { backup_files, ..config.clone() }, &Options::new(1 << 20), unix_ms())
         .expect("a node that has them");
@@ -245,10 +248,8 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
     copy_folder(&source_dir.path().join("raft"), &config.raft_folder);
     for _ in 0..2 {
         let log_error = open_error().await;
-        assert!(
-            log_error.contains("storage.raftDir") && log_error.contains(&config.raft_folder.display().to_string()),
-            "{log_error}"
-        );
+        assert!(log_error.contains("storage.raftDir"), "{log_error}");
+        assert!(log_error.contains(&config.raft_folder.display().to_string()), "{log_error}");
     }
     RaftDb::open_read_only(&config.raft_folder, &Options::default()).expect("the other log must stay");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
@@ -278,7 +279,8 @@ async fn refuses_to_create_empty_node_next_to_restored_data() {
 async fn salvage_repairs_backup_without_manifest() {
     let source_dir = tempfile::tempdir().unwrap();
     let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 2)).await.unwrap();
-    let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
+    let mut client = Client::connect(&node.socket).await;
+    let mut view = ClientView::default();
     view.send(&mut client, 30).await;
     let before = read_all(&mut client).await;
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
@@ -319,7 +321,8 @@ async fn restore_redelivers_only_to_lagging_consumers() {
 
     for (minutes, is_pending) in [(0, false), (10, true)] {
         let folder = tempfile::tempdir().unwrap();
-        let (manifest, config) = (unpack(&file, folder.path()), node_config(folder.path(), 1));
+        let manifest = unpack(&file, folder.path());
+        let config = node_config(folder.path(), 1);
         // Pretend that the backup was made this many minutes later.
         let created_at_ms = manifest.created_at_ms + minutes * 60_000;
         RestoreMarker { created_at_ms, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
@@ -355,7 +358,8 @@ async fn restore_redelivers_only_to_lagging_consumers() {
 async fn incremental_backups_restore_with_the_full_backup() {
     let source_dir = tempfile::tempdir().unwrap();
     let node = Node::open_with(source_dir.path(), &rare_flush_config(source_dir.path())).await.unwrap();
-    let (mut client, mut view) = (Client::connect(&node.socket).await, ClientView::default());
+    let mut client = Client::connect(&node.socket).await;
+    let mut view = ClientView::default();
     view.send(&mut client, 30).await;
     let full = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     let full_backup_dir = tempfile::tempdir().unwrap();
@@ -417,7 +421,8 @@ async fn backups_are_exclusive_and_clean_up_when_aborted() {
     std::fs::write(folder.path().join("plugin-host/large"), vec![7; 1 << 20]).unwrap();
     let mut admin = AdminClient::new(wk_rpc::dial(&node.socket).await.unwrap());
     let mut parts = admin.backup(slow.clone()).await.unwrap().into_inner();
-    assert!(parts.message().await.unwrap().is_some_and(|part| part.total > 1 << 20) && backup_dir.exists());
+    assert!(parts.message().await.unwrap().is_some_and(|part| part.total > 1 << 20));
+    assert!(backup_dir.exists());
     assert_eq!(backup(&node.socket, pb::BackupRequest::default()).await.unwrap_err().code(), Code::ResourceExhausted);
     drop(parts);
     let started = Instant::now();
@@ -434,6 +439,7 @@ async fn backups_are_exclusive_and_clean_up_when_aborted() {
     let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..config };
     let node = Node::open_with(folder.path(), &full_disk_config).await.unwrap();
     let error = backup(&node.socket, pb::BackupRequest::default()).await.unwrap_err();
-    assert!(error.code() == Code::Aborted && error.message().contains("storage.diskReserve"), "{error:?}");
+    assert!(error.code() == Code::Aborted, "{error:?}");
+    assert!(error.message().contains("storage.diskReserve"), "{error:?}");
     node.close().await;
 }

@@ -33,7 +33,8 @@ async fn search(client: &mut Client, request: pb::SearchRequest) -> (Vec<(String
 async fn store_sample_messages(client: &mut Client, count: usize) -> Vec<(String, i64)> {
     let mut all = Vec::new();
     for (n, id) in client.alloc_ids(count).await.into_iter().enumerate() {
-        let (channel, from) = (format!("g{}", n % 3), format!("u{}", n % 2));
+        let channel = format!("g{}", n % 3);
+        let from = format!("u{}", n % 2);
         let payload = format!("message {n} of {count}");
         client
             .append(append_request(&[(
@@ -151,7 +152,8 @@ async fn search_by_id_resumes_after_time_limit() {
     }
     for (id, expected) in [(base + 1_234, vec![("g1234".to_owned(), base + 1_234)]), (base + 9_999, Vec::new())] {
         let mut request = pb::SearchRequest { message_id: id, limit: 1, timeout_ms: 1, ..Default::default() };
-        let (mut found, mut requests) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut requests = 0;
         loop {
             let (page, next) = search(&mut client, request.clone()).await;
             found.extend(page);
@@ -159,7 +161,8 @@ async fn search_by_id_resumes_after_time_limit() {
             if next.is_none() {
                 break;
             }
-            assert!(requests < 3_000 && next != request.cursor, "no progress");
+            assert!(requests < 3_000, "no progress");
+            assert!(next != request.cursor, "no progress");
             request.cursor = next;
         }
         assert_eq!(found, expected, "after {requests} requests");
@@ -345,7 +348,8 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
     let ReplyResult::ChannelUsage(extent) = client.call_with_retry(Op::ChannelUsage(extent)).await else {
         unreachable!("no answer")
     };
-    assert!(extent.bytes > 0 && extent.limits == Some(pb::RetentionRow::default()), "{extent:?}");
+    assert!(extent.bytes > 0, "{extent:?}");
+    assert!(extent.limits == Some(pb::RetentionRow::default()), "{extent:?}");
     let rows_op = |after, limit| {
         Op::Rows(pb::RowsRequest { table: pb::Table::ChannelInfo.into(), bucket, after, limit, ..Default::default() })
     };

@@ -96,7 +96,8 @@ impl Client {
                 Ok(result) => return result,
                 Err(error) => {
                     let is_busy = matches!(error.code(), pb::Code::TooLarge | pb::Code::Overloaded);
-                    assert!(is_busy && started.elapsed() < TIMEOUT, "{error:?}");
+                    assert!(is_busy, "{error:?}");
+                    assert!(started.elapsed() < TIMEOUT, "{error:?}");
                 }
             }
         }

@@ -152,7 +152,8 @@ fn newest_id_is_tracked_without_rescanning_channels() {
     let future_id = first_id(NOW_MS + DAY_MS, NodeId(1), 0) + 1;
     assert_eq!(newest_id.get(&db).unwrap(), future_id);
     machine.on_snapshot_installed().unwrap();
-    assert!(newest_id.get(&db).is_err() && newest_id.has_unscanned(), "nothing is known of a copy");
+    assert!(newest_id.get(&db).is_err(), "nothing is known of a copy");
+    assert!(newest_id.has_unscanned(), "nothing is known of a copy");
     put(&row(future_id + 1));
     assert_eq!(newest_id.get(&db).unwrap(), future_id + 1);
 }
@@ -161,7 +162,8 @@ fn newest_id_is_tracked_without_rescanning_channels() {
 fn age_limit_spares_recent_messages_with_skewed_timestamps() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-    let (old, recent) = ((NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS), (NOW_MS - DAY_MS, NOW_MS - DAY_MS));
+    let old = (NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS);
+    let recent = (NOW_MS - DAY_MS, NOW_MS - DAY_MS);
     // The machine booted with its clock in 1970, and stored messages before the clock was synchronised.
     let skewed = (NOW_MS - DAY_MS, 5_000);
     store_messages(

@@ -34,13 +34,15 @@ async fn shift_clock(node: &Node, offset_ms: i64, all: &[&Node]) {
 
 #[tokio::test]
 async fn node_with_skewed_clock_is_last_failover_choice() {
-    let (folders, first_port) = (folders::<3>(), free_port());
+    let folders = folders::<3>();
+    let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let second =
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
     wait_for_three_voters(&first).await;
-    let (all, serving_node) = ([&first, &second, &third], async || list_nodes(&third).await.serving_node);
+    let all = [&first, &second, &third];
+    let serving_node = async || list_nodes(&third).await.serving_node;
 
     // The serving node hands its work over by itself.
     shift_clock(&first, DAY_MS, &all).await;
@@ -65,7 +67,8 @@ async fn node_with_skewed_clock_is_last_failover_choice() {
 
 #[tokio::test]
 async fn retention_pauses_while_clocks_differ() {
-    let (folders, first_port) = (folders::<2>(), free_port());
+    let folders = folders::<2>();
+    let first_port = free_port();
     let by_type = [(2, RetentionLimits { count: Some(1), ..RetentionLimits::default() })].into();
     let retention = RetentionSettings { by_type, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
     let first =
@@ -96,7 +99,8 @@ async fn retention_pauses_while_clocks_differ() {
 
 #[tokio::test]
 async fn clone_that_replaced_a_member_is_reported() {
-    let (folders, first_port) = (folders::<3>(), free_port());
+    let folders = folders::<3>();
+    let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let config = joining_config(folders[1].path(), 1002, first_port);
     let original = Node::open_with(folders[1].path(), &config).await.unwrap();

@@ -53,7 +53,8 @@ fn peer_node(id: u16, port: u16) -> PeerNode {
 /// change the leaders.
 pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
     let config = crate::node::node_config(folder, SLOT_GROUPS);
-    let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
+    let election_timeout_min = Duration::from_millis(1_500);
+    let election_timeout_max = Duration::from_secs(3);
     let raft = RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() };
     let peers =
         PeerConfig { listen: ListenAddr::local(port), token: ClusterTokens::new([TOKEN]), ..PeerConfig::default() };
@@ -205,7 +206,8 @@ pub(crate) async fn wait_for_serving_node<'a>(nodes: &[&'a Node]) -> &'a Node {
 
 /// Starts a node in a separate process, without blocking the nodes that run on this thread.
 async fn start_daemon(folder: &Path, yaml: &str) -> Daemon {
-    let (folder, yaml) = (folder.to_owned(), yaml.to_owned());
+    let folder = folder.to_owned();
+    let yaml = yaml.to_owned();
     spawn_blocking(move || Daemon::start(&folder, &yaml)).await.unwrap()
 }
 
@@ -258,7 +260,8 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let died_at = Instant::now();
     while list_nodes(&second).await.serving_node == 1001 {
         assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
-        let (mut process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
+        let mut process = Daemon::spawn(folders[0].path(), &yaml);
+        let started = Instant::now();
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
         POLL.assert("a message from the restarted node", async || {
             process.assert_running();
@@ -325,7 +328,8 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     // The timeouts are too long for an election during the test. So any pause can only be caused by the dead follower.
     let no_elections = |config: Config| {
-        let (election_timeout_min, election_timeout_max) = (Duration::from_secs(50), Duration::from_secs(60));
+        let election_timeout_min = Duration::from_secs(50);
+        let election_timeout_max = Duration::from_secs(60);
         Config { raft: RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() }, ..config }
     };
     let first_port = free_port();
@@ -345,7 +349,8 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     wait_for_three_voters(&first).await;
 
     let mut client = Client::connect(&first.socket).await;
-    let (mut third, mut longest) = (Some(third), Duration::ZERO);
+    let mut third = Some(third);
+    let mut longest = Duration::ZERO;
     for id in 1..=600 {
         if id == 200 {
             third.take().unwrap().kill();
@@ -404,7 +409,8 @@ async fn nodes_with_same_static_list_form_a_cluster() {
 
 /// Starts a node until it says that it waits for this reason.
 async fn assert_start_waits(config: &Config, expected_text: &str) {
-    let (metrics, reported) = (Metrics::register(&wk_telemetry::Metrics::new()), Notify::new());
+    let metrics = Metrics::register(&wk_telemetry::Metrics::new());
+    let reported = Notify::new();
     let on_stage = |stage| {
         if matches!(stage, StartupStage::Waiting(reason) if reason.contains(expected_text)) {
             reported.notify_one();
@@ -421,7 +427,8 @@ async fn join_failure_explains_the_fix() {
     let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let (join_config, unused_port) = (joining_config(folders[1].path(), 1002, first_port), free_port());
+    let join_config = joining_config(folders[1].path(), 1002, first_port);
+    let unused_port = free_port();
     for (peers, expected_text) in [
         (
             PeerConfig { token: ClusterTokens::new(["another, as long"]), ..join_config.peers.clone() },
@@ -496,10 +503,8 @@ async fn data_of_another_cluster_is_refused_on_join() {
     other.close().await;
     let refused =
         Node::open_with(folders[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
-    assert!(
-        refused.contains("start with an empty data folder") && refused.contains("remove cluster.seed"),
-        "{refused}"
-    );
+    assert!(refused.contains("start with an empty data folder"), "{refused}");
+    assert!(refused.contains("remove cluster.seed"), "{refused}");
 
     first.close().await;
     let other = Node::open_with(folders[1].path(), &join_config).await.unwrap();

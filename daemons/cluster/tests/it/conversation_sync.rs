@@ -118,9 +118,11 @@ impl Fixture {
     }
 
     fn apply_step(&mut self, user: usize, channel_index: usize, step: Step) {
-        let (uid, ChannelKey { id, kind }) = (format!("u{user}"), channel(channel_index));
+        let uid = format!("u{user}");
+        let ChannelKey { id, kind } = channel(channel_index);
         let last = u32::try_from(self.messages[channel_index].len()).expect("a short log");
-        let (both, chat) = (pb::Kinds::Both.into(), pb::Kinds::Chat.into());
+        let both = pb::Kinds::Both.into();
+        let chat = pb::Kinds::Chat.into();
         let base_change =
             pb::ConversationChange { kinds: chat, merge_mode: pb::MergeMode::IfPresent.into(), ..Default::default() };
         let change = match step {
@@ -236,7 +238,8 @@ fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::Syn
     }
     let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
     let is_chat = request.kinds() == pb::Kinds::Chat;
-    let (mut visible, mut conversation_count) = (Vec::new(), 0);
+    let mut visible = Vec::new();
+    let mut conversation_count = 0;
     for row in rows {
         let mut channel = row.channel.clone().expect("each row has a channel");
         let kind = ChannelType(u8::try_from(channel.r#type).expect("a type has one byte"));
@@ -251,7 +254,8 @@ fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::Syn
             channel.id.push_str(CMD_SUFFIX);
             (0, Some(row.commands))
         };
-        let (floor, counted) = (after_seq.unwrap_or(0), Some(row.read.max(row.deleted)));
+        let floor = after_seq.unwrap_or(0);
+        let counted = Some(row.read.max(row.deleted));
         let whole_log = vec![pb::HeadQuery { channel: Some(channel.clone()), ..Default::default() }];
         let newest = read_recent(db, &pb::RecentRequest { channels: whole_log, limit: 1 }).expect("heads are read");
         let newest = StoredMessage::read_all(&newest.channels[0].records).expect("records");
@@ -468,7 +472,8 @@ fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
     let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     let chat = ChannelKey::new(person_channel_id("u0", "u1"), ChannelType::PERSON);
     for uid in ["u0", "u1"] {
-        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Join.into());
+        let kinds = pb::Kinds::Chat.into();
+        let merge_mode = pb::MergeMode::Join.into();
         fixture.change(uid, &chat, pb::ConversationChange { kinds, merge_mode, ..Default::default() });
     }
     (1..=3).for_each(|id| fixture.append(&chat.id, chat.kind, &TestMessage::new(id, "u1", "", b"x")));
@@ -487,7 +492,8 @@ fn long_list_continues_in_the_next_reply() {
     let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     let group = |number: u32| ChannelKey::new(format!("g{number:05}"), ChannelType::GROUP);
     for number in 0..=ROWS_PER_READ_MAX {
-        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Join.into());
+        let kinds = pb::Kinds::Chat.into();
+        let merge_mode = pb::MergeMode::Join.into();
         fixture.change("u0", &group(number), pb::ConversationChange { kinds, merge_mode, ..Default::default() });
     }
     for number in [0, ROWS_PER_READ_MAX - 1, ROWS_PER_READ_MAX] {
@@ -520,8 +526,10 @@ async fn serves_users_with_few_and_many_conversations() {
     // "ann" has more conversations than one request may read on the thread where it arrives.
     let conversation_count = INLINE_ROWS_MAX + 1;
     let join = |uid: &str, channel_index: u32| {
-        let (uid, channel) = (uid.to_owned(), Some(group_channel(&format!("g{channel_index}"))));
-        let (kinds, merge_mode) = (pb::Kinds::Both.into(), pb::MergeMode::Join.into());
+        let uid = uid.to_owned();
+        let channel = Some(group_channel(&format!("g{channel_index}")));
+        let kinds = pb::Kinds::Both.into();
+        let merge_mode = pb::MergeMode::Join.into();
         let change = Change::Conversation(pb::ConversationChange {
             uid: uid.clone(),
             channel,

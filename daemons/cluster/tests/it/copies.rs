@@ -52,7 +52,9 @@ async fn write_data(nodes: &[Node]) -> Vec<i64> {
         write(&mut clients[0], Op::Edit(mention)).await;
     }
     let join = |index| {
-        let (uid, kinds, merge_mode) = ("bob".to_owned(), pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
+        let uid = "bob".to_owned();
+        let kinds = pb::Kinds::Chat.into();
+        let merge_mode = pb::MergeMode::Change.into();
         let change =
             pb::ConversationChange { uid, channel: Some(channel(index)), kinds, merge_mode, ..Default::default() };
         pb::Command { routing_id: "bob".into(), change: Some(Change::Conversation(change)) }
@@ -77,7 +79,8 @@ fn read_requests(ids: &[i64]) -> Vec<Op> {
     };
     let sync = |page_size, last_seq: usize| {
         let last_msg_seqs = all().map(|channel| format!("{}:2:{last_seq}|", channel.id)).collect();
-        let (uid, kinds) = ("bob".to_owned(), pb::Kinds::Chat.into());
+        let uid = "bob".to_owned();
+        let kinds = pb::Kinds::Chat.into();
         Op::ConversationSync(pb::ConversationSyncRequest {
             uid,
             kinds,
@@ -174,7 +177,8 @@ fn normalise(request: Op, reply: &mut ReplyResult) -> Option<Op> {
 
 /// Carries out all requests with all their pages.
 async fn read_all(node: &Node, requests: &[Op]) -> Vec<(Op, ReplyResult)> {
-    let (mut client, mut replies) = (Client::connect(&node.socket).await, Vec::new());
+    let mut client = Client::connect(&node.socket).await;
+    let mut replies = Vec::new();
     for first in requests {
         let mut next = Some(first.clone());
         while let Some(request) = next.take() {
@@ -222,7 +226,9 @@ async fn restore_backup_of(node: &Node, folder: &TempDir) -> Node {
 #[tokio::test]
 async fn every_node_answers_alike_with_three_copies() {
     let folders: [TempDir; 5] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
-    let (first_port, mut configs, mut nodes) = (free_port(), Vec::new(), Vec::new());
+    let first_port = free_port();
+    let mut configs = Vec::new();
+    let mut nodes = Vec::new();
     for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
         let config =
             if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
@@ -242,10 +248,8 @@ async fn every_node_answers_alike_with_three_copies() {
     POLL.assert("each node keeps three shards", async || nodes.iter().all(|node| stored_shard_count(node) == 3)).await;
     assert_same_replies(&nodes, &requests, &expected).await;
     let status = list_nodes(&nodes[2]).await;
-    assert!(
-        status.may_fail == 1 && status.nodes.iter().all(|node| node.has_all_replicas && node.groups_missing == 0),
-        "{status:?}"
-    );
+    assert_eq!(status.may_fail, 1, "{status:?}");
+    assert!(status.nodes.iter().all(|node| node.has_all_replicas && node.groups_missing == 0), "{status:?}");
 
     // One node is away, and its shard has no home for a moment.
     nodes.pop().unwrap().close().await;

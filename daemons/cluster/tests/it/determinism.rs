@@ -70,7 +70,8 @@ fn apply_in_chunks<M: StateMachine>(
     let mut machine = new_machine(db.clone());
     machine.applied_record().expect("a record");
     let mut responses = Vec::new();
-    let (mut offset, mut chunk) = (0, 0);
+    let mut offset = 0;
+    let mut chunk = 0;
     while offset < commands.len() {
         let size = chunk_sizes[chunk % chunk_sizes.len()].min(commands.len() - offset);
         chunk += 1;
@@ -153,7 +154,8 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     // matches a new channel.
     let import = (0..4_u8, 0..4_u64, prop::collection::vec((1..4_u64, 0..3_u8), 0..4), any::<bool>()).prop_map(
         |(channel, after, old_messages, has_more)| {
-            let (mut records, mut seq) = (BytesMut::new(), after);
+            let mut records = BytesMut::new();
+            let mut seq = after;
             for (step, msg_no) in old_messages {
                 seq += step;
                 let message = TestMessage::new(

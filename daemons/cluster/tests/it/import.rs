@@ -44,7 +44,8 @@ async fn import(client: &mut Client, request: pb::ImportRequest) -> Result<(bool
 }
 
 async fn claimed_channels(client: &mut Client) -> Vec<String> {
-    let (mut names, mut after) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut after = Vec::new();
     loop {
         let request = pb::ChannelsRequest { claimed: true, limit: 1, after, ..Default::default() };
         let Ok(ReplyResult::Channels(reply)) = client.call(Op::Channels(request)).await else {

@@ -10,7 +10,8 @@ use crate::node::Node;
 
 #[tokio::test]
 async fn first_node_may_fail_after_an_interrupted_change_to_three_voters() {
-    let (folders, port): ([TempDir; 3], _) = (std::array::from_fn(|_| tempfile::tempdir().unwrap()), free_port());
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let port = free_port();
     let mut nodes = Vec::new();
     for (id, folder) in (1001..).zip(folders.iter().map(TempDir::path)) {
         let config = if id == 1001 { first_node_config(folder, port) } else { joining_config(folder, id, port) };
@@ -24,7 +25,8 @@ async fn first_node_may_fail_after_an_interrupted_change_to_three_voters() {
     // One poll sends the first step. Dropping the future then has the same effect as a timeout.
     group(&nodes[0]).change_voters(&voters).now_or_never();
     POLL.assert("the second step on all nodes", async || {
-        let (status, index) = (group(&nodes[0]).status(), group(&nodes[0]).membership_index());
+        let status = group(&nodes[0]).status();
+        let index = group(&nodes[0]).membership_index();
         status.voters == voters && !status.is_joint && nodes.iter().all(|node| group(node).membership_index() == index)
     })
     .await;

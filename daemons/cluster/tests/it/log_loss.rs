@@ -47,7 +47,8 @@ fn copy_folder(from: &Path, to: &Path) {
 #[tokio::test]
 async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     let folder = tempfile::tempdir().unwrap();
-    let (disk, unmounted) = (folder.path().join("disk"), folder.path().join("away"));
+    let disk = folder.path().join("disk");
+    let unmounted = folder.path().join("away");
     // Start several times, so that the state has a higher term than a new log would have.
     for _start in 0..3 {
         let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
@@ -61,7 +62,8 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     for _ in 0..2 {
         let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
         assert_eq!(code, 78, "{stderr}");
-        assert!(stderr.contains(&disk.display().to_string()) && stderr.contains("is its disk mounted?"), "{stderr}");
+        assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
+        assert!(stderr.contains("is its disk mounted?"), "{stderr}");
         assert_eq!(fs::read_dir(&disk).unwrap().count(), 0, "nothing is made on the mount point");
     }
     fs::remove_dir(&disk).unwrap();
@@ -96,7 +98,8 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
 #[tokio::test]
 async fn a_log_that_ends_before_its_state_is_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let (disk, old) = (folder.path().join("disk"), folder.path().join("old"));
+    let disk = folder.path().join("disk");
+    let old = folder.path().join("old");
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     send(&mut client, 4).await;
@@ -112,7 +115,8 @@ async fn a_log_that_ends_before_its_state_is_refused() {
     fs::rename(&old, &disk).unwrap();
     let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
-    assert!(stderr.contains("ends before its state") && stderr.contains(&disk.display().to_string()), "{stderr}");
+    assert!(stderr.contains("ends before its state"), "{stderr}");
+    assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ACCEPT_ALL_LOSS));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 49);
@@ -155,7 +159,8 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let accept_token =
         stderr.split("storage.acceptLogLoss: ").nth(1).and_then(|rest| rest.split('`').next()).expect("a way out");
     let name = path.file_name().unwrap().to_str().unwrap();
-    assert!(accept_token.starts_with(&format!("{name}:")) && stderr.contains(&disk.display().to_string()), "{stderr}");
+    assert!(accept_token.starts_with(&format!("{name}:")), "{stderr}");
+    assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, &format!("  acceptLogLoss: {accept_token}\n")));
     let mut client = Client::connect(&daemon.socket).await;
     let survivors = last_seq(&mut client).await;
@@ -179,7 +184,8 @@ async fn full_disk_refuses_appends_and_names_the_disk() {
         }
     };
     assert_eq!(error.code(), Code::DiskFull);
-    assert!(error.detail.contains("disk of") && error.detail.contains("storage.diskReserve"), "{error:?}");
+    assert!(error.detail.contains("disk of"), "{error:?}");
+    assert!(error.detail.contains("storage.diskReserve"), "{error:?}");
     assert_eq!(client.lookup(pb::query::Kind::LastSeq(group_channel("none"))).await.number, 0, "reads go on");
     drop(client);
     node.close().await;

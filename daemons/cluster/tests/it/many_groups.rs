@@ -15,7 +15,8 @@ const _: () = assert!(GROUPS > MANY_GROUPS);
 
 #[tokio::test]
 async fn nodes_join_and_all_groups_fail_over() {
-    let (folders, port): ([TempDir; 3], _) = (std::array::from_fn(|_| tempfile::tempdir().unwrap()), free_port());
+    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let port = free_port();
     let mut nodes = Vec::new();
     for (id, folder) in (1001..).zip(folders.iter().map(TempDir::path)) {
         let config = if id == 1001 { first_node_config(folder, port) } else { joining_config(folder, id, port) };

@@ -84,7 +84,8 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let (channel, user) = (0..CHANNELS.len(), 0..USERS);
+    let channel = 0..CHANNELS.len();
+    let user = 0..USERS;
     let channel_user = (channel.clone(), user);
     // One user fetches most commands, so that requests of this user's devices overlap.
     let fetcher = prop_oneof![3 => Just(0), 1 => 0..USERS];
@@ -147,7 +148,8 @@ impl Scenario<'_> {
 
     /// Proposes a change of one conversation.
     fn change_conversation(&mut self, user: usize, channel: usize, change: pb::ConversationChange) {
-        let (uid, channel) = (self.uid(user), self.channel(channel, false));
+        let uid = self.uid(user);
+        let channel = self.channel(channel, false);
         let change = pb::ConversationChange { uid: uid.clone(), channel: Some(channel), ..change };
         let mut changes = vec![Change::Conversation(change.clone())];
         if self.bug == Some(InjectedBug::OverwritePosition) && change.merge_mode() == pb::MergeMode::Change {
@@ -162,7 +164,8 @@ impl Scenario<'_> {
     fn append(&mut self, channel: usize, message: &TestMessage, is_command: bool) {
         let version =
             if self.bug == Some(InjectedBug::CountOwnAsUnread) { BASE_VERSION } else { TRACK_SENDERS_VERSION };
-        let (channel, mut command) = (self.channel(channel, is_command), begin_append(version, 1000 + self.next_id, 0));
+        let channel = self.channel(channel, is_command);
+        let mut command = begin_append(version, 1000 + self.next_id, 0);
         let kind = ChannelType(u8::try_from(channel.r#type).expect("a type"));
         let mut frame = bytes::BytesMut::new();
         ChannelBatch::encode(&mut frame, &channel.id, kind, [&message.encode()[..]].into_iter());
@@ -192,8 +195,8 @@ impl Scenario<'_> {
             }
             Event::FirstMessage(channel, user, is_command) => {
                 let last = if is_command { self.model.last_command_seq(channel) } else { self.model.last_seq(channel) };
-                let (kinds, previous_seq) =
-                    (if is_command { pb::Kinds::Commands } else { pb::Kinds::Chat }, last.saturating_sub(1));
+                let kinds = if is_command { pb::Kinds::Commands } else { pb::Kinds::Chat };
+                let previous_seq = last.saturating_sub(1);
                 let change = pb::ConversationChange {
                     kinds: kinds.into(),
                     read: (!is_command).then_some(previous_seq),
@@ -222,7 +225,8 @@ impl Scenario<'_> {
             }
             Event::Sync(user, device, limit) => self.sync(user, device, limit)?,
             Event::Ack(user, device) => {
-                let (uid, seq) = (self.uid(user), self.device_acks[user][device]);
+                let uid = self.uid(user);
+                let seq = self.device_acks[user][device];
                 self.propose(uid.clone(), vec![Change::AckCommandSync(pb::AckCommandSync { uid, seq })]);
                 self.model.acknowledge(user, seq);
             }
@@ -241,7 +245,8 @@ impl Scenario<'_> {
     }
 
     fn read(&mut self, user: usize, channel: usize, read: u32, deleted: u32) {
-        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
+        let kinds = pb::Kinds::Chat.into();
+        let merge_mode = pb::MergeMode::Change.into();
         self.change_conversation(
             user,
             channel,
@@ -258,8 +263,10 @@ impl Scenario<'_> {
 
     /// Adds or removes a member. The change of the list and its pending update are in one log entry.
     fn change_member(&mut self, channel: usize, user: usize, is_join: bool) {
-        let (last, last_command) = (self.model.last_seq(channel), self.model.last_command_seq(channel));
-        let (channel_ref, uids) = (self.channel(channel, false), vec![self.uid(user)]);
+        let last = self.model.last_seq(channel);
+        let last_command = self.model.last_command_seq(channel);
+        let channel_ref = self.channel(channel, false);
+        let uids = vec![self.uid(user)];
         let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref.clone()) });
         let change = pb::ListChange { list, members: uids.clone() };
         let merge_mode = if is_join { pb::MergeMode::Join } else { pb::MergeMode::Leave }.into();
@@ -287,8 +294,8 @@ impl Scenario<'_> {
     fn apply_pending(&mut self, count: usize) -> Result<(), TestCaseError> {
         self.harness.apply(&[2]);
         let count = count.min(self.model.pending_updates.len());
-        let (updates, indexes): (Vec<PendingUpdate>, Vec<u64>) =
-            (self.model.pending_updates[..count].to_vec(), self.pending_indexes.drain(..count).collect());
+        let updates: Vec<PendingUpdate> = self.model.pending_updates[..count].to_vec();
+        let indexes: Vec<u64> = self.pending_indexes.drain(..count).collect();
         for (update, index) in updates.into_iter().zip(indexes) {
             let channel = self.channel(update.channel, false);
             let bucket = u32::from(wk_types::Bucket::for_key(&channel.id).index());

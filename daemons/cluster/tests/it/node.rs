@@ -76,7 +76,8 @@ impl Node {
         let options = wk_rpc::ServeOptions { raw_handlers, ..wk_rpc::ServeOptions::default() };
         let serving = wk_rpc::serve(listener, engine.routes(), options, stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { serving.await.expect("served") });
-        let (reconciler, stopped) = (engine.reconciler().cloned(), stop.clone());
+        let reconciler = engine.reconciler().cloned();
+        let stopped = stop.clone();
         let lease_reporter = tokio::spawn(async move {
             let Some(reconciler) = reconciler else { return };
             stopped.run_until_cancelled(report_no_processes(reconciler)).await;
@@ -109,7 +110,8 @@ impl Node {
 
 /// Tells the other nodes that this one has no other daemons, as a cluster daemon does that was started alone.
 async fn report_no_processes(reconciler: wk_cluster::control::Reconciler) {
-    let (links, mut members_rx) = (reconciler.links(), reconciler.subscribe_members());
+    let links = reconciler.links();
+    let mut members_rx = reconciler.subscribe_members();
     links.processes().set_table(wk_proto::node::v1::Table::default());
     loop {
         links.processes().record_lease(&reconciler.node_lease(), links.node());
@@ -279,7 +281,8 @@ async fn old_owner_is_fenced_after_ownership_change() {
     let write_delay = Some(wk_cluster::fault::WriteDelay::Fixed(Duration::from_millis(20)));
     let slow_config = Config { write_delay, ..node_config(folder.path(), 1) };
     let node = Node::open_with(folder.path(), &slow_config).await.unwrap();
-    let (mut old, mut new) = (Client::connect(&node.socket).await, Client::connect(&node.socket).await);
+    let mut old = Client::connect(&node.socket).await;
+    let mut new = Client::connect(&node.socket).await;
     // Each append fills a whole log entry, so most appends wait in the queue of the group.
     let messages = |n: i64| (0..256).map(|m| TestMessage::new(1 + n * 256 + m, "u", "", &[7; 200])).collect::<Vec<_>>();
     let first = append_request(&[("g", messages(0))]);
@@ -387,7 +390,9 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
     assert_eq!((entry.index, entry.count, entry.channel.clone()), (stored[0].index, 2, Some(group_channel("g"))));
     assert!(polled.upto >= entry.index);
     let bare = client.journal(pb::JournalRequest { without_messages: true, ..request_for(0, 0, vec![]) }).await.entries;
-    assert!(bare.len() == 1 && bare[0].records.is_empty() && bare[0].timestamp > 0, "without messages: {bare:?}");
+    assert_eq!(bare.len(), 1, "without messages: {bare:?}");
+    assert!(bare[0].records.is_empty(), "without messages: {bare:?}");
+    assert!(bare[0].timestamp > 0, "without messages: {bare:?}");
     assert_eq!((bare[0].index, bare[0].count, &bare[0].channel), (entry.index, 2, &entry.channel));
     let bucket = u32::from(wk_types::Bucket::for_key("g").index());
     assert_eq!(client.journal(request_for(0, 0, vec![(bucket + 1) % 1024])).await.entries.len(), 0);
@@ -472,7 +477,8 @@ async fn metadata_and_ids_survive_a_restart() {
     node.close().await;
 
     let error_text = Node::open(folder.path(), 8).await.err().unwrap().to_string();
-    assert!(error_text.contains("cluster.slotGroupCount is 8") && error_text.contains("made with 4"), "{error_text}");
+    assert!(error_text.contains("cluster.slotGroupCount is 8"), "{error_text}");
+    assert!(error_text.contains("made with 4"), "{error_text}");
 }
 
 #[tokio::test]
@@ -480,7 +486,8 @@ async fn one_shard_handles_many_concurrent_requests() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open(folder.path(), 1).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let (count, started) = (2_000_i64, Instant::now());
+    let count = 2_000_i64;
+    let started = Instant::now();
     for n in 0..count {
         let channel = format!("c{}", n % 50);
         client
@@ -490,7 +497,8 @@ async fn one_shard_handles_many_concurrent_requests() {
             )])))
             .await;
     }
-    let (mut stored, mut overloaded) = (0, 0);
+    let mut stored = 0;
+    let mut overloaded = 0;
     for _ in 0..count {
         let Some(ReplyResult::Append(reply)) = client.next_reply().await.unwrap().result else {
             unreachable!("not an append")

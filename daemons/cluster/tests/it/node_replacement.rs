@@ -45,7 +45,8 @@ async fn store_with_retry(client: &mut Client, id: i64, payload: &[u8]) -> Durat
         match &stored[0].error {
             None => return started.elapsed(),
             Some(error) => {
-                assert!(error.code().is_retryable() && started.elapsed() < TIMEOUT, "message {id}: {error:?}")
+                assert!(error.code().is_retryable(), "message {id}: {error:?}");
+                assert!(started.elapsed() < TIMEOUT, "message {id}: {error:?}");
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -56,7 +57,8 @@ async fn store_with_retry(client: &mut Client, id: i64, payload: &[u8]) -> Durat
 fn spawn_load(socket: PathBuf, stop: CancellationToken) -> JoinHandle<(i64, Duration)> {
     tokio::spawn(async move {
         let mut client = Client::connect(&socket).await;
-        let (mut id, mut longest) = (1_000_000, Duration::ZERO);
+        let mut id = 1_000_000;
+        let mut longest = Duration::ZERO;
         while !stop.is_cancelled() {
             id += 1;
             longest = longest.max(store_with_retry(&mut client, id, b"text").await);
@@ -85,12 +87,14 @@ async fn lost_node_is_replaced_under_load() {
         })
     })
     .await;
-    let (stop, started) = (CancellationToken::new(), Instant::now());
+    let stop = CancellationToken::new();
+    let started = Instant::now();
     let load = spawn_load(first.socket.clone(), stop.clone());
     let join = async |index: usize, id| {
         Node::open_with(folders[index].path(), &joining_config(folders[index].path(), id, first_port)).await.unwrap()
     };
-    let (second, third) = (join(1, 1002).await, join(2, 1003).await);
+    let second = join(1, 1002).await;
+    let third = join(2, 1003).await;
     wait_for_three_voters(&first).await;
     eprintln!("two nodes have their copies after {:?}", started.elapsed());
 

@@ -31,7 +31,8 @@ const NODE_IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn options() -> RaftOptions {
     // The timeouts are longer than the pauses of a busy machine, so that the leader does not change by accident.
-    let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
+    let election_timeout_min = Duration::from_millis(1_500);
+    let election_timeout_max = Duration::from_secs(3);
     RaftOptions {
         heartbeat_interval: Duration::from_millis(100),
         election_timeout_min,
@@ -174,14 +175,16 @@ fn leader_transfer_crash_and_restart_over_sockets() {
 fn snapshots_install_while_entries_are_applied() {
     block_on(async {
         let (peers, _folders) = start_peers().await;
-        let (first, lagging) = (&peers[0], &peers[1]);
+        let first = &peers[0];
+        let lagging = &peers[1];
         first.group.initialize(&NODE_IDS[..1]).await.unwrap();
         for node in &NODE_IDS[1..] {
             first.group.add_learner(*node).await.unwrap();
         }
         let stop = Arc::new(AtomicBool::new(false));
         let writer = {
-            let (group, stop) = (first.group.clone(), Arc::clone(&stop));
+            let group = first.group.clone();
+            let stop = Arc::clone(&stop);
             tokio::spawn(async move {
                 let mut written = 0;
                 while !stop.load(Ordering::Relaxed) {
@@ -210,7 +213,8 @@ fn snapshots_install_while_entries_are_applied() {
         stop.store(true, Ordering::Relaxed);
         let written = writer.await.unwrap();
         let all = applied_commands(&first.node.data, GROUP);
-        assert!(all.len() >= written && written > 0, "{} rows of {written}", all.len());
+        assert!(all.len() >= written, "{} rows of {written}", all.len());
+        assert!(written > 0, "{} rows of {written}", all.len());
         POLL.assert("equal copies", async || {
             peers[1..]
                 .iter()
@@ -345,7 +349,8 @@ async fn wait_for_full_mesh(all: &[&PeerLinks]) {
 
 #[tokio::test]
 async fn peers_are_found_after_address_change() {
-    let (folder, mut dead_addresses) = (tempfile::tempdir().unwrap(), DeadAddresses(Vec::new()));
+    let folder = tempfile::tempdir().unwrap();
+    let mut dead_addresses = DeadAddresses(Vec::new());
     let open = |id: NodeId| {
         let address_file = Some(folder.path().join(id.to_string()));
         PeerLinks::open(LinkSettings { address_file, ..settings(id, any_port()) }, "c").unwrap()

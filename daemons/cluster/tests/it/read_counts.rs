@@ -169,7 +169,8 @@ impl Machines {
 
     /// Applies the commands that a node would use for this step. `model`: the state before the step.
     fn apply_step(&mut self, model: &Model, user: u8, step: Step) {
-        let (uid, last) = (format!("u{user}"), model.last_seq());
+        let uid = format!("u{user}");
+        let last = model.last_seq();
         let list = || pb::ListChange {
             list: Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g")) }),
             members: vec![uid.clone()],
@@ -276,18 +277,22 @@ proptest! {
 fn large_group_positions_stay_cached_until_expiry() {
     let folder = tempfile::tempdir().unwrap();
     let mut machines = Machines::open(DataDb::open(folder.path(), &Options::default()).unwrap());
-    let (mut model, members) = (Model::default(), u8::try_from(READ_POSITIONS_MEMBERS_MIN).unwrap());
+    let mut model = Model::default();
+    let members = u8::try_from(READ_POSITIONS_MEMBERS_MIN).unwrap();
     (0..=members).for_each(|user| machines.apply_step(&model, user, Step::Join));
     machines.apply_step(&model, 0, Step::Write);
     model.apply_step(0, Step::Join);
     model.apply_step(0, Step::Write);
-    let (read_position_cache, now, members) = (ReadPositionCache::default(), Instant::now(), u32::from(members));
+    let read_position_cache = ReadPositionCache::default();
+    let now = Instant::now();
+    let members = u32::from(members);
     let counts_after = |db: &DataDb, elapsed: Duration| {
         counts(read_position_cache.count_readers(db, &request([1], "u0"), now + elapsed).unwrap())
     };
     assert_eq!(counts_after(&machines.db, Duration::ZERO), [(1, 0, members)]);
     for n in 0..=READ_POSITIONS_CHANNELS_MAX {
-        let (id, mut command) = (format!("small{n}"), begin_append(TRACK_SENDERS_VERSION, 0, 0));
+        let id = format!("small{n}");
+        let mut command = begin_append(TRACK_SENDERS_VERSION, 0, 0);
         command.put_slice(&encode_batches(&[(
             &id,
             vec![TestMessage::new(1_000 + i64::try_from(n).unwrap(), "u0", "", b"x")],
@@ -308,7 +313,8 @@ async fn counts_readers_of_person_and_group_channels() {
     let mut client = Client::connect(&node.socket).await;
     let person_channel = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
     let conversation = |uid: &str, channel: &pb::ChannelRef, read| {
-        let (kinds, merge_mode) = (pb::Kinds::Chat.into(), pb::MergeMode::Change.into());
+        let kinds = pb::Kinds::Chat.into();
+        let merge_mode = pb::MergeMode::Change.into();
         let change = pb::ConversationChange {
             uid: uid.into(),
             channel: Some(channel.clone()),

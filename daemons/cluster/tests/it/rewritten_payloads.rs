@@ -37,11 +37,13 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let rewritten = |id, payload| encode_with_original_hash(&message(id, payload), Some(hash_payload(b"damn")));
-    let (first, duplicate) = (rewritten(1, b"****"), rewritten(1, b"****"));
+    let first = rewritten(1, b"****");
+    let duplicate = rewritten(1, b"****");
     let appended = client.append(append_request(&[&first, &duplicate])).await.unwrap();
     assert_eq!((&*appended[0].message_seqs, &*appended[0].duplicates), (&[1_u64, 1][..], &[false, true][..]));
     // The client repeats the message. The hook changes it differently, or not at all.
-    let (other, plain) = (rewritten(2, b"####"), encode_message(&message(3, b"damn")));
+    let other = rewritten(2, b"####");
+    let plain = encode_message(&message(3, b"damn"));
     let appended = client.append(append_request(&[&other, &plain])).await.unwrap();
     assert_eq!((&*appended[0].message_ids, &*appended[0].duplicates), (&[1_i64, 1][..], &[true, true][..]));
     // A message that is sent with the changed payload is not a duplicate.

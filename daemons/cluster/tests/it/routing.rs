@@ -30,7 +30,8 @@ pub(crate) async fn write(client: &mut Client, op: Op) {
 
 /// Starts three nodes, and waits until two of them are the home of one shard each.
 async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSettings) -> Vec<Node> {
-    let (first_port, mut nodes) = (free_port(), Vec::new());
+    let first_port = free_port();
+    let mut nodes = Vec::new();
     for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
         let config =
             if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
@@ -50,7 +51,8 @@ async fn write_on_one_node_is_read_at_once_on_the_others() {
     let nodes = start_spread_cluster(&folders, &RetentionSettings::default()).await;
     let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
     for round in 0..90_u8 {
-        let (id, writer) = (format!("g{round}"), usize::from(round) % 3);
+        let id = format!("g{round}");
+        let writer = usize::from(round) % 3;
         let key = pb::RowKey { table: pb::Table::System.into(), id: id.clone(), sub: 0 };
         let put = Change::Put(pb::PutRow { key: Some(key.clone()), value: vec![round] });
         let commands = vec![pb::Command { routing_id: id.clone(), change: Some(put) }];

@@ -104,7 +104,8 @@ fn invalid_address_is_reported_with_exit_code_78() {
     let folder = tempfile::tempdir().unwrap();
     let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  addr: \"invalid-address\"\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
-    assert!(stderr.contains("cluster.addr") && stderr.contains("invalid-address"), "{stderr}");
+    assert!(stderr.contains("cluster.addr"), "{stderr}");
+    assert!(stderr.contains("invalid-address"), "{stderr}");
 }
 
 #[tokio::test]
@@ -119,7 +120,8 @@ async fn refuses_locked_data_and_changed_identity() {
     assert_eq!(first.stop().await, 0);
     let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 17\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
-    assert!(stderr.contains("cluster.slotGroupCount is 17") && stderr.contains("made with 16"), "{stderr}");
+    assert!(stderr.contains("cluster.slotGroupCount is 17"), "{stderr}");
+    assert!(stderr.contains("made with 16"), "{stderr}");
     let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  nodeId: 7\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("cluster.nodeId"), "{stderr}");

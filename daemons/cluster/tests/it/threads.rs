@@ -113,7 +113,8 @@ async fn responses_are_equal_on_one_and_three_threads() {
     let mut runner = TestRunner::deterministic();
     for _ in 0..2 {
         let requests = request_sequence().new_tree(&mut runner).expect("a history").current();
-        let (one, three) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let one = tempfile::tempdir().unwrap();
+        let three = tempfile::tempdir().unwrap();
         let expected = run_requests(one.path(), 1, &requests).await;
         assert!(
             expected.0.iter().flatten().flatten().any(|(.., is_duplicate)| *is_duplicate),

@@ -174,7 +174,8 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(client.edit(edit).await.unwrap().version, 1);
     let after = client.read(read_request).await.records;
-    let (before, after) = (StoredMessage::read_all(&before).unwrap(), StoredMessage::read_all(&after).unwrap());
+    let before = StoredMessage::read_all(&before).unwrap();
+    let after = StoredMessage::read_all(&after).unwrap();
     assert_eq!((before.len(), after.len()), (300, 300));
     let changed: Vec<_> =
         before.iter().zip(&after).filter(|(old, new)| old.message != new.message).map(|(_, new)| new).collect();
@@ -204,7 +205,8 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
         let features = if feature_raise_delay == 0 { features::LEVEL_SINGLE_NODE_AUTO } else { features::LEVEL_EDITS };
         wk_testkit::wait_until("the features", async || Ok((node.features() == features).then_some(()))).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
-        let (payload, change) = ((&b"again"[..]).into(), pb::MessageChange::BackendEdit.into());
+        let payload = (&b"again"[..]).into();
+        let change = pb::MessageChange::BackendEdit.into();
         let edit = pb::EditRequest {
             channel: Some(group_channel("team")),
             message_seq: 2,

@@ -7,7 +7,8 @@ use wk_gateway::reactor::ws::{Decoder, WsEvent};
 
 fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
     let mut decoder = Decoder::default();
-    let (mut all, mut out) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut out = Vec::new();
     for mut input in chunks {
         loop {
             match decoder.next(&mut input, &mut out).ok()? {

@@ -15,7 +15,8 @@ use crate::traffic::{StatsBatch, Traffic};
 /// Creates a gateway with one reactor and a connection for each of these users. Connection ids count from 1, in the
 /// order of `uids`.
 fn service_with_users(uids: &[String]) -> ConnectionsService {
-    let (shared, metrics) = (Arc::<SharedState>::default(), Metrics::new(&wk_telemetry::Metrics::new()));
+    let shared = Arc::<SharedState>::default();
+    let metrics = Metrics::new(&wk_telemetry::Metrics::new());
     let hubs = Hubs::new(
         &HubDeps { settings: Arc::default(), shared: Arc::clone(&shared), metrics: metrics.clone() },
         1,
@@ -175,7 +176,8 @@ async fn measure_main_thread_stall_during_listing() {
         let request = ConnectionsRequest { sort: sort.into(), limit: 20, ..Default::default() };
         let service_clone = service.clone();
         let list = tokio::spawn(async move { list_conn_ids(&service_clone, request).await.len() });
-        let (mut last_poll, mut longest) = (thread_cpu_time(), Duration::ZERO);
+        let mut last_poll = thread_cpu_time();
+        let mut longest = Duration::ZERO;
         while !list.is_finished() {
             yield_now().await;
             longest = longest.max(thread_cpu_time() - last_poll);

@@ -49,7 +49,8 @@ impl Hub {
         // snapshot before this session existed, or may have answered the same CONNECT with other keys.
         let session = self.sessions.get(&connack.conn).filter(|session| session.is_authenticated());
         if let Some(session) = session.filter(|_| validity != ResponseValidity::Valid) {
-            let (bucket, body) = (session.bucket, self.encoder.encode(&session.to_item()));
+            let bucket = session.bucket;
+            let body = self.encoder.encode(&session.to_item());
             self.send_to_user_worker(bucket, Kind::SessionUp, body);
         }
     }
@@ -85,7 +86,8 @@ impl Hub {
         responses::append_connack(&mut self.scratch, session, id.as_ref(), connack, &self.settings);
         let frame = self.frame_encoder.copy(&self.scratch);
         session.state = LoginState::Registering { connack: frame };
-        let (bucket, body) = (session.bucket, self.encoder.encode(&session.to_item()));
+        let bucket = session.bucket;
+        let body = self.encoder.encode(&session.to_item());
         self.metrics.sessions.inc();
         self.send_to_push_worker(bucket, Kind::SessionUp, body, connack.conn.0);
     }
@@ -118,7 +120,9 @@ impl Hub {
 
     pub(super) fn on_sendack(&mut self, ack: &item::Sendack) {
         let (outcome, ticket) = self.in_flight.on_sendack(ack);
-        if let (Some(ticket), Some(uplink)) = (ticket, &self.uplink) {
+        if let Some(ticket) = ticket
+            && let Some(uplink) = &self.uplink
+        {
             uplink.settle_user_item(ticket);
         }
         match outcome {
@@ -154,7 +158,8 @@ impl Hub {
                 self.metrics.output_orphans.inc();
                 continue;
             };
-            let (location, version) = (session.location, session.version);
+            let location = session.location;
+            let version = session.version;
             let parse = || Some((decode_recv(frame, version)?, version));
             match session.keys().filter(|_| parsed.get_or_insert_with(parse).is_some()) {
                 Some(keys) => self.sealed_receivers.push((location, keys)),

@@ -87,10 +87,8 @@ impl Hub {
             now_ms: _,
             reported_in_flight: _,
         } = self;
-        debug_assert!(
-            commands.is_empty() && pending_recvacks.is_empty(),
-            "a reactor that stands still has nothing to do"
-        );
+        debug_assert!(commands.is_empty(), "a reactor that stands still has nothing to do");
+        debug_assert!(pending_recvacks.is_empty(), "a reactor that stands still has nothing to do");
         let pack_sub = |(token, (location, suback)): (&u64, &(ConnLocation, bytes::Bytes))| pb::SubState {
             token: *token,
             conn: location.conn.0,

@@ -313,7 +313,8 @@ fn payloads_are_encrypted_for_binary_clients_with_keys() {
         let mut commands = fixture.take_commands();
         let Some(Command::WriteRecv(LOCATION, frame)) = commands.pop_front() else { panic!("no recv") };
         assert_eq!((commands.len(), fixture.hub.metrics.output_orphans.get()), (0, 1));
-        let (encrypted, mut plaintext) = (wk_wire::decode_recv(&frame, version).unwrap(), Vec::new());
+        let encrypted = wk_wire::decode_recv(&frame, version).unwrap();
+        let mut plaintext = Vec::new();
         fixture.hub.session(LOCATION.conn).unwrap().keys().unwrap().open_recv(&encrypted, &mut plaintext).unwrap();
         assert_eq!(
             (&plaintext[..], wk_wire::RecvRef { msg_key: "", payload: b"hello", ..encrypted }),

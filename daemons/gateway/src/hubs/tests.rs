@@ -65,7 +65,8 @@ impl Fixture {
     fn new(mailboxes: u16) -> Self {
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
         let deps = HubDeps { settings: Arc::default(), shared: Arc::default(), metrics };
-        let (wakes, fake_uplink) = (Arc::new(AtomicU32::new(0)), Arc::new(FakeUplink::default()));
+        let wakes = Arc::new(AtomicU32::new(0));
+        let fake_uplink = Arc::new(FakeUplink::default());
         let count = Arc::clone(&wakes);
         let hubs = Hubs::new(&deps, mailboxes, move || {
             count.fetch_add(1, Ordering::Relaxed);
@@ -84,10 +85,12 @@ impl Fixture {
 
     /// Runs one round of a reactor's hub, with these events and the content of the reactor's mailbox.
     fn run_round(&self, reactor: u16, mut events: Vec<Event>) -> Vec<Command> {
-        let (mut messages, mut commands) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut commands = Vec::new();
         self.mailboxes[usize::from(reactor)].take_all(&mut messages);
         self.hubs.run_round(reactor, 10, &mut events, &mut messages, &mut commands);
-        assert!(events.is_empty() && messages.is_empty());
+        assert!(events.is_empty());
+        assert!(messages.is_empty());
         commands
     }
 
@@ -172,7 +175,8 @@ fn worker_items_reach_only_the_reactor_of_their_conn() {
     let fixture = Fixture::new(REACTORS);
     (0..REACTORS).for_each(|reactor| fixture.open_session(reactor));
     for reactor in 0..REACTORS {
-        let (location, id) = (fixture.first_conn(reactor), 100 + i64::from(reactor));
+        let location = fixture.first_conn(reactor);
+        let id = 100 + i64::from(reactor);
         assert!(fixture.run_round(reactor, vec![send(location, id)]).is_empty());
         fixture.deliver(Kind::Sendack, &sendack(id));
         fixture.deliver(Kind::FrameOut, &item::FrameOut { conns: &[location.conn.0.to_le_bytes()], frame: b"frame" });
@@ -203,7 +207,8 @@ fn fan_out_frame_reaches_its_reactors_in_order() {
     assert!(fixture.hubs.has_capacity());
     fixture.deliver(Kind::FrameOut, &item::FrameOut { conns: &conns, frame: &frame });
     fixture.deliver(Kind::FrameOut, &item::FrameOut { conns: &conns[..1], frame: b"next" });
-    assert!(!fixture.hubs.has_capacity() && fixture.mailboxes[1].is_empty());
+    assert!(!fixture.hubs.has_capacity());
+    assert!(fixture.mailboxes[1].is_empty());
     let commands = fixture.run_round(0, Vec::new());
     assert!(matches!(&commands[..],
             [Command::WriteRecv(..), Command::WriteRecv(..), Command::WriteRecv(_, next)] if &next[..] == b"next"));
@@ -224,7 +229,8 @@ fn sendack_is_delivered_after_its_route_was_overwritten() {
     (8..400_000).for_each(|id| fixture.hubs.router.record_send(id, 2));
     assert_eq!(fixture.hubs.router.route_send(7), None);
     fixture.deliver(Kind::Sendack, &sendack(7));
-    assert!(fixture.run_round(0, Vec::new()).is_empty() && fixture.run_round(2, Vec::new()).is_empty());
+    assert!(fixture.run_round(0, Vec::new()).is_empty());
+    assert!(fixture.run_round(2, Vec::new()).is_empty());
     assert!(matches!(fixture.run_round(1, Vec::new())[..], [Command::Sendack(..)]));
     assert_eq!((fixture.hubs.shared.output_budget.used_bytes(), fixture.hubs.metrics.late_sendacks.get()), (0, 0));
     // A response that is repeated counts as late.
@@ -243,7 +249,8 @@ fn full_link_holds_sends_until_it_has_capacity() {
     assert!(fixture.hubs.is_holding_sends());
     assert_eq!(fixture.wakes.load(Ordering::Relaxed), 1, "the main thread looks after it");
     fixture.hubs.maintain(10);
-    assert!(fixture.hubs.is_holding_sends() && fixture.mailboxes.iter().all(|reactor| reactor.is_empty()));
+    assert!(fixture.hubs.is_holding_sends());
+    assert!(fixture.mailboxes.iter().all(|reactor| reactor.is_empty()));
     fixture.uplink.congested.store(false, Ordering::Relaxed);
     fixture.hubs.maintain(10);
     assert!(!fixture.hubs.is_holding_sends());

@@ -84,7 +84,8 @@ impl AddressLimiter {
 
 impl Reactor {
     pub(super) fn on_accept(&mut self, index: usize, completion: Completion) -> io::Result<()> {
-        let (more, cancelled) = (completion.more, completion.result == -libc::ECANCELED);
+        let more = completion.more;
+        let cancelled = completion.result == -libc::ECANCELED;
         let Some(transport) = self.listeners.get(index).map(|l| l.transport) else { return Ok(()) };
         let mut should_back_off = false;
         match completion.into_socket() {
@@ -219,11 +220,16 @@ mod tests {
 
     #[test]
     fn limits_each_address_separately() {
-        let (a, b) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
+        let a = "10.0.0.1".parse().unwrap();
+        let b = "10.0.0.2".parse().unwrap();
         let limiter = AddressLimiter::new(2);
-        assert!(limiter.try_acquire(a) && limiter.try_acquire(a) && !limiter.try_acquire(a) && limiter.try_acquire(b));
+        assert!(limiter.try_acquire(a));
+        assert!(limiter.try_acquire(a));
+        assert!(!limiter.try_acquire(a));
+        assert!(limiter.try_acquire(b));
         limiter.release(a);
-        assert!(limiter.try_acquire(a) && !limiter.try_acquire(a));
+        assert!(limiter.try_acquire(a));
+        assert!(!limiter.try_acquire(a));
         assert!(AddressLimiter::new(0).try_acquire(a));
     }
 }

@@ -40,7 +40,8 @@ mod tests {
         pool.put(Vec::new());
         assert_eq!(pool.spare.len(), 1);
         let buffer = pool.get();
-        assert!(buffer.is_empty() && buffer.capacity() >= 10);
+        assert!(buffer.is_empty());
+        assert!(buffer.capacity() >= 10);
         assert_eq!(pool.get().capacity(), 0);
     }
 }

@@ -68,7 +68,8 @@ impl Reactor {
 
     /// Reports the connections in the next [`STATS_BATCH_SLOTS`] slots, starting at `from`.
     fn collect_stats(&self, from: usize) -> StatsBatch {
-        let (next_slot, end) = (from.saturating_add(STATS_BATCH_SLOTS), self.slots.capacity());
+        let next_slot = from.saturating_add(STATS_BATCH_SLOTS);
+        let end = self.slots.capacity();
         let slots =
             (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
         let stats = slots.map(|slot| {

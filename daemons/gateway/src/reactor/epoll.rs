@@ -52,7 +52,8 @@ pub(super) struct Epoll {
 impl Epoll {
     pub(super) fn new(options: DriverOptions) -> io::Result<Self> {
         let create_set = || epoll::create(CreateFlags::CLOEXEC);
-        let (read_set, write_set) = (create_set()?, create_set()?);
+        let read_set = create_set()?;
+        let write_set = create_set()?;
         epoll::add(&read_set, &write_set, EventData::new_u64(WRITE_SET_TOKEN), EventFlags::IN)?;
         let buffers = usize::from(options.buffer_count);
         Ok(Self {
@@ -259,7 +260,8 @@ mod tests {
 
     #[test]
     fn send_to_full_socket_completes_when_writable() {
-        let (mut driver, (local, mut remote)) = (driver(), UnixStream::pair().unwrap());
+        let mut driver = driver();
+        let (local, mut remote) = UnixStream::pair().unwrap();
         let send = IoOp::Send(KEY);
         let mut sent = 0;
         // Send until the socket is full. Until then, each send completes at once.
@@ -279,7 +281,8 @@ mod tests {
 
     #[test]
     fn cancelled_receive_completes_once_and_loses_no_data() {
-        let (mut driver, (local, mut remote)) = (driver(), UnixStream::pair().unwrap());
+        let mut driver = driver();
+        let (local, mut remote) = UnixStream::pair().unwrap();
         let receive = IoOp::Receive(KEY);
         driver.receive(local.as_fd(), receive.token()).unwrap();
         remote.write_all(b"hello").unwrap();

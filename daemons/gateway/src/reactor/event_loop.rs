@@ -118,7 +118,8 @@ impl Reactor {
         listeners: Vec<(Transport, TcpListener)>,
         deps: ReactorDeps,
     ) -> Self {
-        let (now_ms, sendack_latency) = (monotonic_ms(), deps.metrics.sendack_seconds.local());
+        let now_ms = monotonic_ms();
+        let sendack_latency = deps.metrics.sendack_seconds.local();
         let listeners =
             listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
         let state = LoopState {
@@ -176,8 +177,10 @@ impl Reactor {
     }
 
     fn run_rounds(&mut self) -> io::Result<()> {
-        let (mut completions, mut expired) = (Vec::new(), Vec::new());
-        let (mut messages, mut commands) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut expired = Vec::new();
+        let mut messages = Vec::new();
+        let mut commands = Vec::new();
         self.driver.arm_wakeup(self.params.wake_fd.as_fd(), IoOp::Wake.token())?;
         loop {
             let can_sleep = self.params.mailbox.prepare_sleep()
@@ -239,7 +242,8 @@ impl Reactor {
 
     /// Passes events and the content of the mailbox to the hub. The hub returns commands for this reactor.
     pub(super) fn call_hub(&mut self, messages: &mut Vec<MailboxMessage>, commands: &mut Vec<Command>) {
-        let (now_ms, events) = (self.state.now_ms, &mut self.state.events);
+        let now_ms = self.state.now_ms;
+        let events = &mut self.state.events;
         if !events.is_empty() || !messages.is_empty() || self.hub_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.hub_due_ms = self.deps.hub.run_round(self.params.index, now_ms, events, messages, commands);
         }
@@ -257,7 +261,8 @@ impl Reactor {
 
     /// Submits the queued requests and collects completions. Waits at most `timeout` for the first completion.
     pub(super) fn poll(&mut self, timeout: Option<Duration>, completions: &mut Vec<Completion>) -> io::Result<()> {
-        let (slots, listeners) = (&self.slots, &self.listeners);
+        let slots = &self.slots;
+        let listeners = &self.listeners;
         self.driver.submit_and_wait(timeout, &|token| socket_for_token(slots, listeners, token), completions)
     }
 
@@ -387,7 +392,8 @@ impl Reactor {
             && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
         let is_reading = slot.receive_state == ReceiveState::Armed && !has_unread_input;
         let mut next_due_ms = None;
-        let (state, deps) = (&mut self.state, &self.deps);
+        let state = &mut self.state;
+        let deps = &self.deps;
         run_catching_panics(slot, state, deps, |conn, cx| {
             next_due_ms = Some(conn.on_timer(is_reading, cx)?);
             Ok(())

@@ -73,7 +73,8 @@ impl Reactors {
         let mut thaw_guards = Vec::new();
         let mut state_rxs = Vec::new();
         for reactor in &self.sub_reactors {
-            let ((stopped_tx, stopped_rx), (all_stopped_tx, all_stopped_rx)) = (sync_channel(1), sync_channel(1));
+            let (stopped_tx, stopped_rx) = sync_channel(1);
+            let (all_stopped_tx, all_stopped_rx) = sync_channel(1);
             let (state_tx, state_rx) = sync_channel(1);
             let (thaw_guard, thaw_rx) = sync_channel(0);
             reactor.post_one(Command::Freeze(FreezeRequest { stopped_tx, all_stopped_rx, state_tx, thaw_rx }));
@@ -137,7 +138,8 @@ impl ConnsHandover {
         for state in clients {
             let reactor = crate::router::reactor_for_conn(ConnId(state.conn), count);
             let clients = by_reactor.get_mut(reactor)?;
-            let (slot, reactor) = (u32::try_from(clients.len()).ok()?, u16::try_from(reactor).ok()?);
+            let slot = u32::try_from(clients.len()).ok()?;
+            let reactor = u16::try_from(reactor).ok()?;
             clients.push(DetachedConn::unpack(state, slot, reactor)?);
         }
         Some(Self { by_reactor, conn_ids_issued })
@@ -174,7 +176,8 @@ impl DetachedConn {
         let close = state.end.take();
         let is_logged_in = state.client;
         let eof = state.eof;
-        let (mut output, tls_state) = (Vec::from(std::mem::take(&mut state.output)), state.tls.take());
+        let mut output = Vec::from(std::mem::take(&mut state.output));
+        let tls_state = state.tls.take();
         let closing = match close {
             Some(pb::EndState { reason, flush, half_closed }) => {
                 let reason = CloseReason::ALL.get(usize::try_from(reason).ok()?).copied()?;

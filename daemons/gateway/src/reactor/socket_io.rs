@@ -30,7 +30,8 @@ impl Reactor {
                 self.deps.metrics.bytes_in.inc_by(len as u64);
                 let bytes = completion.buffer.map_or(&[][..], |buffer| self.driver.received_bytes(buffer, len));
                 if !is_closing {
-                    let (state, deps) = (&mut self.state, &self.deps);
+                    let state = &mut self.state;
+                    let deps = &self.deps;
                     run_catching_panics(slot, state, deps, |conn, cx| conn.on_bytes(bytes, cx));
                 }
             }
@@ -170,7 +171,8 @@ impl Reactor {
     /// Updates the count of unsent output in the process. Closes connections if an output limit is exceeded.
     pub(super) fn enforce_output_limits(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
-        let (settings, budget) = (&self.deps.settings, &self.deps.shared.output_budget);
+        let settings = &self.deps.settings;
+        let budget = &self.deps.shared.output_budget;
         // If the connection is closed without a flush, its memory is freed in this round, so do not count it.
         let allocated =
             if slot.closing.is_some_and(|closing| !closing.request.flush) { 0 } else { slot.output_capacity() };
@@ -195,7 +197,8 @@ impl Reactor {
     /// longest. Clients that are still reading are closed only above twice the limit. Their output will be sent soon,
     /// and the clients that cause the problem may belong to another reactor.
     fn evict_slow_readers(&mut self, index: usize) {
-        let (now_ms, max) = (self.state.now_ms, self.deps.settings.output_total_bytes_max);
+        let now_ms = self.state.now_ms;
+        let max = self.deps.settings.output_total_bytes_max;
         let shared = Arc::clone(&self.deps.shared);
         let over_hard_limit = || shared.output_budget.used_bytes() > max.saturating_mul(2);
         if now_ms < self.next_evict_scan_ms && !over_hard_limit() {
@@ -225,7 +228,8 @@ impl Reactor {
     /// they are not read at this point, and closing them would not free their SENDs.
     fn enforce_input_limit(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
-        let (buffered, budget) = (slot.conn.buffered_input_bytes(), &self.deps.shared.input_budget);
+        let buffered = slot.conn.buffered_input_bytes();
+        let budget = &self.deps.shared.input_budget;
         let accounted = usize::try_from(slot.accounted_input_bytes).unwrap_or(usize::MAX);
         if buffered == accounted {
             return;
@@ -296,7 +300,8 @@ impl Reactor {
 
     /// Handles the timer of [`Reactor::arm_stall_timer`].
     pub(super) fn on_stall_timer(&mut self, index: usize) {
-        let (now_ms, stall_timeout_ms) = (self.state.now_ms, self.deps.settings.stall_timeout_ms);
+        let now_ms = self.state.now_ms;
+        let stall_timeout_ms = self.deps.settings.stall_timeout_ms;
         match self.slots.get(index).and_then(|slot| slot.stall_deadline_ms(stall_timeout_ms)) {
             Some(due_ms) if due_ms <= now_ms => {
                 self.close_conn(index, CloseRequest::immediate(CloseReason::OutputStalled))

@@ -286,7 +286,8 @@ fn append_with(
     size_hint: usize,
     mut write: impl FnMut(&mut [u8]) -> Result<usize, WriteError>,
 ) -> bool {
-    let (start, mut capacity) = (out.len(), size_hint);
+    let start = out.len();
+    let mut capacity = size_hint;
     loop {
         out.resize(start + capacity, 0);
         let written = write(out.get_mut(start..).unwrap_or_default());

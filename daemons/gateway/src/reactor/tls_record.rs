@@ -69,7 +69,8 @@ impl RecordLayer {
         if tls13 && tx.0 == 0 {
             return None;
         }
-        let ((cipher, tx_keys), (_, rx_keys)) = (secret_to_proto(tx)?, secret_to_proto(rx)?);
+        let (cipher, tx_keys) = secret_to_proto(tx)?;
+        let (_, rx_keys) = secret_to_proto(rx)?;
         let state = pb::TlsState {
             tls13,
             cipher: cipher.into(),
@@ -83,7 +84,8 @@ impl RecordLayer {
     /// Serializes the keys and counters. The caller adds the received bytes that are not decrypted yet.
     pub(super) fn pack(&self) -> pb::TlsState {
         let Self { cipher, rx_keys, tx_keys } = self;
-        let (rx_keys, tx_keys) = (Some(rx_keys.pack()), Some(tx_keys.pack()));
+        let rx_keys = Some(rx_keys.pack());
+        let tx_keys = Some(tx_keys.pack());
         pb::TlsState {
             tls13: self.tx_keys.tls13,
             cipher: (*cipher).into(),
@@ -204,7 +206,8 @@ impl DirectionKeys {
         if self.is_gcm() && self.seq >= GCM_RECORDS_MAX {
             return None;
         }
-        let (nonce, explicit_len) = (self.nonce(), self.explicit_nonce_len());
+        let nonce = self.nonce();
+        let explicit_len = self.explicit_nonce_len();
         let len = explicit_len + plaintext.len() + usize::from(self.tls13) + TAG_BYTES;
         // In TLS 1.3 the header always says "data". The real type follows the content, and is encrypted with it.
         let (outer_kind, aad_len) = if self.tls13 { (RECORD_TYPE_DATA, len) } else { (kind, plaintext.len()) };
@@ -217,7 +220,8 @@ impl DirectionKeys {
         if self.tls13 {
             out.push(kind);
         }
-        let (nonce, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(aad.get(aad_start..)?));
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let aad = Aad::from(aad.get(aad_start..)?);
         let tag = self.cipher.seal_in_place_separate_tag(nonce, aad, out.get_mut(start..)?).ok()?;
         out.extend_from_slice(tag.as_ref());
         self.seq += 1;
@@ -226,11 +230,13 @@ impl DirectionKeys {
 
     /// Decrypts a record, and returns its type and content. `None`: it cannot be decrypted.
     fn decrypt<'a>(&mut self, kind: u8, body: &'a mut [u8]) -> Option<(u8, &'a [u8])> {
-        let (mut nonce, explicit_len) = (self.nonce(), self.explicit_nonce_len());
+        let mut nonce = self.nonce();
+        let explicit_len = self.explicit_nonce_len();
         nonce.get_mut(NONCE_LEN - explicit_len..)?.copy_from_slice(body.get(..explicit_len)?);
         let len = if self.tls13 { body.len() } else { body.len().checked_sub(explicit_len + TAG_BYTES)? };
         let (aad, aad_start) = self.aad(kind, len)?;
-        let (nonce, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(aad.get(aad_start..)?));
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let aad = Aad::from(aad.get(aad_start..)?);
         let plaintext: &[u8] = self.cipher.open_within(nonce, aad, body, explicit_len..).ok()?;
         self.seq += 1;
         if !self.tls13 {
@@ -271,7 +277,8 @@ mod tests {
         {
             let keys =
                 |records| Some(pb::TlsKeys { key: vec![b'k'; len].into(), iv: vec![1; NONCE_LEN].into(), records });
-            let (rx_keys, tx_keys) = (keys(0), keys(GCM_RECORDS_MAX - 1));
+            let rx_keys = keys(0);
+            let tx_keys = keys(GCM_RECORDS_MAX - 1);
             let state = pb::TlsState {
                 tls13: true,
                 cipher: cipher.into(),
@@ -280,7 +287,8 @@ mod tests {
                 ..pb::TlsState::default()
             };
             assert!(!format!("{state:?}").contains("kk"), "keys are in no log");
-            let (mut record_layer, mut output) = (RecordLayer::unpack(&state).unwrap(), Vec::new());
+            let mut record_layer = RecordLayer::unpack(&state).unwrap();
+            let mut output = Vec::new();
             assert!(record_layer.encrypt(b"the last one", &mut output));
             assert_eq!(record_layer.write_close_notify(&mut output), !has_limit, "{cipher:?}");
         }

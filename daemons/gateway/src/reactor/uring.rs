@@ -329,7 +329,8 @@ struct BufferRing {
 
 impl BufferRing {
     fn register(ring: &IoUring, count: u16, buffer_bytes: usize) -> Result<Self, UringError> {
-        assert!(count.is_power_of_two() && buffer_bytes > 0, "buffer rings have a power of two of entries");
+        assert!(count.is_power_of_two(), "buffer rings have a power of two of entries");
+        assert!(buffer_bytes > 0, "buffer rings have a power of two of entries");
         let entries = allocate(Self::entries_layout(count)).cast::<BufRingEntry>();
         let data = allocate(Self::data_layout(count, buffer_bytes));
         let mut this = Self { entries, data, count, buffer_bytes, tail: 0 };
@@ -425,7 +426,8 @@ mod tests {
         for (slot, (local, _)) in pairs.iter().enumerate() {
             ring.send(local.as_fd(), slot, vec![7; 16], 0, slot as u64).unwrap();
         }
-        let (mut completions, mut tokens) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut tokens = Vec::new();
         while tokens.len() < 100 {
             ring.submit_and_wait(Some(Duration::from_secs(60)), &|_| None, &mut completions).unwrap();
             assert!(!completions.is_empty(), "only {tokens:?}");

@@ -199,7 +199,8 @@ impl Decoder {
 
     fn parse_header(&mut self) -> Result<Frame, WsError> {
         let [first, second, ..] = self.header;
-        let (fin, opcode) = (first & 0x80 != 0, first & 0x0f);
+        let fin = first & 0x80 != 0;
+        let opcode = first & 0x0f;
         let [.., a, b, c, d] = *self.header.get(..self.header_len).unwrap_or_default() else {
             return Err(WsError::Unmasked);
         };

@@ -19,7 +19,8 @@ pub(super) const LOAD_COMPONENT: &str = "wk.gateway.load";
 
 impl Gateway {
     pub(super) async fn monitor(&self) -> Infallible {
-        let (mut table, mut shed_status) = (self.node_table.clone(), ShedStatus::default());
+        let mut table = self.node_table.clone();
+        let mut shed_status = ShedStatus::default();
         self.context.set_problem(LOAD_COMPONENT, None);
         self.on_table(&table.get());
         loop {

@@ -51,9 +51,7 @@ fn required_io_uring_fails_and_names_the_cause() {
         let err = Harness::try_build(settings(Reactor::IoUring), 2).err().unwrap();
         assert_eq!(err.exit_code(), Exit::Usage);
         let text = err.to_string();
-        assert!(
-            text.contains("gateway.reactor: auto") && (text.contains("seccomp") || text.contains("io_uring_disabled")),
-            "{text}"
-        );
+        assert!(text.contains("gateway.reactor: auto"), "{text}");
+        assert!(text.contains("seccomp") || text.contains("io_uring_disabled"), "{text}");
     });
 }

@@ -53,10 +53,8 @@ fn stop(frozen: FrozenReactors, from: Harness, to: Harness) {
 }
 
 fn clients_continue_from_any_protocol_state(driver: Reactor) {
-    let (from, to) = (
-        Harness::with_reactors(Settings { pending_sends_max: 1, ..settings(driver) }, 2),
-        Harness::with_reactors(settings(other_driver(driver)), 3),
-    );
+    let from = Harness::with_reactors(Settings { pending_sends_max: 1, ..settings(driver) }, 2);
+    let to = Harness::with_reactors(settings(other_driver(driver)), 3);
     // This client has sent only a part of its CONNECT.
     let mut partial = Client::connect(from.tcp_addr);
     let frame = connect_frame("begun");
@@ -118,18 +116,15 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     let mut late = Client::connect(to.tcp_addr);
     late.send(&connect_frame("late"));
     let late_login = to.next_login();
-    assert!(
-        !locations.contains_key(&late_login.location.conn) && late_login.location.conn != partial_login.location.conn
-    );
+    assert!(!locations.contains_key(&late_login.location.conn));
+    assert!(late_login.location.conn != partial_login.location.conn);
     drop((partial, waiting, slow, ws_client, json, late));
     stop(frozen, from, to);
 }
 
 fn closing_clients_still_get_their_pending_output(driver: Reactor) {
-    let (from, to) = (
-        Harness::start(Settings { linger_ms: 600_000, ..settings(driver) }),
-        Harness::start(settings(other_driver(driver))),
-    );
+    let from = Harness::start(Settings { linger_ms: 600_000, ..settings(driver) });
+    let to = Harness::start(settings(other_driver(driver)));
     let login = |uid: &str| {
         let mut client = Client::connect(from.tcp_addr);
         client.send(&connect_frame(uid));
@@ -138,7 +133,8 @@ fn closing_clients_still_get_their_pending_output(driver: Reactor) {
         client.read_frame();
         (client, login)
     };
-    let ((mut kicked, first), (mut kicked_later, second)) = (login("kicked"), login("later"));
+    let (mut kicked, first) = login("kicked");
+    let (mut kicked_later, second) = login("later");
     from.write(first.location, vec![1; 3 << 20]);
     from.post(first.location, Command::Kick(first.location, vec![2; 4].into(), 0));
     from.post(second.location, Command::Kick(second.location, vec![3; 4].into(), 600_000));
@@ -147,7 +143,8 @@ fn closing_clients_still_get_their_pending_output(driver: Reactor) {
     let (frozen, locations) = hand_over(&from, &to);
     assert_eq!(locations.len(), 2);
     let rest = kicked.read_to_clean_eof();
-    assert!(rest.len() == (3 << 20) + 4 && rest.ends_with(&[1, 2, 2, 2, 2]), "{} bytes", rest.len());
+    assert_eq!(rest.len(), (3 << 20) + 4, "{} bytes", rest.len());
+    assert!(rest.ends_with(&[1, 2, 2, 2, 2]), "{} bytes", rest.len());
     kicked_later.send(&[send_frame(1, b"too late"), vec![0x70]].concat());
     assert_eq!(kicked_later.read_frame(), [0x80]);
     assert!(to.has_no_event(|e| matches!(e, Event::Send(_))));
@@ -174,7 +171,8 @@ fn aborted_reexec_loses_and_duplicates_nothing(driver: Reactor) {
         })
         .collect();
     thread::scope(|scope| {
-        let (mut locations, mut readers) = (Vec::new(), Vec::new());
+        let mut locations = Vec::new();
+        let mut readers = Vec::new();
         for (mut client, location) in clients {
             locations.push(location);
             readers.push(scope.spawn(move || {
@@ -201,7 +199,8 @@ fn aborted_reexec_loses_and_duplicates_nothing(driver: Reactor) {
 
 fn restored_conns_count_against_the_address_limit(driver: Reactor) {
     let limited = |driver| Settings { conns_per_address_max: 2, ..settings(driver) };
-    let (from, to) = (Harness::start(limited(driver)), Harness::start(limited(driver)));
+    let from = Harness::start(limited(driver));
+    let to = Harness::start(limited(driver));
     let clients = [Client::connect(from.tcp_addr), Client::connect(from.tcp_addr)];
     from.wait_until(|| from.metrics.conns.get() == 2);
     let (frozen, _) = hand_over(&from, &to);

@@ -114,7 +114,8 @@ impl Harness {
         let listeners = transports.map(|transport| (transport, TcpListener::bind("127.0.0.1:0").unwrap()));
         let [tcp_addr, ws_addr, tls_addr, wss_addr] = [0, 1, 2, 3].map(|n: usize| listeners[n].1.local_addr().unwrap());
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
-        let (shared, ids) = (Arc::new(SharedState::default()), IdAllocator::new(1, IdSource::Gateway));
+        let shared = Arc::new(SharedState::default());
+        let ids = IdAllocator::new(1, IdSource::Gateway);
         let deps = ReactorDeps {
             settings: Arc::new(settings),
             shared: Arc::clone(&shared),
@@ -141,7 +142,8 @@ impl Harness {
 
     /// Leases message ids for this time. Unit: ms.
     pub(crate) fn lease_ids(&self, duration_ms: i64) {
-        let (now_ms, id) = (unix_ms(), |ms| first_id(ms, NodeId(1), 0));
+        let now_ms = unix_ms();
+        let id = |ms| first_id(ms, NodeId(1), 0);
         self.renew_lease(IdLease { first: id(now_ms), end: id(now_ms + duration_ms) });
     }
 

@@ -92,7 +92,8 @@ fn active_reader_survives_output_eviction(driver: Reactor) {
 
 fn input_limit_evicts_idle_client_not_active_sender(driver: Reactor) {
     let harness = Harness::start(settings(driver));
-    let ((mut idle, _), (mut sender, _)) = (logged_in(&harness), logged_in(&harness));
+    let (mut idle, _) = logged_in(&harness);
+    let (mut sender, _) = logged_in(&harness);
     let half = 100 << 10;
     idle.send(&send_frame(1, &[b'x'; 200 << 10])[..half]);
     harness.wait_until(|| harness.shared.input_budget.used_bytes() >= half as u64);
@@ -139,7 +140,8 @@ fn sends_over_the_limit_wait_but_pings_do_not(driver: Reactor) {
     let sends: Vec<u8> = (1..=5).flat_map(|n| send_frame(n, b"x")).collect();
     client.send(&[sends, vec![0x70]].concat());
     assert_eq!(client.read_frame(), [0x80]);
-    let (first, second) = (harness.next_send(), harness.next_send());
+    let first = harness.next_send();
+    let second = harness.next_send();
     assert_eq!([first.pending.client_seq, second.pending.client_seq], [1, 2]);
     assert!(harness.has_no_event(|e| matches!(e, Event::Send(_))));
     harness.write_sendack(&second);
@@ -148,7 +150,8 @@ fn sends_over_the_limit_wait_but_pings_do_not(driver: Reactor) {
     client.send(&send_frame(6, b"x"));
     harness.write_sendack(&first);
     harness.write_sendack(&third);
-    let (fourth, fifth) = (harness.next_send(), harness.next_send());
+    let fourth = harness.next_send();
+    let fifth = harness.next_send();
     harness.write_sendack(&fourth);
     harness.write_sendack(&fifth);
     assert_eq!(

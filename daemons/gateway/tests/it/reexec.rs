@@ -123,10 +123,8 @@ fn logged_in(addr: SocketAddr, uid: &str, reexec_count: u32) -> Client {
     client.send(&connect_frame(uid));
     let connack = client.read_frame();
     let key = format!("program {reexec_count}");
-    assert!(
-        connack[0] >> 4 == 2 && connack.windows(key.len()).any(|part| part == key.as_bytes()),
-        "{connack:?}, not of {key}"
-    );
+    assert_eq!(connack[0] >> 4, 2, "{connack:?}, not of {key}");
+    assert!(connack.windows(key.len()).any(|part| part == key.as_bytes()), "{connack:?}, not of {key}");
     client
 }
 
@@ -145,7 +143,8 @@ fn send_loop(addr: SocketAddr, n: usize, stop: &AtomicBool, count: &AtomicU32) {
     assert_eq!(next_frame(&mut client)[0] >> 4, 2);
     let frame =
         |seq: u32| send_frame(seq, &vec![b'a' + u8::try_from(seq % 26).unwrap(); (seq as usize * 37 + n) % 1500]);
-    let (mut sent, mut acked) = (0, 0);
+    let mut sent = 0;
+    let mut acked = 0;
     while acked < sent || !stop.load(Ordering::Relaxed) {
         while sent < acked + SENDS_IN_FLIGHT && !stop.load(Ordering::Relaxed) {
             client.send(&wrap(&frame(sent)));
@@ -254,7 +253,8 @@ impl FakeWorkers {
                 }
                 Kind::Send => {
                     let send = item::Send::decode(&body).unwrap();
-                    let (message_id, conn) = (send.message_id, send.conn);
+                    let message_id = send.message_id;
+                    let conn = send.conn;
                     let ack =
                         item::Sendack { message_id, stored_id: message_id, message_seq: 1, reason: Reason::SUCCESS };
                     deliver(Kind::Sendack, encoder.encode(&ack));

@@ -22,10 +22,7 @@ pub(crate) fn run_in_subprocess(test: &str, reactor: Reactor) -> bool {
         .output()
         .unwrap();
     let stdout = String::from_utf8_lossy(&child.stdout);
-    assert!(
-        child.status.success() && stdout.contains("1 passed"),
-        "{stdout}\n{}",
-        String::from_utf8_lossy(&child.stderr)
-    );
+    assert!(child.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&child.stderr));
+    assert!(stdout.contains("1 passed"), "{stdout}\n{}", String::from_utf8_lossy(&child.stderr));
     false
 }

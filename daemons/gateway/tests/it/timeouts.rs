@@ -64,7 +64,8 @@ fn trickling_client_is_closed_at_handshake_timeout(driver: Reactor) {
         }
         assert!(start.elapsed() < crate::harness::TIMEOUT);
     };
-    assert!(closed && start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
+    assert!(closed, "{:?}", start.elapsed());
+    assert!(start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
     harness.stop();
 }
 

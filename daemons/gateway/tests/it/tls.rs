@@ -41,7 +41,8 @@ pub(crate) struct TlsFixture {
 }
 
 pub(crate) static TLS_FIXTURE: LazyLock<TlsFixture> = LazyLock::new(|| {
-    let (authority, dir) = (CertAuthority::new("root").unwrap(), tempfile::tempdir().unwrap());
+    let authority = CertAuthority::new("root").unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (chain, key) = authority.issue().unwrap();
     let file = dir.path().join("both.pem");
     std::fs::write(&file, chain + &key).unwrap();
@@ -76,12 +77,14 @@ pub(crate) fn logged_in(harness: &Harness) -> (Client<TlsStream>, wk_gateway::me
 /// In a reexec to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in
 /// progress cannot be. So the gateway waits for such handshakes, and delays new ones.
 fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
-    let (from, to) = (Harness::start(settings(driver)), Harness::start(settings(driver)));
+    let from = Harness::start(settings(driver));
+    let to = Harness::start(settings(driver));
     let wait_for_bytes = |bytes: usize| from.wait_until(|| from.metrics.bytes_in.get() == bytes as u64);
     let mut partial = Client::connect(from.tls_addr);
     let mut partial_session = new_tls_client(&TLS13, &[]);
     let silent = Client::connect(from.tls_addr);
-    let (mut client_hello, mut total_bytes) = (Vec::new(), 100);
+    let mut client_hello = Vec::new();
+    let mut total_bytes = 100;
     partial_session.write_tls(&mut client_hello).unwrap();
     partial.send(&client_hello[..100]);
     wait_for_bytes(total_bytes);
@@ -265,7 +268,8 @@ fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
             == [2, 3]
     });
     // A client that sends its handshake one byte at a time is also disconnected.
-    let (start, mut slow) = (Instant::now(), Client::connect(harness.wss_addr));
+    let start = Instant::now();
+    let mut slow = Client::connect(harness.wss_addr);
     slow.socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     for byte in client_hello.iter().cycle() {
         if slow.socket.write_all(&[*byte]).is_err() || matches!(slow.socket.read(&mut [0; 16]), Ok(0)) {

@@ -37,12 +37,14 @@ fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
     }
     let mut frozen_reactors = Vec::new();
     for pair in harnesses.windows(2) {
-        let (from, to) = (&pair[0], &pair[1]);
+        let from = &pair[0];
+        let to = &pair[1];
         // Before the reexec, each client gets 3 MiB to read, and sends half of a TLS record.
         let mut record_tails = Vec::new();
         for (client, is_ws, location) in &mut clients {
             from.write(*location, payload.clone());
-            let (mut ciphertext, before) = (Vec::new(), from.metrics.bytes_in.get());
+            let mut ciphertext = Vec::new();
+            let before = from.metrics.bytes_in.get();
             client.socket.conn.writer().write_all(&wrap_if_ws(*is_ws, send_frame(7, b"cut"))).unwrap();
             client.socket.conn.write_tls(&mut ciphertext).unwrap();
             let tail = ciphertext.split_off(ciphertext.len() / 2);

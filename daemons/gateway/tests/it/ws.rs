@@ -157,7 +157,8 @@ fn ping_replies_do_not_reset_the_idle_timeout(driver: Reactor) {
         ..settings(driver)
     };
     let harness = Harness::start(short_timeouts);
-    let (start, mut pings) = (std::time::Instant::now(), 0);
+    let start = std::time::Instant::now();
+    let mut pings = 0;
     let (mut client, _) = logged_in(&harness);
     loop {
         match client.read_ws_frame() {
@@ -170,7 +171,8 @@ fn ping_replies_do_not_reset_the_idle_timeout(driver: Reactor) {
         }
     }
     assert!(start.elapsed() >= std::time::Duration::from_millis(6_900), "{:?}", start.elapsed());
-    assert!(pings > 1 && pings == harness.metrics.ws_pings.get(), "{pings}");
+    assert!(pings > 1, "{pings}");
+    assert!(pings == harness.metrics.ws_pings.get(), "{pings}");
     assert_eq!(harness.next_close_reason(), CloseReason::IdleTimeout);
     drop(client);
     harness.stop();

@@ -31,7 +31,8 @@ struct Reply<'a> {
 
 impl Question {
     pub(crate) async fn answer(self, state: Arc<State>) {
-        let (history, config) = (&self.history, state.config());
+        let history = &self.history;
+        let config = state.config();
         let Some(texts) = history.texts(&self.prompt, &config.settings.apologies()).await else {
             return state.refund(&history.host, &history.packet.from_uid, false).await;
         };

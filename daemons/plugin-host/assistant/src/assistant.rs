@@ -91,7 +91,8 @@ impl Assistant {
 
     /// `GET /plugins/wk.plugin.assistant/`.
     pub(crate) async fn status(self) -> Result<Response> {
-        let (state, counts) = (&self.state, self.state.counts().await);
+        let state = &self.state;
+        let counts = self.state.counts().await;
         let last_error =
             state.last_failure().map(|(time, failure)| json!({"time": time, "reason": failure.to_string()}));
         Ok(Response::json(&json!({

@@ -63,7 +63,8 @@ impl<'a> Attempt<'a> {
     /// down to 1,000. Any other 400, 413 or 422 drops the older half of the texts, and the last attempt asks for 1,000
     /// tokens. After 408, 429 or 5xx there is one more attempt, which waits for `Retry-After`, but at most 5 s.
     pub(crate) fn after_status(&mut self, status: u16, retry_after: Option<&str>, body: &str) -> Option<Duration> {
-        let (is_invalid, has_spare_tokens) = (matches!(status, 400 | 413 | 422), self.tokens > ANSWER_TOKENS_MIN);
+        let is_invalid = matches!(status, 400 | 413 | 422);
+        let has_spare_tokens = self.tokens > ANSWER_TOKENS_MIN;
         match status {
             408 | 429 | 500.. => return self.after_outage(retry_after),
             400 if !self.uses_new_field && body.contains(NEW_TOKENS_FIELD) => self.uses_new_field = true,

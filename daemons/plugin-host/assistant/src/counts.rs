@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn provoked_failures_do_not_avoid_the_limit() {
         for (may_be_billed, expected) in [(false, 100), (true, BILLED_REFUNDS_MAX.0 + LIMITS.user)] {
-            let (mut counts, mut asked) = (Counts::default(), 0);
+            let mut counts = Counts::default();
+            let mut asked = 0;
             while asked < 100 && counts.admit("eve", LIMITS) == Answer {
                 counts.refund("eve", may_be_billed);
                 asked += 1;

@@ -36,7 +36,8 @@ struct Refusal {
 impl Endpoint {
     pub(crate) fn new(settings: &Settings) -> Result<Self, Failure> {
         let url = settings.url()?;
-        let (headers, extra_body) = (settings.auth_headers()?, settings.extra_body()?);
+        let headers = settings.auth_headers()?;
+        let extra_body = settings.extra_body()?;
         let builder = || {
             Client::builder()
                 .user_agent(concat!("wk-assistant/", env!("CARGO_PKG_VERSION")))
@@ -103,7 +104,8 @@ impl Endpoint {
         {
             body.extend_from_slice(&bytes);
         }
-        let (status, body) = (response.status().as_u16(), String::from_utf8_lossy(&body));
+        let status = response.status().as_u16();
+        let body = String::from_utf8_lossy(&body);
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
         Err(Refusal {
             failure: Failure::from_status(status, &body, settings.key()),

@@ -113,7 +113,8 @@ impl History {
         let Some(mut page) = self.read(self.seq.unwrap_or(0), Pull::Older, HISTORY_PAGE_SIZE).await else {
             return Some(vec![self.to_text(asker, question).await]);
         };
-        let (mut is_page_full, mut current) = (page.len() >= HISTORY_PAGE_SIZE, None);
+        let mut is_page_full = page.len() >= HISTORY_PAGE_SIZE;
+        let mut current = None;
         if let Some(seq) = self.seq {
             current = Some(self.question_in(&page.pop()?)?);
             // Answers to earlier questions may have been stored while this one waited.

@@ -135,7 +135,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refuses_when_full_and_after_the_timeout() {
-        let (mut queue, now) = (Queue::new(), Instant::now());
+        let mut queue = Queue::new();
+        let now = Instant::now();
         ask(&mut queue, origin(0, 0), 0);
         (1..=WAITING_MAX).for_each(|n| assert_eq!(ask(&mut queue, origin(0, n), n), None));
         assert_eq!(ask(&mut queue, origin(0, 0), 999), Some(Decision::Refuse(999)));

@@ -20,7 +20,8 @@ pub(crate) trait Output {
 /// Writes the pieces until their channel is closed. The first word is written at once, and later ones are combined.
 pub(crate) async fn relay(mut piece_rx: mpsc::Receiver<Piece>, output: &mut impl Output) -> Result<(), Failure> {
     // Each timer is its start and its timeout.
-    let (mut total, mut silence) = ((Instant::now(), REASONING_TIMEOUT), (Instant::now(), FIRST_WORD_TIMEOUT));
+    let mut total = (Instant::now(), REASONING_TIMEOUT);
+    let mut silence = (Instant::now(), FIRST_WORD_TIMEOUT);
     let mut has_written = false;
     loop {
         let end_deadline = total.0 + total.1;

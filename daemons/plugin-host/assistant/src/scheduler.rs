@@ -17,7 +17,8 @@ use crate::state::State;
 /// Runs until the channel of the questions is closed.
 pub(crate) async fn run(state: Arc<State>, mut question_rx: mpsc::Receiver<Question>) {
     let mut queue = Queue::new();
-    let (mut answers, mut notices) = (JoinSet::new(), JoinSet::new());
+    let mut answers = JoinSet::new();
+    let mut notices = JoinSet::new();
     let mut origins_by_task = HashMap::new();
     loop {
         let deadline = queue.next_deadline();

@@ -203,7 +203,8 @@ mod tests {
         assert_eq!(azure.auth_headers().unwrap()["api-key"], "k1");
         assert!(with("key", json!("k\n1")).check().is_err());
         assert_eq!(with("name", json!(" @助手 ")).uid(), Ok("助手"));
-        assert!(with("name", json!("a@b")).uid().is_err() && Settings::default().uid().is_err());
+        assert!(with("name", json!("a@b")).uid().is_err());
+        assert!(Settings::default().uid().is_err());
     }
 
     #[test]

@@ -88,6 +88,7 @@ mod tests {
         assert_eq!(kinds, [("key", "secret"), ("loud", "bool"), ("name", "string"), ("tries", "number")]);
         let value = config.merge_json(br#"{"tries": 5, "name": null, "more": 1}"#).unwrap();
         assert_eq!((&value["tries"], &value["name"]), (&5.into(), &"Ann".into()));
-        assert!(config.merge_json(br#"{"tries": "x"}"#).is_err() && config.merge_json(b"[]").is_err());
+        assert!(config.merge_json(br#"{"tries": "x"}"#).is_err());
+        assert!(config.merge_json(b"[]").is_err());
     }
 }

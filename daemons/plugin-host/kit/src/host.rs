@@ -70,7 +70,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Host {
     pub(crate) fn new(config: Value, folder: PathBuf) -> Self {
-        let (frame_tx, pending_calls) = (Mutex::default(), Mutex::default());
+        let frame_tx = Mutex::default();
+        let pending_calls = Mutex::default();
         Self(Arc::new(State {
             next_request_id: AtomicU64::new(1),
             frame_tx,
@@ -88,7 +89,8 @@ impl Host {
     /// [`Error`].
     pub async fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> Result<A, Error> {
         let frame_tx = lock(&self.0.frame_tx).clone().ok_or(Error::Disconnected)?;
-        let (id, (response_tx, response_rx)) = (self.next_id(), oneshot::channel());
+        let id = self.next_id();
+        let (response_tx, response_rx) = oneshot::channel();
         lock(&self.0.pending_calls).insert(id, response_tx);
         frame_tx
             .send(frame::encode_request(id, path, &request.encode_to_vec()))
@@ -285,8 +287,8 @@ impl Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         if self.is_open {
-            let (host, request) =
-                (self.host.clone(), StreamRef { stream_no: std::mem::take(&mut self.template.stream_no) });
+            let host = self.host.clone();
+            let request = StreamRef { stream_no: std::mem::take(&mut self.template.stream_no) };
             tokio::spawn(async move { host.call::<()>("/stream/close", &request).await });
         }
     }

@@ -37,7 +37,8 @@ const STATUS_NOT_FOUND: u8 = 2;
 pub(crate) async fn run(plugin: Plugin) -> Result {
     let (socket, folder) = plugin.place.clone().unwrap_or_else(|| parse_args(std::env::args().skip(1)));
     let host = Host::new(plugin.config.default.clone(), folder);
-    let (mut sigterm, mut sigint) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut sigterm = signal(SignalKind::terminate())?;
+    let mut sigint = signal(SignalKind::interrupt())?;
     let (stop_tx, mut stop_rx) = watch::channel(false);
     // Each handler task holds a clone of the sender, so the channel closes when all tasks have ended.
     let (busy_tx, mut idle_rx) = mpsc::channel::<()>(1);
@@ -89,7 +90,8 @@ impl Runner {
             .to_str()
             .and_then(|text| text.strip_prefix('@'))
             .map_or(socket.to_owned(), |name| format!("\0{name}").into());
-        let (mut backoff, mut is_set_up) = (RECONNECT_BACKOFF_RANGE.0, false);
+        let mut backoff = RECONNECT_BACKOFF_RANGE.0;
+        let mut is_set_up = false;
         loop {
             if let Ok(stream) = UnixStream::connect(&address).await {
                 backoff = RECONNECT_BACKOFF_RANGE.0;
@@ -269,7 +271,8 @@ impl Runner {
             return;
         };
         let ordering = queue.map(|queue| enqueue(queues, queue));
-        let (busy_tx, stop_tx) = (self.busy_tx.clone(), (path == "/stop").then(|| self.stop_tx.clone()));
+        let busy_tx = self.busy_tx.clone();
+        let stop_tx = (path == "/stop").then(|| self.stop_tx.clone());
         tokio::spawn(async move {
             let _busy_tx = busy_tx;
             let result = match ordering {

@@ -63,7 +63,8 @@ fn frames_round_trip_when_split_at_any_offset() {
     let frames = vectors["frames"].as_array().unwrap();
     assert!(frames.len() > 50);
     for vector in frames {
-        let (name, bytes) = (&vector["name"], decode_hex(&vector["frame_hex"]));
+        let name = &vector["name"];
+        let bytes = decode_hex(&vector["frame_hex"]);
         let expected = (name != "heartbeat").then(|| expected_envelope(vector));
         assert_eq!(expected.as_ref().map_or(Bytes::from_static(&HEARTBEAT), Envelope::encode), bytes, "{name}");
         for split_at in 0..bytes.len() {
@@ -83,7 +84,8 @@ fn frames_round_trip_when_split_at_any_offset() {
 #[test]
 fn decodes_frames_across_chunk_boundaries() {
     for sequence in vectors()["decode_sequences"].as_array().unwrap() {
-        let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut frames = Vec::new();
         for chunk in sequence["chunks_hex"].as_array().unwrap() {
             buffer.extend_from_slice(&decode_hex(chunk));
             let (decoded, error) = decode_all(&mut buffer);
@@ -107,7 +109,8 @@ fn malformed_input_fails_the_connection_or_the_frame() {
             buffer.extend_from_slice(&decode_hex(chunk));
         }
         let (frames, error) = decode_all(&mut buffer);
-        let (name, expected) = (&vector["name"], vector["expect"].as_str().unwrap());
+        let name = &vector["name"];
+        let expected = vector["expect"].as_str().unwrap();
         assert_eq!(error.is_some(), expected.contains("close the connection"), "{name}");
         assert_eq!(
             frames.iter().filter(|frame| **frame == Frame::Heartbeat).count(),

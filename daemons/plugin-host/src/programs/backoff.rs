@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn backoff_grows_to_crash_loop_and_resets_when_healthy() {
-        let (mut backoff, now) = (RestartBackoff::default(), Instant::now());
+        let mut backoff = RestartBackoff::default();
+        let now = Instant::now();
         let in_ms = |delay: (Duration, bool)| (delay.0.as_millis(), delay.1);
         let delays: Vec<_> = (0..6).map(|_| in_ms(backoff.record_crash(Duration::ZERO, now))).collect();
         assert_eq!(delays, [(500, false), (1000, false), (2000, false), (4000, false), (8000, false), (300_000, true)]);

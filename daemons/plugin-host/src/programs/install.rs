@@ -254,11 +254,9 @@ mod tests {
     #[test]
     fn detects_redirect_from_https_to_http() {
         let [tls, plain] = ["https://h/", "http://h/"].map(|url| Url::parse(url).unwrap());
-        assert!(
-            is_tls_downgrade(&[tls.clone(), plain.clone()], &plain)
-                && !is_tls_downgrade(std::slice::from_ref(&plain), &plain)
-                && !is_tls_downgrade(&[plain], &tls)
-        );
+        assert!(is_tls_downgrade(&[tls.clone(), plain.clone()], &plain));
+        assert!(!is_tls_downgrade(std::slice::from_ref(&plain), &plain));
+        assert!(!is_tls_downgrade(&[plain], &tls));
     }
 
     #[test]
@@ -267,6 +265,8 @@ mod tests {
         assert!(is_native_elf(&own_exe[..ELF_HEADER_BYTES]));
         let mut foreign = own_exe[..ELF_HEADER_BYTES].to_vec();
         foreign[18] ^= 1;
-        assert!(!is_native_elf(&foreign) && !is_native_elf(b"<html>") && !is_native_elf(b""));
+        assert!(!is_native_elf(&foreign));
+        assert!(!is_native_elf(b"<html>"));
+        assert!(!is_native_elf(b""));
     }
 }

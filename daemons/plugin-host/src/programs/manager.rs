@@ -257,7 +257,8 @@ impl Programs for ProgramManager {
             match plugins.iter_mut().find(|plugin| plugin.name == *file) {
                 Some(plugin) => plugin.last_error.clone_from(reason),
                 None => {
-                    let (name, last_error) = (file.clone(), reason.clone());
+                    let name = file.clone();
+                    let last_error = reason.clone();
                     plugins.push(pb::Plugin {
                         name,
                         last_error,

@@ -12,7 +12,8 @@ use crate::limits::{LINE_BYTES_MAX, OUTPUT_BYTES_PER_S};
 /// Calls `on_line` with each line from `pipe`, until the pipe ends.
 pub(crate) async fn read_lines(mut pipe: impl AsyncRead + Unpin, on_line: impl Fn(String)) {
     let mut bytes = BytesMut::new();
-    let (mut window_start, mut window_bytes) = (Instant::now(), 0);
+    let mut window_start = Instant::now();
+    let mut window_bytes = 0;
     loop {
         bytes.reserve(LINE_BYTES_MAX);
         match pipe.read_buf(&mut bytes).await {

@@ -41,7 +41,8 @@ pub(crate) fn exe_path(pid: u32) -> Option<PathBuf> {
 /// Returns the private memory of a process and its descendants, including swapped memory but not mapped files. Unit:
 /// bytes.
 pub(crate) fn tree_memory_bytes(pid: u32) -> u64 {
-    let (mut pending, mut total_bytes) = (vec![pid], 0);
+    let mut pending = vec![pid];
+    let mut total_bytes = 0;
     let mut visited = 0;
     while let Some(pid) = pending.pop() {
         visited += 1;
@@ -83,7 +84,8 @@ mod tests {
         assert!(used_bytes > 0);
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         assert!(children(own_pid).contains(&child.id()));
-        assert!(exe_path(child.id()).is_some() && group_leader(child.id()) == group_leader(own_pid));
+        assert!(exe_path(child.id()).is_some());
+        assert!(group_leader(child.id()) == group_leader(own_pid));
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(

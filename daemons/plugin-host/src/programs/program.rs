@@ -154,7 +154,8 @@ impl Program {
 
     /// Adds information about the program to its plugin.
     pub(crate) fn describe(&self, plugin: &mut pb::Plugin) {
-        let (process, state) = (*self.process.borrow(), self.state.lock());
+        let process = *self.process.borrow();
+        let state = self.state.lock();
         plugin.name.clone_from(&self.name);
         (plugin.restarts, plugin.external) = (state.restarts, false);
         if let Some(process) = process {

@@ -163,7 +163,8 @@ impl ProgramRunner {
         let pid = child.id().unwrap_or_default();
         let mut output_tasks = JoinSet::new();
         let line_handler = || {
-            let (program, host) = (Arc::clone(program), self.host.clone());
+            let program = Arc::clone(program);
+            let host = self.host.clone();
             move |line: String| {
                 if line.contains(READY_MARKER) {
                     host.mark_warmed_up(pid);

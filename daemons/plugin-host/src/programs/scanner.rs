@@ -162,11 +162,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_copy_is_reported_once_when_complete() {
-        let (mut detector, mut now_ms) = (ChangeDetector::default(), 100_000);
+        let mut detector = ChangeDetector::default();
+        let mut now_ms = 100_000;
         for bytes in 0..50 {
             let (changes, is_being_written) =
                 detector.diff(single_file(file_meta(bytes, now_ms)), Instant::now(), now_ms);
-            assert!(changes.is_empty() && is_being_written);
+            assert!(changes.is_empty());
+            assert!(is_being_written);
             tokio::time::advance(FILE_STABLE_AFTER / 2).await;
             now_ms += 250;
         }
@@ -183,7 +185,8 @@ mod tests {
 
     #[test]
     fn moved_file_and_mode_change_are_reported_at_once() {
-        let (mut detector, now) = (ChangeDetector::default(), Instant::now());
+        let mut detector = ChangeDetector::default();
+        let now = Instant::now();
         let not_executable = FileMeta { executable: false, ..file_meta(5, 90_000) };
         assert_eq!(
             detector.diff(single_file(not_executable), now, 100_000).0,

@@ -43,7 +43,8 @@ mod tests {
     #[test]
     fn links_track_files_and_never_replace_plugin_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (programs_dir, data_root) = (dir.path().join("plugins"), dir.path().join("plugins/plugindata"));
+        let programs_dir = dir.path().join("plugins");
+        let data_root = dir.path().join("plugins/plugindata");
         let plugin_dir = data_root.join("a");
         fs::create_dir_all(&plugin_dir).unwrap();
         for (file, text) in [("a.wkp", ""), (".draft", ""), ("words.txt", "theirs"), ("both.txt", "theirs")] {

@@ -22,7 +22,8 @@ pub(super) async fn call(
     caller: &str,
     request: plugin_pb::HttpRequest,
 ) -> Result<plugin_pb::HttpResponse, RequestError> {
-    let (method, target) = (request.method.to_ascii_uppercase(), checked_target(&request)?);
+    let method = request.method.to_ascii_uppercase();
+    let target = checked_target(&request)?;
     // The API refuses this route without the right of an operator. But a plugin may end its own bindings.
     if (method.as_str(), target.as_str()) == ("POST", "/plugin/unbind")
         && let Ok(UnbindRequest { plugin_no, uid }) = serde_json::from_slice(&request.body)

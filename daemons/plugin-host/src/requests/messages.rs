@@ -126,7 +126,8 @@ pub(super) async fn channel_messages(
     host: &Host,
     request: plugin_pb::ChannelMessageBatchReq,
 ) -> Result<plugin_pb::ChannelMessageBatchResp, RequestError> {
-    let (mut response, mut total_bytes) = (plugin_pb::ChannelMessageBatchResp::default(), 0);
+    let mut response = plugin_pb::ChannelMessageBatchResp::default();
+    let mut total_bytes = 0;
     for query in request.channel_message_reqs {
         let limit = if query.limit == 0 { PAGE_MESSAGES_DEFAULT } else { query.limit.min(PAGE_MESSAGES_MAX) };
         let mut messages =
@@ -159,7 +160,8 @@ async fn fetch_page(
     limit: u32,
 ) -> Result<Vec<plugin_pb::Message>, RequestError> {
     let channel = cluster::ChannelRef { id: normalized_id(query), r#type: query.channel_type };
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
     let mut request = cluster::ReadRequest {
         channel: Some(channel),
         first: query.start_message_seq.max(1),

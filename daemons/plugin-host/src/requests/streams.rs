@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn idle_and_orphaned_streams_expire() {
-        let (streams, now) = (Streams::default(), Instant::now());
+        let streams = Streams::default();
+        let now = Instant::now();
         let stream = |plugin_no: &str, last_write_at| Stream {
             plugin_no: plugin_no.into(),
             from_uid: "bot".into(),

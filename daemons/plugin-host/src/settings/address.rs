@@ -61,7 +61,8 @@ mod tests {
             assert!(is_address("to", value), "{value}");
         }
         for value in ["gpt-4.1", "llama3:8b", "09:30", "See https://a.example for help.", "Sorry."] {
-            assert!(!is_address("to", value) && !resembles_host(value), "{value}");
+            assert!(!is_address("to", value), "{value}");
+            assert!(!resembles_host(value), "{value}");
         }
     }
 

@@ -61,7 +61,8 @@ async fn becomes_ready_serves_admin_calls_and_drains() {
     let components = admin.components(ComponentsRequest {}).await.unwrap().into_inner().components;
     assert!(components.iter().any(|c| c.name == "wk.plugin-host.registry" && c.serving), "{components:?}");
     let metrics = admin.metrics(MetricsRequest {}).await.unwrap().into_inner().text;
-    assert!(metrics.contains("wk_plugin_host_plugins 0") && metrics.contains("process_open_fds"), "{metrics}");
+    assert!(metrics.contains("wk_plugin_host_plugins 0"), "{metrics}");
+    assert!(metrics.contains("process_open_fds"), "{metrics}");
     admin.set_log_filter(SetLogFilterRequest { filter: "debug".into(), for_ms: 60_000 }).await.unwrap();
     assert!(admin.set_log_filter(SetLogFilterRequest { filter: "wk=nolevel".into(), for_ms: 0 }).await.is_err());
     assert_eq!(lifecycle.in_flight(InFlightRequest {}).await.unwrap().into_inner().unsettled, 0);
@@ -74,7 +75,8 @@ async fn becomes_ready_serves_admin_calls_and_drains() {
     }
     let (code, log) = wait_exit(child).await;
     assert_eq!(code, Some(0), "{log}");
-    assert!(log.contains("draining") && log.contains("stopped"), "{log}");
+    assert!(log.contains("draining"), "{log}");
+    assert!(log.contains("stopped"), "{log}");
 }
 
 #[tokio::test]
@@ -84,7 +86,8 @@ async fn bad_config_error_names_component_and_key() {
     std::fs::write(&file, "cluster:\n  addr: \"invalid-address\"\n").unwrap();
     let (code, log) = wait_exit(start(dir.path(), &["--config", file.to_str().unwrap()])).await;
     assert_eq!(code, Some(78), "{log}");
-    assert!(log.contains("cluster: cluster.addr = \"invalid-address\"") && log.contains("wukongim.yaml:2"), "{log}");
+    assert!(log.contains("cluster: cluster.addr = \"invalid-address\""), "{log}");
+    assert!(log.contains("wukongim.yaml:2"), "{log}");
 }
 
 #[tokio::test]

@@ -170,10 +170,8 @@ async fn faulty_plugins_do_not_affect_others() {
     };
     let alloc_request = pb::RouteRequest { no: "guest.eats".into(), path: "/eat".into(), ..hang_request.clone() };
     let mut alloc_client = hang_client.clone();
-    let (hang_call, alloc_call) = (
-        tokio::spawn(async move { hang_client.route(hang_request).await }),
-        tokio::spawn(async move { alloc_client.route(alloc_request).await }),
-    );
+    let hang_call = tokio::spawn(async move { hang_client.route(hang_request).await });
+    let alloc_call = tokio::spawn(async move { alloc_client.route(alloc_request).await });
     assert_eq!(fixture.get("guest.good", "/name").await.unwrap().1, "nobody");
     assert!(!hang_call.is_finished(), "one guest waited for the other");
     for _ in 0..50 {

@@ -38,7 +38,8 @@ pub(crate) fn spawn_supervised(dir: &Path, stderr: Stdio) -> (Child, PathBuf) {
 
 /// Like [`spawn_supervised`], with a configuration.
 pub(crate) fn spawn_with_config(dir: &Path, stderr: Stdio, config: &Config) -> (Child, PathBuf) {
-    let (health_socket, link_socket) = (dir.join("h.sock"), dir.join("l.sock"));
+    let health_socket = dir.join("h.sock");
+    let link_socket = dir.join("l.sock");
     let fds: Vec<OwnedFd> = vec![
         sealed_config(config),
         UnixListener::bind(&health_socket).unwrap().into(),

@@ -203,7 +203,8 @@ fn spawn_http_server() -> String {
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, mut request) = (stream.unwrap(), [0; 4096]);
+            let mut stream = stream.unwrap();
+            let mut request = [0; 4096];
             let len = stream.read(&mut request).unwrap();
             // A client may open a connection without using it.
             let Some(path) = String::from_utf8_lossy(&request[..len]).split(' ').nth(1).map(str::to_owned) else {

@@ -65,7 +65,8 @@ impl Detector {
         };
         period.sum.responses = period.sum.responses.saturating_add(sample.responses);
         period.sum.peak_in_flight = period.sum.peak_in_flight.max(sample.peak_in_flight);
-        let (backlog, throughput) = (f64::from(sample.peak_in_flight), period.sum.responses_per_ms(now_ms));
+        let backlog = f64::from(sample.peak_in_flight);
+        let throughput = period.sum.responses_per_ms(now_ms);
         let is_growing = now_ms >= period.sum.start_ms + OBSERVATION_MS_MIN
             && (sample.has_back_pressure || backlog > f64::from(period.previous_peak) * GROWTH_RATIO);
         let is_over = now_ms >= period.sum.start_ms + PERIOD_MS;

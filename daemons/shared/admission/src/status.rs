@@ -34,9 +34,14 @@ mod tests {
     #[test]
     fn counts_each_overload_from_zero_and_ends_after_a_quiet_period() {
         let mut status = ShedStatus::default();
-        assert!(!status.update(0, 0) && status.update(3, 500) && status.update(10, 1_000));
-        assert!(!status.update(10, 10_999) && status.refused() == Some(10));
-        assert!(status.update(10, 11_000) && status.refused().is_none());
-        assert!(status.update(12, 12_000) && status.refused() == Some(2));
+        assert!(!status.update(0, 0));
+        assert!(status.update(3, 500));
+        assert!(status.update(10, 1_000));
+        assert!(!status.update(10, 10_999));
+        assert_eq!(status.refused(), Some(10));
+        assert!(status.update(10, 11_000));
+        assert!(status.refused().is_none());
+        assert!(status.update(12, 12_000));
+        assert_eq!(status.refused(), Some(2));
     }
 }

@@ -289,7 +289,8 @@ impl<R: Read> Reader<R> {
             destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
         let is_checked = self.damaged_tables.is_some() && file_entry.is_table();
         let mut spool = (is_checked && out.is_none()).then(|| SpooledTempFile::new(TABLE_IN_MEMORY_BYTES_MAX));
-        let (mut checksummer, mut offset) = (Checksummer::default(), 0);
+        let mut checksummer = Checksummer::default();
+        let mut offset = 0;
         while offset < file_entry.bytes {
             let size = usize::try_from(file_entry.bytes - offset)
                 .map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));

@@ -22,7 +22,8 @@ fn sample_files() -> Vec<(FileEntry, Vec<u8>)> {
 }
 
 fn manifest(files: Vec<FileEntry>) -> Manifest {
-    let (version, cluster) = ("0.2.0".to_owned(), "c1".to_owned());
+    let version = "0.2.0".to_owned();
+    let cluster = "c1".to_owned();
     Manifest {
         format: FORMAT_VERSION,
         version,
@@ -110,11 +111,9 @@ fn damage_reports_file_name_and_offset() {
     corrupted[data_offset + (2 << 20) + 5] = 9;
     let damaged = Damage { name: "a".to_owned(), kind: DamageKind::ChecksumMismatch(2 << 20) };
     assert_eq!(find_damage(&corrupted), std::slice::from_ref(&damaged));
-    assert!(
-        damaged.is_data_lost()
-            && damaged.to_string().contains("a is damaged")
-            && damaged.to_string().contains("2097152")
-    );
+    assert!(damaged.is_data_lost());
+    assert!(damaged.to_string().contains("a is damaged"));
+    assert!(damaged.to_string().contains("2097152"));
 
     let truncated = find_damage(&intact[..data_offset + 1000]);
     assert_eq!(
@@ -158,7 +157,8 @@ fn resized_files_keep_their_manifest_size() {
 #[test]
 fn restores_content_and_permissions() {
     use std::os::unix::fs::PermissionsExt;
-    let (files, folder) = (sample_files(), tempfile::tempdir().unwrap());
+    let files = sample_files();
+    let folder = tempfile::tempdir().unwrap();
     let backup = write_backup(&files);
     let destination = |file_entry: &FileEntry| Some(folder.path().join(&file_entry.name));
     let mut bytes_read = 0;

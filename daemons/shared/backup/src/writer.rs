@@ -74,7 +74,8 @@ impl<W: Write> Writer<W> {
         let file =
             file.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "all files of the backup are written"))?;
         self.out.write_all(&framing::tar_header(file, self.manifest.created_at_ms)?)?;
-        let (mut checksummer, mut remaining) = (Checksummer::default(), file.bytes);
+        let mut checksummer = Checksummer::default();
+        let mut remaining = file.bytes;
         while remaining > 0 {
             let size = usize::try_from(remaining).map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
             let (chunk, _) = self.buffer.split_at_mut(size);

@@ -77,9 +77,11 @@ mod tests {
 
     #[test]
     fn jitter_varies_between_half_and_all_of_the_delay() {
-        let (mut backoff, mut distinct) = (BACKOFF.with_jitter(), BTreeSet::new());
+        let mut backoff = BACKOFF.with_jitter();
+        let mut distinct = BTreeSet::new();
         for failures in 1..=100 {
-            let (delay, full) = (backoff.next_delay(), BACKOFF.delay_after(failures));
+            let delay = backoff.next_delay();
+            let full = BACKOFF.delay_after(failures);
             assert!((full / 2..=full).contains(&delay), "{delay:?} after {failures} failures");
             distinct.insert(delay);
         }

@@ -89,9 +89,11 @@ mod tests {
     #[test]
     fn clocks_return_plausible_values() {
         let before = monotonic_ms();
-        assert!(before > 0 && monotonic_ms() >= before);
+        assert!(before > 0);
+        assert!(monotonic_ms() >= before);
         assert!(monotonic_us() >= before * 1000);
-        assert!(unix_ms() > 1_700_000_000_000 && unix_ms_u64() > 1_700_000_000_000);
+        assert!(unix_ms() > 1_700_000_000_000);
+        assert!(unix_ms_u64() > 1_700_000_000_000);
         assert!((1_700_000_000..1_700_000_000_000).contains(&unix_s()));
     }
 

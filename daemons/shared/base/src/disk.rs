@@ -52,7 +52,8 @@ impl DiskSpace {
 
     /// Returns a text for operators about a full disk: which disk, how full, and what to do.
     pub fn full_message(&self, reserve_bytes: u64) -> String {
-        let (folder, mb) = (self.folder.display(), |bytes: u64| bytes >> 20);
+        let folder = self.folder.display();
+        let mb = |bytes: u64| bytes >> 20;
         let small_disk_hint = if self.total_bytes / 2 < reserve_bytes {
             format!(", or lower storage.diskReserve: the whole disk has {} MB", mb(self.total_bytes))
         } else {
@@ -85,18 +86,15 @@ mod tests {
             total_bytes: total_mb << 20,
         };
         let reserve_bytes = 800_u64 << 20;
-        assert!(
-            disk_space(799, 9000).is_full(reserve_bytes, false) && !disk_space(800, 9000).is_full(reserve_bytes, false)
-        );
-        assert!(
-            disk_space(899, 9000).is_full(reserve_bytes, true) && !disk_space(900, 9000).is_full(reserve_bytes, true)
-        );
+        assert!(disk_space(799, 9000).is_full(reserve_bytes, false));
+        assert!(!disk_space(800, 9000).is_full(reserve_bytes, false));
+        assert!(disk_space(899, 9000).is_full(reserve_bytes, true));
+        assert!(!disk_space(900, 9000).is_full(reserve_bytes, true));
         let text = disk_space(799, 9000).full_message(reserve_bytes);
         assert!(text.contains("until 900 MB are free"), "{text}");
-        assert!(
-            text.contains("disk of /srv/raft") && text.contains("799 MB free") && !text.contains("lower"),
-            "{text}"
-        );
+        assert!(text.contains("disk of /srv/raft"), "{text}");
+        assert!(text.contains("799 MB free"), "{text}");
+        assert!(!text.contains("lower"), "{text}");
         assert!(
             disk_space(500, 1000)
                 .full_message(reserve_bytes)
@@ -109,6 +107,7 @@ mod tests {
         let missing = DiskSpace::for_folder(Path::new("/proc/none/at/all")).unwrap();
         assert_eq!((missing.folder.as_path(), missing.free_bytes), (Path::new("/proc/none/at/all"), 0));
         let root = DiskSpace::for_folder(Path::new("/")).unwrap();
-        assert!(root.total_bytes > 0 && root.used_bytes + root.free_bytes <= root.total_bytes);
+        assert!(root.total_bytes > 0);
+        assert!(root.used_bytes + root.free_bytes <= root.total_bytes);
     }
 }

@@ -88,7 +88,8 @@ impl Memory {
         let mut memory = Self::default();
         for line in cgroups.lines() {
             let mut parts = line.splitn(3, ':').skip(1);
-            let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else { continue };
+            let Some(controllers) = parts.next() else { continue };
+            let Some(group) = parts.next() else { continue };
             let mount = match controllers {
                 "" => root.to_path_buf(),
                 list if list.split(',').any(|controller| controller == "memory") => root.join("memory"),

@@ -129,18 +129,12 @@ mod tests {
         let needs_password = |text: &str| {
             load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config.needs_initial_password()
         };
-        assert!(
-            needs_password("")
-                && needs_password("auth: {users: [\"ann:pwd:*\"]}")
-                && needs_password("auth: {users: [\"administrator:pwd:*\"]}")
-        );
-        assert!(
-            !needs_password("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}")
-                && !needs_password("manager: {password: long-enough-1}")
-        );
-        assert!(
-            !needs_password("manager: {on: false}")
-                && !needs_password("cluster: {nodeId: 2, token: 0123456789abcdef, seed: \"1@10.0.0.1:11110\"}")
-        );
+        assert!(needs_password(""));
+        assert!(needs_password("auth: {users: [\"ann:pwd:*\"]}"));
+        assert!(needs_password("auth: {users: [\"administrator:pwd:*\"]}"));
+        assert!(!needs_password("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}"));
+        assert!(!needs_password("manager: {password: long-enough-1}"));
+        assert!(!needs_password("manager: {on: false}"));
+        assert!(!needs_password("cluster: {nodeId: 2, token: 0123456789abcdef, seed: \"1@10.0.0.1:11110\"}"));
     }
 }

@@ -50,7 +50,8 @@ mod tests {
     fn only_warns_about_addresses_that_fail_after_the_start() {
         let text = "alerts: {receivers: [{name: a, url: 'http://bad host'}]}\ntrace: {prometheusApiUrl: 'bad host'}";
         let warnings = load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().warnings.concat();
-        assert!(warnings.contains("alerts.receivers.1.url") && warnings.contains("prometheusApiUrl"), "{warnings}");
+        assert!(warnings.contains("alerts.receivers.1.url"), "{warnings}");
+        assert!(warnings.contains("prometheusApiUrl"), "{warnings}");
         assert!(!warnings.contains("bad host"), "{warnings}");
     }
 }

@@ -29,7 +29,8 @@ pub(crate) fn clear_unused_bad_urls(config: &mut Config, warnings: &mut Vec<Stri
     let webhook = &mut config.webhook;
     let skips_msg_notify =
         !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
-    let (has_no_webhook, pulls_data) = (webhook.http_addr.is_empty(), !config.datasource.pull.is_empty());
+    let has_no_webhook = webhook.http_addr.is_empty();
+    let pulls_data = !config.datasource.pull.is_empty();
     for (key, url, is_unused) in [
         ("webhook.httpAddr", &mut webhook.http_addr, skips_msg_notify),
         ("agent.webhook.httpAddr", &mut config.agent.webhook_http_addr, has_no_webhook),
@@ -167,7 +168,8 @@ fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)
             );
         }
     }
-    let (tls, legacy) = (&config.tls, &config.wss_config);
+    let tls = &config.tls;
+    let legacy = &config.wss_config;
     for (key, legacy_file, file) in [
         ("wssConfig.certFile", &legacy.cert_file, &tls.cert_file),
         ("wssConfig.keyFile", &legacy.key_file, &tls.key_file),
@@ -321,7 +323,8 @@ fn check_nodes_without_token(config: &Config, refuse: &mut impl FnMut(&str, Stri
 
 /// Warns if an `external` address belongs to another node. This happens when the file was copied from that node.
 fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
-    let (local_id, external) = (config.cluster.node_id.id, &config.external);
+    let local_id = config.cluster.node_id.id;
+    let external = &config.external;
     let peers = || config.cluster.listed_nodes().filter(|peer| !config.cluster.lacks_id(peer));
     for (key, address) in [("ip", &external.ip), ("tcpAddr", &external.tcp_addr), ("wsAddr", &external.ws_addr)] {
         let host = address.split_once("://").map_or(address.as_str(), |(_, rest)| rest);

@@ -64,7 +64,8 @@ impl Cluster {
     }
 
     fn listens_on(&self, address: SocketAddr) -> bool {
-        let (ip, listen_ip) = (address.ip(), self.addr.0.ip());
+        let ip = address.ip();
+        let listen_ip = self.addr.0.ip();
         match listen_ip.is_unspecified() {
             true => ip.is_loopback() || local_ip_for(address).is_ok_and(|local_ip| local_ip == ip),
             false => ip == listen_ip,

@@ -156,12 +156,9 @@ mod tests {
         assert_eq!(lossy_text.lines().count(), 2);
         assert!(lossy_text.lines().all(has_undecodable));
         let advice = encoding_advice(&bytes, 2, false);
-        assert!(
-            advice.contains("`rootDir: /数据` as gb18030")
-                && advice.contains("as windows-1252")
-                && advice.contains("# coding: gbk"),
-            "{advice}"
-        );
+        assert!(advice.contains("`rootDir: /数据` as gb18030"), "{advice}");
+        assert!(advice.contains("as windows-1252"), "{advice}");
+        assert!(advice.contains("# coding: gbk"), "{advice}");
         assert!(!encoding_advice(&bytes, 2, true).contains("rootDir"));
     }
 

@@ -59,20 +59,14 @@ mod tests {
             focus_events: focus.iter().map(|&event| event.into()).collect(),
             ..Webhook::default()
         };
-        assert!(
-            !webhook("", "", &[]).subscribes_to(MSG_NOTIFY)
-                && !webhook("", "", &[MSG_NOTIFY]).subscribes_to(MSG_NOTIFY)
-        );
-        assert!(
-            webhook("http://b", "", &[]).subscribes_to(MSG_OFFLINE)
-                && webhook("", "b:1", &[]).subscribes_to(MSG_OFFLINE)
-        );
+        assert!(!webhook("", "", &[]).subscribes_to(MSG_NOTIFY));
+        assert!(!webhook("", "", &[MSG_NOTIFY]).subscribes_to(MSG_NOTIFY));
+        assert!(webhook("http://b", "", &[]).subscribes_to(MSG_OFFLINE));
+        assert!(webhook("", "b:1", &[]).subscribes_to(MSG_OFFLINE));
         let filtered = webhook("http://b", "", &["msg.offline", "msg"]);
-        assert!(
-            filtered.subscribes_to(MSG_OFFLINE)
-                && !filtered.subscribes_to(MSG_NOTIFY)
-                && !filtered.subscribes_to(USER_ONLINE_STATUS)
-        );
+        assert!(filtered.subscribes_to(MSG_OFFLINE));
+        assert!(!filtered.subscribes_to(MSG_NOTIFY));
+        assert!(!filtered.subscribes_to(USER_ONLINE_STATUS));
         let endpoint = |name: &str, events: Vec<String>| Endpoint { name: name.into(), events, ..Endpoint::default() };
         let endpoints = vec![endpoint("a", Vec::new()), endpoint("b", vec![MSG_NOTIFY.into()])];
         let all = Webhook { endpoints, ..filtered };

@@ -91,7 +91,8 @@ pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<usize, bool> {
 fn parse_yaml(text: &str) -> Result<YamlNode, (u64, String)> {
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::PassThrough };
     serde_saphyr::from_str_with_options::<Spanned<YamlNode>>(text, options).map(|root| root.value).map_err(|err| {
-        let (message, line_number) = (err.to_string(), err.location().map_or(1, |l| l.line()));
+        let message = err.to_string();
+        let line_number = err.location().map_or(1, |l| l.line());
         let message = message.lines().next().unwrap_or_default();
         let line =
             (1..).zip(text.lines()).find(|(number, _)| *number == line_number).map_or("", |(_, line)| line.trim());

@@ -42,11 +42,13 @@ mod tests {
 
     #[test]
     fn open_ports_cause_warnings_in_a_pod() {
-        let (container, pod) = (("WK_CONTAINER", "1"), ("KUBERNETES_SERVICE_HOST", "10.96.0.1"));
+        let container = ("WK_CONTAINER", "1");
+        let pod = ("KUBERNETES_SERVICE_HOST", "10.96.0.1");
         let warns = |vars: &[(&str, &str)]| warnings(vars).matches("managerToken is empty").count();
         assert_eq!([warns(&[container, pod]), warns(&[container]), warns(&[pod])], [1, 0, 0]);
         assert_eq!(warns(&[container, pod, ("WK_MANAGERTOKEN", "secret")]), 0);
         assert_eq!(warns(&[container, pod, ("WK_HTTPADDR", "0.0.0.0:5001")]), 1);
-        assert!(warnings(&[container, pod]).contains("chat demo") && !warnings(&[container]).contains("chat demo"));
+        assert!(warnings(&[container, pod]).contains("chat demo"));
+        assert!(!warnings(&[container]).contains("chat demo"));
     }
 }

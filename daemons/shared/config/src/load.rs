@@ -199,7 +199,8 @@ impl KeyVisitor for Loader {
             return;
         }
         if let Some(entry) = self.entries.get(&lower) {
-            let (source, line) = (Source::File(format!("{}:{}", self.file_name, entry.line)), entry.line);
+            let source = Source::File(format!("{}:{}", self.file_name, entry.line));
+            let line = entry.line;
             let problem_count = self.problems.len();
             self.set(&path, &entry.raw.clone(), source, target, constraint);
             if let Some(problem) = self.problems.get_mut(problem_count)
@@ -233,7 +234,8 @@ impl KeyVisitor for Loader {
 
     fn list_len(&mut self, _len: usize) -> usize {
         let list_prefix = join_key(&self.prefix, "");
-        let (lower, var_prefix) = (list_prefix.to_ascii_lowercase(), env_var_name(&list_prefix));
+        let lower = list_prefix.to_ascii_lowercase();
+        let var_prefix = env_var_name(&list_prefix);
         let in_file = self.entries.keys().filter_map(|key| item_number(key.strip_prefix(&lower)?, '.'));
         let in_environment = self.vars.iter().filter_map(|(name, _)| item_number(name.strip_prefix(&var_prefix)?, '_'));
         in_file.chain(in_environment).max().unwrap_or(0)
@@ -271,7 +273,8 @@ impl Loader {
     /// Sets a secret from the file that the variable `file_var` names, if it is set.
     fn set_from_secret_file(&mut self, path: &str, file_var: String, target: &mut dyn Value) {
         let value_of = |var: &str| self.env.get(var).filter(|value| !value.trim().is_empty());
-        let (Some(kind), Some(file)) = (target.secret_kind(), value_of(&file_var)) else { return };
+        let Some(kind) = target.secret_kind() else { return };
+        let Some(file) = value_of(&file_var) else { return };
         let var = env_var_name(path);
         let secret = match value_of(&var) {
             Some(_) => Err(format!("only one of {var} and {file_var}")),

@@ -46,7 +46,8 @@ fn detect_ip() -> Option<IpAddr> {
 fn lan_address(routes: &str, is_physical: impl Fn(&str) -> bool) -> Option<SocketAddr> {
     let network = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
-        let (interface, network) = (fields.next()?, u32::from_str_radix(fields.next()?, 16).ok()?);
+        let interface = fields.next()?;
+        let network = u32::from_str_radix(fields.next()?, 16).ok()?;
         // The kernel prints the address as a number in the byte order of this machine.
         let first_host = u32::from_be_bytes(network.to_ne_bytes()) | 1;
         (network != 0).then(|| (is_physical(interface), SocketAddr::from((Ipv4Addr::from(first_host), 9))))

@@ -341,12 +341,9 @@ mod tests {
         assert_eq!((demo(""), demo(old)), ((true, true), (true, true)));
         assert_eq!(demo(&format!("{old}  kill: false\n")), (true, false));
         for strict in ["mode: release\n", "tokenAuthOn: true\n"] {
-            assert!(
-                !demo(strict).0
-                    && !demo(&format!("{strict}{old}")).0
-                    && demo(&format!("{strict}demo: {{on: true}}\n")).0,
-                "{strict}"
-            );
+            assert!(!demo(strict).0, "{strict}");
+            assert!(!demo(&format!("{strict}{old}")).0, "{strict}");
+            assert!(demo(&format!("{strict}demo: {{on: true}}\n")).0, "{strict}");
         }
     }
 
@@ -360,14 +357,16 @@ mod tests {
             )
         };
         let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5173");
+        assert!(on, "{warnings:?}");
         assert!(
-            on && matches!(warnings.as_slice(),
+            matches!(warnings.as_slice(),
                 [warning] if warning.contains("0.0.0.0:5173") && warning.contains("demo.on: false")),
             "{warnings:?}"
         );
         let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5172");
+        assert!(!on, "{warnings:?}");
         assert!(
-            !on && matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")),
+            matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")),
             "{warnings:?}"
         );
         for explicit in ["on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"] {
@@ -377,9 +376,9 @@ mod tests {
         assert!(warns("managerToken: t\n"), "its default address is then open");
         assert!(!warns("managerToken: t\ndemo: {kill: false}\n"), "confirmed, and not in release mode");
         assert!(warns("managerToken: t\nmode: release\ndemo: {on: true}\n"));
-        assert!(
-            !warns("managerToken: t\nmode: release\n") && !warns("") && !warns("mode: release\ndemo: {on: true}\n")
-        );
+        assert!(!warns("managerToken: t\nmode: release\n"));
+        assert!(!warns(""));
+        assert!(!warns("mode: release\ndemo: {on: true}\n"));
     }
 
     /// The example file for the second node of the original.

@@ -36,7 +36,8 @@ pub(crate) fn mistake_advice(
     range: Option<&dyn Constraint>,
 ) -> Option<String> {
     let RawValue::Text(text) = raw else { return None };
-    let (key, text) = (key.to_ascii_lowercase(), text.trim());
+    let key = key.to_ascii_lowercase();
+    let text = text.trim();
     if text.bytes().all(|byte| matches!(byte, b'0' | b'.')) {
         return None;
     }

@@ -156,7 +156,8 @@ mod tests {
     #[test]
     fn placeholder_names_the_file_variable_but_not_the_value() {
         let text = risks("managerToken: ${MY_VALUE}").concat();
-        assert!(text.contains("WK_MANAGERTOKEN_FILE") && !text.contains("MY_VALUE"), "{text}");
+        assert!(text.contains("WK_MANAGERTOKEN_FILE"), "{text}");
+        assert!(!text.contains("MY_VALUE"), "{text}");
     }
 
     #[test]

@@ -65,7 +65,8 @@ impl Table {
 
 impl KeyVisitor for Collector {
     fn comments(&mut self, section: &'static str, keys: &[&'static str]) {
-        let (introduction, comments) = (section.trim(), keys.to_vec());
+        let introduction = section.trim();
+        let comments = keys.to_vec();
         self.tables.push(Table { section: self.sections.join("."), introduction, comments, rows: Vec::new() });
     }
 

@@ -38,7 +38,8 @@ pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
     let has_token = parsed.entries.get("managertoken").is_some_and(|entry| !entry.raw.to_text().is_empty());
     let mut entries: Vec<_> = parsed.entries.iter().collect();
     entries.sort_by_key(|(_, entry)| entry.line);
-    let (mut lines, mut omitted) = (String::new(), Vec::new());
+    let mut lines = String::new();
+    let mut omitted = Vec::new();
     for (lower, entry) in entries {
         let lower = lower.as_str();
         let raw_text = entry.raw.to_text();
@@ -114,7 +115,8 @@ mod tests {
                    'http://10.9.9.9/a'}\n    - name: b\n      url: http://b\n";
         let text =
             relocate(old.as_bytes(), &[("rootDir", Path::new("/new")), ("dataDir", Path::new("/new/d: d"))]).unwrap();
-        let (before, after) = (load_config(old), load_config(&text));
+        let before = load_config(old);
+        let after = load_config(&text);
         assert_eq!((after.root_dir.as_str(), after.data_dir.as_str()), ("/new", "/new/d: d"), "{text}");
         assert_eq!(after.cluster, crate::Cluster { slot_group_count: 4, ..crate::Cluster::default() }, "{text}");
         assert_eq!(
@@ -127,7 +129,8 @@ mod tests {
             (&before.webhook, &before.manager_token, before.mode)
         );
         assert_eq!(after.security_settings(), before.security_settings());
-        assert!(text.contains("cluster.nodeId") && !text.contains("0123456789abcdef"), "{text}");
+        assert!(text.contains("cluster.nodeId"), "{text}");
+        assert!(!text.contains("0123456789abcdef"), "{text}");
         assert!(relocate(b"a: [", &[]).is_none());
     }
 

@@ -147,7 +147,8 @@ mod tests {
         std::os::unix::fs::chown(&base, (base.metadata().unwrap().uid() == 0).then_some(8), None).unwrap();
         let owner = base.metadata().unwrap().uid();
         std::fs::set_permissions(shared.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
-        assert!(is_trusted_base(&base, owner) && !is_trusted_base(&base, owner + 1));
+        assert!(is_trusted_base(&base, owner));
+        assert!(!is_trusted_base(&base, owner + 1));
     }
 
     #[test]
@@ -157,8 +158,10 @@ mod tests {
         let is_removed = |base: &str, user: &str| {
             is_removed_at_logout(Path::new(base), &Env::from_pairs([("USER", user)]), linger_dir.path())
         };
-        assert!(is_removed("/run/user/7/wukongim", "ann") && is_removed("/run/user/7/wukongim", ""));
-        assert!(!is_removed("/run/user/7/wukongim", "im") && !is_removed("/dev/shm/wukongim", "ann"));
+        assert!(is_removed("/run/user/7/wukongim", "ann"));
+        assert!(is_removed("/run/user/7/wukongim", ""));
+        assert!(!is_removed("/run/user/7/wukongim", "im"));
+        assert!(!is_removed("/dev/shm/wukongim", "ann"));
         let env = Env::from_pairs([("XDG_RUNTIME_DIR", "/run/user/7"), ("TMPDIR", "/t")]);
         let chosen = runtime_dir(&Config::default(), &env, 7, |base| !base.starts_with("/run/wukongim"));
         assert_eq!(chosen, Ok("/t/wukongim-7/1001".into()));

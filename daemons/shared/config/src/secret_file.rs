@@ -71,10 +71,13 @@ mod tests {
             (b"hunter2", Some(("WK_MANAGERTOKEN", "hunter3")), "only one of WK_MANAGERTOKEN and WK_MANAGERTOKEN_FILE"),
         ] {
             let error = load_with(var, content, more.as_slice()).unwrap_err().to_string();
-            assert!(error.contains(expected) && error.contains(var) && !error.contains("hunter"), "{error}");
+            assert!(error.contains(expected), "{error}");
+            assert!(error.contains(var), "{error}");
+            assert!(!error.contains("hunter"), "{error}");
         }
         let error = load_with("WK_CLUSTER_TOKEN_FILE", b"hunter2", &[]).unwrap_err().to_string();
-        assert!(error.contains("16 characters") && !error.contains("hunter"), "{error}");
+        assert!(error.contains("16 characters"), "{error}");
+        assert!(!error.contains("hunter"), "{error}");
     }
 
     #[test]

@@ -123,7 +123,8 @@ impl<T> Bounds<T> {
 
 impl<T: Value + PartialOrd + Default> Constraint for Bounds<T> {
     fn allowed(&self) -> String {
-        let (start, end) = (format_human(self.0.start()), format_human(self.0.end()));
+        let start = format_human(self.0.start());
+        let end = format_human(self.0.end());
         if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") }
     }
 

@@ -48,7 +48,8 @@ impl KeyWords {
 
 /// Returns the lines with typos, and the corrected text. `key_words` is called only when a line looks like a typo.
 pub(crate) fn find(text: &str, key_words: impl FnOnce() -> KeyWords) -> (Vec<Typo>, String) {
-    let (mut typos, mut corrected) = (Vec::new(), String::with_capacity(text.len()));
+    let mut typos = Vec::new();
+    let mut corrected = String::with_capacity(text.len());
     let key_words = std::cell::LazyCell::new(key_words);
     for (line, line_number) in text.lines().zip(1..) {
         let typo_line = KeyLine::parse(line)
@@ -248,10 +249,9 @@ mod tests {
             let (typos, corrected) = find(&format!("# 数据：x\n{input}\n"), words);
             assert_eq!(corrected, format!("# 数据：x\n{expected}\n"), "{input}");
             let [typo] = typos.as_slice() else { panic!("{input}: {typos:?}") };
-            assert!(
-                typo.line == 2 && typo.text.contains(word) && typo.text.ends_with(&format!("; write `{expected}`")),
-                "{typo:?}"
-            );
+            assert_eq!(typo.line, 2, "{typo:?}");
+            assert!(typo.text.contains(word), "{typo:?}");
+            assert!(typo.text.ends_with(&format!("; write `{expected}`")), "{typo:?}");
         }
     }
 

@@ -282,7 +282,8 @@ fn format_duration(d: &Duration) -> String {
 
 /// Formats a value as people write it: `512KB`, `100d`.
 pub(crate) fn format_human(value: &dyn Value) -> String {
-    let (text, any) = (value.show(), value.as_any());
+    let text = value.show();
+    let any = value.as_any();
     if let Some(size) =
         any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<KeepZero<ByteSize>>().map(|exact| &exact.0))
     {

@@ -127,7 +127,8 @@ mod tests {
         for bad in 0..100 {
             for kind in [FailureKind::Refused, FailureKind::UnknownOutcome] {
                 let (requests, found) = bisect(100, bad, kind);
-                assert!(found == bad && requests <= 9, "{bad}: {found} after {requests}");
+                assert!(found == bad, "{bad}: {found} after {requests}");
+                assert!(requests <= 9, "{bad}: {found} after {requests}");
             }
             assert_eq!(bisect(100, bad, FailureKind::Overloaded).1, bad);
         }

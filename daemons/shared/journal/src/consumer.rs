@@ -77,7 +77,8 @@ impl Message {
         batch_key: u8,
         body: Bytes,
     ) -> Self {
-        let (channel, change) = (Arc::clone(channel), entry.change());
+        let channel = Arc::clone(channel);
+        let change = entry.change();
         let timestamp_s = if change == pb::MessageChange::Unspecified { stored.timestamp_s } else { entry.timestamp };
         Self {
             channel,

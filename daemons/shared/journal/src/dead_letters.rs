@@ -87,7 +87,8 @@ pub async fn retry(
     let page = store
         .read(pb::DeadLettersRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE })
         .await?;
-    let (mut reply, mut has_more) = (api::RetryDeadReply::default(), page.more);
+    let mut reply = api::RetryDeadReply::default();
+    let mut has_more = page.more;
     let mut to_remove = Vec::new();
     let mut refused = Vec::new();
     let mut last_key = None;

@@ -291,7 +291,8 @@ impl Feed {
     fn record_failure(&mut self, messages: usize, failure: &Failure) {
         self.change_epoch.advance();
         if let Some(suppressed) = FAILURE_LOG.check() {
-            let (consumer, reason) = (&*self.shared.name, &failure.reason);
+            let consumer = &*self.shared.name;
+            let reason = &failure.reason;
             tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not accepted");
         }
     }
@@ -311,7 +312,8 @@ impl Feed {
 
     /// Skips messages that are older than `retention`. False: there are none, or skipping failed.
     async fn skip_older_than(&mut self, failure: &Failure, retention: Duration) -> bool {
-        let (journal, policy) = (self.shared.journal(), &self.shared.config.dead_letter_policy);
+        let journal = self.shared.journal();
+        let policy = &self.shared.config.dead_letter_policy;
         let now_ms = journal.now_ms();
         let cutoff_ms = now_ms.saturating_sub(millis_i64(retention));
         let Some((index, front)) =

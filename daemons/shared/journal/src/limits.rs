@@ -68,11 +68,8 @@ pub const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which expired messages are removed from the range that is kept for replays.
 pub const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 
-const _: () = assert!(
-    REFUSAL_BACKOFF_MIN.as_millis() < RETRY_BACKOFF_MIN.as_millis()
-        && RETRY_BACKOFF_MIN.as_millis() < RETRY_BACKOFF_MAX.as_millis(),
-    "pauses grow"
-);
+const _: () = assert!(REFUSAL_BACKOFF_MIN.as_millis() < RETRY_BACKOFF_MIN.as_millis(), "pauses grow");
+const _: () = assert!(RETRY_BACKOFF_MIN.as_millis() < RETRY_BACKOFF_MAX.as_millis(), "pauses grow");
 /// Page size when an operator retries or removes dead letters.
 pub const DEAD_LETTER_PAGE_SIZE: u32 = 200;
 /// Time limit of one call that retries dead letters. After it, no further letter is sent.

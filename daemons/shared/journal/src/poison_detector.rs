@@ -172,7 +172,8 @@ mod tests {
         refusals_max: u32,
         tries: impl IntoIterator<Item = (FailureKind, bool)>,
     ) -> Option<usize> {
-        let (mut now, mut request_seqs) = (Instant::now(), RequestSeqs::default());
+        let mut now = Instant::now();
+        let mut request_seqs = RequestSeqs::default();
         let mut detector = PoisonDetector::new(refusals_max, now);
         for (index, (kind, others_accepted)) in (1..).zip(tries) {
             request_seqs.last_started += 1;
@@ -203,8 +204,11 @@ mod tests {
         assert_eq!(tries_until_dead_letter(5, attempts(Refused, false)), None, "it refuses everything");
         assert_eq!(tries_until_dead_letter(5, attempts(UnknownOutcome, false)), None, "an outage");
         assert!(
-            is_about_an_hour(tries_until_dead_letter(5, attempts(UnknownOutcome, true)))
-                && is_about_an_hour(tries_until_dead_letter(1, attempts(Overloaded, true))),
+            is_about_an_hour(tries_until_dead_letter(5, attempts(UnknownOutcome, true))),
+            "a message that keeps failing without a refusal is faulty after an hour"
+        );
+        assert!(
+            is_about_an_hour(tries_until_dead_letter(1, attempts(Overloaded, true))),
             "a message that keeps failing without a refusal is faulty after an hour"
         );
         assert_eq!(

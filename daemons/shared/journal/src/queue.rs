@@ -126,8 +126,9 @@ impl Queue {
     pub(crate) fn next_batch(&self, messages_max: usize, bytes_max: usize) -> Option<Batch<'_>> {
         let batch_key = self.first_unblocked()?.batch_key;
         let capacity = messages_max.min(self.unblocked_count());
-        let (mut messages, mut positions, mut deferred) =
-            (Vec::with_capacity(capacity), Vec::with_capacity(capacity), HashSet::new());
+        let mut messages = Vec::with_capacity(capacity);
+        let mut positions = Vec::with_capacity(capacity);
+        let mut deferred = HashSet::new();
         // The sizes include brackets around the messages and commas between them.
         let mut bytes = 1;
         for (position, item) in self.items.iter().enumerate().filter(|(_, item)| !item.is_blocked) {
@@ -179,7 +180,8 @@ impl Queue {
 
     /// Blocks or unblocks a channel.
     pub(crate) fn set_blocked(&mut self, channel: &ChannelRef, is_blocked: bool) {
-        let (mut messages, mut bytes) = (0, 0);
+        let mut messages = 0;
+        let mut bytes = 0;
         for item in self.items.iter_mut().filter(|item| item.is_blocked != is_blocked) {
             if let Some(message) = item.message.as_ref().filter(|message| *message.channel == *channel) {
                 (messages, bytes) = (messages + 1, bytes + message.body.len());
@@ -208,7 +210,8 @@ impl Queue {
     /// Returns the positions of up to `count_max` messages with which to test the consumer after a failure.
     /// Each is the oldest of a channel that is not blocked. Each `round` selects different channels.
     pub(crate) fn probe_candidates(&self, batch_key: u8, count_max: usize, round: usize) -> Vec<usize> {
-        let (mut seen, mut firsts) = (HashSet::new(), Vec::new());
+        let mut seen = HashSet::new();
+        let mut firsts = Vec::new();
         for (position, item) in self.items.iter().enumerate().filter(|(_, item)| !item.is_blocked) {
             let Some(message) = &item.message else { continue };
             if seen.insert(channel_key(message)) && message.batch_key == batch_key {
@@ -349,7 +352,8 @@ mod tests {
         );
         let fallback = |round| ids(&queue, queue.fallback_probes(0, queue.first_in_channel(&channel_a), round));
         assert_eq!((fallback(0), fallback(1), fallback(3)), (vec![2, 3, 7], vec![4, 5, 7], vec![2, 3, 7]));
-        assert!(Queue::default().probe_candidates(0, 3, 7).is_empty() && queue.probe_candidates(1, 3, 0).is_empty());
+        assert!(Queue::default().probe_candidates(0, 3, 7).is_empty());
+        assert!(queue.probe_candidates(1, 3, 0).is_empty());
     }
 
     #[test]
@@ -364,7 +368,8 @@ mod tests {
         assert_eq!(batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), [3, 4, 5, 7, 8]);
         let positions = batch.positions;
         assert_eq!((queue.complete(&positions), queue.unblocked_count()), (None, 0), "the cursor waits");
-        assert!(queue.next_batch(9, 1_000).is_none() && queue.items.len() <= 7, "{queue:?}");
+        assert!(queue.next_batch(9, 1_000).is_none(), "{queue:?}");
+        assert!(queue.items.len() <= 7, "{queue:?}");
         let first = queue.first_in_channel(&channel_a).expect("it waits");
         assert_eq!((ids(&queue, [first]), queue.complete(&[first])), (vec![1], None));
         queue.set_blocked(&channel_a, false);

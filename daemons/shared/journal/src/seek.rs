@@ -30,7 +30,8 @@ pub(crate) async fn last_older_than(
     upto: u64,
     time_ms: i64,
 ) -> Result<u64, CallError> {
-    let (mut low, mut high) = (after, upto);
+    let mut low = after;
+    let mut high = upto;
     while low < high {
         let middle = low + (high - low) / 2;
         match first_stored(journal, group, middle, high).await? {

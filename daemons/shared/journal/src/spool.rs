@@ -144,7 +144,8 @@ impl Spool {
         node: NodeId,
         incarnation: Incarnation,
     ) -> Self {
-        let (queue_name, writer_id) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
+        let queue_name = format!("{endpoint}/{event}/{node}");
+        let writer_id = incarnation << 32;
         Self {
             cluster,
             queue_name,
@@ -179,7 +180,8 @@ impl Spool {
         while values.peek().is_some() {
             let written_count = positions.len();
             let mut commands = Vec::new();
-            let (mut bytes, queue) = (0, self.writable_queue());
+            let mut bytes = 0;
+            let queue = self.writable_queue();
             while let Some((position, value)) =
                 values.next_if(|(_, value)| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX)
             {
@@ -316,6 +318,7 @@ mod tests {
         let hex: String = value.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../testdata/spool/v1/row.hex").trim());
         assert_eq!(decode(&value), Ok(items));
-        assert!(decode(&value.slice(..value.len() - 1)).is_err() && decode(&Bytes::from_static(&[2])).is_err());
+        assert!(decode(&value.slice(..value.len() - 1)).is_err());
+        assert!(decode(&Bytes::from_static(&[2])).is_err());
     }
 }

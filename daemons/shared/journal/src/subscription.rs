@@ -167,8 +167,8 @@ impl SubscriptionState {
 
     async fn send(&self, batch: &Batch<'_>) -> SendResult {
         let batch_key_seq = &self.last_accepted_seq[usize::from(batch.key())];
-        let (seq, last_accepted) =
-            (self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1, batch_key_seq.load(Ordering::Relaxed));
+        let seq = self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1;
+        let last_accepted = batch_key_seq.load(Ordering::Relaxed);
         match self.consumer.consume(batch).await {
             Ok(()) => {
                 batch_key_seq.fetch_max(seq, Ordering::Relaxed);
@@ -263,7 +263,8 @@ impl Subscription {
     /// # Errors
     /// [`CallError`].
     pub async fn lag(&self) -> Result<Lag, CallError> {
-        let (journal, deadline) = (self.shared.journal(), Instant::now() + COUNT_TIMEOUT);
+        let journal = self.shared.journal();
+        let deadline = Instant::now() + COUNT_TIMEOUT;
         let applied = journal.load_cursors(&self.shared.name).await?.applied;
         let mut lag = Lag::default();
         for ((group, progress), applied) in self.shared.progress().zip(applied) {
@@ -325,10 +326,13 @@ fn spawn_feeds(
     stopped_groups: &[u32],
     scope: &TaskScope,
 ) -> RunningFeeds {
-    let (feeds, stop) = (TaskTracker::new(), scope.stop.child_token());
+    let feeds = TaskTracker::new();
+    let stop = scope.stop.child_token();
     for (group, start_index) in (0_u32..).zip(starts) {
-        let (shared, stop) = (Arc::clone(shared), stop.clone());
-        let (end_index, start_index) = (ends.map(|ends| index_of(ends, group)), *start_index);
+        let shared = Arc::clone(shared);
+        let stop = stop.clone();
+        let end_index = ends.map(|ends| index_of(ends, group));
+        let start_index = *start_index;
         if !stopped_groups.contains(&group) {
             feeds.spawn(Feed::new(shared, group, start_index, end_index, stop).run());
             continue;

@@ -70,7 +70,8 @@ impl MemoryJournal {
 
     fn append_to(&self, channel: &str, (group, index, batch_key): (u32, u64, u32), ids: &[u8]) {
         let channel = pb::ChannelRef { id: channel.into(), r#type: batch_key };
-        let (count, timestamp) = (u32::try_from(ids.len()).unwrap(), self.now_s());
+        let count = u32::try_from(ids.len()).unwrap();
+        let timestamp = self.now_s();
         let entry = pb::JournalEntry {
             index,
             channel: Some(channel),
@@ -126,8 +127,8 @@ impl Journal for MemoryJournal {
     }
 
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
-        let (should_fail, delay_ms) =
-            (self.saves_fail.load(Ordering::Relaxed), self.save_delay_ms.load(Ordering::Relaxed));
+        let should_fail = self.saves_fail.load(Ordering::Relaxed);
+        let delay_ms = self.save_delay_ms.load(Ordering::Relaxed);
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -259,7 +260,8 @@ fn consumer_config(messages_max: usize) -> ConsumerConfig {
 
 impl Fixture {
     async fn start(journal: Arc<MemoryJournal>, consumer: Arc<FakeConsumer>, messages_max: usize) -> Self {
-        let (config, scope) = (consumer_config(messages_max), TaskScope::default());
+        let config = consumer_config(messages_max);
+        let scope = TaskScope::default();
         let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
         for group in 0..journal.applied.lock().len() {
             journal.cursors.lock().entry((CONSUMER_NAME.into(), u32::try_from(group).unwrap())).or_default();
@@ -336,7 +338,8 @@ async fn batch_is_split_when_consumer_is_overloaded() {
     let (_, consumer) = fixture.shutdown().await;
     assert_eq!(consumer.accepted_ids(), ids.repeat(11));
     let sizes: Vec<usize> = consumer.accepted.lock().iter().map(|(_, ids)| ids.len()).collect();
-    assert!(sizes[0] == 2 && sizes.contains(&10), "{sizes:?}");
+    assert_eq!(sizes[0], 2, "{sizes:?}");
+    assert!(sizes.contains(&10), "{sizes:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -423,7 +426,8 @@ async fn new_consumer_starts_at_head_and_remove_deletes_cursors() {
     let journal = MemoryJournal::new(0);
     journal.applied.lock().extend([7, 9]);
     journal.cursors.lock().extend([((CONSUMER_NAME.into(), 1), 4), (("other".into(), 1), 3)]);
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
     assert_eq!(consumers.register(CONSUMER_NAME).await.unwrap().start_indexes(), [7, 4]);
     assert_eq!((journal.cursor(0), journal.cursor(1)), (Some(7), Some(4)));
@@ -434,13 +438,15 @@ async fn new_consumer_starts_at_head_and_remove_deletes_cursors() {
 #[tokio::test(start_paused = true)]
 async fn in_flight_save_does_not_restore_removed_consumer() {
     let journal = MemoryJournal::new(1);
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &tasks, &stop);
     consumers.register(CONSUMER_NAME).await.unwrap();
     journal.save_delay_ms.store(300, Ordering::Relaxed);
     journal.saves_fail.store(true, Ordering::Relaxed);
     consumers.cursors.advance(&CONSUMER_NAME.into(), 0, 5);
-    let (cursors, task_journal) = (consumers.cursors.clone(), Arc::clone(&journal));
+    let cursors = consumers.cursors.clone();
+    let task_journal = Arc::clone(&journal);
     let saving = tokio::spawn(async move { cursors.save(&*task_journal).await });
     tokio::task::yield_now().await;
     journal.saves_fail.store(false, Ordering::Relaxed);

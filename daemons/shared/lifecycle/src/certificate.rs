@@ -13,10 +13,12 @@ impl Context {
     pub fn certificates(&self, component: &'static str) -> Certificates {
         let (certificate, key) = self.config().tls_files();
         let certificates = Certificates::open(CertFiles { certificate, key }, unix_s());
-        let (watcher, reloader) = (certificates.clone(), certificates.clone());
+        let watcher = certificates.clone();
+        let reloader = certificates.clone();
         self.set_reload_hook(move || reloader.request_reload());
         self.component(component).set_serving();
-        let (context, shutdown) = (self.clone(), self.shutdown_token());
+        let context = self.clone();
+        let shutdown = self.shutdown_token();
         self.tasks().spawn(async move {
             let report = |problem: Option<&CertProblem>| {
                 context.set_component_status(

@@ -426,7 +426,8 @@ mod tests {
         let deadline = context.drain_deadline();
         context.begin_drain();
         context.set_ready();
-        assert!(context.shutdown_token().is_cancelled() && !context.inner.health.is_serving(READY_SERVICE));
+        assert!(context.shutdown_token().is_cancelled());
+        assert!(!context.inner.health.is_serving(READY_SERVICE));
         assert_eq!((context.phase(), context.drain_deadline()), (Phase::Draining, deadline));
     }
 
@@ -434,7 +435,8 @@ mod tests {
     async fn context_exposes_fds_in_flight_and_components() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
-        assert!(context.take_link_listener().is_some() && context.take_link_listener().is_none());
+        assert!(context.take_link_listener().is_some());
+        assert!(context.take_link_listener().is_none());
         assert!(context.take_listener("tcp").is_none());
         assert_eq!(context.in_flight(), InFlight::default());
         context.set_in_flight_source(|| InFlight { unsettled: 3, ..InFlight::default() });

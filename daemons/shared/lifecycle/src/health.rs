@@ -231,7 +231,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn liveness_check_blocks_while_threads_hang() {
         let check = |registry: &Arc<HealthRegistry>, name: &str| {
-            let (service, request) = (HealthService(registry.clone()), HealthCheckRequest { service: name.into() });
+            let service = HealthService(registry.clone());
+            let request = HealthCheckRequest { service: name.into() };
             async move { tokio::time::timeout(Duration::from_secs(2), service.check(Request::new(request))).await }
         };
         let serving = ServingStatus::Serving as i32;
@@ -242,7 +243,8 @@ mod tests {
             let mut alive_rx = alive_rx.clone();
             Box::pin(async move { drop(alive_rx.wait_for(|t| *t).await) })
         }));
-        assert!(check(&registry, LIVE_SERVICE).await.is_err() && check(&registry, READY_SERVICE).await.is_ok());
+        assert!(check(&registry, LIVE_SERVICE).await.is_err());
+        assert!(check(&registry, READY_SERVICE).await.is_ok());
         alive_tx.send_replace(true);
         assert_eq!(check(&registry, LIVE_SERVICE).await.unwrap().unwrap().get_ref().status, serving);
     }

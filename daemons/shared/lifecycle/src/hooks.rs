@@ -96,7 +96,8 @@ mod tests {
     #[tokio::test]
     async fn request_waits_for_every_handler() {
         let state = Arc::new(HookState::default());
-        let (mut a, b) = (Hook::register(Arc::clone(&state)), Hook::register(Arc::clone(&state)));
+        let mut a = Hook::register(Arc::clone(&state));
+        let b = Hook::register(Arc::clone(&state));
         let request = tokio::spawn({
             let state = Arc::clone(&state);
             async move { state.request(None).await }

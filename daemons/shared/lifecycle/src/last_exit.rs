@@ -110,7 +110,8 @@ mod tests {
     #[test]
     fn marker_is_read_once_and_reflects_the_last_exit() {
         let dir = tempfile::tempdir().unwrap();
-        let (instance, other) = ("worker.user@1".parse().unwrap(), "worker.user@2".parse().unwrap());
+        let instance = "worker.user@1".parse().unwrap();
+        let other = "worker.user@2".parse().unwrap();
         assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled, "there was none");
         let killed = env("signal", "killed", "KILL");
         LastExit::record(&killed, dir.path(), instance).unwrap();

@@ -405,7 +405,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let instance = InstanceName { daemon: Daemon::PluginHost, slot: 0 };
         let mut launch = Launch::in_dir(instance, Arc::new(Config::default()), dir.path()).unwrap();
-        assert!(launch.fds.take("health").is_some() && launch.fds.take("link").is_some());
+        assert!(launch.fds.take("health").is_some());
+        assert!(launch.fds.take("link").is_some());
         assert!(dir.path().join("h/plugin-host@0.0.sock").exists());
         assert!(launch.identity().starts_with("plugin-host@0/0/"));
     }

@@ -34,7 +34,8 @@ pub async fn follow_log_rotation(socket: OwnedFd) {
 
 /// Receives one message and returns its file. `None`: it had none.
 fn receive_fd(socket: &UnixDatagram) -> io::Result<Option<OwnedFd>> {
-    let (mut payload, mut space) = ([0; 16], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let mut payload = [0; 16];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(socket, &mut [IoSliceMut::new(&mut payload)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
     let files = control.drain().filter_map(|message| match message {

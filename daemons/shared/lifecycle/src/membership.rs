@@ -53,7 +53,8 @@ impl Membership {
     }
 
     async fn join(node_sock: PathBuf, report: impl Fn() -> pb::JoinReport) -> Self {
-        let (mut backoff, mut has_logged) = (RECONNECT_BACKOFF, false);
+        let mut backoff = RECONNECT_BACKOFF;
+        let mut has_logged = false;
         loop {
             match Self::try_join(&node_sock, report()).await {
                 Ok(membership) => return membership,
@@ -90,7 +91,8 @@ impl Membership {
     /// Keeps the membership and acts on the table, while the process runs. Never returns.
     pub(crate) async fn run(mut self, context: Context) {
         let mut ready_rx = context.inner.health.watch_ready();
-        let (shutdown, leaving) = (context.shutdown_token(), context.inner.leave_token.clone());
+        let shutdown = context.shutdown_token();
+        let leaving = context.inner.leave_token.clone();
         let is_connected = &context.inner.is_connected_to_host;
         let mut row_handler = RowHandler::new(context.clone());
         is_connected.store(true, Ordering::Relaxed);

@@ -92,7 +92,8 @@ impl ReplicatedFiles {
             let file_states = match cached {
                 Some((_, file_states)) => file_states.clone(),
                 None => {
-                    let (file_states, now_ms) = (self.list_folder(&format!("{name}/"))?.0, unix_ms());
+                    let file_states = self.list_folder(&format!("{name}/"))?.0;
+                    let now_ms = unix_ms();
                     let is_stable = (changed_ms + MTIME_RESOLUTION_MS..).contains(&now_ms);
                     listings.insert(name, (if is_stable { changed_ms } else { 0 }, file_states.clone()));
                     file_states
@@ -105,7 +106,8 @@ impl ReplicatedFiles {
 
     /// Returns the files of one folder, and its subfolders with the time of their last change.
     fn list_folder(&self, subfolder: &str) -> io::Result<(FileStates, Vec<(String, i64)>)> {
-        let (mut files, mut folders) = (FileStates::new(), Vec::new());
+        let mut files = FileStates::new();
+        let mut folders = Vec::new();
         for entry in fs::read_dir(self.folder.join(subfolder))? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };

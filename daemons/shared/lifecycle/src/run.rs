@@ -146,7 +146,8 @@ where
     }
     let mut main = std::pin::pin!(main(context.clone()));
     let mut superseded = std::pin::pin!(context.wait_superseded());
-    let (mut leave_deadline, shutdown) = (None, context.shutdown_token());
+    let mut leave_deadline = None;
+    let shutdown = context.shutdown_token();
     let outcome = loop {
         // Cancel-safe: signals stay queued, the service future is polled in place, and the others are timers.
         tokio::select! {

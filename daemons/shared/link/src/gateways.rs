@@ -152,7 +152,8 @@ mod tests {
         assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 20)])), []);
         gateways.begin_snapshot(gateway_at(0, 10));
         gateways.end_snapshot(gateway_at(0, 10));
-        assert!(gateways.has_snapshot(ADDRS[0]) && !gateways.has_all_snapshots());
+        assert!(gateways.has_snapshot(ADDRS[0]));
+        assert!(!gateways.has_all_snapshots());
         gateways.begin_snapshot(gateway_at(1, 20));
         assert!(!gateways.has_all_snapshots());
         gateways.end_snapshot(gateway_at(1, 20));
@@ -185,7 +186,8 @@ mod tests {
         }
         assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])), [SessionFilter::Incarnation(remote)]);
         gateways.set_live(both_live);
-        assert!(!gateways.has_snapshot(remote.addr) && !gateways.has_all_snapshots());
+        assert!(!gateways.has_snapshot(remote.addr));
+        assert!(!gateways.has_all_snapshots());
         gateways.begin_snapshot(remote);
         gateways.end_snapshot(remote);
         assert!(gateways.has_all_snapshots());
@@ -218,7 +220,8 @@ mod tests {
                 assert!(is_complete_after(incarnation, state), "{incarnation} {state:?}");
             }
         }
-        assert!(is_complete_after(23, RowState::Starting) && !is_complete_after(23, RowState::Ready));
+        assert!(is_complete_after(23, RowState::Starting));
+        assert!(!is_complete_after(23, RowState::Ready));
         for state in [RowState::Degraded, RowState::Suspect, RowState::Draining, RowState::Stopping] {
             assert!(!is_complete_after(23, state), "it may have clients: {state:?}");
         }

@@ -435,7 +435,8 @@ async fn serve_stream(
 ) -> io::Result<()> {
     loop {
         let urgency = peer.inner.inbox.lock().ack_urgency();
-        let (ack_now, has_capacity) = (timer.is_due(urgency, closing.is_cancelled()), handler.has_capacity(peer));
+        let ack_now = timer.is_due(urgency, closing.is_cancelled());
+        let has_capacity = handler.has_capacity(peer);
         tokio::select! {
             // Check the end first, so that acks for a newer stream are not sent here.
             biased;

@@ -310,7 +310,9 @@ impl EditInfo {
     /// Decodes the last edit from the bytes that follow an encoded message. `None`: the message was not edited.
     pub fn read(trailer: &[u8]) -> Option<Self> {
         let mut r = Reader::new(trailer.get(ORIGINAL_HASH_BYTES..)?);
-        let (version, time_ms, request_hash) = (r.u32("version").ok()?, r.i64("time").ok()?, r.u64("request").ok()?);
+        let version = r.u32("version").ok()?;
+        let time_ms = r.i64("time").ok()?;
+        let request_hash = r.u64("request").ok()?;
         Some(Self { version, time_ms, request_hash, change: Body::read(&mut r, "change").unwrap_or_default() })
     }
 }
@@ -431,7 +433,8 @@ mod tests {
 
     #[test]
     fn edited_message_stores_original_hash_and_last_edit() {
-        let (message, original_hash) = (sample(b"ho"), wk_types::hash::hash_payload(b"hi"));
+        let message = sample(b"ho");
+        let original_hash = wk_types::hash::hash_payload(b"hi");
         let edit =
             EditInfo { version: 2, time_ms: 1_789_300_800_000, request_hash: 9, change: MessageChange::Unspecified };
         let mut edited = BytesMut::from(&encode_with_original_hash(&message, Some(original_hash))[..]);
@@ -442,7 +445,8 @@ mod tests {
             (Message::decode(&edited), original_payload_hash(&message, &edited)),
             (Ok(message), Some(original_hash))
         );
-        let (row, mut reply) = (encode_row(0x0102, &edited), BytesMut::new());
+        let row = encode_row(0x0102, &edited);
+        let mut reply = BytesMut::new();
         StoredMessage::encode_from_row(&mut reply, 4, &row);
         assert_eq!(
             StoredMessage::read_all(&reply),
@@ -450,8 +454,8 @@ mod tests {
         );
         let hex: String = row.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../testdata/record/v1/edited.hex").trim());
-        let (with_editor, mut tail) =
-            (EditInfo { change: MessageChange::BackendEdit, ..edit }, BytesMut::from(&[0; ORIGINAL_HASH_BYTES][..]));
+        let with_editor = EditInfo { change: MessageChange::BackendEdit, ..edit };
+        let mut tail = BytesMut::from(&[0; ORIGINAL_HASH_BYTES][..]);
         with_editor.encode(&mut tail);
         assert_eq!(
             tail[ORIGINAL_HASH_BYTES..],

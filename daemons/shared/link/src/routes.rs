@@ -100,7 +100,8 @@ impl<T> Routes<T> {
             self.owners.fill(Some(table.serving_addr()).filter(is_listed));
         }
         self.migrating = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
-        let (mut released, mut still_waiting) = (Vec::new(), Vec::new());
+        let mut released = Vec::new();
+        let mut still_waiting = Vec::new();
         for (bucket, item) in std::mem::take(&mut self.waiting) {
             match self.active_owner(bucket) {
                 Some(addr) => released.push((addr, item)),
@@ -229,8 +230,10 @@ mod tests {
         #[test]
         fn order_within_a_bucket_is_preserved(steps in prop::collection::vec((0u8..4, 0u16..6, 1u16..5), 1..120)) {
             let mut routes = Routes::default();
-            let (mut slots, mut next): (Vec<u16>, Vec<u16>) = (Vec::new(), Vec::new());
-            let (mut count, mut out): (u64, BTreeMap<u16, Vec<u64>>) = (0, BTreeMap::new());
+            let mut slots: Vec<u16> = Vec::new();
+            let mut next: Vec<u16> = Vec::new();
+            let mut count: u64 = 0;
+            let mut out: BTreeMap<u16, Vec<u64>> = BTreeMap::new();
             let mut sent: BTreeMap<u16, u64> = BTreeMap::new();
             let bucket = |n: u16| Bucket::all().nth(usize::from(n) * 170).expect("in range");
             for (action, n, size) in steps {

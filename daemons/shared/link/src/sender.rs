@@ -234,7 +234,8 @@ impl LinkSet {
         tasks: &TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let (routing, tracker) = (RwLock::default(), tasks.clone());
+        let routing = RwLock::default();
+        let tracker = tasks.clone();
         let buckets_moving = AtomicBool::new(false);
         let item_done = Notify::new();
         let common_kinds = AtomicU64::new(0);
@@ -504,7 +505,8 @@ impl Shared {
     fn open_link(self: &Arc<Self>, addr: ProcessAddr, last_receiver: LastReceiver, outbox: Outbox) -> Arc<Link> {
         // A link to a node that is down is created only to report its items as lost.
         let is_receiver_gone = !addr.is_local() && self.is_gone(&self.table.get(), addr);
-        let (is_receiver_gone, supported_kinds) = (AtomicBool::new(is_receiver_gone), AtomicU64::new(0));
+        let is_receiver_gone = AtomicBool::new(is_receiver_gone);
+        let supported_kinds = AtomicU64::new(0);
         let link = Arc::new(Link {
             addr,
             is_receiver_gone,
@@ -550,7 +552,8 @@ impl Shared {
         let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost_items.is_empty()) else {
             return self.notify_done(lost_items.into_iter().map(|(.., completion)| completion).collect());
         };
-        let (mut items, mut others) = (Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut others = Vec::new();
         for (receiver, Outgoing { bucket, kind, body, .. }, completion) in lost_items {
             match completion {
                 Completion::Token(token) => items.push(LostItem { receiver, kind, bucket, body, token }),

@@ -39,7 +39,8 @@ mod tests {
         let activates = |dependencies: &[Daemon], accepts_clients| {
             can_activate(dependencies.iter().copied(), readiness, accepts_clients)
         };
-        assert!(activates(&[], false) && activates(&[Daemon::Cluster], false));
+        assert!(activates(&[], false));
+        assert!(activates(&[Daemon::Cluster], false));
         assert!(!activates(&[Daemon::Cluster, user], false));
         assert!(activates(&[Daemon::Cluster, user], true));
         assert!(!activates(&[Daemon::Gateway], true), "nobody is wanted there, so nobody is ready");

@@ -306,8 +306,9 @@ mod tests {
             for (epoch_applied, user, push, ms) in steps.into_iter().chain(std::iter::repeat_n((true, 2, 3, 700), 20)) {
                 now += ms;
                 wanted_slots = [(USER, user), (PUSH, push)];
-                let (before, was_moving) = (assignments.clone(),
-                    assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some());
+                let before = assignments.clone();
+                let was_moving =
+                    assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some();
                 assignments.advance(state_at(now, epoch_applied),
                     wanted_slots.map(|(pool, slots)| desired(pool, slots)));
                 applied_steps = if was_moving { applied_steps + u32::from(epoch_applied) } else { 0 };

@@ -95,10 +95,14 @@ mod tests {
         assert_eq!(first.len(), 19);
         assert_eq!(file.create_initial().unwrap(), None, "it is shown once");
         let hash = file.read_hash().unwrap().unwrap();
-        assert!(verify(&hash, &first) && !verify(&hash, "k7fm") && !hash.contains(&first));
+        assert!(verify(&hash, &first));
+        assert!(!verify(&hash, "k7fm"));
+        assert!(!hash.contains(&first));
         file.set("my own").unwrap();
         let hash = file.read_hash().unwrap().unwrap();
-        assert!(verify(&hash, "my own") && !verify(&hash, &first));
-        assert!(!verify("", "my own") && !verify("damaged", "my own"));
+        assert!(verify(&hash, "my own"));
+        assert!(!verify(&hash, &first));
+        assert!(!verify("", "my own"));
+        assert!(!verify("damaged", "my own"));
     }
 }

@@ -241,8 +241,8 @@ impl Planner {
         }
         if let Some(node) = map.down.iter().copied().find(|node| map.home_count(*node) > 0) {
             // A planned move cannot drain a node that is down.
-            let (change, mut changed) =
-                (MapChange::Down { node, successors: successors(map, view, node) }, map.clone());
+            let change = MapChange::Down { node, successors: successors(map, view, node) };
+            let mut changed = map.clone();
             changed.apply(map.epoch, &change);
             if changed.pools != map.pools {
                 return Some(change);
@@ -454,7 +454,9 @@ fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<Nod
             )
         });
         let orphan = homes.get_mut(shard).filter(|home| **home == failed || map.is_down(**home));
-        if let (Some(home), Some(best)) = (orphan, best) {
+        if let Some(home) = orphan
+            && let Some(best) = best
+        {
             *home = best.id;
         }
     }

@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn fault_14_checks_delayed_by_the_host_do_not_count() {
-        let (on_time, late) = (CHECK_TIMEOUT, CHECK_TIMEOUT * 2);
+        let on_time = CHECK_TIMEOUT;
+        let late = CHECK_TIMEOUT * 2;
         let verdict = |rounds: &[Duration]| {
             let mut miss_counter = MissCounter::default();
             rounds.iter().map(|elapsed| miss_counter.record(*elapsed)).collect::<Vec<_>>()

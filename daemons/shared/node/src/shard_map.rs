@@ -85,7 +85,8 @@ impl ShardMap {
     /// Creates a map in which `node` is the home of all shards.
     pub fn new(node: NodeId, shard_count: usize) -> Self {
         let pool = || PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
-        let (targets, pools) = (vec![node; shard_count], [pool(), pool(), pool()]);
+        let targets = vec![node; shard_count];
+        let pools = [pool(), pool(), pool()];
         Self { epoch: 1, down: BTreeSet::new(), targets, pools, replication: None }
     }
 

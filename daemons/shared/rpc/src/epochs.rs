@@ -246,7 +246,8 @@ mod tests {
     fn acked_epoch_is_the_minimum_of_live_ackers() {
         let epochs: Arc<EpochTracker> = Arc::default();
         assert_eq!(epochs.acked_epoch(), None);
-        let (a, b) = (epochs.new_acker(), epochs.new_acker());
+        let a = epochs.new_acker();
+        let b = epochs.new_acker();
         a.ack_epoch(5);
         assert_eq!(epochs.acked_epoch(), Some(0));
         b.ack_epoch(4);

@@ -82,7 +82,8 @@ impl IdAllocator {
     pub async fn run_lease_renewal(&self, cluster: &ClusterDataClient, on_renewal: impl Fn(Result<bool, &CallError>)) {
         let shared = &self.shared;
         loop {
-            let (started, generated_count) = (Instant::now(), shared.generated_count.swap(0, Ordering::Relaxed));
+            let started = Instant::now();
+            let generated_count = shared.generated_count.swap(0, Ordering::Relaxed);
             let request = pb::AllocIdsRequest {
                 owner: shared.owner,
                 side: shared.source as u32,

@@ -210,7 +210,8 @@ mod tests {
             assert!(ours.write.write_waiter.is_none());
             written += count.unwrap();
         }
-        assert!(ours.write.write_waiter.is_some() && written > 0);
+        assert!(ours.write.write_waiter.is_some());
+        assert!(written > 0);
         let mut read = vec![0; written];
         theirs.read_exact(&mut read).await.unwrap();
         assert_eq!(read, vec![7; written]);
@@ -223,7 +224,8 @@ mod tests {
         let (ours, theirs) = pair();
         let sent: Vec<u8> = (0..5_000_000_u32).map(|n| n.to_le_bytes()[n as usize % 3]).collect();
         let exchange = async |socket: Socket| {
-            let ((mut read, mut write), mut received) = (socket.into_split(), Vec::new());
+            let (mut read, mut write) = socket.into_split();
+            let mut received = Vec::new();
             let send = async {
                 write.write_all(&sent).await.unwrap();
                 drop(write);
@@ -233,6 +235,7 @@ mod tests {
             received
         };
         let (our_received, their_received) = tokio::join!(exchange(ours), exchange(theirs));
-        assert!(our_received == sent && their_received == sent);
+        assert!(our_received == sent);
+        assert!(their_received == sent);
     }
 }

@@ -72,9 +72,13 @@ pub(crate) fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
 
 /// Keys and values of the metaindex or the properties.
 pub(crate) fn entries(block: &[u8]) -> Option<Vec<(Vec<u8>, &[u8])>> {
-    let (mut input, mut key, mut entries) = (without_restarts(block)?, Vec::new(), Vec::new());
+    let mut input = without_restarts(block)?;
+    let mut key = Vec::new();
+    let mut entries = Vec::new();
     while !input.is_empty() {
-        let (shared, unshared, value) = (read_length(&mut input)?, read_length(&mut input)?, read_length(&mut input)?);
+        let shared = read_length(&mut input)?;
+        let unshared = read_length(&mut input)?;
+        let value = read_length(&mut input)?;
         key.truncate(shared);
         key.extend_from_slice(input.split_off(..unshared)?);
         entries.push((key.clone(), input.split_off(..value)?));
@@ -89,7 +93,8 @@ pub(crate) fn index_handles(block: &[u8]) -> Option<Vec<BlockHandle>> {
     if block.is_empty() {
         return Some(Vec::new());
     }
-    let (mut input, mut handles) = (without_restarts(block)?, Vec::new());
+    let mut input = without_restarts(block)?;
+    let mut handles = Vec::new();
     while !input.is_empty() {
         let shared_bytes = read_length(&mut input)?;
         if shared_bytes != 0 {

@@ -47,7 +47,8 @@ fn check_blocks(file: impl Read + Seek) -> Result<(), TableError> {
 /// Nothing of the file can be read, because its footer, metaindex, properties or top-level index is damaged.
 pub fn copy_readable(file: impl Read + Seek, mut copy: impl Write + Seek) -> Result<usize, TableError> {
     let mut table = Table::open(file)?;
-    let (mut damaged_blocks, mut next_offset) = (0, 0);
+    let mut damaged_blocks = 0;
+    let mut next_offset = 0;
     for handle in table.blocks()? {
         // The blocks of a damaged partition are not known.
         if std::mem::replace(&mut next_offset, handle.end()) != handle.offset {

@@ -167,15 +167,11 @@ mod tests {
         assert!(handle.set_filter("wk=notalevel").is_err());
         assert!(tracing::enabled!(tracing::Level::DEBUG));
         handle.set_filter("warn,wk_other=trace").unwrap();
-        assert!(
-            tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE)
-                && !tracing::enabled!(tracing::Level::INFO)
-        );
+        assert!(tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE));
+        assert!(!tracing::enabled!(tracing::Level::INFO));
         handle.reset_filter();
-        assert!(
-            tracing::enabled!(tracing::Level::INFO)
-                && !tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE)
-        );
+        assert!(tracing::enabled!(tracing::Level::INFO));
+        assert!(!tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE));
         assert!(matches!(init_logging("info", LogFormat::Json), Err(InitError::AlreadyInstalled)));
     }
 

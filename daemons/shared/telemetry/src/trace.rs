@@ -178,7 +178,8 @@ pub fn refused_messages(id: MessageId) -> Vec<(MessageId, RefusedMessage)> {
 
 /// Returns the known steps of a message.
 pub fn entries(id: MessageId) -> Vec<Entry> {
-    let (id, now_us) = (id.cast_unsigned(), monotonic_us());
+    let id = id.cast_unsigned();
+    let now_us = monotonic_us();
     let read = |table: &[Record]| {
         let events = table.get(table_index(id, table.len())).filter(|_| id != 0)?.read(id)?;
         let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
@@ -203,7 +204,8 @@ fn table_index(id: u64, table_len: usize) -> usize {
 }
 
 fn write(step: Step, id: MessageId, now_us: u64, value: impl FnOnce(u64) -> u64, is_refused: bool) {
-    let (id, step) = (id.cast_unsigned(), step as u64);
+    let id = id.cast_unsigned();
+    let step = step as u64;
     let Some(record) = RECENT.get(table_index(id, RECORDS_MAX)) else { return };
     if record.id.load(Ordering::Relaxed) != id {
         record.write(id, [0; STEPS_MAX]);
@@ -235,7 +237,8 @@ mod tests {
     #[test]
     fn records_steps_only_while_enabled() {
         record(Step::Dequeued, 1);
-        assert!(entries(1).is_empty() && entries(0).is_empty());
+        assert!(entries(1).is_empty());
+        assert!(entries(0).is_empty());
         set_enabled(true);
         record(Step::Dequeued, 1);
         record_response(Step::Decided, 1, Reason::SUCCESS);
@@ -265,7 +268,8 @@ mod tests {
 
     #[test]
     fn refused_and_slow_traces_survive_overwrite() {
-        let (now, zero) = (monotonic_us(), |_| 0);
+        let now = monotonic_us();
+        let zero = |_| 0;
         write(Step::Checked, 700_001, now, |_| 13, true);
         write(Step::Dequeued, 800_001, now - 2 * SLOW_US, zero, false);
         write(Step::Decided, 800_001, now, |_| 1, false);

@@ -32,7 +32,8 @@ impl FileFault {
             Self::Empty => file.set_len(0),
             Self::Halve => file.set_len(bytes / 2),
             Self::FlipBit(bit) => {
-                let (offset, mut byte) = (bit / 8 % bytes.max(1), [0]);
+                let offset = bit / 8 % bytes.max(1);
+                let mut byte = [0];
                 file.read_at(&mut byte, offset)?;
                 file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset)
             }

@@ -233,8 +233,10 @@ impl Load {
         let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
         let mut poll = tokio::time::interval(Duration::from_millis(500));
         poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut histories, mut is_history_stale) = (Vec::new(), true);
-        let (mut record_count, mut progressed_at) = (0, tokio::time::Instant::now());
+        let mut histories = Vec::new();
+        let mut is_history_stale = true;
+        let mut record_count = 0;
+        let mut progressed_at = tokio::time::Instant::now();
         loop {
             poll.tick().await;
             if is_history_stale {

@@ -98,7 +98,8 @@ impl ConversationModel {
     /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown
     /// again. Returns whether the member is new.
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) -> bool {
-        let (last_seq, last_command_seq) = (self.last_seq(channel), self.last_seq(&Self::command_channel(channel)));
+        let last_seq = self.last_seq(channel);
+        let last_command_seq = self.last_seq(&Self::command_channel(channel));
         let state = self.states.entry((uid.to_owned(), channel.clone())).or_default();
         state.has_conversation = true;
         state.read_seq = state.read_seq.max(last_seq);

@@ -79,12 +79,14 @@ impl Network {
         // Addresses from the block for benchmarks (RFC 2544).
         let subnet = u32::from(Ipv4Addr::new(198, 19, 0, 0)) | (pid % (1 << 12) * 16);
         let network = Self { name: format!("wk{pid}"), subnet, machine_count };
-        let (name, host_ip) = (&network.name, network.host_ip());
+        let name = &network.name;
+        let host_ip = network.host_ip();
         run_ip(&format!("link add {name} type bridge"))?;
         run_ip(&format!("address add {host_ip}/28 dev {name}"))?;
         run_ip(&format!("link set {name} up"))?;
         for number in 1..=machine_count {
-            let (namespace, address) = (format!("{name}n{number}"), network.address(number));
+            let namespace = format!("{name}n{number}");
+            let address = network.address(number);
             run_ip(&format!("netns add {namespace}"))?;
             run_ip(&format!("link add {name}v{number} type veth peer name eth0 netns {namespace}"))?;
             run_ip(&format!("link set {name}v{number} master {name} up"))?;
@@ -123,7 +125,8 @@ impl Network {
     /// # Errors
     /// `ip` has failed.
     pub fn set_reachable(&self, to: u8, from: u8, is_reachable: bool) -> anyhow::Result<()> {
-        let (namespace, address) = (format!("{}n{from}", self.name), self.address(to));
+        let namespace = format!("{}n{from}", self.name);
+        let address = self.address(to);
         // The entry may not exist, depending on earlier packets.
         drop(run_ip(&format!("-n {namespace} neighbour delete {address} dev eth0")));
         if is_reachable {
@@ -163,20 +166,25 @@ impl Network {
     /// `ip` has failed, or the Debian package vde2 is missing.
     pub async fn slow_link(&self, [one, other]: [u8; 2], round_trip: Duration) -> anyhow::Result<SlowLink> {
         let device = |from: u8, to: u8| format!("{}d{from:x}{to:x}", self.name);
-        let (first, second, delay_ms) = (device(one, other), device(other, one), round_trip.as_millis() / 2);
+        let first = device(one, other);
+        let second = device(other, one);
+        let delay_ms = round_trip.as_millis() / 2;
         let pipeline = format!("vde_plug tap://{first} = wirefilter -d {delay_ms} = vde_plug tap://{second}");
         let mut command = Command::new("dpipe");
         command.args(pipeline.split(' ')).process_group(0).stdin(Stdio::null()).stderr(Stdio::null());
         let link = SlowLink(command.spawn().context("run dpipe (Debian package vde2)")?);
         for (from, to) in [(one, other), (other, one)] {
-            let (namespace, device) = (format!("{}n{from}", self.name), device(from, to));
+            let namespace = format!("{}n{from}", self.name);
+            let device = device(from, to);
             let move_device = async || Ok(run_ip(&format!("link set {device} netns {namespace}")).ok());
             crate::wait_until("a tap device", move_device).await?;
             // ARP would delay the first packets by a further round trip. Without it, both ends need the same address.
             run_ip(&format!("-n {namespace} link set {device} address {SLOW_LINK_MAC} arp off up"))?;
         }
         for (from, to) in [(one, other), (other, one)] {
-            let (source, target, device) = (self.address(from), self.address(to), device(from, to));
+            let source = self.address(from);
+            let target = self.address(to);
+            let device = device(from, to);
             run_ip(&format!("-n {}n{from} route add {target} dev {device} src {source}", self.name))?;
         }
         Ok(link)

@@ -259,10 +259,8 @@ fn query_u64(query: &HashMap<String, String>, name: &str) -> u64 {
 /// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous
 /// page.
 fn list_page(State(state): State<Arc<ServerState>>, Query(query): Params, name: &str) -> Json<Value> {
-    let (after, limit) = (
-        query_u64(&query, "offset_created_at"),
-        usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
-    );
+    let after = query_u64(&query, "offset_created_at");
+    let limit = usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE);
     let data = state.data.lock();
     let rows: Vec<&Value> = data[name]
         .as_array()
@@ -270,7 +268,8 @@ fn list_page(State(state): State<Arc<ServerState>>, Query(query): Params, name: 
         .flatten()
         .filter(|row| after == 0 || row["created_at"].as_u64() < Some(after))
         .collect();
-    let (more, mut rows) = (u8::from(rows.len() > limit), rows.into_iter().take(limit).cloned().collect::<Vec<_>>());
+    let more = u8::from(rows.len() > limit);
+    let mut rows = rows.into_iter().take(limit).cloned().collect::<Vec<_>>();
     for row in rows.iter_mut().filter(|_| name == "channels") {
         let members_key =
             format!("{}/{}/subscribers", row["channel_id"].as_str().unwrap_or_default(), row["channel_type"]);
@@ -354,10 +353,8 @@ async fn get_messages(State(state): State<Arc<ServerState>>, Query(query): Param
     } else {
         ("message_id", "offset_message_id")
     };
-    let (after, limit) = (
-        query_u64(&query, offset_param),
-        usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
-    );
+    let after = query_u64(&query, offset_param);
+    let limit = usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE);
     let data = state.data.lock();
     let channels =
         data["messages"].as_object().into_iter().flatten().filter(|(channel_key, _)| {
@@ -397,10 +394,8 @@ fn channel_messages(data: &Value, login_uid: &str, channel_id: &str, channel_typ
 /// answer has no flags.
 async fn message_sync(State(state): State<Arc<ServerState>>, Json(body): Json<Value>) -> Json<Value> {
     let text = |name: &str| body[name].as_str().unwrap_or_default();
-    let (start, limit) = (
-        body["start_message_seq"].as_u64().unwrap_or(0),
-        usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0),
-    );
+    let start = body["start_message_seq"].as_u64().unwrap_or(0);
+    let limit = usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0);
     let limit = limit.min(PAGE_SIZE);
     let rows = channel_messages(
         &state.data.lock(),
@@ -423,11 +418,13 @@ async fn message_sync(State(state): State<Arc<ServerState>>, Json(body): Json<Va
 
 /// Returns the conversations that have messages the user has not deleted. The user's own messages count as read.
 async fn conversation_sync(State(state): State<Arc<ServerState>>, Json(body): Json<Value>) -> Json<Value> {
-    let (data, uid) = (state.data.lock(), body["uid"].as_str().unwrap_or_default());
+    let data = state.data.lock();
+    let uid = body["uid"].as_str().unwrap_or_default();
     let rows =
         data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);
     let to_conversation = |row: &Value| {
-        let (id, channel_type) = (row["channel_id"].as_str()?, row["channel_type"].as_u64()?);
+        let id = row["channel_id"].as_str()?;
+        let channel_type = row["channel_type"].as_u64()?;
         let channel = person_peer(id, uid).filter(|_| channel_type == 1).unwrap_or(id);
         let messages = channel_messages(&data, uid, channel, channel_type);
         let seq = |message: &Value| message["message_seq"].as_u64().unwrap_or(0);
@@ -435,10 +432,8 @@ async fn conversation_sync(State(state): State<Arc<ServerState>>, Json(body): Js
         let contents = entries.filter_map(|entry| serde_json::from_str::<Value>(entry["data"].as_str()?).ok());
         let row_entries = contents.filter(|content| content["uid"] == uid && content["channelId"] == id);
         let deleted_seq = row_entries.filter_map(|content| content["deletedAtMsgSeq"].as_u64()).max().unwrap_or(0);
-        let (last_seq, last_sent_seq) = (
-            seq(messages.last()?),
-            messages.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0),
-        );
+        let last_seq = seq(messages.last()?);
+        let last_sent_seq = messages.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0);
         let read_seq = row["readed_to_msg_seq"].as_u64()?.max(last_sent_seq);
         (deleted_seq < last_seq).then(|| {
             json!({

@@ -45,7 +45,8 @@ impl ChannelHistory {
     /// Stores the messages of an answer. Returns their sequences.
     fn store(&mut self, messages: &Value) -> anyhow::Result<Vec<u64>> {
         let store_one = |message: &Value| {
-            let (client_msg_no, seq) = (message["client_msg_no"].as_str(), message["message_seq"].as_u64());
+            let client_msg_no = message["client_msg_no"].as_str();
+            let seq = message["message_seq"].as_u64();
             let (client_msg_no, seq) = client_msg_no.zip(seq).with_context(|| format!("no message: {message}"))?;
             self.seqs_by_msg_no.entry(client_msg_no.to_owned()).or_insert(seq);
             anyhow::Ok(seq)
@@ -76,7 +77,8 @@ impl SimulatedPhone {
     /// # Errors
     /// The login or the sync failed.
     pub async fn connect(&mut self, node: &Node) -> anyhow::Result<()> {
-        let (api, client) = (node.api().await?, Client::connect(node.tcp_addr().await?, &Login::new(&self.uid)).await?);
+        let api = node.api().await?;
+        let client = Client::connect(node.tcp_addr().await?, &Login::new(&self.uid)).await?;
         let last_seqs = self
             .channels
             .iter()
@@ -131,7 +133,8 @@ impl SimulatedPhone {
     /// # Errors
     /// A request failed, or the app shows no first page.
     pub async fn scroll_history(&mut self, id: &str, channel_type: u8) -> anyhow::Result<Vec<u64>> {
-        let (channel, mut shown) = ((id.to_owned(), channel_type), Vec::new());
+        let channel = (id.to_owned(), channel_type);
+        let mut shown = Vec::new();
         loop {
             let page = self.load_page(&channel, shown.first().copied().unwrap_or(0)).await?;
             let is_last = self.sdk.is_last_page(&page);
@@ -160,7 +163,8 @@ impl SimulatedPhone {
 
     /// Returns a page from the phone's database.
     fn local_page(&self, channel: &Channel, before_seq: u64) -> Vec<u64> {
-        let (sdk, history) = (self.sdk, self.channels.get(channel));
+        let sdk = self.sdk;
+        let history = self.channels.get(channel);
         let seqs = history.into_iter().flat_map(|history| history.seqs_by_msg_no.values().copied());
         let mut seqs: Vec<u64> =
             seqs.filter(|seq| before_seq == 0 || sdk.sort_key(*seq) < sdk.sort_key(before_seq)).collect();

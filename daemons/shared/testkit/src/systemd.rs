@@ -266,9 +266,8 @@ impl SystemdNode {
         description: &str,
         select: impl FnMut(&Table) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let (mut table, timeout_context) = (self.watch_table(), || {
-            format!("the node table does not say {description}\n{}", log_tail(self.dir.path()))
-        });
+        let mut table = self.watch_table();
+        let timeout_context = || format!("the node table does not say {description}\n{}", log_tail(self.dir.path()));
         tokio::time::timeout(TEST_TIMEOUT, table.wait_for(select)).await.with_context(timeout_context)
     }
 

@@ -219,7 +219,8 @@ impl CertPair {
             });
         };
         let (leaf, der) = certs.remove(leaf_index);
-        let (mut chain, mut issuer) = (vec![der], leaf.tbs_certificate().issuer().clone());
+        let mut chain = vec![der];
+        let mut issuer = leaf.tbs_certificate().issuer().clone();
         while let Some(next) = certs.iter().position(|(other, _)| *other.tbs_certificate().subject() == issuer) {
             let (other, der) = certs.remove(next);
             issuer = other.tbs_certificate().issuer().clone();
@@ -228,7 +229,8 @@ impl CertPair {
         // Keep the remaining certificates, because they may form a second path to a root.
         chain.extend(certs.into_iter().map(|(_, der)| der));
         let validity = leaf.tbs_certificate().validity();
-        let (not_before, not_after) = (validity.not_before.to_date_time(), validity.not_after.to_date_time());
+        let not_before = validity.not_before.to_date_time();
+        let not_after = validity.not_after.to_date_time();
         Ok(Self {
             file: file.clone(),
             certified_key: Arc::new(CertifiedKey::new(chain, signing_key)),
@@ -254,8 +256,8 @@ impl CertPair {
 
     /// Returns the validity at the time `now_s`, in seconds since 1970.
     pub fn validity(&self, now_s: u64) -> Validity {
-        let (not_before, not_after) =
-            (self.not_before.unix_duration().as_secs(), self.not_after.unix_duration().as_secs());
+        let not_before = self.not_before.unix_duration().as_secs();
+        let not_after = self.not_after.unix_duration().as_secs();
         let warning_s = EXPIRY_WARNING_S.min(not_after.saturating_sub(not_before) / EXPIRY_WARNING_DIVISOR);
         match now_s {
             now if now < not_before => Validity::NotYetValid,

@@ -66,7 +66,8 @@ fn other_sections_error(sections: &[Section<'_>]) -> PemError {
 }
 
 fn split_sections(text: &str) -> Vec<Section<'_>> {
-    let (mut rest, mut found) = (text, Vec::new());
+    let mut rest = text;
+    let mut found = Vec::new();
     while let Some((label, after)) =
         rest.split_once("-----BEGIN ").and_then(|(_, after_begin)| after_begin.split_once("-----"))
     {

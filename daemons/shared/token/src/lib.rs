@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn rejects_tampered_and_foreign_tokens() {
-        let (key, other) = (Key::new(hmac::HMAC_SHA256, b"one"), Key::new(hmac::HMAC_SHA256, b"two"));
+        let key = Key::new(hmac::HMAC_SHA256, b"one");
+        let other = Key::new(hmac::HMAC_SHA256, b"two");
         let claims = json!({"username": "ann"});
         let token = sign(&key, &claims);
         assert_eq!(verify::<Value>(&key, &token), Ok(claims));

@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn checks_subject_device_and_time_claims() {
-        let (slave, master) = (Ok(DeviceLevel::SLAVE), Ok(DeviceLevel::MASTER));
+        let slave = Ok(DeviceLevel::SLAVE);
+        let master = Ok(DeviceLevel::MASTER);
         for (claims, expected) in [
             (json!({}), slave),
             (json!({"exp": 50.5, "iat": 1.5, "level": 1, "name": "Ann"}), master),

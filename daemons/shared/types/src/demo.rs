@@ -31,14 +31,13 @@ mod tests {
 
     #[test]
     fn demo_users_reach_only_their_own_session() {
-        let (ann, ben, other) =
-            (make_id("ann", "0123456789ab"), make_id("ben", "0123456789ab"), make_id("ben", "ba9876543210"));
-        assert!(
-            can_send_to(&ann, &ben)
-                && can_send_to("ann", "ben")
-                && can_send_to("ann", &ben)
-                && can_send_to("demo-ann", "ben")
-        );
+        let ann = make_id("ann", "0123456789ab");
+        let ben = make_id("ben", "0123456789ab");
+        let other = make_id("ben", "ba9876543210");
+        assert!(can_send_to(&ann, &ben));
+        assert!(can_send_to("ann", "ben"));
+        assert!(can_send_to("ann", &ben));
+        assert!(can_send_to("demo-ann", "ben"));
         for target in
             [&other, "ben", "", "demo-", "____system", "systemcmdonline", "demo-0123456789ab", "x-0123456789ab"]
         {

@@ -77,7 +77,8 @@ mod tests {
     fn known_seq_overrides_read_seq() {
         let filter = SyncFilter::new("g:2:7|h:2:0|bob:1:3", true, &[1]);
         let bound = |id, kind| filter.lower_bound(user_facing_id("ann", id, kind), kind, 5);
-        let (person, group) = (ChannelType::PERSON, ChannelType::GROUP);
+        let person = ChannelType::PERSON;
+        let group = ChannelType::GROUP;
         assert_eq!([bound("g", group), bound("h", group), bound("i", group)], [Some(7), Some(5), Some(5)]);
         assert_eq!([bound("bob@ann", person), bound("eve@ann", person)], [Some(3), None]);
         assert_eq!(SyncFilter::new("", false, &[]).lower_bound("g", group, 5), Some(0));

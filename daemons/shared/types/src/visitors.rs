@@ -49,8 +49,8 @@ mod tests {
             assert_eq!(can_write(visitor, kind, id), expected, "{kind:?} {id}");
         }
         let visitors = Visitors::with_suffix("___vstr");
-        assert!(
-            visitors.is_visitor(visitor) && !visitors.is_visitor("ann") && !Visitors::default().is_visitor(visitor)
-        );
+        assert!(visitors.is_visitor(visitor));
+        assert!(!visitors.is_visitor("ann"));
+        assert!(!Visitors::default().is_visitor(visitor));
     }
 }

@@ -11,7 +11,8 @@ use wk_wire::{ClientFrame, Frame, ServerFrame, Version, decode_client, decode_se
 pub(crate) fn frame(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(Some((head, total))) = frame::split(rest, BODY_BYTES_MAX) {
-        assert!(total <= rest.len() && total > 0);
+        assert!(total <= rest.len());
+        assert!(total > 0);
         let body = head.body(rest).expect("a split frame is whole");
         for version in (0..=6).map(Version::negotiate) {
             if let Ok(found) = decode_client(&head, body, version) {
@@ -76,7 +77,8 @@ fn server_again(found: &ServerFrame<'_>, version: Version) {
 pub(crate) fn jsonrpc(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(Some(text)) = wk_wire::jsonrpc::split(rest, JSON_BYTES_MAX) {
-        assert!(text.start < text.end && text.end <= rest.len());
+        assert!(text.start < text.end);
+        assert!(text.end <= rest.len());
         let mut pieces = Splitter::new(JSON_BYTES_MAX);
         let cut = rest.get(..text.end / 2).expect("half of the text is inside");
         assert_eq!(pieces.next(cut), Ok(None));

@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn refuses_long_strings_of_a_send() {
-        let (longest, longer) = ("x".repeat(ID_BYTES_MAX), "x".repeat(ID_BYTES_MAX + 1));
+        let longest = "x".repeat(ID_BYTES_MAX);
+        let longer = "x".repeat(ID_BYTES_MAX + 1);
         let with = |field: usize, text: &str| {
             let [client_msg_no, topic, stream_no] =
                 std::array::from_fn(|n| if n == field { text.to_owned() } else { String::new() });

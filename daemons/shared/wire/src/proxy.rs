@@ -68,8 +68,10 @@ fn v1_source(line: &str) -> Option<Option<SocketAddr>> {
     if family == "UNKNOWN" {
         return Some(None);
     }
-    let (source, target): (IpAddr, IpAddr) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    let (source_port, _target_port) = (port(words.next()?)?, port(words.next()?)?);
+    let source: IpAddr = words.next()?.parse().ok()?;
+    let target: IpAddr = words.next()?.parse().ok()?;
+    let source_port = port(words.next()?)?;
+    let _target_port = port(words.next()?)?;
     let right_family = match family {
         "TCP4" => source.is_ipv4() && target.is_ipv4(),
         "TCP6" => source.is_ipv6() && target.is_ipv6(),

@@ -67,7 +67,8 @@ pub fn fold_into(text: &str, out: &mut String) {
 /// Like [`fold_into`], and reports each boundary in order.
 pub(crate) fn fold_segments(text: &str, out: &mut String, mut on_boundary: impl FnMut(Boundary)) {
     CACHE.with_borrow_mut(|cache| {
-        let (mut segment_start, mut needs_composing) = (out.len(), false);
+        let mut segment_start = out.len();
+        let mut needs_composing = false;
         for (offset, c) in text.char_indices() {
             let entry = (!skips_cache(c)).then(|| cache[c as usize % CACHE_ENTRIES].load(c));
             match entry {

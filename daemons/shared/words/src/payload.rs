@@ -76,7 +76,10 @@ impl<'a> Visitor<'a> for PayloadVisitor {
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Payload<'a>, A::Error> {
-        let (mut payload, mut title, mut address, mut messages) = (Payload::default(), None, None, "");
+        let mut payload = Payload::default();
+        let mut title = None;
+        let mut address = None;
+        let mut messages = "";
         while let Some(field) = map.next_key()? {
             match field {
                 Field::Type => {

@@ -59,7 +59,8 @@ impl Words {
         if self.is_empty() {
             return Vec::new();
         }
-        let (mut folded, mut boundaries) = (String::with_capacity(text.len()), Vec::new());
+        let mut folded = String::with_capacity(text.len());
+        let mut boundaries = Vec::new();
         fold_segments(text, &mut folded, |boundary| boundaries.push(boundary));
         let mut is_matched = vec![false; folded.len()];
         for word in &self.0 {
@@ -98,7 +99,8 @@ mod tests {
         assert_eq!(matches("cafe", "CAFE\u{301}, Café"), ["CAFE\u{301}", "Café"]);
         assert_eq!(matches("abc bcd e", "-abcde-"), ["abcde"]);
         assert_eq!(matches("i 한", "ﬁ \u{1112}\u{1161}\u{11ab}"), ["ﬁ", "\u{1112}\u{1161}\u{11ab}"]);
-        assert!(matches("か", "が").is_empty() && matches(" ", "a b").is_empty());
+        assert!(matches("か", "が").is_empty());
+        assert!(matches(" ", "a b").is_empty());
     }
 
     #[test]

@@ -30,7 +30,8 @@ impl Endpoint {
         let read = async {
             let conn = self.0.accept().await?.0;
             conn.set_nodelay(true)?;
-            let (mut conn, mut head) = (BufReader::new(conn), String::new());
+            let mut conn = BufReader::new(conn);
+            let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
                 ensure!(conn.read_line(&mut head).await? > 0, "the request ends in its head: {head}");
             }

@@ -13,7 +13,8 @@ use super::fixture::{Fixture, KEY, PLUGIN_NO, SORRY};
 #[tokio::test]
 async fn some_refusals_are_retried() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     let error = json!({"error": {"message": "Use 'max_completion_tokens' instead."}});
     ann.ask("a").await?;
     endpoint.expect(&["user: a"]).await?.respond("400 Bad Request", &error).await?;
@@ -49,7 +50,8 @@ async fn some_refusals_are_retried() -> anyhow::Result<()> {
 #[tokio::test]
 async fn failures_end_with_an_apology_and_log_no_secrets() -> anyhow::Result<()> {
     let fixture = Fixture::start(&["sorry=抱歉"]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     let error = json!({"error": {"code": "invalid_api_key", "message": format!("{KEY} may not ask for 4711")}});
     // If the redirect were followed, the assistant would wait for this endpoint.
     let elsewhere = Endpoint::start().await?;
@@ -85,7 +87,9 @@ async fn failures_end_with_an_apology_and_log_no_secrets() -> anyhow::Result<()>
 #[tokio::test]
 async fn hangs_and_floods_harm_no_other_chat() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ann, mut ben) = (&fixture.endpoint, fixture.phone("ann").await?, fixture.phone("ben").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
+    let mut ben = fixture.phone("ben").await?;
     fixture.ask("eve", "hangs").await?;
     let _hanging = endpoint.expect(&["user: hangs"]).await?;
     let filler = "x".repeat(1 << 16);
@@ -108,7 +112,8 @@ async fn hangs_and_floods_harm_no_other_chat() -> anyhow::Result<()> {
 #[tokio::test]
 async fn words_stay_when_the_host_dies_in_mid_answer() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     ann.ask("a").await?;
     let mut call = endpoint.expect(&["user: a"]).await?;
     call.begin("so far").await?;
@@ -129,7 +134,8 @@ async fn words_stay_when_the_host_dies_in_mid_answer() -> anyhow::Result<()> {
 #[tokio::test]
 async fn reasoning_is_removed_and_a_full_context_loses_its_oldest_texts() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[r#"extraBody={"reasoning_effort":"low","model":null}"#]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     for (question, reason, mark) in [("a", "content_filter", SORRY), ("b", "length", "[This answer was cut off.]")] {
         ann.ask(question).await?;
         let mut call = endpoint.next_call().await?;

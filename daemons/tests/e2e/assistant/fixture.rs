@@ -35,7 +35,8 @@ impl Fixture {
         std::os::unix::fs::symlink(bin_dir()?.join("wk-assistant"), plugins_dir.join("assistant.wkp"))?;
         let fixture = Self { api: node.api().await?, endpoint: Endpoint::start().await?, node };
         fixture.wait_status(&json!({"name": null, "problem": "the setting `name` is not set"})).await?;
-        let (address, key) = (format!("address={}/", fixture.endpoint.address()?), format!("key= {KEY} "));
+        let address = format!("address={}/", fixture.endpoint.address()?);
+        let key = format!("key= {KEY} ");
         fixture.configure(&[&[address.as_str(), &key, "model=small", "name=bot"], settings].concat()).await?;
         fixture.wait_status(&json!({"name": "bot", "problem": null})).await?;
         Ok(fixture)

@@ -11,7 +11,9 @@ const LIMIT_REACHED: &str = "Sorry, I cannot answer more questions today.";
 #[tokio::test]
 async fn daily_limits_survive_a_restart() -> anyhow::Result<()> {
     let fixture = Fixture::start(&["daily=1", "dailyAll= 2", "sorryLong=too long"]).await?;
-    let (endpoint, mut ann, mut eve) = (&fixture.endpoint, fixture.phone("ann").await?, fixture.phone("eve").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
+    let mut eve = fixture.phone("eve").await?;
     ann.ask("a").await?;
     endpoint.expect(&["user: a"]).await?.answer("1").await?;
     ann.expect("1").await?;
@@ -32,7 +34,8 @@ async fn daily_limits_survive_a_restart() -> anyhow::Result<()> {
 #[tokio::test]
 async fn long_chats_and_answers_are_cut() -> anyhow::Result<()> {
     let fixture = Fixture::start(&["answerTokens=3", "sorryCut=cut"]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     ann.ask("a").await?;
     let mut call = endpoint.next_call().await?;
     ensure!(call.body["max_tokens"] == 3, "{}", call.body);
@@ -51,7 +54,8 @@ async fn long_chats_and_answers_are_cut() -> anyhow::Result<()> {
 #[tokio::test]
 async fn questions_wait_up_to_a_limit() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (endpoint, mut ann) = (&fixture.endpoint, fixture.phone("ann").await?);
+    let endpoint = &fixture.endpoint;
+    let mut ann = fixture.phone("ann").await?;
     let mut calls = Vec::new();
     for number in 0..32 {
         fixture.ask(&format!("running{number}"), "a").await?;

@@ -18,11 +18,14 @@ const WORD_INTERVAL: Duration = Duration::from_millis(20);
 #[ignore = "measures; docs/reference/performance.md names the command"]
 async fn measure_assistant() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (addr, ws_url) = (fixture.node.tcp_addr().await?, fixture.node.ws_url().await?);
+    let addr = fixture.node.tcp_addr().await?;
+    let ws_url = fixture.node.ws_url().await?;
     let mut other_user = Client::connect(addr, &Login::new("other")).await?;
     let idle_sendack = median_sendack_beside(&mut other_user, &mut []).await?;
 
-    let (mut askers, mut calls, mut first_words) = (Vec::new(), Vec::new(), Vec::new());
+    let mut askers = Vec::new();
+    let mut calls = Vec::new();
+    let mut first_words = Vec::new();
     for uid in (0..ANSWERS).map(|n| format!("asker{n}")) {
         let mut asker = JsonClient::connect(&ws_url, &Login::new(&uid)).await?;
         fixture.ask(&uid, "hi").await?;
@@ -52,7 +55,8 @@ async fn measure_assistant() -> anyhow::Result<()> {
 
 /// Sends a message after each word of the answers. Returns the median time to its SENDACK.
 async fn median_sendack_beside(client: &mut Client, calls: &mut [Call]) -> anyhow::Result<Duration> {
-    let (mut interval, mut delays) = (tokio::time::interval(WORD_INTERVAL), Vec::new());
+    let mut interval = tokio::time::interval(WORD_INTERVAL);
+    let mut delays = Vec::new();
     for _ in 0..WORDS {
         interval.tick().await;
         for call in &mut *calls {

@@ -32,7 +32,8 @@ fn reply(content: &str, from_uid: &str, seq: u32) -> Value {
 #[tokio::test]
 async fn model_gets_only_the_history_of_the_asker() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (personal, service) = (("bot", 1), ("ann|shop", 3));
+    let personal = ("bot", 1);
+    let service = ("ann|shop", 3);
     fixture.api.create_group("g", &["ann", "bot"]).await?;
     fixture.post_for(service, "/channel", json!({"subscribers": ["bot"]})).await?;
     for channel in [GROUP, personal, service] {

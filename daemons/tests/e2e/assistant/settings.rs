@@ -16,7 +16,8 @@ async fn shown_settings(fixture: &Fixture) -> anyhow::Result<Value> {
 
 /// Changes one setting on the manager port, and returns the response.
 async fn change_as(fixture: &Fixture, operator: &str, name: &str, value: &str) -> anyhow::Result<Value> {
-    let (manager, mut config) = (fixture.node.manager_api().await?, shown_settings(fixture).await?);
+    let manager = fixture.node.manager_api().await?;
+    let mut config = shown_settings(fixture).await?;
     let session = manager.post_ok("/manager/login", &json!({"username": operator, "password": "pwd"})).await?;
     config[name] = value.into();
     let path = format!("/pluginconfig/{PLUGIN_NO}?Authorization={}", session["token"].as_str().context("a token")?);
@@ -26,7 +27,8 @@ async fn change_as(fixture: &Fixture, operator: &str, name: &str, value: &str) -
 #[tokio::test]
 async fn texts_and_key_cannot_be_redirected() -> anyhow::Result<()> {
     let fixture = Fixture::start(&[]).await?;
-    let (before, other) = (shown_settings(&fixture).await?, fixture.endpoint.address()? + "/other?key=SECRET");
+    let before = shown_settings(&fixture).await?;
+    let other = fixture.endpoint.address()? + "/other?key=SECRET";
     for (operator, name, value, status, reason) in [
         ("clerk", "address", other.as_str(), 403, "right to read"),
         ("clerk", "name", "ben", 403, "right to read"),

@@ -131,7 +131,8 @@ async fn only_channel_receivers_can_read_it() -> anyhow::Result<()> {
 }
 
 async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
-    let (api, client_api_url) = (node.api().await?, format!("http://{}", node.listener_addr("clients").await?));
+    let api = node.api().await?;
+    let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
     let user = |uid| ApiUser::new(&api, &client_api_url, uid);
     let ann = user("ann").await?;
     let eve = user("eve").await?;

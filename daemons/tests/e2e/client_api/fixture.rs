@@ -47,7 +47,8 @@ impl Fixture {
             sink.url()
         );
         let node = Node::start(&NodeOptions { extra_yaml }).await?;
-        let (api, client_api_url) = (node.api().await?, format!("http://{}", node.listener_addr("clients").await?));
+        let api = node.api().await?;
+        let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
         api.create_group(TEST_GROUP.0, &["ann", "ben", "eve"]).await?;
         Ok(Self { node, api, sink, client_api_url })
     }

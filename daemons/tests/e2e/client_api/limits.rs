@@ -35,8 +35,8 @@ async fn unread_responses_do_not_block_other_users() -> anyhow::Result<()> {
     }
     let request = channel_body(TEST_GROUP, &json!({"limit": 9}));
     let credentials = STANDARD.encode(format!("eve:{}", signed_token("eve", &json!({}))));
-    let (head, mut stalled_streams) =
-        (format!("POST /channel/messagesync HTTP/1.1\r\nAuthorization: Basic {credentials}"), Vec::new());
+    let head = format!("POST /channel/messagesync HTTP/1.1\r\nAuthorization: Basic {credentials}");
+    let mut stalled_streams = Vec::new();
     for _ in 0..40 {
         stalled_streams.push(send_raw_request(&fixture, &head, &request.to_string()).await?);
         // Each of eve's answers would keep its part of the budget. They would use it up within the loop, and ben would
@@ -56,10 +56,8 @@ async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
     })
     .await?;
     fixture.api.set_token("kim", "stored", 1).await?;
-    let (kim, wrong_token_api) = (
-        Api::for_user(&fixture.client_api_url, "kim", "stored")?,
-        Api::for_user(&fixture.client_api_url, "kim", "guessed")?,
-    );
+    let kim = Api::for_user(&fixture.client_api_url, "kim", "stored")?;
+    let wrong_token_api = Api::for_user(&fixture.client_api_url, "kim", "guessed")?;
     let request_status =
         async |api: &Api| anyhow::Ok(api.post("/message/syncack", &json!({"last_message_seq": 1})).await?.0);
     ensure!(request_status(&kim).await? == 200);
@@ -73,8 +71,8 @@ async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
         "users at the same address"
     );
 
-    let (id, user_api) =
-        (send_text(&mut fixture.connect_phone("ann").await?, TEST_GROUP, "text").await?, fixture.user_api("ann")?);
+    let id = send_text(&mut fixture.connect_phone("ann").await?, TEST_GROUP, "text").await?;
+    let user_api = fixture.user_api("ann")?;
     let mut version = 0;
     while edit_message(&user_api, TEST_GROUP, id, version, "edited").await?.0 == 200 && version < 50 {
         version += 1;

@@ -26,11 +26,9 @@ async fn read_receipts(fixture: &Fixture) -> anyhow::Result<Value> {
 async fn membership_changes_do_not_affect_read_receipts() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
     send_text(&mut fixture.connect_phone("ann").await?, TEST_GROUP, "hello").await?;
-    let (ben, kim, request) = (
-        fixture.user_api("ben")?,
-        fixture.user_api("kim")?,
-        channel_body(TEST_GROUP, &json!({"limit": 9, "msg_count": 1})),
-    );
+    let ben = fixture.user_api("ben")?;
+    let kim = fixture.user_api("kim")?;
+    let request = channel_body(TEST_GROUP, &json!({"limit": 9, "msg_count": 1}));
     fixture.api.post_ok("/channel/subscriber_add", &channel_body(TEST_GROUP, &json!({"subscribers": ["kim"]}))).await?;
     fixture.api.post_ok("/conversations/delete", &channel_body(TEST_GROUP, &json!({"uid": "kim"}))).await?;
     ensure!(read_receipts(&fixture).await? == json!([0, 2, []]));

@@ -22,7 +22,8 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
     let fixture =
         Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, webhook: &webhook, ..ExtraConfig::default() })
             .await?;
-    let (mut ann, mut ben) = (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?);
+    let mut ann = fixture.connect_phone("ann").await?;
+    let mut ben = fixture.connect_phone("ben").await?;
     let id = send_text(&mut ann, TEST_GROUP, "first").await?;
     ensure!(payload_text(&ben.next_message().await?.payload) == "first");
 
@@ -78,8 +79,8 @@ async fn queued_webhook_events_carry_current_text() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.set_status(503);
-    let (edited, deleted) =
-        (send_text(&mut ann, TEST_GROUP, "old one").await?, send_text(&mut ann, TEST_GROUP, "old two").await?);
+    let edited = send_text(&mut ann, TEST_GROUP, "old one").await?;
+    let deleted = send_text(&mut ann, TEST_GROUP, "old two").await?;
     send_text(&mut ann, TEST_GROUP, "kept").await?;
     wait_until("both events have failed", async || {
         let list = fixture.node.wkctl_ok(&["webhooks", "-o", "json"]).await?;
@@ -103,8 +104,9 @@ async fn redelivery_and_offline_notice_use_current_text() -> anyhow::Result<()> 
     let top_level = "messageRetry: {interval: 5s, scanInterval: 1s}";
     let fixture =
         Fixture::start(ExtraConfig { webhook: "offlineAfter: 5s,", top_level, ..ExtraConfig::default() }).await?;
-    let (mut ann, mut ben, chat) =
-        (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?, ("ben", 1));
+    let mut ann = fixture.connect_phone("ann").await?;
+    let mut ben = fixture.connect_phone("ben").await?;
+    let chat = ("ben", 1);
     ben.auto_ack = false;
     send_text(&mut ann, chat, "read").await?;
     fixture
@@ -172,7 +174,8 @@ async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<
 #[tokio::test]
 async fn author_cannot_undo_or_evade_moderation() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, ..ExtraConfig::default() }).await?;
-    let (mut ann, user_api) = (fixture.connect_phone("ann").await?, fixture.user_api("ann")?);
+    let mut ann = fixture.connect_phone("ann").await?;
+    let user_api = fixture.user_api("ann")?;
     let id = send_text(&mut ann, TEST_GROUP, "rude").await?;
     ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "ruder").await? == EDIT_OK);
     ensure!(
@@ -194,7 +197,8 @@ async fn author_cannot_undo_or_evade_moderation() -> anyhow::Result<()> {
 #[tokio::test]
 async fn edit_retry_is_idempotent_after_edit_window() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig { clients: "editFor: 3s,", ..ExtraConfig::default() }).await?;
-    let (mut ann, user_api) = (fixture.connect_phone("ann").await?, fixture.user_api("ann")?);
+    let mut ann = fixture.connect_phone("ann").await?;
+    let user_api = fixture.user_api("ann")?;
     let id = send_text(&mut ann, TEST_GROUP, "old").await?;
     ensure!(edit_message(&user_api, TEST_GROUP, id, 0, "new").await? == EDIT_OK);
     wait_until("the time limit", async || {

@@ -68,7 +68,8 @@ async fn wait_conversations(api: &Api, uid: &str, count: usize) -> anyhow::Resul
 #[tokio::test]
 async fn results_follow_edits_deletions_and_streams() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    let (api, mut ann) = (&fixture.api, fixture.connect_phone("ann").await?);
+    let api = &fixture.api;
+    let mut ann = fixture.connect_phone("ann").await?;
     let edited = send_text(&mut ann, TEST_GROUP, "张小明已添加为好友").await?;
     let recalled = send_text(&mut ann, TEST_GROUP, "Café INV-2024-1187").await?;
     let deleted = send_text(&mut ann, ("ben", 1), "CAFE at noon?").await?;
@@ -154,8 +155,10 @@ async fn users_find_only_what_their_history_shows() -> anyhow::Result<()> {
 #[tokio::test]
 async fn cursor_survives_a_restart_and_a_restore() -> anyhow::Result<()> {
     let options = NodeOptions { extra_yaml: "conversation: {userMaxCount: 3}".into() };
-    let (node, dir) = (Node::start(&options).await?, tempfile::tempdir()?);
-    let (api, backup) = (node.api().await?, dir.path().join("backup.tar"));
+    let node = Node::start(&options).await?;
+    let dir = tempfile::tempdir()?;
+    let api = node.api().await?;
+    let backup = dir.path().join("backup.tar");
     let mut expected = Vec::new();
     for group in ["oldest", "a", "b", "c"] {
         api.create_group(group, &["ann"]).await?;
@@ -233,7 +236,8 @@ async fn node_answers_the_request_of_tangsengdaodao() -> anyhow::Result<()> {
 #[tokio::test]
 async fn installed_search_plugin_keeps_its_route() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions { extra_yaml: "plugin: {warmup: 0s}".into() }).await?;
-    let (api, request) = (node.api().await?, json!({"uid": "ann"}));
+    let api = node.api().await?;
+    let request = json!({"uid": "ann"});
     ensure!(api.post_ok(PLUGIN_PATH, &request).await?["total"] == 0);
     let socket = connect_host(&node).await?.list(ListRequest::default()).await?.into_inner().socket;
     let plugin = Plugin::new("wk.plugin.search").place(socket, node.dir().join("search")).route(
@@ -253,7 +257,8 @@ async fn installed_search_plugin_keeps_its_route() -> anyhow::Result<()> {
 #[tokio::test]
 async fn user_has_one_search_in_flight() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
-    let (api, request) = (node.api().await?, json!({"uid": "ann"}));
+    let api = node.api().await?;
+    let request = json!({"uid": "ann"});
     node.signal("cluster@0", Signal::SIGSTOP).await?;
     // One of the two waits for the cluster daemon, and is dropped.
     let (status, refusal) = tokio::select! {
@@ -284,7 +289,9 @@ async fn newer_text_replaces_a_search_on_the_plugin_route() -> anyhow::Result<()
 #[tokio::test]
 async fn pasted_texts_locations_and_forwarded_chats_are_found() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    let (api, sentence, long) = (&fixture.api, "one two three four five six seven eight nine", "字".repeat(400));
+    let api = &fixture.api;
+    let sentence = "one two three four five six seven eight nine";
+    let long = "字".repeat(400);
     let location = json!({"type": 6, "title": "Harbour Café", "address": "12 Quay Road"});
     for payload in
         [text(sentence), text(&long), location, json!({"type": 11, "msgs": [{"payload": text("locker 58")}]})]

@@ -38,7 +38,8 @@ async fn stream_end_is_reported_and_empty_failure_sends_no_notice() -> anyhow::R
 #[tokio::test]
 async fn deleting_message_closes_its_stream() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    let (growing, silent) = (fixture.start_stream("growing").await?, fixture.start_stream("silent").await?);
+    let growing = fixture.start_stream("growing").await?;
+    let silent = fixture.start_stream("silent").await?;
     fixture.start_stream("other").await?;
     for client_msg_no in ["growing", "other"] {
         fixture.send_delta(client_msg_no, "one").await?;
@@ -71,7 +72,8 @@ async fn deleting_message_closes_its_stream() -> anyhow::Result<()> {
 #[tokio::test]
 async fn stream_at_size_limit_can_be_closed() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    let (max_bytes_id, max_keys_id) = (fixture.start_stream("long").await?, fixture.start_stream("wide").await?);
+    let max_bytes_id = fixture.start_stream("long").await?;
+    let max_keys_id = fixture.start_stream("wide").await?;
     for letter in ["a", "b"] {
         ensure!(fixture.send_delta("long", &letter.repeat(STREAM_BYTES_MAX / 2)).await?.0 == 200);
     }
@@ -119,11 +121,9 @@ async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> 
 async fn timed_out_stream_cannot_resume_after_recall_or_delete() -> anyhow::Result<()> {
     let fixture =
         Fixture::start(ExtraConfig { top_level: "channel: {streamTimeout: 3s}", ..ExtraConfig::default() }).await?;
-    let (recalled, deleted, thinking) = (
-        fixture.start_stream("recalled").await?,
-        fixture.start_stream("deleted").await?,
-        fixture.start_stream("thinking").await?,
-    );
+    let recalled = fixture.start_stream("recalled").await?;
+    let deleted = fixture.start_stream("deleted").await?;
+    let thinking = fixture.start_stream("thinking").await?;
     fixture.send_event("thinking", "close", &json!({"event_key": "tool"})).await?;
     for client_msg_no in ["recalled", "deleted"] {
         fixture.send_delta(client_msg_no, client_msg_no).await?;
@@ -157,10 +157,8 @@ async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
     fixture.send_event("answer", "close", &json!({})).await?;
     let request = channel_body(TEST_GROUP, &json!({"uid": "ann", "limit": 9, "msg_count": 1, "update_cursor": "0"}));
     for path in ["/channel/messagesync", "/conversation/sync", "/channel/messageupdates"] {
-        let (user_view, backend_view) = (
-            fixture.user_api("ann")?.post_ok(path, &request).await?.to_string(),
-            fixture.api.post_ok(path, &request).await?.to_string(),
-        );
+        let user_view = fixture.user_api("ann")?.post_ok(path, &request).await?.to_string();
+        let backend_view = fixture.api.post_ok(path, &request).await?.to_string();
         ensure!(
             user_view.contains("public") && !user_view.contains("secret") && backend_view.contains("secret"),
             "{path}: {user_view}"

@@ -150,7 +150,8 @@ async fn cluster_grows_and_shrinks_by_address_and_removed_nodes_join_again() -> 
 
     // One node is removed while it is down, so its own data do not show that.
     nodes[4].stop().await?;
-    let (removed_api, generation) = (nodes[3].api().await?, nodes[3].instance("api@0").await?.generation);
+    let removed_api = nodes[3].api().await?;
+    let generation = nodes[3].instance("api@0").await?.generation;
     for (index, outcome) in [(4, "is removed"), (3, "is removed"), (3, "nothing was removed")] {
         let text = nodes[1].wkctl_ok(&["nodes", "remove", &machines.address(index).to_uppercase()]).await?;
         ensure!(text.contains(outcome), "{text}");

@@ -37,11 +37,13 @@ fn page_titles(page: &str) -> impl Iterator<Item = &str> {
 
 /// Waits until the manager and the status of each node list exactly these problems.
 async fn wait_listed(manager: &ManagerSession, nodes: &[&Node], titles: &[&str]) -> anyhow::Result<()> {
-    let (expected, mut last) = (stable_titles(titles.iter().copied()), String::new());
+    let expected = stable_titles(titles.iter().copied());
+    let mut last = String::new();
     for node in nodes {
         let listed = POLL.until_true("the problems in the status", async || {
             last = status_text(node).await?;
-            let (is_empty, is_well) = (status_titles(&last).count() == 0, last.contains("All is well"));
+            let is_empty = status_titles(&last).count() == 0;
+            let is_well = last.contains("All is well");
             ensure!(is_empty || !is_well, "all is well beside a problem");
             Ok(stable_titles(status_titles(&last)) == expected && is_empty == is_well)
         });

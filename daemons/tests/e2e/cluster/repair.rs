@@ -125,7 +125,8 @@ async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()
     // While the third node hangs, neither gets a permission before the other one has found its damage.
     nodes[0].signal_all(Signal::SIGSTOP)?;
     wait_serving_node([(&nodes[1], 1002), (&nodes[2], 1003)]).await?;
-    let (intact, mut files) = (read_files(&state_folder(&nodes[1])), Vec::new());
+    let intact = read_files(&state_folder(&nodes[1]));
+    let mut files = Vec::new();
     for node in &nodes[1..] {
         files.push(damage_table(&state_folder(node), "msg")?);
         find_damage(node).await?;
@@ -190,7 +191,8 @@ async fn check_damaged_at_start(nodes: &mut [Node; 3]) -> anyhow::Result<()> {
 
 async fn check_backup_without_quorum(node: &Node) -> anyhow::Result<()> {
     let folder = node.dir().join("backups/");
-    let (good, backup) = (list_backups(&folder)?, ["backup", path_str(&folder)?, "--keep", "1"]);
+    let good = list_backups(&folder)?;
+    let backup = ["backup", path_str(&folder)?, "--keep", "1"];
     let (code, output) = wkctl(node, &backup).await?;
     ensure!(code != Some(0) && output.contains("--rescue") && list_backups(&folder)? == good, "{output}");
     let (code, output) = wkctl(node, &[&backup[..], &["--rescue"]].concat()).await?;

@@ -55,8 +55,10 @@ async fn counter(node: &Node, name: &str, label: &str) -> anyhow::Result<u64> {
 async fn check_follower_reads_itself(serving: &Node, follower: &Node) -> anyhow::Result<()> {
     let count_reads = async || counter(follower, "wk_cluster_requests_total", "kind=\"read\"").await;
     let count_barriers = async || counter(follower, "wk_cluster_barrier_requests_total", "").await;
-    let (reads_before, barriers_before) = (count_reads().await?, count_barriers().await?);
-    let (serving_api, follower_api) = (serving.api().await?, follower.api().await?);
+    let reads_before = count_reads().await?;
+    let barriers_before = count_barriers().await?;
+    let serving_api = serving.api().await?;
+    let follower_api = follower.api().await?;
     for n in 0..KEY_COUNT {
         let group = format!("g{n}");
         serving_api.create_group(&group, &["ann", "bob"]).await?;
@@ -94,7 +96,8 @@ async fn worker_counters(nodes: &[Node]) -> anyhow::Result<Vec<u64>> {
 /// Users log in, write to somebody who is offline, and leave, until the workers of all nodes have taken part. The
 /// backend must get the events of all these users.
 async fn check_notices_of_all_nodes(nodes: &[Node; 3], sink: &WebhookSink) -> anyhow::Result<()> {
-    let (before, mut user_count) = (worker_counters(nodes).await?, 0_u64);
+    let before = worker_counters(nodes).await?;
+    let mut user_count = 0_u64;
     wait_until("work on all nodes", async || {
         for (n, node) in (user_count..user_count + KEY_COUNT).zip(nodes.iter().cycle()) {
             let mut client = Client::connect(node.tcp_addr().await?, &Login::new(&format!("u{n}"))).await?;

@@ -60,7 +60,8 @@ async fn follower_handles_3000_concurrent_syncs() -> anyhow::Result<()> {
 
 /// 3,000 apps ask for their conversations at once, while a backend sends a message.
 async fn sync_concurrently(follower: &Node, body: &str) -> anyhow::Result<()> {
-    let (address, mut connections) = (follower.listener_addr("clients").await?, Vec::new());
+    let address = follower.listener_addr("clients").await?;
+    let mut connections = Vec::new();
     for index in 0..3_000 {
         let credentials = STANDARD.encode(format!("u{index}:{}", signed_token(&format!("u{index}"), &json!({}))));
         let head = format!(

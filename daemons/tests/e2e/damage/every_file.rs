@@ -66,7 +66,8 @@ async fn create_originals() -> anyhow::Result<[Original; 3]> {
     node.stop().await?;
     node.restart().await?;
     populate(&node.api().await?).await?;
-    let (data, answers) = (node.dir().join("data"), query_all(&node.api().await?).await?);
+    let data = node.dir().join("data");
+    let answers = query_all(&node.api().await?).await?;
     let killed = Original { name: "killed", folder: copy_as_if_killed(&data)?, answers: answers.clone() };
     node.stop().await?;
     let stopped = Original { name: "stopped", folder: copy_as_if_killed(&data)?, answers };
@@ -132,7 +133,8 @@ impl Trial<'_> {
 
     async fn run(&self) -> anyhow::Result<()> {
         let dir = Node::create_dir_with_data(self.original.folder.path())?;
-        let (data, file) = (dir.path().join("data"), dir.path().join("data").join(&self.file));
+        let data = dir.path().join("data");
+        let file = dir.path().join("data").join(&self.file);
         self.fault.apply(&file)?;
         let before = data_files(&data);
         let mut node = Node::spawn_in(dir, None, &NodeOptions::default(), &[])?;
@@ -168,8 +170,10 @@ impl Trial<'_> {
 
 #[tokio::test]
 async fn node_has_correct_data_or_names_the_file() -> anyhow::Result<()> {
-    let (seed, rounds) = (env_number("WK_STORM_SEED", 1)?, env_number("WK_STORM_ROUNDS", DEFAULT_ROUNDS)?);
-    let (originals, mut trials) = (create_originals().await?, Vec::new());
+    let seed = env_number("WK_STORM_SEED", 1)?;
+    let rounds = env_number("WK_STORM_ROUNDS", DEFAULT_ROUNDS)?;
+    let originals = create_originals().await?;
+    let mut trials = Vec::new();
     for original in &originals {
         for file in read_files(original.folder.path()).into_keys() {
             let file = file.strip_prefix(original.folder.path())?;

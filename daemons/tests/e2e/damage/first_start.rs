@@ -39,8 +39,8 @@ async fn node_starts_after_raft_dir_is_corrected() -> anyhow::Result<()> {
 async fn node_starts_after_a_kill_at_any_step_of_the_first_start() -> anyhow::Result<()> {
     for step in ["cluster/lock", "cluster/identity", "cluster/data/LOG", "cluster/data/CURRENT", "raft/CURRENT"] {
         let mut node = Node::spawn(&NodeOptions::default())?;
-        let (file, deadline) =
-            (node.dir().join("data").join(step), std::time::Instant::now() + wk_testkit::TEST_TIMEOUT);
+        let file = node.dir().join("data").join(step);
+        let deadline = std::time::Instant::now() + wk_testkit::TEST_TIMEOUT;
         while !file.exists() {
             ensure!(std::time::Instant::now() < deadline, "no {step}: {}", node.log_tail());
             std::thread::yield_now();

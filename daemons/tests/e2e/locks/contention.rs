@@ -43,9 +43,12 @@ impl Competition {
         let mut round = 0_u32;
         while !self.is_over.get() {
             sleep(POLL_INTERVAL).await;
-            let (api, holder, sent_at) = (self.api(index), format!("{index}-{round}"), Instant::now());
+            let api = self.api(index);
+            let holder = format!("{index}-{round}");
+            let sent_at = Instant::now();
             let Ok(Some(number)) = try_acquire(&api, "job", &holder, SHORTEST).await else { continue };
-            let (from, expires_at) = (Instant::now(), sent_at + SHORTEST);
+            let from = Instant::now();
+            let expires_at = sent_at + SHORTEST;
             round += 1;
             // Some grants are left to expire.
             if round.is_multiple_of(4) {

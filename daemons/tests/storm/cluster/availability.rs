@@ -24,7 +24,8 @@ impl TestCluster {
         recorder: &Recorder,
         deadline: Instant,
     ) -> anyhow::Result<()> {
-        let (api, shard_count) = (&self.reader_apis()?[via], self.config_style.shard_count());
+        let api = &self.reader_apis()?[via];
+        let shard_count = self.config_style.shard_count();
         let probe = async |shard: u64| {
             let is_in_shard = |group: &String| u64::from(Bucket::for_key(group).index()) % shard_count == shard;
             let group = (0..u16::MAX).map(|n| format!("{PROBE_UID}{n}")).find(is_in_shard).context("a group")?;

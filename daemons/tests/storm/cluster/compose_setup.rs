@@ -53,7 +53,8 @@ pub(super) struct Proxy {
 
 impl Proxy {
     pub(super) async fn start(listen_ip: Ipv4Addr, nodes: &[Ipv4Addr]) -> io::Result<Self> {
-        let (mut tasks, next_node) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+        let mut tasks = JoinSet::new();
+        let next_node = Arc::new(AtomicUsize::new(0));
         for (port, (node_port, proxy_protocol)) in
             PROXY_PORTS.into_iter().zip(MACHINE_PORTS.into_iter().zip([true, false]))
         {
@@ -69,7 +70,8 @@ impl Proxy {
 async fn serve(listener: TcpListener, nodes: Arc<[SocketAddr]>, next_node: Arc<AtomicUsize>, proxy_protocol: bool) {
     let mut connections = JoinSet::new();
     while let Ok((client, client_addr)) = listener.accept().await {
-        let (nodes, next_node) = (Arc::clone(&nodes), Arc::clone(&next_node));
+        let nodes = Arc::clone(&nodes);
+        let next_node = Arc::clone(&next_node);
         connections.spawn(async move {
             // An error breaks only this client's connection.
             drop(forward(client, client_addr, &nodes, &next_node, proxy_protocol).await);

@@ -312,7 +312,8 @@ impl TestCluster {
 
     /// Flips a bit in a table file of a running node, and waits until the node restarts to replace its data.
     async fn damage_messages(&self, node: usize) -> anyhow::Result<()> {
-        let (node, mut damaged) = (&self.nodes[node], None::<PathBuf>);
+        let node = &self.nodes[node];
+        let mut damaged = None::<PathBuf>;
         let generation = node.instance("cluster@0").await?.generation;
         wait_until("a repair", async || {
             if node.instance("cluster@0").await?.generation > generation {

@@ -44,7 +44,8 @@ async fn grow_and_shrink(storm: &mut ClusterStorm, recoveries: &mut Vec<Recovery
     ensure!(counts.len() == extra_nodes.end, "{counts:?}");
     print_report(&format!("shards by node: {counts:?}"));
     for node in extra_nodes.rev() {
-        let (injected_us, description) = (storm.recorder.now_us(), || format!("remove node {}", node_id(node)));
+        let injected_us = storm.recorder.now_us();
+        let description = || format!("remove node {}", node_id(node));
         storm.cluster.remove_last_node().await.with_context(description)?;
         recoveries.push(wait_settled(storm, "remove a node", injected_us).await.with_context(description)?);
     }

@@ -126,8 +126,8 @@ impl TestCluster {
         with_disks: bool,
         extra_yaml: &str,
     ) -> anyhow::Result<Self> {
-        let (folder, addresses) =
-            (Node::create_dir()?, (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
+        let folder = Node::create_dir()?;
+        let addresses = (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>();
         let proxy = match config_style {
             ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
             _ => None,
@@ -205,7 +205,8 @@ impl TestCluster {
 
     /// Removes the node that was started last, like an operator, and then kills it.
     pub(super) async fn remove_last_node(&mut self) -> anyhow::Result<()> {
-        let (last, mut serving) = (self.nodes.len() - 1, self.wait_in_sync().await?);
+        let last = self.nodes.len() - 1;
+        let mut serving = self.wait_in_sync().await?;
         let id = node_id(last);
         if serving == last {
             self.nodes[last].wkctl_ok(&["nodes", "drain", &id.to_string()]).await?;
@@ -292,8 +293,10 @@ impl TestCluster {
     /// Changes the port at which a stopped node listens for other nodes. Only the configuration file of this node is
     /// changed.
     pub(super) fn change_peer_port(&self, node: usize) -> anyhow::Result<()> {
-        let (file, ip) = (self.nodes[node].dir().join("wukongim.yaml"), node_ip(&self.network, node));
-        let (text, peer_addr) = (std::fs::read_to_string(&file)?, |port| format!("{ip}:{port}"));
+        let file = self.nodes[node].dir().join("wukongim.yaml");
+        let ip = node_ip(&self.network, node);
+        let text = std::fs::read_to_string(&file)?;
+        let peer_addr = |port| format!("{ip}:{port}");
         let ports =
             if text.contains(&peer_addr(PEER_PORT)) { [PEER_PORT, ALT_PEER_PORT] } else { [ALT_PEER_PORT, PEER_PORT] };
         Ok(std::fs::write(file, text.replace(&peer_addr(ports[0]), &peer_addr(ports[1])))?)
@@ -418,7 +421,8 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
         "test",
         0,
     ));
-    let (mut records, mut total) = (ChannelRecords::new(), 0);
+    let mut records = ChannelRecords::new();
+    let mut total = 0;
     for channel in &plan.channels {
         let (id, r#type) = match channel {
             ChannelSpec::Person(a, b) => (person_channel_id(&plan.users[*a], &plan.users[*b]), 1),

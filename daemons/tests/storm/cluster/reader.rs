@@ -49,8 +49,10 @@ impl ReadFindings {
 pub(super) async fn run(recorder: Arc<Recorder>, apis: Vec<Api>) -> anyhow::Result<ReadFindings> {
     let read_every = if ScenarioRun::is_release_build() { 1 } else { DEV_READ_EVERY };
     let permits: Vec<Arc<Semaphore>> = apis.iter().map(|_| Arc::new(Semaphore::new(IN_FLIGHT_MAX))).collect();
-    let (mut acks, mut ack_count) = (recorder.subscribe_acks(), 0_usize);
-    let (mut reads, mut findings) = (JoinSet::new(), ReadFindings::default());
+    let mut acks = recorder.subscribe_acks();
+    let mut ack_count = 0_usize;
+    let mut reads = JoinSet::new();
+    let mut findings = ReadFindings::default();
     while recorder.phase() == Phase::Send {
         while let Some(result) = reads.try_join_next() {
             findings.add(result?);
@@ -61,7 +63,8 @@ pub(super) async fn run(recorder: Arc<Recorder>, apis: Vec<Api>) -> anyhow::Resu
         if ack_count.is_multiple_of(read_every)
             && let Ok(permit) = Arc::clone(&permits[node]).try_acquire_owned()
         {
-            let (recorder, api) = (Arc::clone(&recorder), apis[node].clone());
+            let recorder = Arc::clone(&recorder);
+            let api = apis[node].clone();
             reads.spawn(async move {
                 let _permit = permit;
                 read(&recorder, &api, node, message).await
@@ -75,8 +78,10 @@ pub(super) async fn run(recorder: Arc<Recorder>, apis: Vec<Api>) -> anyhow::Resu
 }
 
 async fn read(recorder: &Recorder, api: &Api, node: usize, message: AckedMessage) -> anyhow::Result<Option<Violation>> {
-    let (plan, AckedMessage { channel, id, seq, .. }) = (&recorder.plan, message);
-    let (user, at_us) = (plan.channels[channel].first_member(), recorder.now_us());
+    let plan = &recorder.plan;
+    let AckedMessage { channel, id, seq, .. } = message;
+    let user = plan.channels[channel].first_member();
+    let at_us = recorder.now_us();
     let (channel_id, channel_type) = plan.channel_for_user(channel, user);
     let request = json!({
         "login_uid": plan.users[user], "channel_id": channel_id, "channel_type": channel_type,

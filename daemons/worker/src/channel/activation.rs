@@ -142,7 +142,8 @@ impl Activation {
         damaged_pages: &mut Vec<DamagedPage>,
         owner: pb::Owner,
     ) -> Result<(), ActivateError> {
-        let (cluster, inbox) = (&self.cluster, &*self.inbox);
+        let cluster = &self.cluster;
+        let inbox = &*self.inbox;
         let mut loaded = cluster.load_cursors(CURSOR_CONSUMER, pending).await?;
         if self.bug == Some(InjectedBug::NoCursor) {
             loaded.cursors.clear();

@@ -187,7 +187,8 @@ impl ChannelWorker {
             self.on_append_failed(channel_index, Code::UnknownOutcome, now, output);
             return;
         }
-        let (cursor_floor, retried) = (append.cursor_floor, append.attempts > 1);
+        let cursor_floor = append.cursor_floor;
+        let retried = append.attempts > 1;
         let mut position = 0_usize;
         let mut new_count = 0_u32;
         let mut retried_count = 0_u32;

@@ -203,7 +203,8 @@ impl Buckets {
         if self.group_count == 0 {
             return Vec::new();
         }
-        let (group_count, group_max_index) = (self.group_count, &self.group_max_index);
+        let group_count = self.group_count;
+        let group_max_index = &self.group_max_index;
         let mut cursors = Vec::new();
         for (bucket, state) in Bucket::all().zip(&mut self.states) {
             // One stopped shard would make the save of all cursors fail.

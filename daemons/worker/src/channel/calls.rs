@@ -124,7 +124,8 @@ impl ClusterCaller {
                 Reply::ConversationsCreated(request_id, created.is_ok())
             }),
             Call::Activate(activation_id, buckets) => {
-                let (inbox, table) = (Arc::clone(&self.inbox), self.table.clone());
+                let inbox = Arc::clone(&self.inbox);
+                let table = self.table.clone();
                 let activation = Activation {
                     id: activation_id,
                     cluster,

@@ -168,7 +168,8 @@ impl ChannelWorker {
             self.finish_conversation_setup(index, true, now, output);
         } else if !pending.waiting_messages.is_empty() || pending.deferred_append.is_some() {
             pending.is_creating = true;
-            let (key, read_seq) = (&channel.key, pending.read_seq);
+            let key = &channel.key;
+            let read_seq = pending.read_seq;
             let to_command = |uid: &str| rules::first_message_command(uid, &key.id, key.kind, read_seq);
             self.conversation_requests
                 .queued

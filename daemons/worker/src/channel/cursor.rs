@@ -177,8 +177,9 @@ mod tests {
         fn never_passes_unsettled_message(steps in proptest::collection::vec((0_u8..4, any::<prop::sample::Index>()),
             1..200)) {
             let mut tracker = CursorTracker::default();
-            let (mut log_index, mut in_flight, mut delivering): (u64, Vec<(u64, u64)>, Vec<u64>) =
-                (0, Vec::new(), Vec::new());
+            let mut log_index: u64 = 0;
+            let mut in_flight: Vec<(u64, u64)> = Vec::new();
+            let mut delivering: Vec<u64> = Vec::new();
             let mut last_cursor = 0;
             for (action, pick) in steps {
                 match action {

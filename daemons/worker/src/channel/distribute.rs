@@ -223,8 +223,10 @@ impl ChannelWorker {
         let senders = entry.senders.iter().map(|conn| ConnId(*conn)).chain(std::iter::repeat(ConnId::NONE));
         let sender_channel_ids = entry.sender_channel_ids.iter().map(String::as_str).chain(std::iter::repeat(""));
         for ((row, sender_conn), sender_channel_id) in rows.into_iter().zip(senders).zip(sender_channel_ids) {
-            let (message, sender_channel_id) = (encode_message(&row.message), sender_channel_id.into());
-            let (seq, timestamp_s) = (row.message_seq, row.timestamp_s);
+            let message = encode_message(&row.message);
+            let sender_channel_id = sender_channel_id.into();
+            let seq = row.message_seq;
+            let timestamp_s = row.timestamp_s;
             // A message that was delivered before the backup gets no receivers. It is still queued, because its
             // conversations may be missing.
             let receivers = entry.delivered.then(Box::default);

@@ -185,7 +185,8 @@ impl IncomingMessage {
         {
             return false;
         }
-        let (Some(first), Some(second)) = (self.decode_message(), candidate.decode_message()) else { return false };
+        let Some(first) = self.decode_message() else { return false };
+        let Some(second) = candidate.decode_message() else { return false };
         !first.client_msg_no.is_empty()
             && (first.from_uid, first.client_msg_no) == (second.from_uid, second.client_msg_no)
     }
@@ -294,7 +295,8 @@ impl ChannelWorker {
         if self.hooks.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
             return;
         }
-        let (progress, payload_hash) = (HookProgress::Next(Hook::Backend), hash_payload(send.message.payload));
+        let progress = HookProgress::Next(Hook::Backend);
+        let payload_hash = hash_payload(send.message.payload);
         incoming.hook_state = Some(Box::new(HookState { progress, payload_hash, device: device.into() }));
         if !incoming.no_persist() && !send.message.client_msg_no.is_empty() {
             incoming.dedup = DedupState::Pending;
@@ -356,7 +358,8 @@ impl ChannelWorker {
     /// Asks hooks about the first messages of a channel that pass the permission check.
     fn queue_hook_requests(&mut self, index: usize) {
         let Some(channel) = self.channels.get(index) else { return };
-        let (mut due, mut needs_permission_data) = (Vec::new(), false);
+        let mut due = Vec::new();
+        let mut needs_permission_data = false;
         for (position, incoming) in channel.incoming.iter().take(HOOK_REQUESTS_MAX).enumerate() {
             let HookProgress::Next(hook) = self.hooks.progress(incoming, channel.key.kind) else { continue };
             if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) {

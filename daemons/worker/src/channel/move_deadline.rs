@@ -44,7 +44,8 @@ impl ChannelWorker {
     /// Records the move that a node table shows, or its end.
     pub fn track_move(&mut self, table: &Table, now: Now) {
         let moving_buckets = |pool| BucketSet::from_fn(|bucket| table.is_bucket_moving(Daemon::Worker(pool), bucket));
-        let (channel_buckets, user_buckets) = (moving_buckets(Pool::Channel), moving_buckets(Pool::User));
+        let channel_buckets = moving_buckets(Pool::Channel);
+        let user_buckets = moving_buckets(Pool::User);
         // All steps of a move share one deadline.
         let deadline_ms = self
             .bucket_move

@@ -56,8 +56,8 @@ impl ChannelWorker {
         // Appends that the cluster refused because of a newer owner will be sent again, so the new cursor has to wait
         // for them.
         for (_, channel) in self.channels.iter_mut() {
-            if let (Some(tracker), Some(append)) =
-                (self.buckets.activating_tracker(channel.bucket, activation_id), &mut channel.append)
+            if let Some(tracker) = self.buckets.activating_tracker(channel.bucket, activation_id)
+                && let Some(append) = &mut channel.append
             {
                 append.cursor_floor = tracker.begin_append();
             }

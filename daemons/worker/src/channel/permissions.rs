@@ -276,8 +276,8 @@ impl ChannelWorker {
             .retain_failed(|context| !matches!(context.kind, Kind::Refusal(id) if !self.refusals.is_waiting_for(id)));
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
-            if let (Kind::Permission(missing_item, uid), Some(channel)) =
-                (&context.kind, self.channels.get(context.channel_index))
+            if let Kind::Permission(missing_item, uid) = &context.kind
+                && let Some(channel) = self.channels.get(context.channel_index)
             {
                 let is_channel_level = matches!(*missing_item, MissingData::CHANNEL_FLAGS | MissingData::HAS_ALLOWLIST);
                 let subject = if is_channel_level {

@@ -175,7 +175,9 @@ mod tests {
     #[test]
     fn groups_by_owner_and_splits_long_lists() {
         let mut owners = PushOwners::default();
-        assert!(owners.update(&table(&[0, 1])) && !owners.update(&table(&[0, 1])) && !owners.update(&table(&[])));
+        assert!(owners.update(&table(&[0, 1])));
+        assert!(!owners.update(&table(&[0, 1])));
+        assert!(!owners.update(&table(&[])));
         let uids: Vec<String> = (0..5000).map(|n| format!("u{n}")).collect();
         let tag = ReceiverTag::build(uids.iter().map(String::as_str).chain([SYSTEM_UID]), &owners);
         assert_eq!((tag.uid_count, tag.owners_version), (5000, 1));
@@ -198,8 +200,10 @@ mod tests {
             }
             let mut found: Vec<&str> = updated.parts.iter().flat_map(ReceiverTagPart::uids).collect();
             found.sort_unstable();
-            assert!(found.iter().eq(&members) && updated.uid_count == members.len(), "each once");
-            assert!(updated.parts.len() <= 8 && updated.parts.iter().all(|part| part.count <= 1000));
+            assert!(found.iter().eq(&members), "each once");
+            assert_eq!(updated.uid_count, members.len(), "each once");
+            assert!(updated.parts.len() <= 8);
+            assert!(updated.parts.iter().all(|part| part.count <= 1000));
             assert!(updated.parts.iter().all(|part| {
                 part.uids().all(|uid| owner_slot(Bucket::for_key(uid), &[0, 1]) == Some(part.worker.slot()))
             }));

@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn message_count_visits_only_busy_channels() {
-        let (mut registry, rules) = (ChannelRegistry::default(), Rules { idle_ttl_ms: 0, ..Rules::default() });
+        let mut registry = ChannelRegistry::default();
+        let rules = Rules { idle_ttl_ms: 0, ..Rules::default() };
         let indexes: Vec<usize> =
             (0..100).map(|n| registry.get_or_insert(&format!("g{n}"), ChannelType::GROUP, 0)).collect();
         let message = || OutgoingMessage::new(Bytes::new(), Now { mono_ms: 0, unix_ms: 0 });

@@ -107,7 +107,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
 
     /// Buckets that this worker owns.
     pub(super) fn owned_buckets(&self) -> BTreeSet<u16> {
-        let (table, instance) = (self.0.table.get(), self.0.instance);
+        let table = self.0.table.get();
+        let instance = self.0.instance;
         Bucket::all()
             .filter(|bucket| table.owner(instance.daemon, *bucket) == Some(instance.process_addr()))
             .map(Bucket::index)
@@ -136,7 +137,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
     where
         F: Future<Output = Result<(), Status>>,
     {
-        let (shared, deadline) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
+        let shared = &*self.0;
+        let deadline = Instant::now() + CONTROL_DEADLINE;
         let bucket = Bucket::for_key(strip_cmd_suffix(routing_id(&commands)?));
         let guard = shared.change_tracker.begin(&shared.table, shared.instance, bucket)?;
         let list_change = ListChange::from_commands(&commands);
@@ -314,7 +316,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
 
     /// Writes the updates of `pending_buckets`. Returns true when this has to be retried.
     async fn flush_pending(&self) -> bool {
-        let (shared, deadline) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
+        let shared = &*self.0;
+        let deadline = Instant::now() + CONTROL_DEADLINE;
         let pending_buckets: Vec<u16> = shared.pending_buckets.lock().iter().copied().collect();
         if pending_buckets.is_empty() {
             return false;

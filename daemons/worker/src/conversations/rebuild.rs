@@ -59,7 +59,8 @@ pub struct RebuildJob<C = ClusterDataClient> {
 
 impl<C> Clone for RebuildJob<C> {
     fn clone(&self) -> Self {
-        let (progress, wake) = (Arc::clone(&self.progress), Arc::clone(&self.wake));
+        let progress = Arc::clone(&self.progress);
+        let wake = Arc::clone(&self.wake);
         Self {
             pending_updates: self.pending_updates.clone(),
             person_allowlist_disabled: self.person_allowlist_disabled,
@@ -162,7 +163,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         };
         let remaining: Vec<_> = markers.filter_map(needed_pass).collect();
         self.progress.lock().buckets_left = saturating_u32(remaining.len());
-        let (mut finished, mut pending_sleep) = (Vec::new(), Duration::ZERO);
+        let mut finished = Vec::new();
+        let mut pending_sleep = Duration::ZERO;
         for (bucket, pass) in &remaining {
             self.rebuild_bucket(*bucket, *pass, &mut pending_sleep).await?;
             finished.push(*bucket);

@@ -90,7 +90,8 @@ impl ClusterState {
 
     fn apply_conversation(&mut self, change: &pb::ConversationChange) {
         let key = (change.uid.clone(), change.channel.clone().expect("a channel").id);
-        let (read, commands) = (change.read.unwrap_or(0), change.commands.unwrap_or(0));
+        let read = change.read.unwrap_or(0);
+        let commands = change.commands.unwrap_or(0);
         let old = self.conversations.get(&key).copied();
         let row = match (change.merge_mode(), old) {
             (MergeMode::Leave, _) => {
@@ -396,7 +397,8 @@ async fn run_history(history: History, bug: Option<InjectedBug>) -> Result<(), S
     let owner = ChannelOwner::new(cluster.clone(), table, bug);
     let mut backends = JoinSet::new();
     for (index, actions) in history.actions_by_user.into_iter().enumerate() {
-        let (owner, uid) = (owner.clone(), format!("u{index}"));
+        let owner = owner.clone();
+        let uid = format!("u{index}");
         match history.no_retries {
             true => backends.spawn(backend_without_retries(owner, uid, actions)),
             false => backends.spawn(backend_with_retries(owner, uid, actions)),
@@ -452,7 +454,8 @@ proptest! {
 
 #[test]
 fn detects_change_without_pending_update() {
-    let (mut runner, histories) = (TestRunner::deterministic(), history());
+    let mut runner = TestRunner::deterministic();
+    let histories = history();
     let fails = |_| {
         run_with_paused_time(run_history(
             histories.new_tree(&mut runner).expect("a history").current(),

@@ -45,7 +45,8 @@ impl PushWorker {
             "message_seq": edit.message_seq.to_string(),
             "version": edit.version.to_string(),
         });
-        let (id, data) = (format!("{}-{}", edit.message_seq, edit.version), data.to_string());
+        let id = format!("{}-{}", edit.message_seq, edit.version);
+        let data = data.to_string();
         let event = Event { id: &id, kind: "message_updated", timestamp: edit.updated_at_ms, data: data.as_bytes() };
         for uid in uids {
             for index in self.sessions.user_conns(uid) {

@@ -109,7 +109,8 @@ mod tests {
         assert!(missed.take_due(99 + RECONNECT_GRACE_MS).is_empty());
         let due = missed.take_due(100 + RECONNECT_GRACE_MS);
         assert_eq!(due, [(ann, vec![message(1), message(2), message(3)])]);
-        assert!(missed.is_empty() && missed.bytes == 0);
+        assert!(missed.is_empty());
+        assert_eq!(missed.bytes, 0);
     }
 
     #[test]

@@ -235,10 +235,12 @@ pub(crate) mod tests {
     #[test]
     fn person_channel_id_is_the_peer_uid() {
         let deliver = deliver("u2@u1", ChannelType::PERSON, "u1");
-        let (template, plain_conn) = (RecvTemplate::new(&deliver), conn(5, false, false));
+        let template = RecvTemplate::new(&deliver);
+        let plain_conn = conn(5, false, false);
         let to_peer = round_trip(&template, "u2", &plain_conn);
         assert_eq!((to_peer.channel_id.as_str(), to_peer.from_uid.as_str()), ("u1", "u1"));
-        assert!(to_peer.flags.red_dot() && !to_peer.flags.dup());
+        assert!(to_peer.flags.red_dot());
+        assert!(!to_peer.flags.dup());
         assert!(to_peer.setting.no_encrypt());
         let to_self = round_trip(&template, "u1", &plain_conn);
         assert_eq!((to_self.channel_id.as_str(), to_self.from_uid.as_str()), ("u2", "u1"));
@@ -260,7 +262,8 @@ pub(crate) mod tests {
             let deliver = deliver("g1", ChannelType::GROUP, "u1");
             let recv = round_trip(&RecvTemplate::new(&deliver), "u2", &conn(version, false, true));
             assert_eq!((recv.message_id, recv.message_seq, recv.timestamp), (77, 9, 1_700_000_000));
-            assert!(Version::negotiate(version).get() == version && !recv.setting.no_encrypt());
+            assert!(Version::negotiate(version).get() == version);
+            assert!(!recv.setting.no_encrypt());
         }
     }
 
@@ -271,6 +274,7 @@ pub(crate) mod tests {
         let template = RecvTemplate::new(&deliver);
         template.encode(template.view("u2"), &conn(5, true, false), &mut out).expect("a text");
         let text = String::from_utf8(out).expect("JSON is UTF-8");
-        assert!(text.contains("\"method\":\"recv\"") && text.contains("\"payload\":\"aGVsbG8=\""), "{text}");
+        assert!(text.contains("\"method\":\"recv\""), "{text}");
+        assert!(text.contains("\"payload\":\"aGVsbG8=\""), "{text}");
     }
 }

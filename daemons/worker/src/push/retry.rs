@@ -161,7 +161,8 @@ impl UnackedFrames {
     /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and
     /// returns their number. `uid` is the user of the connection.
     pub fn scan(&mut self, now_ms: u64, policy: RetryPolicy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
-        let (bytes, mut dropped) = (&mut self.bytes, 0);
+        let bytes = &mut self.bytes;
+        let mut dropped = 0;
         self.entries.retain_mut(|entry| {
             if now_ms < entry.last_sent_ms.saturating_add(policy.interval_ms) {
                 return true;
@@ -221,7 +222,8 @@ mod tests {
         assert_eq!((unacked.ack((2, 2)), unacked.ack((2, 2)), unacked.record_resend(2, 60)), (Some(2), None, false));
         assert_eq!(scan(&mut unacked, 120), (vec![1], 0));
         assert_eq!(scan(&mut unacked, 180), (vec![], 1));
-        assert!(unacked.is_empty() && unacked.bytes == 0);
+        assert!(unacked.is_empty());
+        assert_eq!(unacked.bytes, 0);
     }
 
     #[test]
@@ -239,7 +241,8 @@ mod tests {
     #[test]
     fn rounded_id_is_matched_by_seq() {
         // All three ids become `rounded` when a browser parses and writes them as JSON.
-        let (first, rounded) = (2_134_882_005_774_475_264, 2_134_882_005_774_475_300);
+        let first = 2_134_882_005_774_475_264;
+        let rounded = 2_134_882_005_774_475_300;
         let sent = [(first, 7), (first + 1, 8), (first + 2, 8)];
         let index_of = |key| find_acked(sent.into_iter(), key);
         assert_eq!((index_of((rounded, 7)), index_of((rounded, 8)), index_of((rounded, 9))), (Some(0), Some(1), None));

@@ -283,8 +283,12 @@ mod tests {
     #[test]
     fn recent_ids_detect_duplicates_within_window() {
         let mut recent_ids = RecentIds::default();
-        assert!(recent_ids.insert(10) && recent_ids.insert(11) && recent_ids.insert(5));
-        assert!(!recent_ids.insert(10) && !recent_ids.insert(5) && !recent_ids.insert(11));
+        assert!(recent_ids.insert(10));
+        assert!(recent_ids.insert(11));
+        assert!(recent_ids.insert(5));
+        assert!(!recent_ids.insert(10));
+        assert!(!recent_ids.insert(5));
+        assert!(!recent_ids.insert(11));
         for id in 100..100 + i64::try_from(RECENT_IDS_MAX).expect("small") {
             assert!(recent_ids.insert(id));
         }

@@ -115,7 +115,8 @@ impl UserWorker {
         output: &mut impl Output,
     ) {
         let AcceptedLogin { level, keys, has_valid_token } = accepted;
-        let (level, has_valid_token) = (*level, *has_valid_token);
+        let level = *level;
+        let has_valid_token = *has_valid_token;
         let same_flag = self
             .presence
             .user_sessions(connect.uid)
@@ -200,7 +201,8 @@ impl UserWorker {
 
     fn kick(&mut self, conn: ConnId, action: kick::KickAction, now: Now, output: &mut impl Output) {
         self.counts.kicks += 1;
-        if let (Some(session), Some(cause)) = (self.presence.get(conn).filter(|session| !session.kicked), action.cause)
+        if let Some(session) = self.presence.get(conn).filter(|session| !session.kicked)
+            && let Some(cause) = action.cause
         {
             self.logouts.record(session, cause, now.unix_ms);
         }

@@ -98,7 +98,8 @@ impl PoolHandler for UserPool {
         }
         if let Some(reporter) = self.links.reporter.as_mut().filter(|_| table.cluster_node_id().0 != 0) {
             let owned = BucketSet::from_fn(|bucket| table.owner(daemon, bucket) == Some(self.instance.process_addr()));
-            let (recovered, stopped) = (recovered_buckets(table, previous, daemon), self.worker.stopped.clone());
+            let recovered = recovered_buckets(table, previous, daemon);
+            let stopped = self.worker.stopped.clone();
             reporter.enable_replica().set_buckets(owned, &recovered, stopped, now.mono_ms);
         }
     }
@@ -240,7 +241,8 @@ impl PoolHandler for UserPool {
 impl UserPool {
     fn login_report(&self, request: &LoginsRequest) -> LoginsReply {
         let online = u32::try_from(self.worker.presence().user_count()).unwrap_or(u32::MAX);
-        let (uid, limit) = (&request.uid, request.limit as usize);
+        let uid = &request.uid;
+        let limit = request.limit as usize;
         LoginsReply {
             online,
             refused: self.worker.refused_logins().latest(uid, limit),

@@ -153,7 +153,9 @@ impl UserWorker {
 
 /// Settles the SEND from which the item with this body and token was made.
 pub fn return_refusal(body: &[u8], token: u64, refusal: Refusal, output: &mut impl Output) {
-    if let (Ok(send), Some(settle_token)) = (item::ChannelSend::decode(body), SettleToken::from_raw(token)) {
+    if let Ok(send) = item::ChannelSend::decode(body)
+        && let Some(settle_token) = SettleToken::from_raw(token)
+    {
         output.refuse(send.conn, send.message.message_id, refusal, settle_token);
     }
 }

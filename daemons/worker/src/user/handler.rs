@@ -274,7 +274,8 @@ impl UserWorker {
         now: Now,
         output: &mut impl Output,
     ) {
-        let (uid, device_flag) = (&session.uid, session.device_flag);
+        let uid = &session.uid;
+        let device_flag = session.device_flag;
         let count = |all: bool| {
             u32::try_from(
                 self.presence.user_sessions(uid).filter(|other| all || other.device_flag == device_flag).count(),

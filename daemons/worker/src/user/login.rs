@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn signed_token_needs_no_row_and_is_revoked_by_quit() {
-        let (rules, expiry_ms) = (rules(), 4_102_444_800_000);
+        let rules = rules();
+        let expiry_ms = 4_102_444_800_000;
         let login_at = |uid, device: Option<&Device>, now_ms| {
             let connect = connect_item(uid, SIGNED_TOKEN);
             let verdict = authenticate(&rules, Credential::Token, &connect, device, Restrictions::default(), now_ms);
@@ -269,7 +270,8 @@ mod tests {
             ],
             [Credential::None, Credential::None, Credential::ManagerToken]
         );
-        let (visitor, banned) = (connect_item("v1___vstr", ""), Restrictions { ban: true, ..Restrictions::default() });
+        let visitor = connect_item("v1___vstr", "");
+        let banned = Restrictions { ban: true, ..Restrictions::default() };
         assert_eq!(
             authenticate(&disabled, Credential::None, &visitor, None, Restrictions::default(), 0),
             Ok(DeviceLevel::SLAVE)

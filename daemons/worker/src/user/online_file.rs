@@ -216,7 +216,8 @@ fn decode_file(bytes: &[u8]) -> HashMap<ConnId, (DeviceFlag, Arc<str>)> {
 }
 
 fn next_frame<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
-    let (len, checksum) = (reader.u32("length")?, reader.u32("checksum")?);
+    let len = reader.u32("length")?;
+    let checksum = reader.u32("checksum")?;
     let changes = reader.take(len as usize, "changes")?;
     if crc32fast::hash(changes) == checksum {
         return Ok(changes);
@@ -231,7 +232,8 @@ fn next_frame<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
 type Change = (ConnId, Option<(DeviceFlag, Arc<str>)>);
 
 fn decode_change(reader: &mut Reader<'_>) -> Result<Change, DecodeError> {
-    let (op, conn) = (reader.u8("change")?, ConnId(reader.u64("conn")?));
+    let op = reader.u8("change")?;
+    let conn = ConnId(reader.u64("conn")?);
     Ok((conn, if op == OP_INSERT { Some((DeviceFlag(reader.u8("flag")?), reader.text("uid")?.into())) } else { None }))
 }
 
@@ -261,7 +263,8 @@ mod tests {
         let path = dir.path().join("online/worker.user@0");
         let (mut file, entries) = OnlineFile::open(path.clone());
         assert!(entries.is_empty());
-        let (ann, ben) = (Arc::from("ann"), Arc::from("ben-é"));
+        let ann = Arc::from("ann");
+        let ben = Arc::from("ben-é");
         assert_eq!(
             (
                 file.insert(ConnId(1), DeviceFlag(0), &ann),
@@ -292,7 +295,8 @@ mod tests {
     fn file_is_compacted_and_write_failure_does_not_block() {
         let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("online");
-        let (mut file, uid) = (OnlineFile::open(path.clone()).0, Arc::from("ann"));
+        let mut file = OnlineFile::open(path.clone()).0;
+        let uid = Arc::from("ann");
         for conn in 0..20 * ONLINE_FILE_STALE_MAX as u64 {
             file.insert(ConnId(conn), DeviceFlag(0), &uid);
             file.remove(ConnId(conn));
@@ -320,8 +324,10 @@ mod tests {
         let mut changes = BytesMut::new();
         encode_insert(&mut changes, ConnId(1), DeviceFlag(0), "ann");
         encode_insert(&mut changes, ConnId(2), DeviceFlag(1), "ben");
-        let (first, second) = (encode_frame(&changes), encode_frame(&[OP_REMOVE, 1, 0, 0, 0, 0, 0, 0, 0]));
+        let first = encode_frame(&changes);
+        let second = encode_frame(&[OP_REMOVE, 1, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!([MAGIC.as_slice(), &first, &second].concat(), sample);
-        assert!(decode_file(b"wkroll\0\x02").is_empty() && decode_file(b"").is_empty());
+        assert!(decode_file(b"wkroll\0\x02").is_empty());
+        assert!(decode_file(b"").is_empty());
     }
 }

@@ -111,7 +111,8 @@ impl OnlineReplica {
     /// Handles a reply. Returns the connections that an earlier owner has left.
     pub fn on_reply(&mut self, reply: ReplicaReply, now_ms: u64) -> Vec<OnlineEntry> {
         self.is_in_flight = false;
-        let (retry_at_ms, mut found) = (now_ms + ONLINE_RETRY_DELAY_MS, Vec::new());
+        let retry_at_ms = now_ms + ONLINE_RETRY_DELAY_MS;
+        let mut found = Vec::new();
         match reply {
             ReplicaReply::Written(failed) => {
                 for change in failed {
@@ -171,7 +172,8 @@ fn queue_name(bucket: Bucket) -> String {
 }
 
 async fn read_rows(cluster: &ClusterDataClient, bucket: Bucket) -> Result<Vec<OnlineEntry>, CallError> {
-    let (mut entries, mut after) = (Vec::new(), None);
+    let mut entries = Vec::new();
+    let mut after = None;
     loop {
         let request =
             pb::SpoolRequest { queue: queue_name(bucket), limit: ONLINE_ROWS_PER_READ, after, all_nodes: false };
@@ -186,7 +188,8 @@ async fn read_rows(cluster: &ClusterDataClient, bucket: Bucket) -> Result<Vec<On
 
 fn decode_row(row: &pb::SpoolRow) -> Option<OnlineEntry> {
     let (flag, uid) = row.value.split_first()?;
-    let (conn, uid) = (ConnId(row.key.as_ref()?.number), std::str::from_utf8(uid).ok()?);
+    let conn = ConnId(row.key.as_ref()?.number);
+    let uid = std::str::from_utf8(uid).ok()?;
     Some(OnlineEntry { conn, device_flag: DeviceFlag(*flag), uid: uid.into() })
 }
 
@@ -208,7 +211,8 @@ mod tests {
 
     #[test]
     fn only_connections_without_a_pending_change_are_inherited() {
-        let (mut replica, bucket) = (OnlineReplica::default(), Bucket::for_key("ann"));
+        let mut replica = OnlineReplica::default();
+        let bucket = Bucket::for_key("ann");
         let owned = BucketSet::from_fn(|other| other == bucket);
         replica.set_buckets(owned.clone(), &owned, BucketSet::default(), 0);
         assert_eq!(replica.next_request(0), Some(ReplicaRequest::Read(vec![bucket])));

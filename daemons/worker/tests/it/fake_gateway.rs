@@ -119,7 +119,8 @@ impl FakeGateway {
         let server = LinkServer::new(instance, incarnation, Arc::new(RecordingHandler { state: Arc::clone(&state) }));
         let options = wk_rpc::ServeOptions { identity: None, raw_handlers: vec![server.raw_handler()] };
         tokio::spawn(wk_rpc::serve(listener, Default::default(), options, std::future::pending()));
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let link = |target| {
             let config = LinkSetConfig { window, ..LinkSetConfig::new(target, instance, incarnation) };
             let preamble: Option<Arc<dyn Preamble>> = Some(Arc::new(SessionSnapshot(Arc::clone(&state))));
@@ -133,7 +134,8 @@ impl FakeGateway {
             };
             LinkSet::start(config, table.clone(), hooks, &tasks, stop.clone())
         };
-        let (user_workers, push_workers) = (link(Daemon::Worker(Pool::User)), link(Daemon::Worker(Pool::Push)));
+        let user_workers = link(Daemon::Worker(Pool::User));
+        let push_workers = link(Daemon::Worker(Pool::Push));
         Self { state, user_workers, push_workers }
     }
 

@@ -170,7 +170,8 @@ impl TestNode {
             slots: vec![0],
             ..Default::default()
         });
-        let (instances, pools) = (instances.collect(), pools.collect());
+        let instances = instances.collect();
+        let pools = pools.collect();
         let table = pb::Table { epoch: 1, node_id: 1, admitted: true, instances, pools, ..pb::Table::default() };
         self.table.send_replace(Arc::new(Table::from(table)));
     }

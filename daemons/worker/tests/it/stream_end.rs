@@ -35,7 +35,8 @@ async fn start_stream(payload: &[u8]) -> Fixture {
 async fn start_stream_in(id: &str, channel_type: u32, payload: &[u8]) -> Fixture {
     let channel = pb::ChannelRef { id: id.into(), r#type: channel_type };
     let dir = tempfile::tempdir().unwrap();
-    let (cluster, socket) = (FakeCluster::default(), dir.path().join("cluster.sock"));
+    let cluster = FakeCluster::default();
+    let socket = dir.path().join("cluster.sock");
     cluster.serve(&socket);
     let instance = node::Instance {
         name: "cluster@0".into(),

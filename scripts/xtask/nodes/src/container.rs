@@ -55,7 +55,8 @@ pub(crate) struct Options {
 
 /// Builds the image and tests it.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let (image, work_dir) = (build_image(options)?, tempfile::tempdir()?);
+    let image = build_image(options)?;
+    let work_dir = tempfile::tempdir()?;
     if options.cluster {
         return cluster::test_failover(&image, work_dir.path());
     }
@@ -310,7 +311,8 @@ mod tests {
             .current_dir(dir.path())
             .output()
             .unwrap();
-        let (stderr, owners) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let owners = String::from_utf8_lossy(&output.stdout);
         assert_eq!(
             owners, "home/wukongim/old/file 5100\nmounted/file 5100\nimage/old/file 0\nimage/new 5100\n",
             "{stderr}"

@@ -105,7 +105,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// Runs the requests of the README with the image, the package and the archive from the folder of a release. The last
 /// two are installed on a bare Debian that does not see the checkout.
 pub(crate) fn check_release(files: &Path) -> anyhow::Result<()> {
-    let (files, rootfs) = (files.canonicalize()?, rootfs::ensure_rootfs(MINIMAL_ROOTFS)?);
+    let files = files.canonicalize()?;
+    let rootfs = rootfs::ensure_rootfs(MINIMAL_ROOTFS)?;
     let mut steps = Steps::default();
     for (name, script) in RELEASE_SCRIPTS {
         steps.run(&format!("the README's requests with {name}"), || {
@@ -160,7 +161,8 @@ fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<V
             None => Path::new(&home.context("no HOME")?).join(folder),
         })
     };
-    let (cargo, rustup) = (tool_home("CARGO_HOME", ".cargo")?, tool_home("RUSTUP_HOME", ".rustup")?);
+    let cargo = tool_home("CARGO_HOME", ".cargo")?;
+    let rustup = tool_home("RUSTUP_HOME", ".rustup")?;
     Ok(vec![
         BindMount::read_only(root, root.to_owned()),
         BindMount::read_only("/root/.rustup", rustup),

@@ -55,7 +55,8 @@ impl PgoTools {
     /// folder.
     pub(crate) fn build_programs(&self, root: &Path, profile: Profile) -> anyhow::Result<PathBuf> {
         let pgo_dir = target_dir(root).join("guided");
-        let (raw_profiles, merged_profile) = (pgo_dir.join("notes"), pgo_dir.join("guide"));
+        let raw_profiles = pgo_dir.join("notes");
+        let merged_profile = pgo_dir.join("guide");
         if raw_profiles.exists() {
             fs::remove_dir_all(&raw_profiles)?;
         }

@@ -61,7 +61,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         deny::check_advisories(&options.advisories)?;
     }
     let pgo = if options.plain || options.dev { None } else { Some(PgoTools::find()?) };
-    let (root, profile) = (root(), if options.dev { Profile::Dev } else { Profile::Dist });
+    let root = root();
+    let profile = if options.dev { Profile::Dev } else { Profile::Dist };
     print_status(&format!("release {VERSION}: the programs are built first, which takes the longest"));
     let target = if let Some(pgo) = pgo {
         pgo.build_programs(&root, profile)?
@@ -218,11 +219,9 @@ mod tests {
             missing_packages(&all.replace("installed make", "config-files make").replace("installed buildah\n", "")),
             ["make", "buildah"]
         );
-        assert!(
-            is_glibc_supported("glibc 2.36\n")
-                && is_glibc_supported("glibc 2.31")
-                && !is_glibc_supported("glibc 2.41\n")
-                && !is_glibc_supported("")
-        );
+        assert!(is_glibc_supported("glibc 2.36\n"));
+        assert!(is_glibc_supported("glibc 2.31"));
+        assert!(!is_glibc_supported("glibc 2.41\n"));
+        assert!(!is_glibc_supported(""));
     }
 }

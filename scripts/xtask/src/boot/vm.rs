@@ -100,7 +100,8 @@ pub(super) fn create_disk(rootfs: &Path, disk: &Path, input: &Path) -> anyhow::R
 /// Debian's kernel. It is unpacked once per machine, and never installed here.
 fn kernel() -> anyhow::Result<PathBuf> {
     let cache = deb::cache_dir()?.join("kernel");
-    let (image, staging) = (cache.join("vmlinuz"), cache.join("new"));
+    let image = cache.join("vmlinuz");
+    let staging = cache.join("new");
     if image.exists() {
         return Ok(image);
     }

@@ -40,7 +40,9 @@ pub(super) fn check(bin_dir: &Path, pod_name: &str, pod_spec: &Value, config_map
     // The first three are those of the image.
     command.env_clear().env("HOME", work_dir.path()).env("XDG_RUNTIME_DIR", work_dir.path()).env("WK_CONTAINER", "1");
     for variable in container["env"].as_array().into_iter().flatten() {
-        if let (Some(name), Some(value)) = (variable["name"].as_str(), variable["value"].as_str()) {
+        if let Some(name) = variable["name"].as_str()
+            && let Some(value) = variable["value"].as_str()
+        {
             command.env(name, relocate(value).replace("$(POD_NAME)", pod_name));
         }
     }

@@ -82,7 +82,8 @@ fn falls_back_to_compiler_error_or_tail() {
     );
     let log: String = (0..99).map(|n| format!("line {n}\n")).collect();
     let end = summarize(&format!("{log}error: it failed\n"));
-    assert!(end.starts_with("line 86\n") && end.ends_with("line 98\nerror: it failed"), "{end}");
+    assert!(end.starts_with("line 86\n"), "{end}");
+    assert!(end.ends_with("line 98\nerror: it failed"), "{end}");
     assert_eq!(summarize(""), "");
     let many = (0..30).map(|n| format!("  FAIL  {n}\n")).collect::<String>();
     assert!(summarize(&many).ends_with("  FAIL  19\n\n... and 10 more"));

@@ -109,7 +109,8 @@ fn check_dependency(dependent: &str, target: &str, dev: bool) -> Option<String> 
         return (!dev && !testkit)
             .then(|| format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
     }
-    let (from, to) = (layer_of(dependent)?, layer_of(target)?);
+    let from = layer_of(dependent)?;
+    let to = layer_of(target)?;
     let allowed = may_use(dependent, from, target, to)
         || (dev && (to <= Layer::Framework || to == Layer::Testkit || dependent == target));
     (!allowed).then(|| format!("{dependent} ({from:?}) uses {target} ({to:?})"))

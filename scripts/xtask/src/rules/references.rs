@@ -277,7 +277,8 @@ mod tests {
     #[test]
     fn pages_in_messages_must_exist() {
         // The path is put together here. Otherwise this rule would report it.
-        let (path, missing) = (["docs", "a.md"].join("/"), ["docs", "b.md"].join("/"));
+        let path = ["docs", "a.md"].join("/");
+        let missing = ["docs", "b.md"].join("/");
         let code = file("x.html", &format!("See {path}.\n方法见 {missing}。"));
         assert_eq!(problems(&[file(&path, ""), code]), [format!("x.html:2: there is no {missing}")]);
     }

@@ -204,11 +204,9 @@ mod tests {
     #[test]
     fn names_sort_by_time() {
         assert_eq!(file_name(1_700_000_000_123), "wukongim-2023-11-14T221320.123Z.tar");
-        assert!(
-            is_backup_name(&file_name(0))
-                && file_name(999) < file_name(1_000)
-                && file_name(1_000) < file_name(u64::from(u32::MAX) * 1_000)
-        );
+        assert!(is_backup_name(&file_name(0)));
+        assert!(file_name(999) < file_name(1_000));
+        assert!(file_name(1_000) < file_name(u64::from(u32::MAX) * 1_000));
         for other in [
             "wukongim-my own.tar",
             "wukongim-2023-11-14T221320.123Z.tar.gz",
@@ -247,7 +245,9 @@ mod tests {
         let [ahead, old, new] = [900, 1, 2].map(|time_ms| write_backup(dir.path(), "c", time_ms, None));
         assert!(prune(dir.path(), &new, Some(3)).unwrap().is_empty());
         assert_eq!(prune(dir.path(), &new, Some(2)).unwrap(), [old]);
-        assert!(prune(dir.path(), &new, Some(1)).unwrap().is_empty() && ahead.exists() && new.exists());
+        assert!(prune(dir.path(), &new, Some(1)).unwrap().is_empty());
+        assert!(ahead.exists());
+        assert!(new.exists());
     }
 
     #[test]

@@ -153,10 +153,12 @@ mod tests {
     fn concurrent_writer_is_refused_with_any_lock_support() {
         for lock in [File::try_lock as LockFn, nfs_lock, unsupported_lock] {
             let dir = tempfile::tempdir().unwrap();
-            let (final_path, path) = (dir.path().join("a.tar"), dir.path().join("a.tar.part"));
+            let final_path = dir.path().join("a.tar");
+            let path = dir.path().join("a.tar.part");
             let mut partial = PartialFile::create_with(&final_path, lock).unwrap();
             partial.write(b"whole").unwrap();
-            assert!(!remove_abandoned_with(&path, lock).unwrap() && path.exists(), "it is being written");
+            assert!(!remove_abandoned_with(&path, lock).unwrap(), "it is being written");
+            assert!(path.exists(), "it is being written");
             assert_eq!(PartialFile::create_with(&final_path, lock).unwrap_err().code, Exit::Temporary.code());
             partial.finish(|_| Ok(())).unwrap();
             assert_eq!(fs::read(&final_path).unwrap(), b"whole");

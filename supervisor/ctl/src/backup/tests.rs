@@ -36,7 +36,8 @@ async fn receive_into(parts: Vec<Result<BackupPart, Status>>, target: &Path) -> 
 #[tokio::test]
 async fn only_a_complete_backup_replaces_the_old_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, partial_path) = (dir.path().join("node.tar"), dir.path().join("node.tar.part"));
+    let file = dir.path().join("node.tar");
+    let partial_path = dir.path().join("node.tar.part");
     fs::write(&file, "older").unwrap();
     let mut damaged = backup_parts();
     damaged[0].as_mut().unwrap().data = vec![0; 700];
@@ -111,7 +112,8 @@ fn rejects_target_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(BackupTarget::from_arg(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
     assert_eq!(BackupTarget::from_arg(dir.path()).unwrap(), BackupTarget::Folder(dir.path().to_owned()));
-    let (link, file) = (dir.path().join("latest"), dir.path().join("a.tar"));
+    let link = dir.path().join("latest");
+    let file = dir.path().join("a.tar");
     fs::write(&file, "").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     assert_eq!(
@@ -135,6 +137,8 @@ fn tells_urls_from_names_with_a_colon() {
 fn status_line_flags_stale_backup() {
     let line = |created_at_ms| LastBackup { created_at_ms, bytes: 3 << 20 }.status_line(BACKUP_TIME_MS);
     assert_eq!(line(BACKUP_TIME_MS - 3_600_000), ("last backup 1h0m ago, 3M".to_owned(), true));
-    assert!(!line(BACKUP_TIME_MS - 3 * 86_400_000).1 && !line(0).1 && line(0).0.contains("wkctl backup"));
+    assert!(!line(BACKUP_TIME_MS - 3 * 86_400_000).1);
+    assert!(!line(0).1);
+    assert!(line(0).0.contains("wkctl backup"));
     assert!(line(BACKUP_TIME_MS + 5_000).1, "a clock that was set back");
 }

@@ -162,7 +162,8 @@ mod tests {
             ("wkctl --node 7", "Look at the node:"),
         ] {
             let error = parse_error(line);
-            assert!(error.exit_code() == 2 && error.to_string().contains(hint), "{line}: {error}");
+            assert_eq!(error.exit_code(), 2, "{line}: {error}");
+            assert!(error.to_string().contains(hint), "{line}: {error}");
         }
     }
 }

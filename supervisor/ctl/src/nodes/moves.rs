@@ -31,7 +31,8 @@ pub(super) async fn drain(
     output: OutputFormat,
 ) -> Result<String, Failure> {
     call(client.drain(DrainRequest { node: id, drained: true })).await?;
-    let (started_at, mut progress) = (Instant::now(), MoveProgress::new("shards", id, output));
+    let started_at = Instant::now();
+    let mut progress = MoveProgress::new("shards", id, output);
     let mut was_down = false;
     loop {
         let reply = call(client.list(NodesRequest {})).await?;
@@ -61,8 +62,8 @@ pub(super) async fn remove(
     id: u32,
     output: OutputFormat,
 ) -> Result<bool, Failure> {
-    let (mut shards, mut replicas) =
-        (MoveProgress::new("shards", id, output), MoveProgress::new("replicas", id, output));
+    let mut shards = MoveProgress::new("shards", id, output);
+    let mut replicas = MoveProgress::new("replicas", id, output);
     let mut reply = call(client.list(NodesRequest {})).await?;
     let mut deadline = Instant::now() + MOVE_TIMEOUT;
     loop {

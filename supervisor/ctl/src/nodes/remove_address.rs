@@ -28,7 +28,8 @@ pub(super) async fn run(
         let text = format!("the nodes {} have the address {address}: remove one by its id", ids.join(" and "));
         return Err(Failure::new(Exit::Usage, text));
     }
-    let (mut last_reason, mut changed_at) = (String::new(), Instant::now());
+    let mut last_reason = String::new();
+    let mut changed_at = Instant::now();
     loop {
         let request = RemoveRequest { node: 0, address: address.to_string() };
         let result = timeout(CALL_TIMEOUT, client.remove(request)).await.map_err(|_| no_answer())?;

@@ -46,7 +46,8 @@ fn table_shows_shards_and_nodes_that_are_down() {
     {
         assert!(text.contains(expected), "{expected}: {text}");
     }
-    assert!(!text.contains("upgrade") && !text.contains("Copies:"), "{text}");
+    assert!(!text.contains("upgrade"), "{text}");
+    assert!(!text.contains("Copies:"), "{text}");
     let value = nodes_json(&reply);
     assert_eq!(value["nodes"][1]["homes"], 9);
     assert_eq!(value["nodes"][1]["copies"], 16);
@@ -59,7 +60,8 @@ fn table_shows_limited_copies() {
     let nodes = (1..=5).map(|id| NodeState { replica_shards: 10, ..node(id) }).collect();
     let reply = NodesReply { replication_factor: 3, shards_moving: 2, ..distributed(nodes) };
     let text = render_table(&reply, None);
-    assert!(text.matches(" 10 ").count() == 5 && text.contains("2 shards are moving"), "{text}");
+    assert_eq!(text.matches(" 10 ").count(), 5, "{text}");
+    assert!(text.contains("2 shards are moving"), "{text}");
     let value = nodes_json(&reply);
     assert_eq!(value["copies"], 3);
     assert_eq!(value["shards_moving"], 2);
@@ -101,11 +103,9 @@ fn drain_waits_only_for_shards_that_can_move() {
 
 #[test]
 fn removing_third_node_warns_about_failover() {
-    assert!(
-        removed_message(3, 2, false).ends_with("no failover if the serving node fails")
-            && !removed_message(4, 3, false).contains("left:")
-            && !removed_message(2, 0, false).contains("left:")
-    );
+    assert!(removed_message(3, 2, false).ends_with("no failover if the serving node fails"));
+    assert!(!removed_message(4, 3, false).contains("left:"));
+    assert!(!removed_message(2, 0, false).contains("left:"));
 }
 
 #[test]
@@ -176,15 +176,18 @@ fn table_shows_node_states_and_problems() {
 fn narrow_table_keeps_the_columns_that_differ() {
     let unreachable = NodeState { silent_ms: Some(75_000), version: "0.3.0".into(), ..with_shards(1002, 0) };
     let text = render_table(&distributed(vec![with_shards(1, 16), unreachable]), Some(80));
-    assert!(text.lines().all(|line| line.len() <= 80) && text.lines().count() == 3, "{text}");
-    assert!(text.contains("0.3.0") && !text.contains("CLOCK"), "{text}");
+    assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+    assert_eq!(text.lines().count(), 3, "{text}");
+    assert!(text.contains("0.3.0"), "{text}");
+    assert!(!text.contains("CLOCK"), "{text}");
 }
 
 #[test]
 fn removal_question_names_the_node_and_the_lost_failover() {
     let ask = |count, target| confirmation::removal_question(&distributed((1..=count).map(node).collect()), &target);
     let question = ask(3, NodeRef::Id(3)).unwrap();
-    assert!(question.contains("no failover") && question.ends_with("Remove node 3 at 10.0.0.3:11110?"), "{question}");
+    assert!(question.contains("no failover"), "{question}");
+    assert!(question.ends_with("Remove node 3 at 10.0.0.3:11110?"), "{question}");
     let serving = NodeRef::Address(wk_config::HostPort::parse_cluster_addr("10.0.0.1:11110").unwrap());
     assert!(!ask(4, serving.clone()).unwrap().contains("failover"));
     assert_eq!([ask(3, NodeRef::Id(9)), ask(3, NodeRef::Id(1)), ask(1, serving)], [None, None, None]);
@@ -201,7 +204,8 @@ fn table_mentions_lost_leases_for_an_hour() {
         distributed(vec![node(1), NodeState { lease_expiries: Some(expiries.into()), ..node(2) }])
     };
     let text = render_table(&reply(0), None);
-    assert!(text.contains("node 2: lost its lease 21 times") && text.contains("reached no majority"), "{text}");
+    assert!(text.contains("node 2: lost its lease 21 times"), "{text}");
+    assert!(text.contains("reached no majority"), "{text}");
     assert!(!render_table(&reply(4_000_000), None).contains("lease"));
     assert_eq!(nodes_json(&reply(4_000_000))["nodes"][1]["lease_expiries"]["count"], 21);
 }

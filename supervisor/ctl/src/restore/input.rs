@@ -50,7 +50,8 @@ pub(super) struct BackupInputs {
 impl BackupInputs {
     /// Opens the backups, in any order. An increment alone can be checked, but not restored.
     pub(super) fn open(file: &Path, increment: Option<&Path>) -> Result<Self, Failure> {
-        let (first, second) = (BackupInput::open(file)?, increment.map(BackupInput::open).transpose()?);
+        let first = BackupInput::open(file)?;
+        let second = increment.map(BackupInput::open).transpose()?;
         let is_increment = |input: &BackupInput| input.reader.manifest().base.is_some();
         let (first, increment) = match second {
             Some(second) if is_increment(&first) && !is_increment(&second) => (second, Some(first)),
@@ -79,7 +80,8 @@ impl BackupInputs {
     pub(super) fn ensure_restorable(&self) -> Result<(), Failure> {
         match &self.first.reader.manifest().base {
             Some(base) => {
-                let (name, base_time) = (&self.first.name, format_time(base.created_at_ms));
+                let name = &self.first.name;
+                let base_time = format_time(base.created_at_ms);
                 let text = format!(
                     "{name} is an increment to the full backup of {base_time}, so name both: wkctl restore FULL_BACKUP \
                      {name}"

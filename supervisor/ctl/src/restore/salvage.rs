@@ -49,7 +49,8 @@ pub(crate) fn run(
     new.ensure_empty()?;
     let old_bytes = folder_bytes(&old.data.join("cluster/data")) + folder_bytes(&raft);
     if let Some(disk) = DiskSpace::for_folder(&new.data).ok().filter(|disk| disk.free_bytes < old_bytes) {
-        let (needed, free) = (format_bytes(old_bytes), format_bytes(disk.free_bytes));
+        let needed = format_bytes(old_bytes);
+        let free = format_bytes(disk.free_bytes);
         let text = format!("the data take {needed}, and the disk of {} has only {free} free", new.data.display());
         return Err(Failure::new(Exit::Failed, text));
     }

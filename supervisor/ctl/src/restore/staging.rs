@@ -239,7 +239,8 @@ mod tests {
     fn data_folder_is_committed_last() {
         let dir = tempfile::tempdir().unwrap();
         let [data, plugins] = ["data", "plugins"].map(|name| dir.path().join(name));
-        let (root, plugin_data) = (dir.path().to_owned(), plugins.join("plugindata"));
+        let root = dir.path().to_owned();
+        let plugin_data = plugins.join("plugindata");
         let paths =
             TargetPaths { data: data.clone(), plugins: plugins.clone(), plugin_data, root, ..TargetPaths::default() };
         let staged =

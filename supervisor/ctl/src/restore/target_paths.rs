@@ -94,7 +94,8 @@ impl TargetPaths {
     fn from_config(config: &Config, env: &Env, start_command: String) -> Self {
         // Resolve symbolic links, so that a link to another disk is not replaced.
         let canonical = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
-        let (data, raft) = (config.data_path(), config.raft_path());
+        let data = config.data_path();
+        let raft = config.raft_path();
         let bases = runtime_bases(config, env, rustix::process::geteuid().as_raw());
         Self {
             raft: (raft != data.join("raft")).then(|| canonical(raft)),
@@ -179,10 +180,8 @@ pub(super) fn is_empty_dir(folder: &Path) -> Result<bool, Failure> {
 
 /// Returns the first of `path`, `path-2`, `path-3` and so on that does not exist.
 pub(super) fn unused_path(path: &Path) -> PathBuf {
-    let (stem, extension) = (
-        path.file_stem().unwrap_or_default().to_string_lossy(),
-        path.extension().map(|extension| extension.to_string_lossy()),
-    );
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let extension = path.extension().map(|extension| extension.to_string_lossy());
     let numbered = |n: u32| {
         path.with_file_name(
             extension.as_ref().map_or_else(|| format!("{stem}-{n}"), |extension| format!("{stem}-{n}.{extension}")),

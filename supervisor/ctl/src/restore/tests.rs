@@ -37,8 +37,10 @@ fn write_backup(path: &Path, names: &[&str], created_at_ms: u64, base: Option<Ba
 
 fn target_paths(root: &Path) -> TargetPaths {
     let data = root.join("data");
-    let (plugins, plugin_data) = (root.join("plugins"), root.join("plugins/plugindata"));
-    let (settings_file, start_command) = (root.join("wukongim.restored.yaml"), "start".to_owned());
+    let plugins = root.join("plugins");
+    let plugin_data = root.join("plugins/plugindata");
+    let settings_file = root.join("wukongim.restored.yaml");
+    let start_command = "start".to_owned();
     TargetPaths {
         data,
         plugins,
@@ -80,7 +82,8 @@ fn list_files(folder: &Path) -> Vec<String> {
 #[test]
 fn restores_files_to_their_target_folders() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
+    let file = dir.path().join("node.tar");
+    let node = dir.path().join("node");
     write_backup(
         &file,
         &["config/wukongim.yaml", "api/password", "plugins/robot", "plugins/plugindata/a", SST_FILE],
@@ -112,14 +115,13 @@ fn restores_files_to_their_target_folders() {
     // existing ones.
     let failure = run_restore(&file, None, &paths, false).unwrap_err();
     let line = format!("mv {} {}", paths.data.display(), node.join("data.old").display());
-    assert!(failure.code == Exit::Usage.code() && failure.message.ends_with(&line), "{failure}");
+    assert!(failure.code == Exit::Usage.code(), "{failure}");
+    assert!(failure.message.ends_with(&line), "{failure}");
     fs::rename(&paths.data, node.join("data.old")).unwrap();
     run_restore(&file, None, &paths, false).unwrap();
     let found = list_files(&node);
-    assert!(
-        found.contains(&"plugins.restored/robot".to_owned()) && found.contains(&"wukongim.restored-2.yaml".to_owned()),
-        "{found:?}"
-    );
+    assert!(found.contains(&"plugins.restored/robot".to_owned()), "{found:?}");
+    assert!(found.contains(&"wukongim.restored-2.yaml".to_owned()), "{found:?}");
     assert_eq!(fs::read(node.join("plugins/robot")).unwrap(), format!("plugins/robot of {BACKUP_TIME_MS}").as_bytes());
 }
 
@@ -143,7 +145,8 @@ fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str
 #[test]
 fn restores_config_and_records_required_security_settings() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, root) = (dir.path().join("node.tar"), dir.path().join("new"));
+    let file = dir.path().join("node.tar");
+    let root = dir.path().join("new");
     let config = "rootDir: /srv/old\ntokenAuthOn: true\nmanagerToken: secret\ncluster: {nodeId: 7}\n";
     write_backup_with_config(&file, config, &["httpsOnly: true"]);
     let env = Env::from_pairs([("HOME", "/none")]).with_working_dir("/tmp");
@@ -196,7 +199,8 @@ fn failed_restore_cleans_up_and_can_be_retried() {
     fs::write(&truncated, &archive[..archive.len() - 3_000]).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&truncated, None, &paths, false).unwrap_err();
-    assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("truncated"), "{failure}");
+    assert!(failure.code == Exit::Incomplete.code(), "{failure}");
+    assert!(failure.message.contains("truncated"), "{failure}");
     assert!(!node.exists());
     let interrupted = restore(
         BackupInputs::open(&file, None).unwrap(),
@@ -243,7 +247,9 @@ fn rejects_running_node_and_non_empty_raft_folder() {
 #[test]
 fn rejects_restore_while_a_daemon_listens() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, config, root) = (dir.path().join("node.tar"), dir.path().join("w.yaml"), dir.path().display());
+    let file = dir.path().join("node.tar");
+    let config = dir.path().join("w.yaml");
+    let root = dir.path().display();
     write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
     fs::write(&config, format!("rootDir: {root}/node\nsupervisor: {{runtimeDir: {root}/run}}\n")).unwrap();
     let paths = TargetPaths::resolve(Some(&config), None, &Env::default()).unwrap();
@@ -274,7 +280,8 @@ fn increment_requires_its_own_base() {
         (&full, Some(&other), "both"),
     ] {
         let failure = run_restore(file, increment.map(PathBuf::as_path), &paths, false).unwrap_err();
-        assert!(failure.code == Exit::Usage.code() && failure.message.contains(expected), "{failure}");
+        assert!(failure.code == Exit::Usage.code(), "{failure}");
+        assert!(failure.message.contains(expected), "{failure}");
     }
     // The files can be named in any order.
     run_restore(&incremental, Some(&full), &paths, false).unwrap();
@@ -289,7 +296,8 @@ fn increment_requires_its_own_base() {
 #[test]
 fn salvage_keeps_damaged_table_files() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
+    let file = dir.path().join("node.tar");
+    let node = dir.path().join("node");
     write_backup(&file, &["api/password", SST_FILE], BACKUP_TIME_MS, None);
     let mut archive = fs::read(&file).unwrap();
     let offset = archive.windows(TABLE.len()).position(|window| window == TABLE).unwrap();
@@ -297,7 +305,9 @@ fn salvage_keeps_damaged_table_files() {
     fs::write(&file, archive).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&file, None, &paths, false).unwrap_err();
-    assert!(failure.message.contains(SST_FILE) && failure.message.contains("--salvage") && !node.exists(), "{failure}");
+    assert!(failure.message.contains(SST_FILE), "{failure}");
+    assert!(failure.message.contains("--salvage"), "{failure}");
+    assert!(!node.exists(), "{failure}");
     assert_eq!(run_restore(&file, None, &paths, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
     assert_eq!(list_files(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored"]);
     assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().salvage);
@@ -307,7 +317,8 @@ fn salvage_keeps_damaged_table_files() {
 #[test]
 fn check_and_restore_find_a_block_that_was_damaged_before_the_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, mut table) = (dir.path().join("node.tar"), TABLE.to_vec());
+    let file = dir.path().join("node.tar");
+    let mut table = TABLE.to_vec();
     table[10] ^= 4;
     let files = vec![FileEntry::new(SST_FILE, table.len() as u64)];
     let manifest = Manifest { format: FORMAT_VERSION, created_at_ms: BACKUP_TIME_MS, files, ..Manifest::default() };
@@ -316,7 +327,8 @@ fn check_and_restore_find_a_block_that_was_damaged_before_the_backup() {
     writer.finish().unwrap();
     let checked = check(BackupInputs::open(&file, None).unwrap(), OutputFormat::Name, &AtomicBool::new(false));
     for failure in [checked, run_restore(&file, None, &target_paths(dir.path()), false)].map(Result::unwrap_err) {
-        assert!(failure.code == Exit::Incomplete.code() && failure.message.contains(SST_FILE), "{failure}");
+        assert!(failure.code == Exit::Incomplete.code(), "{failure}");
+        assert!(failure.message.contains(SST_FILE), "{failure}");
     }
 }
 
@@ -337,17 +349,15 @@ fn compressed_backup_error_suggests_unpack_command() {
     let file = dir.path().join("node.tar.gz");
     fs::write(&file, b"\x1f\x8b\x08\0").unwrap();
     let failure = BackupInputs::open(&file, None).unwrap_err();
-    assert!(
-        failure.code == Exit::Usage.code()
-            && failure.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())),
-        "{failure}"
-    );
+    assert!(failure.code == Exit::Usage.code(), "{failure}");
+    assert!(failure.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())), "{failure}");
 }
 
 #[test]
 fn check_works_without_target_folder() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, other) = (dir.path().join("node.tar"), dir.path().join("other"));
+    let file = dir.path().join("node.tar");
+    let other = dir.path().join("other");
     let manifest = write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
     let run_check = |path: &Path| check(BackupInputs::open(path, None)?, OutputFormat::Name, &AtomicBool::new(false));
     assert_eq!(run_check(&file).unwrap(), Exit::Success);
@@ -367,7 +377,8 @@ fn check_works_without_target_folder() {
 #[test]
 fn parts_reach_the_marker_and_need_space_for_merging() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, paths) = (dir.path().join("node.tar"), target_paths(dir.path()));
+    let file = dir.path().join("node.tar");
+    let paths = target_paths(dir.path());
     let files =
         [("cluster/data/CURRENT", "own"), ("cluster/parts/2/CURRENT", "ab"), ("cluster/parts/21/CURRENT", "abc")];
     let manifest = Manifest {
@@ -414,7 +425,8 @@ fn target_paths_derive_from_config() {
         (from_data_dir.data.as_path(), from_data_dir.plugins.as_path()),
         (Path::new("/none/of/these"), Path::new("/none/of/these/plugins"))
     );
-    assert!(from_data_dir.start_command.ends_with("--data /none/of/these") && from_data_dir.raft.is_none());
+    assert!(from_data_dir.start_command.ends_with("--data /none/of/these"));
+    assert!(from_data_dir.raft.is_none());
     let file = dir.path().join("w.yaml");
     fs::write(&file, "rootDir: /none/root\nstorage: {raftDir: /none/log}\n").unwrap();
     let from_config = TargetPaths::resolve(Some(&file), None, &env).unwrap();

@@ -31,7 +31,8 @@ pub(super) fn run(units: &[String], log_query: &LogQuery) -> Result<Exit, Failur
     // All lines of the daemons have the same priority in the journal, so journalctl cannot filter them.
     let mut headers = BTreeMap::new();
     let mut matches_level = |line: &str| header_for_line(&mut headers, line).level >= log_query.level;
-    let (mut tail, mut cursor_arg) = (VecDeque::new(), "--lines=0".to_owned());
+    let mut tail = VecDeque::new();
+    let mut cursor_arg = "--lines=0".to_owned();
     for_each_line(tail_command(log_query.lines.max(LEVEL_SCAN_LINES)).arg("--show-cursor"), |line| {
         if let Some(cursor) = line.strip_prefix("-- cursor: ") {
             cursor_arg = format!("--after-cursor={cursor}");

@@ -151,7 +151,8 @@ mod tests {
             assert_eq!(unit_name(name), expected);
             assert_eq!(instance_of_unit(expected), Some(name));
         }
-        assert!(instance_of_unit("wk-boot.service").is_none() && instance_of_unit("ssh.service").is_none());
+        assert!(instance_of_unit("wk-boot.service").is_none());
+        assert!(instance_of_unit("ssh.service").is_none());
     }
 
     #[test]
@@ -176,7 +177,8 @@ mod tests {
             ("gatewy", "did you mean gateway?"),
         ] {
             let failure = select(&strings(&[name]), &known).unwrap_err();
-            assert!(failure.code == 4 && failure.message.contains(expected), "{failure}");
+            assert_eq!(failure.code, 4, "{failure}");
+            assert!(failure.message.contains(expected), "{failure}");
         }
     }
 

@@ -108,7 +108,8 @@ fn format_backlog(events: u64, notices: u64) -> String {
 
 /// Possible next steps for an operator.
 fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
-    let (name, mut lines) = (&endpoint.name, Vec::new());
+    let name = &endpoint.name;
+    let mut lines = Vec::new();
     let error_suffix =
         if endpoint.error.is_empty() { String::new() } else { format!(": {}", sanitize(&endpoint.error)) };
     match endpoint.state() {
@@ -198,7 +199,8 @@ pub(crate) fn sanitize(text: &str) -> String {
 }
 
 pub(super) fn format_test_result(name: &str, reply: &pb::TestReply) -> String {
-    let (took, error) = (format_duration(reply.took_ms), sanitize(&reply.error));
+    let took = format_duration(reply.took_ms);
+    let error = sanitize(&reply.error);
     match reply.accepted {
         true if error.is_empty() => format!("{name} accepted it in {took}"),
         true => format!("{name} accepted it in {took}, but not for all: {error}"),
@@ -210,7 +212,8 @@ pub(super) fn format_skip_result(name: &str, reply: &pb::SkipReply, now_ms: u64)
     if reply.waiting == 0 {
         return format!("nothing waits for {name}");
     }
-    let (messages, notices) = (reply.waiting.saturating_sub(reply.notices), reply.notices);
+    let messages = reply.waiting.saturating_sub(reply.notices);
+    let notices = reply.notices;
     let counts = match (messages, notices) {
         (messages, 0) => pluralize(messages, "message"),
         (0, notices) => pluralize(notices, "notice"),
@@ -342,7 +345,8 @@ fn describe_notice(body: &[u8]) -> Option<String> {
         };
         format!("{uid} {} ({device})", if *online == "1" { "came" } else { "went" })
     } else {
-        let (channel, kind) = (first["channel_id"].as_str()?, first["channel_type"].as_u64()?);
+        let channel = first["channel_id"].as_str()?;
+        let kind = first["channel_type"].as_u64()?;
         let message = first["message_seq"]
             .as_u64()
             .filter(|seq| *seq > 0)
@@ -363,7 +367,8 @@ pub(super) fn dead_letter_table(name: &str, rows: Vec<Vec<String>>) -> String {
     let mut table = plain_table(&["TIME", "EVENT", "WHAT", "ATTEMPTS", "REASON"], 5);
     table.set_content_arrangement(ContentArrangement::Disabled);
     table.add_rows(rows);
-    let (retry_command, forget_command) = (suggested_command(name, "retry-dead"), suggested_command(name, "dead"));
+    let retry_command = suggested_command(name, "retry-dead");
+    let forget_command = suggested_command(name, "dead");
     format!(
         "{}\n\nsend them again: {retry_command}\nforget them:     {forget_command} --forget",
         table_to_string(&table)
@@ -421,14 +426,12 @@ mod tests {
             ..healthy.clone()
         };
         let text = render_table(&[both.clone(), pb::Endpoint { notices: 10, ..both }], NOW_MS, Paint::default());
-        assert!(
-            text.contains("5 messages + 5 notices  0")
-                && text.contains("10 notices ")
-                && text.contains("refuses others: backend answered 400"),
-            "{text}"
-        );
+        assert!(text.contains("5 messages + 5 notices  0"), "{text}");
+        assert!(text.contains("10 notices "), "{text}");
+        assert!(text.contains("refuses others: backend answered 400"), "{text}");
         let text = render_table(&[down_endpoint()], NOW_MS, Paint::default());
-        assert!(!render_table(&[healthy], NOW_MS, Paint::default()).contains('\u{1b}') && !text.contains('\u{1b}'));
+        assert!(!render_table(&[healthy], NOW_MS, Paint::default()).contains('\u{1b}'));
+        assert!(!text.contains('\u{1b}'));
         assert!(render_table(&[down_endpoint()], NOW_MS, Paint { enabled: true }).contains("\x1b[31mdown\x1b[0m 3h0m"));
         assert!(render_table(&[], NOW_MS, Paint::default()).contains("webhook.httpAddr"));
     }
@@ -500,11 +503,8 @@ mod tests {
         };
         assert!(skip(1, 0).ends_with("wkctl webhook replay crm --from 60m"));
         let both = skip(10, 5);
-        assert!(
-            both.starts_with("5 messages and 5 notices were")
-                && both.ends_with("notices about users cannot be sent again"),
-            "{both}"
-        );
+        assert!(both.starts_with("5 messages and 5 notices were"), "{both}");
+        assert!(both.ends_with("notices about users cannot be sent again"), "{both}");
         assert!(!skip(5, 5).contains("replay"), "they are in no journal");
         assert!(
             format_replay_result("crm", 5_000, &pb::ReplayReply { from_ms: 9_000 }).contains("older ones are not kept")

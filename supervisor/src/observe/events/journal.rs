@@ -213,7 +213,8 @@ mod tests {
         let expected = [b"MESSAGE\n".as_slice(), &(value.len() as u64).to_le_bytes(), value, b"\n"].concat();
         assert_eq!(bytes.get(..expected.len()), Some(expected.as_slice()));
         let long = message(&event("supervisor", "", &"é".repeat(TEXT_BYTES_MAX)));
-        assert!(long.len() <= TEXT_BYTES_MAX && long.len() > TEXT_BYTES_MAX - 4);
+        assert!(long.len() <= TEXT_BYTES_MAX);
+        assert!(long.len() > TEXT_BYTES_MAX - 4);
     }
 
     #[test]

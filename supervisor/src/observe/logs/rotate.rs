@@ -24,7 +24,8 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, writers: impl Fn() -> Vec<LogWriter>) {
     let mut ticker = interval(LOG_CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut rotate_warned, mut recreate_warned) = (BTreeSet::new(), BTreeSet::new());
+    let mut rotate_warned = BTreeSet::new();
+    let mut recreate_warned = BTreeSet::new();
     let watcher = FolderWatcher::watch(&dir);
     loop {
         // Both branches are cancel-safe.
@@ -43,7 +44,8 @@ pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, wri
         }
         watcher.rewatch();
         for path in if is_size_check_due { oversized_logs(&dir, bytes_max) } else { Vec::new() } {
-            let (owned, writer) = (path.clone(), writers().into_iter().find(|writer| writer.path == path));
+            let owned = path.clone();
+            let writer = writers().into_iter().find(|writer| writer.path == path);
             match run_blocking(move || rotate(&owned, bytes_max, writer.as_ref())).await {
                 Ok(()) => {
                     counters.log_rotations.inc();
@@ -77,7 +79,8 @@ fn oversized_logs(dir: &Path, bytes_max: u64) -> Vec<PathBuf> {
 fn rotate(path: &Path, bytes_max: u64, writer: Option<&LogWriter>) -> io::Result<()> {
     let with_suffix =
         |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
-    let (old, moved) = (with_suffix(".1"), with_suffix(".1.new"));
+    let old = with_suffix(".1");
+    let moved = with_suffix(".1.new");
     fs::rename(path, &moved)?;
     if let Some(writer) = writer {
         recreate_log(writer)?;
@@ -128,6 +131,7 @@ mod tests {
         assert_eq!(fs::read_to_string(path_for("api@0.log.1")).unwrap(), "a".repeat(49_999) + "\n", "its end");
         rotate(&found[1], 70_000, None).unwrap();
         assert_eq!(fs::metadata(path_for("supervisor.log.1")).unwrap().len(), 60_001);
-        assert!(oversized_logs(dir.path(), 50_000).is_empty() && !path_for("api@0.log.1.new").exists());
+        assert!(oversized_logs(dir.path(), 50_000).is_empty());
+        assert!(!path_for("api@0.log.1.new").exists());
     }
 }

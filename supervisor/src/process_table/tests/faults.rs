@@ -25,7 +25,8 @@ fn unready_daemon_blocks_dependents_until_timeout() {
     sim.advance_ms(20_000);
     assert_eq!(sim.last_result().code(), 6);
     assert_eq!(sim.last_result().message, "gateway@0 failed: not ready before the start timeout");
-    assert!(sim.live.is_empty() && sim.table.is_down());
+    assert!(sim.live.is_empty());
+    assert!(sim.table.is_down());
 }
 
 #[test]
@@ -72,7 +73,8 @@ fn external_wait_suspends_the_start_timeout() {
 #[test]
 fn reload_restarts_only_instances_still_starting() {
     let mut sim = Simulation::new();
-    let (cluster, api) = (slot0(Daemon::Cluster), slot0(Daemon::Api));
+    let cluster = slot0(Daemon::Cluster);
+    let api = slot0(Daemon::Api);
     sim.start();
     sim.never_ready.push(cluster);
     sim.begin(OpKind::Stop, &[], Flags::default()).unwrap();
@@ -119,16 +121,19 @@ fn failover_restart_delays_a_start_but_never_fails_it() {
     let mut spec = NodeSpec::standard(Duration::from_secs(60));
     let policy = &mut spec.daemons.get_mut(&Daemon::Api).unwrap().policy;
     (policy.max_restarts, policy.escalate_after) = (1, Some(Duration::from_secs(1)));
-    let (mut sim, api) = (Simulation::with_spec(spec), slot0(Daemon::Api));
+    let mut sim = Simulation::with_spec(spec);
+    let api = slot0(Daemon::Api);
     sim.never_ready.push(api);
     sim.start();
     for _ in 0..10 {
         sim.exit_process(Daemon::Api, ProcessExit::FAILOVER_RESTART);
         assert_eq!(sim.state(api), State::Backoff);
         sim.advance_ms(40_000);
-        assert!(sim.live.contains_key(&api) && sim.results.is_empty(), "{:?}", sim.results);
+        assert!(sim.live.contains_key(&api), "{:?}", sim.results);
+        assert!(sim.results.is_empty(), "{:?}", sim.results);
     }
-    assert!(sim.crash_looping.is_empty() && sim.escalated.is_empty());
+    assert!(sim.crash_looping.is_empty());
+    assert!(sim.escalated.is_empty());
     sim.send_event(api, ProcessEvent::Serving(true));
     sim.advance_ms(3_000);
     assert_eq!((sim.last_result().code(), sim.state(api)), (0, State::Ready));
@@ -361,14 +366,16 @@ fn fault_16_port_in_use_is_retried() {
     sim.exit_process(user.daemon, ProcessExit::Code(75));
     sim.exit_process(user.daemon, ProcessExit::Code(75));
     let view = sim.table.view(sim.now, user).unwrap();
-    assert!(view.state != State::Failed && !view.reason.contains("not restarted"), "{view:?}");
+    assert!(view.state != State::Failed, "{view:?}");
+    assert!(!view.reason.contains("not restarted"), "{view:?}");
     sim.advance_ms(5_000);
     assert_eq!(sim.state(user), State::Ready);
 }
 
 #[test]
 fn own_signal_is_not_reported_as_foreign() {
-    let (plugins, term) = (slot0(Daemon::PluginHost), ProcessExit::Signal { signal: 15, core: false });
+    let plugins = slot0(Daemon::PluginHost);
+    let term = ProcessExit::Signal { signal: 15, core: false };
     let mut sim = Simulation::new();
     sim.start();
     let last = |sim: &Simulation| sim.table.view(sim.now, plugins).unwrap().last_exit.unwrap().text();
@@ -447,7 +454,8 @@ fn operator_kill_uses_given_delay_without_backoff() {
 
 #[test]
 fn exit_text_names_the_signal_sender() {
-    let (api, kill) = (slot0(Daemon::Api), ProcessExit::Signal { signal: 9, core: false });
+    let api = slot0(Daemon::Api);
+    let kill = ProcessExit::Signal { signal: 9, core: false };
     let cases = [
         (&[9, 10][..], kill, "signal 9 (KILL) sent by ann"),
         (&[6], ProcessExit::Signal { signal: 6, core: true }, "signal 6 (ABRT) sent by ann, core dumped"),

@@ -6,8 +6,10 @@ use super::*;
 fn hosted_daemons_have_rows_but_no_process() {
     let mut sim = Simulation::with_spec(NodeSpec::standard(Duration::from_secs(60)).with_single_worker_process());
     sim.start();
-    let (user, push) = (slot0(Daemon::Worker(Pool::User)), slot0(Daemon::Worker(Pool::Push)));
-    assert!(sim.live.contains_key(&user) && !sim.live.contains_key(&push));
+    let user = slot0(Daemon::Worker(Pool::User));
+    let push = slot0(Daemon::Worker(Pool::Push));
+    assert!(sim.live.contains_key(&user));
+    assert!(!sim.live.contains_key(&push));
     let table = sim.table.node_table(sim.now, 1001, |n, _| (format!("s/{n}"), format!("h/{n}")));
     let [host, hosted] = [user, push].map(|name| table.instances.iter().find(|i| i.name == name.to_string()).unwrap());
     assert_eq!((hosted.incarnation, hosted.pid), (host.incarnation, host.pid));

@@ -44,7 +44,8 @@ fn fault_63_start_queues_behind_stop_or_is_refused() {
     );
     sim.advance_ms(31_000);
     assert_eq!(sim.table.node_state(), NodeState::Ready);
-    assert!(sim.results.iter().all(|e| e.code() == 0) && queued_count(&sim) == 0);
+    assert!(sim.results.iter().all(|e| e.code() == 0));
+    assert_eq!(queued_count(&sim), 0);
 }
 
 #[test]
@@ -65,10 +66,9 @@ fn fault_65_stopping_a_dependency_alone_needs_force() {
     let mut sim = Simulation::new();
     sim.start();
     let refusal = sim.begin(OpKind::Stop, &["api"], Flags::default()).unwrap_err();
-    assert!(
-        refusal.code() == 64 && refusal.message.contains("--cascade") && refusal.message.contains("worker.user@0"),
-        "{refusal}"
-    );
+    assert_eq!(refusal.code(), 64, "{refusal}");
+    assert!(refusal.message.contains("--cascade"), "{refusal}");
+    assert!(refusal.message.contains("worker.user@0"), "{refusal}");
     sim.begin(OpKind::Stop, &["api"], Flags { force_alone: true, ..Flags::default() }).unwrap();
     assert_eq!((sim.state(slot0(Daemon::Api)), sim.state(slot0(USER))), (State::Down, State::Degraded));
 }
@@ -106,11 +106,8 @@ fn fault_67_roll_stops_at_first_failure() {
     sim.tick();
     assert_eq!(sim.last_result().code(), 8);
     let message = &sim.last_result().message;
-    assert!(
-        message.contains("worker.channel@1 failed: exit 1")
-            && message.contains("wkctl roll worker.channel@1 worker.channel@2"),
-        "{message}"
-    );
+    assert!(message.contains("worker.channel@1 failed: exit 1"), "{message}");
+    assert!(message.contains("wkctl roll worker.channel@1 worker.channel@2"), "{message}");
     assert_eq!(sim.live[&slot(CHANNEL, 2)], 1, "the rest is on the old generation");
 }
 
@@ -292,10 +289,8 @@ fn held_instance_is_untouched_until_unhold() {
         64
     );
     let refused = sim.begin(OpKind::Restart, &["worker.user"], Flags::default()).unwrap_err();
-    assert!(
-        refused.code() == 64 && refused.message.contains("nothing was restarted, worker.user@0 is held"),
-        "{refused}"
-    );
+    assert_eq!(refused.code(), 64, "{refused}");
+    assert!(refused.message.contains("nothing was restarted, worker.user@0 is held"), "{refused}");
     sim.send_event(slot0(USER), ProcessEvent::Exited(ProcessExit::Code(1)));
     sim.advance_ms(60_000);
     assert!(!sim.live.contains_key(&slot0(USER)));
@@ -351,7 +346,8 @@ fn plans_list_steps_reasons_and_refusals() {
         )
     };
     let first = plan(&sim, OpKind::Start, &[], &[]).unwrap();
-    assert!(first.total_us.is_none() && first.summary.contains("no start was timed yet"), "{first:?}");
+    assert!(first.total_us.is_none(), "{first:?}");
+    assert!(first.summary.contains("no start was timed yet"), "{first:?}");
     sim.start();
     let instance_timing = |daemon, init, handshake| crate::process_table::timing::InstanceTiming {
         name: slot0(daemon),
@@ -383,17 +379,13 @@ fn plans_list_steps_reasons_and_refusals() {
     assert_eq!(start.steps.last().map(|s| s.action.as_str()), Some("admit clients"));
     sim.start();
     let stop = plan(&sim, OpKind::Stop, &[], &starts).unwrap();
-    assert!(
-        stop.steps[0].action.starts_with("quiesce") && stop.steps.last().unwrap().action == "stop cluster@0",
-        "{stop:?}"
-    );
+    assert!(stop.steps[0].action.starts_with("quiesce"), "{stop:?}");
+    assert_eq!(stop.steps.last().unwrap().action, "stop cluster@0", "{stop:?}");
     assert_eq!(plan(&sim, OpKind::Stop, &["api"], &starts).unwrap_err().code(), 64);
     let scale_up = plan(&sim, OpKind::Scale(CHANNEL, 3), &[], &starts).unwrap();
     assert_eq!(scale_up.steps[0].action, "spawn and activate worker.channel@1, worker.channel@2");
-    assert!(
-        scale_up.steps[1].action.starts_with("distribute the buckets") && scale_up.steps[1].at_us == Some(110_000),
-        "when they are ready: {scale_up:?}"
-    );
+    assert!(scale_up.steps[1].action.starts_with("distribute the buckets"), "when they are ready: {scale_up:?}");
+    assert_eq!(scale_up.steps[1].at_us, Some(110_000), "when they are ready: {scale_up:?}");
     sim.begin(OpKind::Scale(CHANNEL, 3), &[], Flags::default()).unwrap();
     let scale_down = plan(&sim, OpKind::Scale(CHANNEL, 1), &[], &starts).unwrap();
     assert!(scale_down.steps[0].action.starts_with("distribute the buckets"), "{scale_down:?}");
@@ -408,7 +400,8 @@ fn plans_list_steps_reasons_and_refusals() {
 fn rollback_on_running_node_stops_only_new_instances() {
     let mut sim = Simulation::new();
     sim.start();
-    let (api, plugins) = (slot0(Daemon::Api), slot0(Daemon::PluginHost));
+    let api = slot0(Daemon::Api);
+    let plugins = slot0(Daemon::PluginHost);
     sim.begin(OpKind::Stop, &["plugin-host", "worker.push"], Flags { force_alone: true, ..Flags::default() }).unwrap();
     sim.send_event(api, ProcessEvent::Serving(false));
     sim.missing_binaries.push(Daemon::Worker(Pool::Push));

@@ -159,8 +159,9 @@ fn fault_15_crash_loop_is_reported_once_and_ends_when_stable() {
     sim.start();
     crash_for(&mut sim, 400);
     let view = sim.table.view(sim.now, slot0(API)).unwrap();
+    assert!(view.crash_loop, "also where the pauses have grown to half a minute: {:?}", sim.crash_looping);
     assert!(
-        view.crash_loop && sim.crash_looping == [slot0(API)],
+        sim.crash_looping == [slot0(API)],
         "also where the pauses have grown to half a minute: {:?}",
         sim.crash_looping
     );

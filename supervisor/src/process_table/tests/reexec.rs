@@ -45,7 +45,8 @@ fn gateway_rolls_by_reexec_without_new_process() {
 
 #[test]
 fn silence_is_no_hang_while_many_clients_are_handed_over() {
-    let (mut sim, gateway) = (ready_node(None), slot0(Daemon::Gateway));
+    let mut sim = ready_node(None);
+    let gateway = slot0(Daemon::Gateway);
     sim.send_event(gateway, ProcessEvent::ReexecStarted { pause: std::time::Duration::from_secs(20) });
     sim.advance_ms(19_000);
     for _ in 0..10 {
@@ -79,7 +80,8 @@ fn failed_reexec_ends_roll_and_keeps_old_program() {
     assert_eq!((sim.last_result().code(), generation_and_config(&sim)), (8, (1, 1)));
     let message = &sim.last_result().message;
     assert!(message.starts_with("gateway@0 failed: it cannot read; left as they were: api@0"), "{message}");
-    assert!(sim.signals.is_empty() && sim.table.node_state() == NodeState::Ready);
+    assert!(sim.signals.is_empty());
+    assert!(sim.table.node_state() == NodeState::Ready);
     // The next reexec has its own result.
     sim.reexec_outcome = Some(success());
     sim.begin(OpKind::Roll, &["gateway"], Flags::default()).unwrap();
@@ -122,11 +124,8 @@ fn cancelled_reexec_result_does_not_apply_to_next_roll() {
     sim.send_event(slot0(Daemon::Gateway), ProcessEvent::ReexecFinished(success()));
     sim.advance_ms(2_100);
     assert_eq!((sim.last_result().code(), generation_and_config(&sim)), (8, (1, 9)));
-    assert!(
-        sim.signals.is_empty() && sim.last_result().message.contains("it cannot read"),
-        "{}",
-        sim.last_result().message
-    );
+    assert!(sim.signals.is_empty(), "{}", sim.last_result().message);
+    assert!(sim.last_result().message.contains("it cannot read"), "{}", sim.last_result().message);
 }
 
 #[test]

@@ -30,7 +30,8 @@ fn cascade_stops_dependents_first_and_starts_them_last() {
         [("worker.channel@1", Flags { cascade: true, ..Flags::default() }), ("worker.channel", Flags::default())]
     {
         restart(&mut sim, &[name], flags).unwrap();
-        assert!(sim.last_result().code() == 0 && sim.stopped.iter().all(|n| n.daemon == CHANNEL), "{:?}", sim.stopped);
+        assert_eq!(sim.last_result().code(), 0, "{:?}", sim.stopped);
+        assert!(sim.stopped.iter().all(|n| n.daemon == CHANNEL), "{:?}", sim.stopped);
     }
     let refused = sim.table.plan(&Request::new(OpKind::Stop, vec!["cluster".into()]), &plan::StartEstimates::default());
     assert_eq!(refused.unwrap_err().code(), 64);

@@ -165,7 +165,10 @@ fn surge_slots_are_removed_however_the_roll_ends() {
         sim.advance_ms(10_000);
         match scenario {
             0 => assert_eq!(sim.results.iter().rev().map(|e| e.code()).next(), Some(7)),
-            1 => assert!(sim.table.is_down() && sim.live.is_empty()),
+            1 => {
+                assert!(sim.table.is_down());
+                assert!(sim.live.is_empty());
+            }
             _ => assert_eq!(sim.last_result().message, "rolled 2", "a stop of another pool does not affect it"),
         }
         if scenario != 1 {
@@ -201,7 +204,8 @@ fn invalid_surge_is_refused_with_reason() {
     let mut sim = ready_node(2);
     let mut assert_refused = |names: &[&str], flags: Flags, part: &str| {
         let refusal = sim.begin(OpKind::Roll, names, flags).unwrap_err();
-        assert!(refusal.code() == 64 && refusal.message.contains(part), "{refusal}");
+        assert_eq!(refusal.code(), 64, "{refusal}");
+        assert!(refusal.message.contains(part), "{refusal}");
     };
     for (name, part) in
         [("cluster", "its data"), ("gateway", "its ports"), ("api", "its ports"), ("plugin-host", "each plugin")]

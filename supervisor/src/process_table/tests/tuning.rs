@@ -65,7 +65,8 @@ proptest! {
                 n => policy.cap.0.as_secs_f64()
                     .min(policy.base.0.as_secs_f64() * policy.factor.0.powi(i32::try_from(n).unwrap() - 2)),
             };
-            let (actual, tolerance) = (sim.measure_restart_delay(1).as_secs_f64(), expected * policy.jitter.0 + 1e-6);
+            let actual = sim.measure_restart_delay(1).as_secs_f64();
+            let tolerance = expected * policy.jitter.0 + 1e-6;
             prop_assert!((actual - expected).abs() <= tolerance, "crash {}: {} s, not {} within {}", n, actual,
                 expected, tolerance);
         }

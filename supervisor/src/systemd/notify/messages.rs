@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn external_wait_extends_timeout_and_shows_in_status() {
-        let (mut state, start) = (NotifyState::default(), Instant::now());
+        let mut state = NotifyState::default();
+        let start = Instant::now();
         let cluster = InstanceView {
             waits_externally: true,
             reason: "waits for node 2".into(),
@@ -204,7 +205,8 @@ mod tests {
 
     #[test]
     fn reload_is_paired_and_only_between_ready_and_stop() {
-        let (mut state, start) = (NotifyState::default(), Instant::now());
+        let mut state = NotifyState::default();
+        let start = Instant::now();
         assert_eq!(
             (state.on_reloading(7), state.on_reloaded()),
             (None, None),
@@ -223,14 +225,14 @@ mod tests {
 
     #[test]
     fn ready_is_sent_once_and_status_is_rate_limited() {
-        let (mut state, start) = (NotifyState::default(), Instant::now());
+        let mut state = NotifyState::default();
+        let start = Instant::now();
         let starting = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
         let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
         let first = state.update(start, &starting, true);
-        assert!(
-            first.len() == 2 && first[0] == extend_timeout_message() && first[1].starts_with("STATUS="),
-            "{first:?}"
-        );
+        assert_eq!(first.len(), 2, "{first:?}");
+        assert!(first[0] == extend_timeout_message(), "{first:?}");
+        assert!(first[1].starts_with("STATUS="), "{first:?}");
         assert_eq!(state.update(start, &ready, false), [READY_MESSAGE]);
         assert_eq!(state.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
         assert_eq!(state.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
@@ -240,7 +242,8 @@ mod tests {
 
     #[test]
     fn timeout_is_extended_only_on_progress_or_deadline() {
-        let (mut state, start) = (NotifyState::default(), Instant::now());
+        let mut state = NotifyState::default();
+        let start = Instant::now();
         let stuck = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
         let extends = |sent: Vec<String>| sent.contains(&extend_timeout_message());
         assert!(extends(state.update(start, &stuck, false)), "the first look is progress");

@@ -142,7 +142,8 @@ impl PullWorker {
                 // The worker has given up, and asks again.
                 continue;
             }
-            let (puller, responder) = (Arc::clone(&puller), self.responder.clone());
+            let puller = Arc::clone(&puller);
+            let responder = self.responder.clone();
             in_flight.spawn(async move { puller.handle(pull, &responder).await });
             while in_flight.try_join_next().is_some() {}
         }
@@ -220,7 +221,8 @@ impl ChannelPuller {
         ];
         // An empty blacklist or whitelist removes members only if the backend has just returned subscribers. Backends
         // also send empty lists for channels that they do not know. An empty list of subscribers never removes anybody.
-        let (mut has_members, mut is_known) = (false, old_row.is_some() || flags.is_any_set());
+        let mut has_members = false;
+        let mut is_known = old_row.is_some() || flags.is_any_set();
         for (_, cmd, list) in lists.into_iter().filter(|(kind, ..)| self.pull_kinds.contains(kind)) {
             // Read the stored list first, so that a change that the backend sends meanwhile is not undone.
             let stored = read_list(node, list, target.id(), target.kind(), GENERIC_FAILURE)
@@ -332,12 +334,15 @@ mod tests {
         let (mut puller, responses) = start_puller(&empty_node()).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         *responses.lock() = json!({"getSubscribers": {"ann": 1}});
-        assert!(puller.refresh(team).await.is_err() && puller.last_response.parse_error().is_some());
+        assert!(puller.refresh(team).await.is_err());
+        assert!(puller.last_response.parse_error().is_some());
         *responses.lock() = json!({});
-        assert!(puller.refresh(team).await.is_ok() && puller.last_response.parse_error().is_none());
+        assert!(puller.refresh(team).await.is_ok());
+        assert!(puller.last_response.parse_error().is_none());
         let addr = wk_testkit::reserved_port::ReservedPort::new().unwrap();
         puller.client = DatasourceClient::new(&format!("http://{addr}/")).unwrap();
-        assert!(puller.refresh(team).await.is_err() && puller.last_response.is_missing());
+        assert!(puller.refresh(team).await.is_err());
+        assert!(puller.last_response.is_missing());
     }
 
     #[tokio::test]

@@ -105,7 +105,8 @@ impl Webhooks for EndpointService {
 
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
         let name = request.into_inner().name;
-        let (state, started) = (self.state_for(&name)?, Instant::now());
+        let state = self.state_for(&name)?;
+        let started = Instant::now();
         // An empty list of events changes nothing at the backend, but tests the whole path to the backend.
         let result = state.endpoints.send(&name, MSG_NOTIFY, Bytes::from_static(b"[]"), false).await;
         let elapsed_ms = millis(started.elapsed());
@@ -118,7 +119,8 @@ impl Webhooks for EndpointService {
         request: Request<cluster::DeadLettersRequest>,
     ) -> Result<Response<cluster::DeadLettersReply>, Status> {
         let request = request.into_inner();
-        let (state, name) = (self.state()?, request.endpoint.clone());
+        let state = self.state()?;
+        let name = request.endpoint.clone();
         let mut reply = state.dead_letters.read(request).await.map_err(to_status)?;
         if reply.count == 0 {
             self.state_for(&name)?;
@@ -136,7 +138,8 @@ impl Webhooks for EndpointService {
 
     async fn retry_dead(&self, request: Request<pb::RetryDeadRequest>) -> Result<Response<pb::RetryDeadReply>, Status> {
         let request = request.into_inner();
-        let (state, name) = (self.state_for(&request.name)?, request.name.clone());
+        let state = self.state_for(&request.name)?;
+        let name = request.name.clone();
         let resender =
             DeadLetterResender { endpoints: &*state.endpoints, dead_letters: &*state.dead_letters, name: &name };
         dead_letters::retry(&*state.dead_letters, &resender, request).await.map(Response::new).map_err(to_status)
@@ -146,7 +149,8 @@ impl Webhooks for EndpointService {
         &self,
         request: Request<pb::ForgetDeadRequest>,
     ) -> Result<Response<pb::ForgetDeadReply>, Status> {
-        let (state, request) = (self.state()?, request.into_inner());
+        let state = self.state()?;
+        let request = request.into_inner();
         let count = dead_letters::delete(&*state.dead_letters, &request).await.map_err(to_status)?;
         if count == 0 {
             self.state_for(&request.name)?;

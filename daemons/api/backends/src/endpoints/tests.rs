@@ -168,7 +168,8 @@ async fn accepted_dead_letters_are_removed() {
         reply.error
     );
     let received = backend.received.lock().clone();
-    assert!(received[0].1.starts_with("[{") && received[0].1.contains(r#""message_seq":7"#), "{received:?}");
+    assert!(received[0].1.starts_with("[{"), "{received:?}");
+    assert!(received[0].1.contains(r#""message_seq":7"#), "{received:?}");
     assert_eq!(received[1], ("msg.notify".into(), "{}".into(), false));
     assert_eq!(store.dead_letters.lock().keys().copied().collect::<Vec<_>>(), [(4, 0)], "a range cannot be sent");
     let forget = pb::ForgetDeadRequest { name: "crm".into(), upto: None };
@@ -178,8 +179,8 @@ async fn accepted_dead_letters_are_removed() {
 
 #[tokio::test]
 async fn wkctl_actions_are_recorded_in_the_audit_log() {
-    let (folder, (service, ..)) =
-        (tempfile::tempdir().unwrap(), start_service(vec![dead_letter(1, message_at(7))]).await);
+    let folder = tempfile::tempdir().unwrap();
+    let (service, ..) = start_service(vec![dead_letter(1, message_at(7))]).await;
     let audit_log = AuditLog::open(folder.path(), |_| String::new());
     let audited = service.clone().with_audit_log(audit_log.clone());
     let name = || "crm".to_owned();

@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn open_breaker_probes_periodically_until_a_success() {
-        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let mut breaker = Breaker::default();
+        let start = Instant::now();
         for _ in 1..FAILURES_MAX {
             assert!(!breaker.record_failure(start));
         }

@@ -117,7 +117,8 @@ impl RunningWebhooks {
 
     /// Counts the notices in the spool. The number is estimated from the oldest rows.
     async fn notice_backlog(&self, endpoint: &Endpoint) -> Result<Backlog, CallError> {
-        let (identity, mut total) = (self.ctx.identity, Backlog::default());
+        let identity = self.ctx.identity;
+        let mut total = Backlog::default();
         for (event, is_subscribed) in [
             (MSG_OFFLINE, endpoint.settings.wants_offline),
             (USER_ONLINE_STATUS, endpoint.settings.wants_online_status),
@@ -154,11 +155,13 @@ impl RunningWebhooks {
     }
 
     async fn describe(&self, running: &RunningEndpoint) -> Result<pb::Endpoint, CallError> {
-        let (endpoint, mut backlog) = (&running.endpoint, self.notice_backlog(&running.endpoint).await?);
+        let endpoint = &running.endpoint;
+        let mut backlog = self.notice_backlog(&running.endpoint).await?;
         if let Some(live) = &running.live {
             backlog = backlog.merge(journal_backlog(live.lag().await?));
         }
-        let (health, (requests, refused, refusal)) = (endpoint.health(), endpoint.recent_stats());
+        let health = endpoint.health();
+        let (requests, refused, refusal) = endpoint.recent_stats();
         let lag_cause = self.lag_cause(endpoint, backlog);
         let (state, error) = if health.failing_since_ms > 0 {
             (pb::EndpointState::Down, health.error)

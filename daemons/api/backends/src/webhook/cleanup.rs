@@ -181,12 +181,9 @@ mod tests {
             differing_keys: vec![differing_key.to_owned()],
             ..pb::NodeState::default()
         };
-        assert!(
-            has_same_webhook_settings(&node(1, "tokenAuthOn")) && has_same_webhook_settings(&pb::NodeState::default())
-        );
-        assert!(
-            !has_same_webhook_settings(&node(1, "webhook.endpoints"))
-                && !has_same_webhook_settings(&node(0, "tokenAuthOn"))
-        );
+        assert!(has_same_webhook_settings(&node(1, "tokenAuthOn")));
+        assert!(has_same_webhook_settings(&pb::NodeState::default()));
+        assert!(!has_same_webhook_settings(&node(1, "webhook.endpoints")));
+        assert!(!has_same_webhook_settings(&node(0, "tokenAuthOn")));
     }
 }

@@ -123,8 +123,10 @@ impl Endpoint {
     /// # Errors
     /// [`Failure`].
     pub async fn force_send(&self, request: &WebhookRequest<'_>) -> Result<(), Failure> {
-        let (at_ms, started) = (unix_ms_u64(), Instant::now());
-        let (mut is_unreachable, mut reason) = (false, None);
+        let at_ms = unix_ms_u64();
+        let started = Instant::now();
+        let mut is_unreachable = false;
+        let mut reason = None;
         let result = self.sender.send(request).await.map_err(|err| {
             (is_unreachable, reason) = (err.is_unreachable(), err.reason().to_field());
             // COMPAT: the original treats 410 like all other failures.
@@ -199,7 +201,8 @@ impl Endpoint {
 
     /// Returns the number of recent requests, how many of them failed, and the latest error.
     pub(super) fn recent_stats(&self) -> (u32, u32, String) {
-        let (deliveries, since_ms) = (self.deliveries.lock(), unix_ms_u64().saturating_sub(RECENT_WINDOW_MS));
+        let deliveries = self.deliveries.lock();
+        let since_ms = unix_ms_u64().saturating_sub(RECENT_WINDOW_MS);
         let recent = || deliveries.iter().filter(|delivery| delivery.at_ms >= since_ms);
         let refused = || recent().filter(|delivery| !delivery.error.is_empty());
         let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);

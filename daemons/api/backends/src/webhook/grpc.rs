@@ -172,14 +172,15 @@ mod tests {
     /// without an error.
     #[tokio::test]
     async fn reconnects_after_a_call_times_out() {
-        let (backend, relay) = (FakeBackend::default(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let backend = FakeBackend::default();
+        let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = start_backend(backend.clone()).await;
         let sender = GrpcSender::new(&relay.local_addr().unwrap().to_string(), None, Signer::default());
         let (outage_tx, outage_rx) = tokio::sync::watch::channel(false);
         tokio::spawn(async move {
             while let Ok((mut client, _)) = relay.accept().await {
-                let (mut outage_rx, mut server) =
-                    (outage_rx.clone(), tokio::net::TcpStream::connect(addr).await.unwrap());
+                let mut outage_rx = outage_rx.clone();
+                let mut server = tokio::net::TcpStream::connect(addr).await.unwrap();
                 let is_old_conn = !*outage_rx.borrow();
                 tokio::spawn(async move {
                     tokio::select! {

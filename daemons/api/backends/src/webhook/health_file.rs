@@ -46,7 +46,8 @@ impl HealthFile {
         if current == self.saved_health {
             return;
         }
-        let (path, snapshot) = (self.path.clone(), current.clone());
+        let path = self.path.clone();
+        let snapshot = current.clone();
         match spawn_blocking(move || state_file::write(&path, &snapshot)).await {
             Ok(Ok(())) => self.saved_health = current,
             // The next call tries again.

@@ -126,8 +126,8 @@ pub fn open(config: &WebhookConfig) -> (NoticeRouter, NoticeQueues) {
         let (senders, receivers): (Vec<Option<_>>, Vec<_>) = config.endpoints.iter().map(queue).unzip();
         (senders.into_iter().flatten().collect(), receivers)
     };
-    let ((offline, offline_queues), (online, online_queues)) =
-        (make_queues(&|endpoint| endpoint.wants_offline), make_queues(&|endpoint| endpoint.wants_online_status));
+    let (offline, offline_queues) = make_queues(&|endpoint| endpoint.wants_offline);
+    let (online, online_queues) = make_queues(&|endpoint| endpoint.wants_online_status);
     (
         NoticeRouter { offline, online },
         NoticeQueues { offline: offline_queues, online: online_queues, injected_bug: None },

@@ -106,7 +106,8 @@ impl Consumer for NotifyConsumer {
         let permit = self.permits.acquire().await.ok();
         self.record_bottleneck(None);
         let started = Instant::now();
-        let (for_agent, replay_id) = (batch.key() & AGENT_KEY_BIT != 0, self.replay_id.as_deref());
+        let for_agent = batch.key() & AGENT_KEY_BIT != 0;
+        let replay_id = self.replay_id.as_deref();
         let event = if batch.key() & UPDATE_KEY_BIT == 0 { MSG_NOTIFY } else { MSG_UPDATED };
         let request =
             WebhookRequest { event, body: encode_array(batch), for_agent, replay_id, isolated: batch.isolated };

@@ -181,7 +181,8 @@ pub trait Sender: Send + Sync + 'static {
 /// # Errors
 /// [`SenderError::Client`].
 pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
-    let (agent_url, signer) = (endpoint.agent_url.as_deref(), Signer::new(&endpoint.signing_keys));
+    let agent_url = endpoint.agent_url.as_deref();
+    let signer = Signer::new(&endpoint.signing_keys);
     Ok(match &endpoint.address {
         EndpointAddress::Http(url) => {
             // COMPAT: the original accepts only 200.

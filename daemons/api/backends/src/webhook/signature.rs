@@ -83,9 +83,9 @@ mod tests {
         assert_eq!(names, ["webhook-id", "webhook-timestamp", "webhook-signature"]);
         assert_eq!(headers[1].1, "1700000000");
         let signatures: Vec<&str> = headers[2].1.split(' ').collect();
-        assert!(
-            signatures.len() == 2 && signatures[0] != signatures[1] && signatures.iter().all(|s| s.starts_with("v1,"))
-        );
+        assert_eq!(signatures.len(), 2);
+        assert!(signatures[0] != signatures[1]);
+        assert!(signatures.iter().all(|s| s.starts_with("v1,")));
         assert_eq!(Signer::new(&[key]).headers(&webhook_request("[]"), 1_700_000_000)[2].1, signatures[0]);
         assert!(Signer::default().headers(&webhook_request("[]"), 1).is_empty());
         let replayed = WebhookRequest { replay_id: Some("7"), ..webhook_request("[]") };
@@ -100,9 +100,7 @@ mod tests {
             WebhookRequest { event: "msg.offline", ..webhook_request("[1]") },
             WebhookRequest { replay_id: Some("7"), ..webhook_request("[1]") },
         ];
-        assert!(
-            others.iter().all(|other| request_id(other) != request_id(&webhook_request("[1]")))
-                && !request_id(&webhook_request("")).contains('.')
-        );
+        assert!(others.iter().all(|other| request_id(other) != request_id(&webhook_request("[1]"))));
+        assert!(!request_id(&webhook_request("")).contains('.'));
     }
 }

@@ -101,7 +101,8 @@ async fn messages_are_sent_as_a_json_array() {
             ..Default::default()
         })
     };
-    assert!(wants(2) && !wants(1));
+    assert!(wants(2));
+    assert!(!wants(1));
 }
 
 #[tokio::test]
@@ -116,16 +117,15 @@ async fn refusal_updates_health_and_metrics() {
         Failure { kind: FailureKind::Refused, reason: "backend answered 500".into(), retry_after: None }
     );
     let health = endpoint.health();
-    assert!(health.failing_since_ms > 0 && health.error == failure.reason);
+    assert!(health.failing_since_ms > 0);
+    assert!(health.error == failure.reason);
     assert_eq!(metrics.webhook_failures.get(), 1);
 }
 
 #[tokio::test]
 async fn failing_since_survives_a_restart() {
-    let (dir, backend) = (
-        tempfile::tempdir().unwrap(),
-        Arc::new(FakeBackend { should_refuse: AtomicBool::new(true), ..FakeBackend::default() }),
-    );
+    let dir = tempfile::tempdir().unwrap();
+    let backend = Arc::new(FakeBackend { should_refuse: AtomicBool::new(true), ..FakeBackend::default() });
     let file = || dir.path().join("webhooks");
     let force_send = async |endpoint: &Endpoint| {
         let request = WebhookRequest {
@@ -146,7 +146,8 @@ async fn failing_since_survives_a_restart() {
     let next = endpoint(&backend).0;
     let mut health_file = HealthFile::load(file(), std::slice::from_ref(&next)).await;
     assert_eq!(next.health(), first.health(), "before the first request");
-    assert!(!force_send(&next).await && next.health().failing_since_ms == since_ms);
+    assert!(!force_send(&next).await);
+    assert!(next.health().failing_since_ms == since_ms);
     backend.should_refuse.store(false, Ordering::Relaxed);
     assert!(force_send(&next).await);
     health_file.save_if_changed(std::slice::from_ref(&next)).await;
@@ -186,9 +187,12 @@ async fn isolated_failure_does_not_mark_the_endpoint_down() {
             WebhookRequest { event: MSG_NOTIFY, body: Bytes::new(), for_agent: false, replay_id: None, isolated };
         endpoint.send(&request).await.map_err(|failure| failure.reason)
     };
-    assert!(send(true, false).await.is_err() && send(true, true).await.is_err());
+    assert!(send(true, false).await.is_err());
+    assert!(send(true, true).await.is_err());
     assert!(endpoint.health().failing_since_ms > 0, "nothing was taken yet");
-    assert!(send(false, false).await.is_ok() && send(true, true).await.is_err() && send(false, false).await.is_ok());
+    assert!(send(false, false).await.is_ok());
+    assert!(send(true, true).await.is_err());
+    assert!(send(false, false).await.is_ok());
     let health = endpoint.health();
     assert_eq!(
         (health.failing_since_ms, health.error.as_str(), health.refusal.as_str()),

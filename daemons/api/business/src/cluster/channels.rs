@@ -78,7 +78,8 @@ pub async fn list(
         disband: filter.disband == Some(true),
         ..Default::default()
     };
-    let (mut collector, mut reader) = (PageCollector::new(paging), NewestFirstReader::new(services, request, paging));
+    let mut collector = PageCollector::new(paging);
+    let mut reader = NewestFirstReader::new(services, request, paging);
     while let Some(found) = reader.next_rows(&collector).await? {
         let mut found: Vec<ChannelRow> = found
             .into_iter()
@@ -205,7 +206,8 @@ pub async fn list_on_node(
         });
         (found, None, false)
     };
-    let (heads, node_id) = (read_heads(services.node, &found).await.map_err(to_api_error)?, services.config.node.0);
+    let heads = read_heads(services.node, &found).await.map_err(to_api_error)?;
+    let node_id = services.config.node.0;
     let with_messages = found.into_iter().zip(heads).filter(|(_, head)| head.last > 0);
     let data: Vec<_> = with_messages
         .map(|(channel, head)| {
@@ -309,7 +311,8 @@ async fn read_head(node: &dyn Node, channel: &ChannelKey) -> Result<pb::Head, Ap
 
 /// `GET /cluster/channels/{id}/{type}/config`.
 pub async fn config(services: Services<'_>, channel: &ChannelKey) -> Result<ChannelReplicaConfig, ApiError> {
-    let (head, node_id) = (read_head(services.node, channel).await?, services.config.node.0);
+    let head = read_head(services.node, channel).await?;
+    let node_id = services.config.node.0;
     Ok(ChannelReplicaConfig {
         channel_id: channel.id.to_string(),
         channel_type: channel.kind.0,
@@ -325,7 +328,8 @@ pub async fn config(services: Services<'_>, channel: &ChannelKey) -> Result<Chan
 
 /// `GET /cluster/channels/{id}/{type}/localReplica`.
 pub async fn replica(services: Services<'_>, channel: &ChannelKey) -> Result<ChannelReplica, ApiError> {
-    let (head, node_id) = (read_head(services.node, channel).await?, services.config.node.0);
+    let head = read_head(services.node, channel).await?;
+    let node_id = services.config.node.0;
     Ok(ChannelReplica {
         replica_id: node_id,
         leader_id: node_id,

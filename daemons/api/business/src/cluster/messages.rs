@@ -118,7 +118,8 @@ async fn find_in_any_type(
     deadline: Instant,
 ) -> Result<Vec<MessageListEntry>, NodeError> {
     let id = filter.channel.clone().unwrap_or_default().id;
-    let (limit, mut data) = (usize::try_from(filter.limit).unwrap_or(usize::MAX), Vec::new());
+    let limit = usize::try_from(filter.limit).unwrap_or(usize::MAX);
+    let mut data = Vec::new();
     let mut channels =
         paging::bucket_channels(services.monitor, Bucket::for_key(strip_cmd_suffix(&id)).index()).await?;
     channels.retain(|channel| channel.id == id);
@@ -143,7 +144,8 @@ async fn find(
     deadline: Instant,
 ) -> Result<Vec<MessageListEntry>, NodeError> {
     resolve_start(services, &mut filter).await?;
-    let (newer, mut data) = (filter.newer, Vec::new());
+    let newer = filter.newer;
+    let mut data = Vec::new();
     loop {
         let reply = services.monitor.search_messages(filter.clone()).await?;
         filter.limit = filter.limit.saturating_sub(u32::try_from(reply.messages.len()).unwrap_or(u32::MAX));
@@ -183,8 +185,8 @@ async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -
 }
 
 fn to_entry(found: &pb::FoundMessage) -> Option<MessageListEntry> {
-    let (channel, records) =
-        (found.channel.as_ref()?, StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?);
+    let channel = found.channel.as_ref()?;
+    let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
     let stored = records.first()?;
     let message = &stored.message;
     Some(MessageListEntry {

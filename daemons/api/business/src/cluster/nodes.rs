@@ -17,7 +17,8 @@ pub async fn list(services: Services<'_>) -> Result<Vec<NodeListEntry>, ApiError
     let request = ReportRequest { metrics: vec![START_TIME_METRIC.into()], ..ReportRequest::default() };
     let (groups, members, reports) =
         tokio::join!(RaftGroups::fetch(monitor), monitor.nodes(), monitor.reports(request));
-    let (group, members) = (groups?.config_group(), members.map_err(|err| internal_error("leader not found", &err))?);
+    let group = groups?.config_group();
+    let members = members.map_err(|err| internal_error("leader not found", &err))?;
     let mut entries = if members.nodes.len() > 1 {
         members.nodes.iter().map(|node| describe_member(&members, node, reports.get(node.id))).collect()
     } else {

@@ -138,7 +138,8 @@ pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -
 
 /// All channels of one bucket, each once.
 pub async fn bucket_channels(monitor: &dyn Monitor, bucket: u16) -> Result<Vec<pb::ChannelRef>, NodeError> {
-    let (mut channels, mut after) = (Vec::new(), Vec::new());
+    let mut channels = Vec::new();
+    let mut after = Vec::new();
     loop {
         let page = monitor
             .channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE_SIZE, ..Default::default() })

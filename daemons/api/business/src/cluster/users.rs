@@ -118,8 +118,8 @@ pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Store
             .await?;
         let more = page.more;
         let found: Vec<_> = page.rows.into_iter().filter_map(|row| Some((row.key?, row.value))).collect();
-        let (last, all_same_user) =
-            (found.last().map(|(key, _)| key.clone()), found.iter().all(|(key, _)| key.id == uid));
+        let last = found.last().map(|(key, _)| key.clone());
+        let all_same_user = found.iter().all(|(key, _)| key.id == uid);
         let user_rows = found.into_iter().take_while(|(key, _)| key.id == uid);
         devices.extend(user_rows.filter_map(|(key, value)| Some((key.sub, decode_device(uid, &value)?))));
         match last {
@@ -242,7 +242,8 @@ pub async fn list_conversations(
 /// Reads conversations of users who have received a token, until there are `min_count`.
 async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<Vec<ConversationListEntry>, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
-    let (mut entries, mut scan) = (Vec::new(), BucketScan::default());
+    let mut entries = Vec::new();
+    let mut scan = BucketScan::default();
     while entries.len() < min_count
         && let Some(found) = scan.next_batch(|bucket| bucket_rows(services.monitor, pb::Table::User, bucket)).await?
     {
@@ -263,7 +264,8 @@ async fn user_conversations(services: Services<'_>, uid: &str) -> Result<Vec<Con
 }
 
 fn describe_conversation(uid: &str, entry: &ConversationEntry) -> ConversationListEntry {
-    let (position, channel) = (entry.position(), &entry.channel);
+    let position = entry.position();
+    let channel = &entry.channel;
     ConversationListEntry {
         id: fnv1a64(format!("{uid}-{}-{}", channel.id, channel.kind.0).as_bytes()),
         uid: uid.to_owned(),

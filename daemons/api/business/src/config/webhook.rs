@@ -215,7 +215,8 @@ mod tests {
             let endpoints = webhook(http, grpc, &[], urls).unwrap().endpoints;
             endpoints.into_iter().map(|endpoint| (endpoint.name, endpoint.address)).collect::<Vec<_>>()
         };
-        let (http, grpc) = (EndpointAddress::Http("http://b/x".into()), EndpointAddress::Grpc("b:1".into()));
+        let http = EndpointAddress::Http("http://b/x".into());
+        let grpc = EndpointAddress::Grpc("b:1".into());
         assert_eq!(addresses("", "", &[]), []);
         assert_eq!(addresses("http://b/x", "", &[]), [("default".into(), http.clone())]);
         assert_eq!(
@@ -234,12 +235,10 @@ mod tests {
             ),
             (true, true, false, 100)
         );
-        assert!(
-            extra.wants_online_status
-                && default_endpoint.channel_types.contains(11)
-                && extra.channel_types.contains(2)
-                && !extra.channel_types.contains(1)
-        );
+        assert!(extra.wants_online_status);
+        assert!(default_endpoint.channel_types.contains(11));
+        assert!(extra.channel_types.contains(2));
+        assert!(!extra.channel_types.contains(1));
     }
 
     #[test]
@@ -254,6 +253,8 @@ mod tests {
         let grpc = |grpc| matches!(webhook("", grpc, &[], &[]), Err(ConfigError::InvalidHostPort { .. }));
         assert!(["b", ":1", "b:x", "http://b:1"].into_iter().all(grpc));
         let url = |http, urls| matches!(webhook(http, "", &[], urls), Err(ConfigError::InvalidUrl { .. }));
-        assert!(url("b:1", &[]) && url("/hook", &[]) && url("", &["http://"]));
+        assert!(url("b:1", &[]));
+        assert!(url("/hook", &[]));
+        assert!(url("", &["http://"]));
     }
 }

@@ -129,7 +129,8 @@ impl OrderCache {
             {
                 return;
             }
-            let (queued_at, key) = (*queued_at, key.clone());
+            let queued_at = *queued_at;
+            let key = key.clone();
             if self.by_key.get(&key).is_some_and(|(stored_at, _)| *stored_at == queued_at) {
                 self.remove(&key);
             }
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn cached_orders_expire() {
-        let (mut cache, start) = (OrderCache::default(), Instant::now());
+        let mut cache = OrderCache::default();
+        let start = Instant::now();
         cache.put("a", order(3), start);
         cache.put("a", order(2), start + ORDER_CACHE_TTL / 2);
         cache.put("b", order(1), start + ORDER_CACHE_TTL / 2);
@@ -171,13 +173,15 @@ mod tests {
 
     #[test]
     fn oldest_order_is_evicted_over_channel_limit() {
-        let (mut cache, now) = (OrderCache::default(), Instant::now());
+        let mut cache = OrderCache::default();
+        let now = Instant::now();
         let third = ORDER_CACHE_CHANNELS_MAX / 3;
         for uid in ["a", "b", "c", "d"] {
             cache.put(uid, order(third), now);
         }
         assert_eq!(cache.get("a", now), None);
-        assert!(cache.get("b", now).is_some() && cache.channel_count <= ORDER_CACHE_CHANNELS_MAX);
+        assert!(cache.get("b", now).is_some());
+        assert!(cache.channel_count <= ORDER_CACHE_CHANNELS_MAX);
     }
 
     #[tokio::test]

@@ -98,7 +98,8 @@ async fn read_messages(
     entries: Vec<pb::SyncEntry>,
     limit: u32,
 ) -> Result<Vec<(ChannelKey, Conversation)>, NodeError> {
-    let (mut changed, mut recents) = (Vec::with_capacity(entries.len()), Vec::with_capacity(entries.len()));
+    let mut changed = Vec::with_capacity(entries.len());
+    let mut recents = Vec::with_capacity(entries.len());
     for pb::SyncEntry { conversation, after_seq, recent, .. } in entries {
         let Some(after_seq) = after_seq else { continue };
         let Some((channel, row)) = conversation.and_then(with_channel_key) else { continue };
@@ -125,7 +126,8 @@ fn to_conversation(
 ) -> Result<(ChannelKey, Conversation), NodeError> {
     let mut recents = decode_messages(&entry.channel, &recent.records)?;
     recents.reverse();
-    let (position, head) = (entry.position(), recent.head.unwrap_or(entry.head));
+    let position = entry.position();
+    let head = recent.head.unwrap_or(entry.head);
     let time_ms = recents.first().map_or(entry.row.updated_at_ms, |newest| i64::from(newest.timestamp) * 1000);
     let mut conversation = Conversation {
         channel_id: user_facing_id(uid, &entry.channel.id, entry.channel.kind).to_owned(),

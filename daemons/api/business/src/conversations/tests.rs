@@ -103,10 +103,12 @@ impl Harness {
                 self.send(USERS[user], &ConversationModel::command_channel(&channels[channel]))
             }
             Step::Join(user, channel) => {
-                let (uid, channel) = (USERS[user], &channels[channel]);
+                let uid = USERS[user];
+                let channel = &channels[channel];
                 let commands = Some(self.cluster.last_seq(&ConversationModel::command_channel(channel)));
                 let merge_mode = if self.model.join(uid, channel) { pb::MergeMode::Enter } else { pb::MergeMode::Stay };
-                let (read, merge_mode) = (Some(self.cluster.last_seq(channel)), merge_mode.into());
+                let read = Some(self.cluster.last_seq(channel));
+                let merge_mode = merge_mode.into();
                 let change = pb::ConversationChange {
                     kinds: pb::Kinds::Both.into(),
                     read,
@@ -337,7 +339,8 @@ async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
 
 #[tokio::test]
 async fn set_unread_by_seq_leaves_newer_messages_unread() {
-    let (cluster, channel) = (test_node(0), group("a"));
+    let cluster = test_node(0);
+    let channel = group("a");
     (0..3).for_each(|_| cluster.store_message(&channel, "u1"));
     let target = crate::channels::ChannelTarget::new_unvalidated("a", 2);
     target.change_members(&cluster, Vec::new(), pb::List::Subscribers, true, &["u2".into()]).await.unwrap();
@@ -360,8 +363,8 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
 
 #[tokio::test]
 async fn mark_read_returns_unread_count_only_if_position_moved() {
-    let (cluster, person_channel) =
-        (test_node(0), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
+    let cluster = test_node(0);
+    let person_channel = ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON);
     (0..2).for_each(|_| cluster.store_message(&person_channel, "ben"));
     delete_for_user(&cluster, "ann", &person_channel).await.unwrap();
     (0..3).for_each(|_| cluster.store_message(&person_channel, "ben"));

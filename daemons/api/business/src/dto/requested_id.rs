@@ -119,8 +119,10 @@ impl RequestedId {
             let id = if midpoint as f64 == double { midpoint } else { midpoint + (center - midpoint).signum() };
             i64::try_from(id).unwrap_or(if id < 0 { i64::MIN } else { i64::MAX })
         };
-        let (first, last) = (boundary(double.next_down()), boundary(double.next_up()));
-        let (first, last) = (first.min(literal.saturating_sub(tolerance)), last.max(literal.saturating_add(tolerance)));
+        let first = boundary(double.next_down());
+        let last = boundary(double.next_up());
+        let first = first.min(literal.saturating_sub(tolerance));
+        let last = last.max(literal.saturating_add(tolerance));
         Self { literal, first, last, may_be_exact: false }
     }
 }
@@ -221,7 +223,9 @@ mod tests {
     #[test]
     fn rounded_number_covers_all_ids_of_its_double() {
         let rounded = decode_ids("[2134882005774475300]")[0];
-        assert!(rounded.contains(ID) && rounded.contains(ID - 1) && !rounded.is_exact());
+        assert!(rounded.contains(ID));
+        assert!(rounded.contains(ID - 1));
+        assert!(!rounded.is_exact());
         assert_eq!((rounded.first, rounded.last), (2_134_882_005_774_475_136, 2_134_882_005_774_475_392));
         // Digits that no double can produce are an exact id. Small numbers are always exact.
         assert_eq!(
@@ -243,10 +247,9 @@ mod tests {
         ] {
             for body in [format!("[{text}]"), format!("[\"{text}\"]")] {
                 let requested = decode_ids(&body)[0];
-                assert!(
-                    requested.contains(ID) && !requested.may_be_exact && requested.last - requested.first <= 100_000,
-                    "{body}: {requested:?}"
-                );
+                assert!(requested.contains(ID), "{body}: {requested:?}");
+                assert!(!requested.may_be_exact, "{body}: {requested:?}");
+                assert!(requested.last - requested.first <= 100_000, "{body}: {requested:?}");
             }
         }
         // A number with few digits must not match a wide range of ids.
@@ -261,7 +264,8 @@ mod tests {
             let printed = decode_ids(&format!("[{double},{double:e}]"));
             prop_assert!(printed.iter().all(|requested| requested.contains(id)), "{id}: {printed:?}");
             let exact = printed[0];
-            prop_assert!(exact.first as f64 == double && exact.last as f64 == double);
+            prop_assert!(exact.first as f64 == double);
+            prop_assert!(exact.last as f64 == double);
             prop_assert!(exact.is_exact() || exact.first.checked_sub(1).is_none_or(|id| id as f64 != double));
             prop_assert!(exact.is_exact() || exact.last.checked_add(1).is_none_or(|id| id as f64 != double));
         }

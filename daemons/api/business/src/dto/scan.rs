@@ -218,7 +218,8 @@ impl Scanner<'_> {
 
     /// Reads the rest of a list of byte values. `None`: the list has other values. Then nothing was read.
     fn byte_list(&mut self) -> Option<Vec<u8>> {
-        let (start, mut bytes) = (self.pos, Vec::new());
+        let start = self.pos;
+        let mut bytes = Vec::new();
         loop {
             self.skip_space();
             let digits_start = self.pos;

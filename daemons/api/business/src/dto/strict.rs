@@ -67,7 +67,8 @@ pub fn decode_strict<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> 
     let mut seen_fields = Vec::new();
     let mut unknown_key = None;
     let mut null_limit = None;
-    let (mut has_entries, mut has_limit) = (false, false);
+    let mut has_entries = false;
+    let mut has_limit = false;
     for (key, value) in members {
         let Some((name, is_list)) = T::FIELDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key)) else {
             unknown_key.get_or_insert(key);

@@ -40,7 +40,8 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<AcceptedEv
     if !node.supports_events() {
         return Err(ApiError::bad_request("event cache not available"));
     }
-    let (kind, client_msg_no) = (ChannelType(request.channel_type), request.client_msg_no.trim());
+    let kind = ChannelType(request.channel_type);
+    let client_msg_no = request.client_msg_no.trim();
     let from_uid = match request.from_uid.trim() {
         // The id of such a channel contains the sender.
         "" if matches!(kind, ChannelType::PERSON | ChannelType::AGENT) => {

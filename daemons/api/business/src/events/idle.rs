@@ -55,7 +55,8 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
 }
 
 async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
-    let (mut activity, mut after) = (Activity::new(), String::new());
+    let mut activity = Activity::new();
+    let mut after = String::new();
     loop {
         let page = node
             .scan_list(pb::ScanRequest {
@@ -138,7 +139,8 @@ async fn load_open_streams(
 
 /// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.
 async fn end_stream(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, revision: u64) {
-    let (channel, id) = (row.channel.unwrap_or_default(), format!("{TIMEOUT_EVENT_PREFIX}{revision}"));
+    let channel = row.channel.unwrap_or_default();
+    let id = format!("{TIMEOUT_EVENT_PREFIX}{revision}");
     let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
     let event = Event {
         event_number: 0,

@@ -106,7 +106,8 @@ fn is_overwritten_by_edit(message: &MessageResp, fields: &StreamFields) -> bool 
     // Edits from before feature level 7 do not say who made them. When a stream ends, the node itself edits the
     // message, with the text as `content`. After a `stream.finish`, the text may be longer than this `content`.
     let matches_text = |ContentPayload { content }: ContentPayload| {
-        let (content, text) = (content.as_bytes(), &*fields.stream_data);
+        let content = content.as_bytes();
+        let text = &*fields.stream_data;
         content == text || fields.end == 0 && !content.is_empty() && text.starts_with(content)
     };
     message.version.is_some() && has_ended(fields) && !serde_json::from_slice(&message.payload).is_ok_and(matches_text)
@@ -272,7 +273,8 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
         Ok(if is_text_replaced(node, &channel, client_msg_no, &stored).await? { pb::Events::default() } else { stored })
     };
     let stored = read.await.map_err(|err: NodeError| internal_error("加载事件失败！", &err))?;
-    let (key_filter, after_seq) = (request.event_key.trim(), request.from_msg_event_seq);
+    let key_filter = request.event_key.trim();
+    let after_seq = request.from_msg_event_seq;
     let mut keys: Vec<pb::EventKey> = stored
         .keys
         .into_iter()

@@ -337,10 +337,12 @@ mod tests {
     async fn large_responses_stay_within_budget_and_all_finish() {
         const PART: usize = 1 << 20;
         let budget: &'static Budget = Box::leak(Box::new(Budget::new(16 << 10, CONCURRENT_READS_MAX)));
-        let (live_bytes, peak_bytes) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let live_bytes = Arc::new(AtomicUsize::new(0));
+        let peak_bytes = Arc::new(AtomicUsize::new(0));
         let mut tasks = JoinSet::new();
         for _ in 0..200 {
-            let (live_bytes, peak_bytes) = (Arc::clone(&live_bytes), Arc::clone(&peak_bytes));
+            let live_bytes = Arc::clone(&live_bytes);
+            let peak_bytes = Arc::clone(&peak_bytes);
             tasks.spawn(budget.scope(async move {
                 let mut parts = Vec::new();
                 for _ in 0..20 {
@@ -361,7 +363,8 @@ mod tests {
 
     #[tokio::test]
     async fn large_response_is_built_on_a_pool_thread() {
-        let (thread_pool, caller_thread) = (ThreadPool::start(1).unwrap(), std::thread::current().id());
+        let thread_pool = ThreadPool::start(1).unwrap();
+        let caller_thread = std::thread::current().id();
         let build = |bytes: usize| async move {
             read(|| async { Ok::<_, Infallible>(()) }, move |_: &()| bytes).await.unwrap();
             std::thread::current().id()

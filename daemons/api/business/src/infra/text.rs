@@ -10,7 +10,8 @@ pub use wk_types::hash::fnv1a64;
 pub fn rfc3339(ms_since_1970: i64) -> String {
     let seconds = ms_since_1970.div_euclid(1000);
     let ms = ms_since_1970.rem_euclid(1000);
-    let (days, rest) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let days = seconds.div_euclid(86_400);
+    let rest = seconds.rem_euclid(86_400);
     let (year, month, day) = civil_from_days(days);
     let hour = rest / 3600;
     let minute = rest / 60 % 60;
@@ -34,10 +35,12 @@ pub fn parse_form_time(text: &str) -> Option<i64> {
     let year = numbers.next()??;
     let month = numbers.next()??;
     let day = numbers.next()??;
-    let (hour, minute) = (numbers.next()??, numbers.next()??);
+    let hour = numbers.next()??;
+    let minute = numbers.next()??;
     // The inverse of `civil_from_days`.
     let (year, month_from_march) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let (era, year_of_era) = (year.div_euclid(400), year.rem_euclid(400));
+    let era = year.div_euclid(400);
+    let year_of_era = year.rem_euclid(400);
     let day_of_era =
         year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + (153 * month_from_march + 2) / 5 + day - 1;
     let ms = ((era * 146_097 + day_of_era - 719_468) * 1440 + hour * 60 + minute) * 60_000;

@@ -215,17 +215,16 @@ mod tests {
                 .map(|spawned_thread| (std::thread::current().id(), spawned_thread))
         };
         let (worker_thread, spawned_thread) = pool.run(work).await.unwrap().unwrap();
-        assert!(
-            worker_thread != caller_thread
-                && spawned_thread == caller_thread
-                && start.elapsed() >= Duration::from_secs(3600)
-        );
+        assert!(worker_thread != caller_thread);
+        assert!(spawned_thread == caller_thread);
+        assert!(start.elapsed() >= Duration::from_secs(3600));
         assert_eq!(ThreadPool::default().run(async { std::thread::current().id() }).await.unwrap(), caller_thread);
     }
 
     #[tokio::test]
     async fn inline_work_moves_to_the_pool_on_request() {
-        let (pool, caller_thread) = (ThreadPool::start(1).unwrap(), std::thread::current().id());
+        let pool = ThreadPool::start(1).unwrap();
+        let caller_thread = std::thread::current().id();
         let task = |is_long: bool| async move {
             yield_now().await;
             if is_long {

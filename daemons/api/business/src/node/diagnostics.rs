@@ -37,7 +37,8 @@ pub async fn fetch_metrics(table: &Table, local_name: InstanceName) -> (Vec<(Ins
             Err(_) => Err((row.name, "no answer in time".to_owned())),
         }
     });
-    let (mut found, mut failures) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut failures = 0;
     for result in join_all(requests).await {
         match result {
             Ok(page) => found.push(page),

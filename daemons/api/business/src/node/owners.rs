@@ -149,10 +149,12 @@ impl Owners {
         let table = self.table.get();
         let workers = table.rows_on_all_nodes(Daemon::Worker(Pool::User)).filter(|(_, row)| row.is_dialable());
         let calls = workers.map(|(address, row)| {
-            let (mut worker, request) = (user_client(self.grpc_channel_at(address, row)), request.clone());
+            let mut worker = user_client(self.grpc_channel_at(address, row));
+            let request = request.clone();
             async move { (row.name, timeout(MANAGER_PAGE_DEADLINE, worker.logins(request)).await) }
         });
-        let (mut replies, mut unresponsive) = (Vec::new(), Vec::new());
+        let mut replies = Vec::new();
+        let mut unresponsive = Vec::new();
         for (name, result) in join_all(calls).await {
             match result {
                 Ok(Ok(reply)) => replies.push(reply.into_inner()),
@@ -176,7 +178,8 @@ impl Owners {
         let workers = table.rows_on_all_nodes(daemon);
         let workers = workers.filter(|(address, row)| row.is_dialable() && table.is_active_on(daemon, address.node()));
         let calls = workers.map(|(address, row)| {
-            let (mut worker, request) = (channel_client(self.grpc_channel_at(address, row)), request.clone());
+            let mut worker = channel_client(self.grpc_channel_at(address, row));
+            let request = request.clone();
             async move { self.await_if_listed(address, row, worker.tags(request)).await }
         });
         Ok(try_join_all(calls).await?.into_iter().flatten().flat_map(|reply| reply.tags).collect())
@@ -270,7 +273,8 @@ impl Owners {
     pub async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<pb::OnlineConn>, OwnerError> {
         let deadline = self.deadline(OWNER_CALL_DEADLINE);
         let mut table = self.table.clone();
-        let (mut remaining, mut conns) = (uids, Vec::new());
+        let mut remaining = uids;
+        let mut conns = Vec::new();
         loop {
             let calls =
                 join_all(self.group_by_owner(remaining).into_iter().map(|uids| self.query_online(uids, deadline)))

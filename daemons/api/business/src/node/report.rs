@@ -43,7 +43,8 @@ impl Reporter {
 
     /// Returns within [`REPORT_DEADLINE`], without the parts that have not arrived.
     pub(super) async fn report(&self, request: &ReportRequest) -> NodeReport {
-        let (table, node) = (self.table.get(), u32::from(self.config.node.0));
+        let table = self.table.get();
+        let node = u32::from(self.config.node.0);
         let rows = table.instances().filter(|row| is_requested(request, row));
         let status = async { self.supervisor.clone().status(StatusRequest::default()).await };
         let explain = |name| async { self.supervisor.clone().why(WhyRequest { name }).await };

@@ -92,7 +92,8 @@ mod tests {
         let session = auth.issue_session(&admin);
         assert!(auth.verify_session(&session).is_some());
         assert_eq!(call_set_password(&auth, "my own").await.unwrap().password, "");
-        assert!(auth.verify_session(&session).is_none() && auth.sign_in(address, ADMIN, "my own").await.is_ok());
+        assert!(auth.verify_session(&session).is_none());
+        assert!(auth.sign_in(address, ADMIN, "my own").await.is_ok());
         assert_eq!(call_set_password(&auth, "a\nb").await.unwrap_err().code(), tonic::Code::InvalidArgument);
         config.manager.password = wk_config::Secret::new("set");
         assert_eq!(

@@ -155,7 +155,8 @@ mod tests {
     #[tokio::test]
     async fn operator_change_ends_sessions_in_every_process() {
         let data_dir = tempfile::tempdir().unwrap();
-        let (local, other) = (open(data_dir.path(), &["ann:pwd:*"]), open(data_dir.path(), &["ann:pwd:*"]));
+        let local = open(data_dir.path(), &["ann:pwd:*"]);
+        let other = open(data_dir.path(), &["ann:pwd:*"]);
         local
             .create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_USERS], true), "ann")
             .unwrap();
@@ -165,20 +166,17 @@ mod tests {
         };
         let ann = local.issue_session(&local.sign_in(LOCALHOST, "ann", "pwd").await.unwrap());
         let (first, token) = session().await;
-        assert!(
-            other.verify_session(&first).unwrap().rights.can_write(RESOURCE_USERS)
-                && other.verify_token(&token).is_ok()
-        );
+        assert!(other.verify_session(&first).unwrap().rights.can_write(RESOURCE_USERS));
+        assert!(other.verify_token(&token).is_ok());
         local.update_operator("ben", "", &Rights::with_write_access(&[RESOURCE_NODE], true)).unwrap();
-        assert!(other.verify_session(&first).is_none() && other.verify_token(&token).is_err());
+        assert!(other.verify_session(&first).is_none());
+        assert!(other.verify_token(&token).is_err());
         let (second, token) = session().await;
         assert!(!other.verify_session(&second).unwrap().rights.can_write(RESOURCE_USERS));
         local.remove_operator("ben").unwrap();
-        assert!(
-            other.verify_session(&second).is_none()
-                && other.verify_token(&token).is_err()
-                && other.sign_in(LOCALHOST, "ben", "password of ben").await.is_err()
-        );
+        assert!(other.verify_session(&second).is_none());
+        assert!(other.verify_token(&token).is_err());
+        assert!(other.sign_in(LOCALHOST, "ben", "password of ben").await.is_err());
         local
             .create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_NODE], true), "ann")
             .unwrap();
@@ -206,26 +204,20 @@ mod tests {
         assert!(reconfigured.sign_in(LOCALHOST, "ben", "password of ben").await.is_err());
         assert_eq!(reconfigured.sign_in(LOCALHOST, "ben", "of the file").await.unwrap().rights.to_string(), "*:r");
         assert_eq!(reconfigured.list_operators().len(), 1);
-        assert!(
-            is_valid_name("李雷@b-c.d_1")
-                && !["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_valid_name)
-        );
+        assert!(is_valid_name("李雷@b-c.d_1"));
+        assert!(!["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_valid_name));
     }
 
     #[test]
     fn last_manager_of_operators_cannot_be_removed() {
         let data_dir = tempfile::tempdir().unwrap();
         let auth = open(data_dir.path(), &["guest:guest:[*:r]"]);
-        let (manager_rights, user_rights) = (
-            Rights::with_write_access(&[RESOURCE_OPERATORS], true),
-            Rights::with_write_access(&[RESOURCE_USERS], true),
-        );
+        let manager_rights = Rights::with_write_access(&[RESOURCE_OPERATORS], true);
+        let user_rights = Rights::with_write_access(&[RESOURCE_USERS], true);
         auth.create_operator("ben", "password", &manager_rights, "guest").unwrap();
         auth.create_operator("eve", "password", &user_rights, "guest").unwrap();
-        assert!(
-            matches!(auth.remove_operator("ben"), Err(OperatorError::LastManager))
-                && matches!(auth.update_operator("ben", "", &user_rights), Err(OperatorError::LastManager))
-        );
+        assert!(matches!(auth.remove_operator("ben"), Err(OperatorError::LastManager)));
+        assert!(matches!(auth.update_operator("ben", "", &user_rights), Err(OperatorError::LastManager)));
         auth.update_operator("eve", "", &manager_rights).unwrap();
         auth.remove_operator("ben").unwrap();
         assert!(matches!(auth.remove_operator("eve"), Err(OperatorError::LastManager)));

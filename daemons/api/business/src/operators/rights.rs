@@ -154,12 +154,11 @@ mod tests {
             assert_eq!(Rights::parse(text).to_string(), formatted);
         }
         let partial = Rights::parse("[slotMigrate:rw,slotElection:r]");
-        assert!(
-            partial.can_write("slotMigrate")
-                && !partial.can_write("slotElection")
-                && !partial.can_write("pluginUninstall")
-        );
-        assert!(Rights::all().can_write("anything") && !Rights::parse("[*:r]").can_write("anything"));
+        assert!(partial.can_write("slotMigrate"));
+        assert!(!partial.can_write("slotElection"));
+        assert!(!partial.can_write("pluginUninstall"));
+        assert!(Rights::all().can_write("anything"));
+        assert!(!Rights::parse("[*:r]").can_write("anything"));
     }
 
     #[test]
@@ -169,7 +168,9 @@ mod tests {
                 .map(|resource| rights.can_write(resource))
         };
         let can_install = |rights| Rights::parse(rights).can_write(RESOURCE_INSTALL);
-        assert!(can_install("*") && can_install("[operators:rw]") && can_install("[pluginInstall:rw]"));
+        assert!(can_install("*"));
+        assert!(can_install("[operators:rw]"));
+        assert!(can_install("[pluginInstall:rw]"));
         assert!(!can_install("[*:r,node:rw,people:rw,pluginUninstall:rw]"));
         assert_eq!(writable(&Rights::parse("*")), [true; 6], "operators of the configuration go on");
         assert_eq!(writable(&Rights::parse("[*:r]")), [false; 6]);
@@ -186,11 +187,9 @@ mod tests {
             [true, true, true, true, false, true]
         );
         let operator_admin = Rights::with_write_access(&[RESOURCE_OPERATORS], false);
-        assert!(
-            operator_admin.can_write(RESOURCE_OPERATORS)
-                && !operator_admin.can_read_messages()
-                && operator_admin.to_string() == "*:r,operators:rw,texts:none"
-        );
+        assert!(operator_admin.can_write(RESOURCE_OPERATORS));
+        assert!(!operator_admin.can_read_messages());
+        assert_eq!(operator_admin.to_string(), "*:r,operators:rw,texts:none");
         assert_eq!(Rights::parse(&operator_admin.to_string()), operator_admin);
     }
 

@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn limit_per_address_returns_the_retry_delay() {
-        let (mut limiter, start) = (SignInLimiter::default(), Instant::now());
+        let mut limiter = SignInLimiter::default();
+        let start = Instant::now();
         let after = |s| start + Duration::from_secs(s);
         for second in 0..5 {
             assert_eq!(limiter.try_attempt(after(second), origin("10.0.0.1")), Ok(()));
@@ -121,12 +122,14 @@ mod tests {
 
     #[test]
     fn ipv6_prefix_shares_a_limit_and_known_origins_pass() {
-        let (mut limiter, now) = (SignInLimiter::default(), Instant::now());
+        let mut limiter = SignInLimiter::default();
+        let now = Instant::now();
         for last in 0..5 {
             assert_eq!(limiter.try_attempt(now, origin(&format!("2001:db8:1:{last}::{last}"))), Ok(()));
         }
         assert!(limiter.try_attempt(now, origin("2001:db8:1:9::9")).is_err());
-        let (office, home) = (origin("192.0.2.1"), origin("2001:db8:2::1"));
+        let office = origin("192.0.2.1");
+        let home = origin("2001:db8:2::1");
         assert_eq!(limiter.try_attempt(now, office), Ok(()));
         limiter.record_success(office);
         for stranger in 0.. {

@@ -178,9 +178,8 @@ mod tests {
         assert_eq!((all.len(), all[0].name.as_str(), all[0].created_by.as_str()), (1, "ben", "ann"));
         for unreadable in ["{", r#"{"version":2,"operators":[]}"#] {
             std::fs::write(data_dir.path().join("api/operators"), unreadable).unwrap();
-            assert!(
-                store.all().is_empty() && matches!(store.modify(|all| remove(all, "ben")), Err(OperatorError::Io(_)))
-            );
+            assert!(store.all().is_empty());
+            assert!(matches!(store.modify(|all| remove(all, "ben")), Err(OperatorError::Io(_))));
             assert_eq!(std::fs::read_to_string(data_dir.path().join("api/operators")).unwrap(), unreadable);
         }
     }
@@ -193,9 +192,7 @@ mod tests {
         std::fs::write(data_dir.path().join("api/operators"), include_str!("../../testdata/operators/v1.json"))
             .unwrap();
         let all = OperatorStore::open(data_dir.path()).all();
-        assert!(
-            wk_node::password::verify(&all[0].hash, "password")
-                && all[0].rights().to_string() == "*:r,people:rw,texts:none"
-        );
+        assert!(wk_node::password::verify(&all[0].hash, "password"));
+        assert_eq!(all[0].rights().to_string(), "*:r,people:rw,texts:none");
     }
 }

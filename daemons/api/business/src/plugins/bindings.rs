@@ -35,7 +35,8 @@ pub async fn update(node: &dyn Node, request: PluginBindingRequest) -> Result<St
 
 /// The plugins of a user.
 pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>, NodeError> {
-    let (mut found, mut after) = (Vec::new(), Binding::member_prefix(uid));
+    let mut found = Vec::new();
+    let mut after = Binding::member_prefix(uid);
     loop {
         let request = pb::ScanRequest {
             list: Some(Binding::list_key()),
@@ -56,7 +57,8 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
 
 /// `GET /plugin/bind`: bindings of a user, of a plugin, of both, or all of them, newest first.
 pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<PluginBinding>, ApiError> {
-    let (mut found, mut after) = (Vec::new(), if uid.is_empty() { String::new() } else { Binding::member_prefix(uid) });
+    let mut found = Vec::new();
+    let mut after = if uid.is_empty() { String::new() } else { Binding::member_prefix(uid) };
     loop {
         let request = pb::ScanRequest {
             list: Some(Binding::list_key()),

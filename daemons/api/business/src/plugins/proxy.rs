@@ -76,7 +76,8 @@ fn to_response(reply: pb::RouteReply) -> Response {
     let mut headers = HeaderMap::new();
     for pair in reply.headers {
         // Leave out headers that HTTP does not allow.
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(pair.name), HeaderValue::try_from(pair.value))
+        if let Ok(name) = HeaderName::try_from(pair.name)
+            && let Ok(value) = HeaderValue::try_from(pair.value)
             && !HOP_BY_HOP_HEADERS.contains(&name)
         {
             headers.insert(name, value);
@@ -117,7 +118,8 @@ mod tests {
         let reply = |status| pb::RouteReply { status, headers: headers.clone(), body: Bytes::from_static(b"hi") };
         let response = to_response(reply(201));
         assert_eq!((response.status().as_u16(), &response.headers()["x-a"]), (201, &HeaderValue::from_static("1")));
-        assert!(!response.headers().contains_key("connection") && !response.headers().contains_key("b"));
+        assert!(!response.headers().contains_key("connection"));
+        assert!(!response.headers().contains_key("b"));
         assert_eq!(
             [to_response(reply(0)), to_response(reply(101)), to_response(reply(70_000))]
                 .map(|response| response.status().as_u16()),

@@ -49,7 +49,8 @@ impl SearchBudgets {
         let Some(delay) = usage.time_until_available(Instant::now()) else {
             return Ok(SearchPermit::new(usage));
         };
-        let (budget_s, window_s) = (SEARCH_BUDGET.as_secs(), SEARCH_BUDGET_WINDOW.as_secs());
+        let budget_s = SEARCH_BUDGET.as_secs();
+        let window_s = SEARCH_BUDGET_WINDOW.as_secs();
         let retry_after_s = delay.as_secs() + 1;
         let text = format!("this user has searched for {budget_s} s within {window_s} s: retry in {retry_after_s} s");
         Err(ApiError::Throttled { text, retry_after_s })

@@ -23,7 +23,8 @@ pub(super) fn highlight_payload(payload: &[u8], fields: &BTreeMap<&str, Words>) 
 }
 
 fn to_html(text: &str, words: &Words) -> String {
-    let (mut html, mut ranges) = (String::with_capacity(text.len()), words.find_ranges(text).into_iter().peekable());
+    let mut html = String::with_capacity(text.len());
+    let mut ranges = words.find_ranges(text).into_iter().peekable();
     for (offset, c) in text.char_indices() {
         if ranges.peek().is_some_and(|range| range.start == offset) {
             html.push_str("<mark>");

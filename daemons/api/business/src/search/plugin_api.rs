@@ -49,7 +49,8 @@ impl<'a> PluginQuery<'a> {
             let text = text.trim();
             is_text_cut |= text.len() > QUERY_BYTES_MAX;
             let text = (0..=QUERY_BYTES_MAX).rev().find_map(|end| text.get(..end)).unwrap_or_default();
-            let (name, words) = (name.to_ascii_lowercase(), parse_words(text)?);
+            let name = name.to_ascii_lowercase();
+            let words = parse_words(text)?;
             match name.as_str() {
                 "content" => text.clone_into(&mut filter.content),
                 "name" => text.clone_into(&mut filter.name),
@@ -93,7 +94,9 @@ impl<'a> PluginQuery<'a> {
     }
 
     fn empty_page(&self, incomplete_reasons: Vec<IncompleteReason>) -> PluginSearchPage {
-        let (limit, page, incomplete) = (self.limit, self.page, !incomplete_reasons.is_empty());
+        let limit = self.limit;
+        let page = self.page;
+        let incomplete = !incomplete_reasons.is_empty();
         PluginSearchPage { cost: 0, total: 0, limit, page, messages: Vec::new(), incomplete, incomplete_reasons }
     }
 
@@ -109,9 +112,12 @@ impl<'a> PluginQuery<'a> {
         chats.views.iter_mut().for_each(|view| view.deleted_seq = 0);
         let channels = readable_channels(node, &self.params.uid, &chats.views).await?;
         let started = Instant::now();
-        let (page_start, page_end) = ((self.page - 1).saturating_mul(self.limit), self.page.saturating_mul(self.limit));
+        let page_start = (self.page - 1).saturating_mul(self.limit);
+        let page_end = self.page.saturating_mul(self.limit);
         let mut request = pb::TextSearchRequest { channels, filter: Some(self.filter.clone()), ..Default::default() };
-        let (mut hits, mut total, mut skipped_large) = (Vec::new(), 0, false);
+        let mut hits = Vec::new();
+        let mut total = 0;
+        let mut skipped_large = false;
         loop {
             let remaining = PLUGIN_SEARCH_TIME_LIMIT.saturating_sub(started.elapsed());
             if remaining.is_zero() || total == page_end || size_bytes(&hits) > PLUGIN_SEARCH_BYTES_MAX {
@@ -147,7 +153,8 @@ impl<'a> PluginQuery<'a> {
 
     /// Converts hits up to the size limit.
     async fn render(&self, hits: &[pb::TextHit]) -> Result<Vec<PluginSearchHit>, ApiError> {
-        let (mut rendered, mut bytes) = (Vec::new(), 0);
+        let mut rendered = Vec::new();
+        let mut bytes = 0;
         for (_, message) in decode_hits(&self.params.uid, hits).await.map_err(to_unavailable(UNAVAILABLE))? {
             let hit = self.to_hit(message);
             bytes += hit.payload.as_ref().map_or(0, String::len);

@@ -96,7 +96,8 @@ mod tests {
     async fn typing_for_minutes_is_slowed_down_but_never_refused() {
         let searches: Vec<_> = (0..600).map(|key| ("ann", 1, key.to_string())).collect();
         for cost in [150, 560, 4_000].map(Duration::from_millis) {
-            let (started, finished) = (Instant::now(), type_keys(&searches, cost).await);
+            let started = Instant::now();
+            let finished = type_keys(&searches, cost).await;
             assert_eq!(finished.last(), Some(&true));
             assert!(finished.iter().filter(|is_finished| **is_finished).count() < 250, "{cost:?}");
             assert!(started.elapsed() <= KEY_INTERVAL * 600 + PLUGIN_SEARCH_DELAY_MAX + cost);

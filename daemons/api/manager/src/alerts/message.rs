@@ -68,7 +68,8 @@ impl AlertContext {
 
 /// Writes one message about all pending alerts. The title names the worst problem.
 pub(super) fn build_alert(context: &AlertContext, pending: &PendingAlerts) -> AlertMessage {
-    let (t, PendingAlerts { began, ended }) = (context.t, pending);
+    let t = context.t;
+    let PendingAlerts { began, ended } = pending;
     let resolved_title = |incident: &Incident| {
         let lasted_ms = (incident.last_seen_ms - incident.began_ms()).unsigned_abs();
         t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, context.node), t.duration(lasted_ms)))
@@ -96,7 +97,8 @@ pub(super) fn build_alert(context: &AlertContext, pending: &PendingAlerts) -> Al
     });
     let paragraphs: Vec<String> = began_paragraphs.chain(ended_paragraphs).collect();
     let began_json = |incident: &Incident| {
-        let (problem, url) = (&incident.problem, context.url(&incident.problem.href));
+        let problem = &incident.problem;
+        let url = context.url(&incident.problem.href);
         let node = if problem.node == 0 { context.node } else { problem.node };
         json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text,
             "since_ms": incident.began_ms(), "url": url })
@@ -166,15 +168,10 @@ mod tests {
     fn many_problems_fit_the_chat_size_limit() {
         let began: Vec<Incident> = (0..50).map(|n| incident(&format!("worker@{n}"), &"why ".repeat(200))).collect();
         let alert = build_alert(&context(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
-        assert!(
-            alert.title.ends_with(": worker@0 is not running, and 49 more") && alert.text.len() < 2_048,
-            "{}",
-            alert.text
-        );
-        assert!(
-            alert.text.ends_with(" more. https://im.example.com/web/")
-                && alert.json["began"].as_array().unwrap().len() == 50
-        );
+        assert!(alert.title.ends_with(": worker@0 is not running, and 49 more"), "{}", alert.text);
+        assert!(alert.text.len() < 2_048, "{}", alert.text);
+        assert!(alert.text.ends_with(" more. https://im.example.com/web/"));
+        assert_eq!(alert.json["began"].as_array().unwrap().len(), 50);
     }
 
     #[test]

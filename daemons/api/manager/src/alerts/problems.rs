@@ -44,7 +44,8 @@ pub(super) fn collect_problems(
 ) -> Vec<Problem> {
     let node = local_node.0;
     let Some(status) = status else {
-        let (title, text) = (t.status_unknown().to_owned(), t.status_unknown_text().to_owned());
+        let title = t.status_unknown().to_owned();
+        let text = t.status_unknown_text().to_owned();
         return vec![Problem {
             key: ProblemKey::Supervisor.to_string(),
             node,

@@ -29,7 +29,8 @@ impl Alerts {
 impl alerts_server::Alerts for Alerts {
     async fn list(&self, _: Request<pb::ListAlertsRequest>) -> Result<Response<pb::ListAlertsReply>, Status> {
         let receiver = |receiver: &Receiver| {
-            let (settings, state) = (&receiver.settings, receiver.state.lock().clone());
+            let settings = &receiver.settings;
+            let state = receiver.state.lock().clone();
             let name = settings.name.clone();
             let kind = settings.effective_kind().name().to_owned();
             let delivered_ms = state.delivered_ms.unsigned_abs();
@@ -39,7 +40,8 @@ impl alerts_server::Alerts for Alerts {
     }
 
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
-        let (receiver, started) = (self.find_receiver(&request.into_inner().name)?, Instant::now());
+        let receiver = self.find_receiver(&request.into_inner().name)?;
+        let started = Instant::now();
         let result = self.0.send(receiver, &message::build_test_alert(&self.0.context, unix_ms())).await;
         let took_ms = millis(started.elapsed());
         Ok(Response::new(pb::TestReply { accepted: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))

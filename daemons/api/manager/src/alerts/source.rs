@@ -35,7 +35,8 @@ impl ProblemSource {
         match self {
             Self::Serving(state_cache) => {
                 let state = state_cache.refresh().await;
-                let (status, nodes) = (state.status.as_deref(), state.nodes.as_deref());
+                let status = state.status.as_deref();
+                let nodes = state.nodes.as_deref();
                 if status.is_some_and(|status| status.overall == "stopping") {
                     return None;
                 }

@@ -281,7 +281,8 @@ mod tests {
             fixture.check(&["api"]);
             fixture.advance(2, &[]);
         }
-        assert!(fixture.messages.is_empty() && fixture.tracker.incidents.is_empty(), "{:?}", fixture.messages);
+        assert!(fixture.messages.is_empty(), "{:?}", fixture.messages);
+        assert!(fixture.tracker.incidents.is_empty(), "{:?}", fixture.messages);
     }
 
     #[test]

@@ -9,7 +9,8 @@ const BLOCK_BYTES: u64 = 512;
 
 /// Returns the disk usage of all files below these folders, like `du`. `None`: no folder can be read. Unit: bytes.
 pub fn disk_usage(folders: &[PathBuf]) -> Option<u64> {
-    let (mut pending, mut total) = (folders.to_vec(), None);
+    let mut pending = folders.to_vec();
+    let mut total = None;
     while let Some(folder) = pending.pop() {
         // Files and folders may be deleted during the search.
         let Ok(entries) = fs::read_dir(&folder) else { continue };

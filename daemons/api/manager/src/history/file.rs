@@ -134,7 +134,8 @@ mod tests {
         let (mut store, mut ring) = HistoryFile::open(&folder);
         let changed = ring.put(NOW_S, &clients(4.0));
         store.write(&store.pending_writes(&ring, &changed));
-        assert!(store.last_write_failed && clients_at(&ring, NOW_S) == Some(4.0));
+        assert!(store.last_write_failed);
+        assert_eq!(clients_at(&ring, NOW_S), Some(4.0));
         fs::remove_file(&folder).unwrap();
         let changed = ring.put(NOW_S + 10, &clients(5.0));
         store.write(&store.pending_writes(&ring, &changed));

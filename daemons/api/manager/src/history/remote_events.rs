@@ -49,7 +49,8 @@ mod tests {
     #[test]
     fn overlapping_reports_add_each_event_once() {
         let event = |seq, wall_ms| Event { seq, wall_ms, ..Event::default() };
-        let (mut events, node) = (RemoteEvents::default(), NodeId(2));
+        let mut events = RemoteEvents::default();
+        let node = NodeId(2);
         assert_eq!(events.missing_since_ms(node, 0), AGE_MS_MAX);
         events.add(node, vec![event(7, 100), event(8, 200)], 1_000);
         assert_eq!(events.missing_since_ms(node, 11_000), 10_000 + OVERLAP_MS);

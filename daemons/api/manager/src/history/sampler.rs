@@ -278,7 +278,8 @@ fn add_at(values: &mut SeriesValues, column: usize, value: f64) {
 fn quantile(buckets: &[(f64, f64)], fraction: f64) -> Option<f64> {
     let total = buckets.last().map(|(_, count)| *count).filter(|count| *count > 0.0)?;
     let rank = total * fraction;
-    let (mut lower_bound, mut count_below) = (0.0, 0.0);
+    let mut lower_bound = 0.0;
+    let mut count_below = 0.0;
     for (bound, count) in buckets {
         if *count >= rank {
             // The last bucket has no upper bound, so return its lower one.
@@ -322,7 +323,9 @@ mod tests {
     fn counter_reset_gives_no_negative_rate() {
         let mut sampler = Sampler::default();
         let first = sample(&mut sampler, &[gateway(0, 1, 100, 5_000), gateway(1, 1, 50, 900)], 0.0);
-        assert!(first[0] == 150.0 && first[1].is_nan() && first[2].is_nan());
+        assert_eq!(first[0], 150.0);
+        assert!(first[1].is_nan());
+        assert!(first[2].is_nan());
         assert_eq!(
             sample(&mut sampler, &[gateway(0, 1, 100, 5_100), gateway(1, 1, 50, 900)], 10.0),
             [150.0, 10.0, 0.0]
@@ -339,7 +342,8 @@ mod tests {
         let metrics = [gateway(0, 1, 100, 0)];
         sample(&mut sampler, &metrics, 0.0);
         let values = sampler.sample(&[], &names(&metrics), None, 10.0);
-        assert!(values.get(Series::Clients).is_nan() && values.get(Series::DroppedConns).is_nan());
+        assert!(values.get(Series::Clients).is_nan());
+        assert!(values.get(Series::DroppedConns).is_nan());
         assert_eq!(sample(&mut sampler, &[gateway(0, 1, 100, 400)], 20.0), [100.0, 20.0, 0.0]);
     }
 
@@ -348,7 +352,8 @@ mod tests {
         for (started, lost) in [(1_000, 70.0), (10, 0.0)] {
             let mut sampler = Sampler { previous_clients: Some((70.0, 500.0)), ..Sampler::default() };
             let dropped = [0.0, 10.0, 20.0].map(|at_s| sample(&mut sampler, &[gateway(0, started, 5, 0)], at_s)[2]);
-            assert!(dropped[0].is_nan() && dropped[1..] == [lost, 0.0], "{dropped:?}");
+            assert!(dropped[0].is_nan(), "{dropped:?}");
+            assert!(dropped[1..] == [lost, 0.0], "{dropped:?}");
         }
     }
 
@@ -384,9 +389,8 @@ mod tests {
         let mut sampler = Sampler::default();
         sampler.sample(&metrics(1_000_000, 1_000_000), &[], None, 0.0);
         let values = sampler.sample(&metrics(1_000_050, 1_000_100), &[], None, 10.0);
-        assert!(
-            (values.get(Series::AckMedian) - 0.001).abs() < 1e-6 && (values.get(Series::AckP99) - 0.00982).abs() < 1e-6
-        );
+        assert!((values.get(Series::AckMedian) - 0.001).abs() < 1e-6);
+        assert!((values.get(Series::AckP99) - 0.00982).abs() < 1e-6);
         assert!(
             sampler.sample(&metrics(1_000_050, 1_000_100), &[], None, 20.0).get(Series::AckP99).is_nan(),
             "nothing was sent"

@@ -78,10 +78,8 @@ pub(crate) const DAEMONS: [Daemon; 7] = [
 ];
 
 const _: () = assert!(Series::Memory as usize + DAEMONS.len() <= Series::RefusedSends as usize);
-const _: () = assert!(
-    Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize
-        && (Series::ClusterDiskFree as usize) < COLUMNS
-);
+const _: () = assert!(Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize);
+const _: () = assert!((Series::ClusterDiskFree as usize) < COLUMNS);
 
 /// Way to combine several values. It is chosen so that long charts show problems, not averages that hide them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,10 +209,8 @@ mod tests {
             [Series::Clients, Series::DroppedConns, Series::Sends].map(|series| aggregated.get(series)),
             [3.0, 98.0, 3.0]
         );
-        assert!(
-            aggregated.get(Series::DatabaseSize).is_nan()
-                && SeriesValues::aggregate([].iter()).get(Series::Clients).is_nan()
-        );
+        assert!(aggregated.get(Series::DatabaseSize).is_nan());
+        assert!(SeriesValues::aggregate([].iter()).get(Series::Clients).is_nan());
     }
 
     #[test]

@@ -308,10 +308,9 @@ mod tests {
             users: Users::from_uids(&uids),
         };
         let html = action_html(&action, Lang::English);
-        assert!(
-            !html.contains("<img") && !html.contains('\u{202E}') && html.contains(" and 5 more to the deny list of "),
-            "{html}"
-        );
+        assert!(!html.contains("<img"), "{html}");
+        assert!(!html.contains('\u{202E}'), "{html}");
+        assert!(html.contains(" and 5 more to the deny list of "), "{html}");
         let mute = Action::Mute { user: "a".into(), term: RestrictionTerms { seconds: 0, reason: hostile.into() } };
         assert!(!action_html(&mute, Lang::English).contains("<img"));
     }

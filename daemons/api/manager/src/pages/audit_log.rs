@@ -130,7 +130,8 @@ impl std::fmt::Display for Cursor {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (t, search) = (ctx.t, ctx.query_param("q"));
+    let t = ctx.t;
+    let search = ctx.query_param("q");
     let cursor = Cursor::parse(&ctx.query_param("before"));
     let mut entries = read_entries(&pages, &ctx, cursor, PAGE_ROWS + 1).await;
     let has_more = entries.len() > PAGE_ROWS;
@@ -155,10 +156,12 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
 /// Reads the audit log entries and the `wkctl` commands, newest first.
 async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: usize) -> Vec<Entry> {
     let audit_log = pages.authenticator.audit_log.clone();
-    let (t, can_read_messages) = (ctx.t, ctx.can_read_messages());
+    let t = ctx.t;
+    let can_read_messages = ctx.can_read_messages();
     let search = ctx.query_param("q").to_lowercase();
     let state = pages.node_state(ctx).await;
-    let (before_ms, read_limit) = (cursor.at_ms.saturating_add(1), limit.saturating_add(cursor.skip));
+    let before_ms = cursor.at_ms.saturating_add(1);
+    let read_limit = limit.saturating_add(cursor.skip);
     let commands = state
         .sample
         .events
@@ -254,7 +257,8 @@ mod tests {
         let entry =
             |n: i64| Entry { at_ms: if (3..20).contains(&n) { 3 } else { n }, what: n.to_string(), ..Entry::default() };
         let all: Vec<Entry> = (0..25).rev().map(entry).collect();
-        let (mut cursor, mut listed) = (Cursor::NEWEST, Vec::new());
+        let mut cursor = Cursor::NEWEST;
+        let mut listed = Vec::new();
         loop {
             let remaining = all.iter().filter(|entry| entry.at_ms <= cursor.at_ms).cloned().collect();
             let page = cursor.take_page(remaining, 4);
@@ -288,7 +292,9 @@ mod tests {
             describe_entry(Lang::Chinese, &Entry { what: "praised eve".into(), ..Entry::default() }),
             "praised eve"
         );
-        assert!(!found(Lang::Chinese, "禁言") && !found(Lang::English, "封禁") && found(Lang::English, "banned eve"));
+        assert!(!found(Lang::Chinese, "禁言"));
+        assert!(!found(Lang::English, "封禁"));
+        assert!(found(Lang::English, "banned eve"));
     }
 
     #[test]

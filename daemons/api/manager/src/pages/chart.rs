@@ -117,7 +117,8 @@ impl Axis {
 
     /// Returns the times of the grid lines, such as full hours or days.
     pub(crate) fn ticks(&self) -> impl Iterator<Item = i64> + use<> {
-        let (interval_ms, to) = (self.tick_interval_ms(), self.to_ms);
+        let interval_ms = self.tick_interval_ms();
+        let to = self.to_ms;
         let first = (self.from_ms.div_euclid(interval_ms) + 1) * interval_ms;
         // A label at the very end would not fit into the chart.
         std::iter::successors(Some(first), move |tick_ms| Some(tick_ms + interval_ms))
@@ -145,7 +146,8 @@ pub struct ChartLine {
 impl ChartLine {
     /// Draws values from left to right, with 0 at the bottom and `top` at the top. `NaN` is unknown, and leaves a gap.
     pub fn new(values: &[f32], top: f32) -> Self {
-        let (mut stroke, mut area) = (String::new(), String::new());
+        let mut stroke = String::new();
+        let mut area = String::new();
         let height = |value: f32| {
             // If `top` is 0, draw all values at the bottom.
             let fraction = if top > 0.0 || value.is_nan() { value / top } else { 0.0 };
@@ -222,10 +224,8 @@ mod tests {
         let labelled: Vec<_> =
             axis.ticks().filter(|tick_ms| !axis.is_near_end(tick_ms)).map(|tick_ms| tick_ms / 60_000).collect();
         assert_eq!(labelled, [550, 560, 570, 580], "the label of the last one would begin 11 minutes before the end");
-        assert!(
-            axis.label(&0).contains(">00:00 UTC<")
-                && Axis::new(Span::Week, 0).label(&0).contains("\"days\">01-01 UTC<")
-        );
+        assert!(axis.label(&0).contains(">00:00 UTC<"));
+        assert!(Axis::new(Span::Week, 0).label(&0).contains("\"days\">01-01 UTC<"));
     }
 
     #[test]

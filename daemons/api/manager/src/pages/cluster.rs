@@ -143,7 +143,8 @@ impl ClusterPage<'_> {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (t, monitor) = (ctx.t, &pages.monitor);
+    let t = ctx.t;
+    let monitor = &pages.monitor;
     let events_limit = if ctx.query_param("events") == "all" { 0 } else { RECENT_EVENTS_MAX };
     let (history, groups, nodes, reports) = tokio::join!(
         timeout(MANAGER_PAGE_DEADLINE, monitor.cluster_events(events_limit)),

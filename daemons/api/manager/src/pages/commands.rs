@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn event_without_details_is_shown_as_it_is() {
-        let (actor, text) = ("uid 0 pid 27 wkctl", "operation 4: stop api");
+        let actor = "uid 0 pid 27 wkctl";
+        let text = "operation 4: stop api";
         let event = Event {
             kind: "operation".into(),
             cause: "stop".into(),

@@ -368,7 +368,8 @@ pub(crate) fn datetime_html(ms: i64) -> String {
 /// Escapes a sentence for a page. Each timestamp in the format of [`format_minute`] that is followed by ` UTC` becomes
 /// a [`datetime_html`].
 fn markup_times(text: &str) -> String {
-    let (mut html, mut parts) = (String::new(), text.split(" UTC").peekable());
+    let mut html = String::new();
+    let mut parts = text.split(" UTC").peekable();
     while let Some(part) = parts.next() {
         let is_last = parts.peek().is_none();
         let found = part

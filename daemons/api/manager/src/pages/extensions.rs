@@ -108,7 +108,8 @@ struct ExtensionsPage<'a> {
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let (webhooks, plugins) = tokio::join!(list_webhooks(&pages), list_plugins(&pages, ""));
-    let (t, now_ms) = (ctx.t, unix_ms());
+    let t = ctx.t;
+    let now_ms = unix_ms();
     let hook_down = pages.metrics.is_hook_unresponsive();
     let no_hooks = pages.config.before_send.url.is_empty() && pages.config.datasource.is_none();
     let health = ExtensionsHealth {
@@ -218,7 +219,8 @@ async fn install(State(pages): State<Pages>, form: PostedForm) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_INSTALL) {
         return refusal;
     }
-    let (t, url) = (form.ctx.t, form.field("url").trim().to_owned());
+    let t = form.ctx.t;
+    let url = form.field("url").trim().to_owned();
     let action = Action::InstallPlugin { address: redact_url(&url).into() };
     let result = match plugins::install(&pages.plugins, url).await {
         Ok(installed) => t.plugin_installed(installed.name),

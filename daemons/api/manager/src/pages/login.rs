@@ -133,7 +133,8 @@ pub(super) fn describe_rate_limit(t: Lang, retry_after: Duration) -> String {
 }
 
 async fn sign_out(form: PostedForm) -> Response {
-    let (mut response, request_info) = (redirect("/web/login"), &form.ctx.request);
+    let mut response = redirect("/web/login");
+    let request_info = &form.ctx.request;
     add_cookie(
         &mut response,
         &auth_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0),

@@ -169,7 +169,8 @@ impl MessageQuery {
     /// Returns the channel if the query includes its type. Links include the type, but search forms do not: see
     /// [`channel_names`].
     fn channel(&self) -> Option<pb::ChannelRef> {
-        let (kind, id) = (self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?, self.channel.trim());
+        let kind = self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?;
+        let id = self.channel.trim();
         // The two names of a pair may have any order.
         let pair = split_person_id(id).filter(|_| kind == ChannelType::PERSON.0);
         let id = pair.map_or_else(|| id.to_owned(), |(uid, other)| person_channel_id(uid, other));
@@ -218,7 +219,8 @@ async fn show(
     Path(search_text): Path<String>,
     Query(params): Query<MessageQuery>,
 ) -> Response {
-    let (t, search_text) = (ctx.t, search_text.trim());
+    let t = ctx.t;
+    let search_text = search_text.trim();
     let requested_id = RequestedId::parse_number(search_text).filter(|id| id.literal > 0);
     let id = requested_id.map(|id| id.literal);
     let monitor = &*pages.monitor;

@@ -134,7 +134,8 @@ enum Dialog {
 
 impl Dialog {
     fn from_query(ctx: &PageContext, accounts: &[OperatorInfo]) -> Option<Self> {
-        let (dialog, name) = (ctx.query_param("ask"), ctx.query_param("name"));
+        let dialog = ctx.query_param("ask");
+        let name = ctx.query_param("name");
         let find_editable = || {
             accounts
                 .iter()
@@ -175,9 +176,11 @@ struct OperatorsPage<'a> {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (t, accounts) = (ctx.t, pages.authenticator.list_operators());
+    let t = ctx.t;
+    let accounts = pages.authenticator.list_operators();
     let heading = if accounts.len() == 1 { t.operators_one().to_owned() } else { t.operators_many(accounts.len()) };
-    let (dialog, can_change_password) = (Dialog::from_query(&ctx, &accounts), can_change_own_password(&ctx, &accounts));
+    let dialog = Dialog::from_query(&ctx, &accounts);
+    let can_change_password = can_change_own_password(&ctx, &accounts);
     let rows = accounts.into_iter().map(|account| OperatorRow::new(t, account, &ctx.operator.name)).collect();
     ctx.render(&OperatorsPage { ctx: &ctx, t, heading, rows, can_change_password, dialog }, &[])
 }

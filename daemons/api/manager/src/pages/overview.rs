@@ -64,7 +64,8 @@ struct HistoryPart<'a> {
 
 async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, ctx: PageContext) -> Response {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).filter(|_| !ctx.request.is_https);
-    let (t, selected_span) = (ctx.t, Span::from_query(query.as_deref().unwrap_or_default()));
+    let t = ctx.t;
+    let selected_span = Span::from_query(query.as_deref().unwrap_or_default());
     let state = pages.node_state(&ctx).await;
     let status = state.status.as_deref();
     let nodes = state.nodes.as_deref();
@@ -104,7 +105,8 @@ fn render_history(
     sample: &HealthSample,
     nodes: Option<&NodesReply>,
 ) -> askama::Result<String> {
-    let (t, history) = (ctx.t, &pages.history);
+    let t = ctx.t;
+    let history = &pages.history;
     let chart = Chart::new(t, span, history, sample, nodes);
     HistoryPart {
         ctx,

@@ -147,7 +147,8 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
     let requested_node = ctx.query_param("node").parse().ok().filter(|node| *node != ctx.serving_node);
     let (state, reports) = join(pages.node_state(ctx), fetch_reports(pages, ctx, requested_node, requested)).await;
     // The chart ends at the time of the sample, so the bars change only with the next sample.
-    let (t, axis) = (ctx.t, Axis::new(Span::Hour, state.sample.now_ms));
+    let t = ctx.t;
+    let axis = Axis::new(Span::Hour, state.sample.now_ms);
     let manager = match &state.status {
         _ if !pages.supervisor.socket_exists() => ProcessManager::Systemd,
         Some(_) => ProcessManager::Supervisor,

@@ -48,8 +48,8 @@ pub(crate) struct RefusalContext<'a> {
 pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<'_>) -> String {
     let name_or =
         |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) };
-    let (sender, channel) =
-        (name_or(context.sender, t.unknown_sender()), name_or(context.channel, t.unknown_channel()));
+    let sender = name_or(context.sender, t.unknown_sender());
+    let channel = name_or(context.channel, t.unknown_channel());
     match reason {
         _ if context.refused_by == BEFORE_SEND_HOOK => t.refused_by_hook(sender, channel),
         Reason::SYSTEM_ERROR if !context.refused_by.is_empty() => {

@@ -91,10 +91,8 @@ mod tests {
             describe_restriction(t, RestrictionKind::Mute, &RestrictionDetails::default(), 0),
             "muted indefinitely"
         );
-        assert!(
-            new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms()
-                && new_restriction("", "", "").unwrap().until_ms == 0
-                && new_restriction("x", "", "").is_err()
-        );
+        assert!(new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms());
+        assert_eq!(new_restriction("", "", "").unwrap().until_ms, 0);
+        assert!(new_restriction("x", "", "").is_err());
     }
 }

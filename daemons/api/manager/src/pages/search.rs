@@ -83,7 +83,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (t, search) = (ctx.t, ctx.query_param("q"));
+    let t = ctx.t;
+    let search = ctx.query_param("q");
     let mut hits = Vec::new();
     let mut has_more = false;
     let mut is_incomplete = false;
@@ -151,7 +152,8 @@ fn exact_match<'a>(hits: &'a [Hit], search: &str) -> Option<&'a str> {
         let mut matching = hits.iter().filter(|hit| is_same(&hit.name));
         matching.next().filter(|_| matching.next().is_none()).map(|hit| hit.href.as_str())
     };
-    let (search, lowercase) = (search.to_owned(), search.to_lowercase());
+    let lowercase = search.to_lowercase();
+    let search = search.to_owned();
     if hits.iter().any(|hit| hit.name == search) {
         unique_match(&|name| name == search)
     } else {
@@ -169,7 +171,8 @@ fn user_hits(t: Lang, found: FoundUsers) -> impl Iterator<Item = Hit> {
 
 /// Returns channels whose id begins with `prefix`, and whether there are more. `None`: the cluster does not answer.
 async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<ChannelRef>, bool)> {
-    let (limit, last_bucket) = (u32::try_from(HITS_MAX).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
+    let limit = u32::try_from(HITS_MAX).unwrap_or(u32::MAX);
+    let last_bucket = Some(u32::from(BUCKETS) - 1);
     let request = ChannelsRequest { limit, prefix: prefix.to_owned(), last_bucket, ..ChannelsRequest::default() };
     let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "channels cannot be listed")).ok()?;

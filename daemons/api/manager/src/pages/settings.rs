@@ -136,7 +136,8 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     );
     let responses =
         SupervisorReplies { settings: settings.as_ref(), status: status.as_ref().ok(), dry_run: dry_run.as_ref().ok() };
-    let (search, show_all) = (ctx.query_param("q"), !ctx.query_param("all").is_empty());
+    let search = ctx.query_param("q");
+    let show_all = !ctx.query_param("all").is_empty();
     let pb::SettingsReply { settings, file, .. } = settings.as_ref().cloned().unwrap_or_default();
     let total = u64::try_from(settings.len()).unwrap_or(0);
     let setting_row = |setting: pb::Setting| SettingRow { source: state::describe_source(t, &setting), setting };
@@ -175,7 +176,8 @@ async fn reload(State(pages): State<Pages>, form: PostedForm) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_NODE) {
         return refusal;
     }
-    let (t, apply) = (form.ctx.t, form.field("apply") == "1");
+    let t = form.ctx.t;
+    let apply = form.field("apply") == "1";
     let reply = call_supervisor(
         t,
         pages.supervisor.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false }),

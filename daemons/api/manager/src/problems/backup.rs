@@ -65,7 +65,8 @@ mod tests {
             };
             (backup_issue(Lang::English, &sample).map(|issue| issue.title), backup_note(Lang::English, &sample))
         };
-        let (none, old) = ("There is no backup yet".to_owned(), "The last backup was made 3 d ago".to_owned());
+        let none = "There is no backup yet".to_owned();
+        let old = "The last backup was made 3 d ago".to_owned();
         assert_eq!(describe(Some(0), true), (Some(none.clone()), None));
         assert_eq!(describe(Some(7), false), (Some(old), None));
         assert_eq!(describe(Some(0), false), (None, Some(none)), "on a test node this is only a note");

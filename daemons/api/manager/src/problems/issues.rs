@@ -115,7 +115,8 @@ pub(crate) fn process_issue(
     timeline: Option<&Timeline>,
     now_ms: i64,
 ) -> Option<Issue> {
-    let (key, href) = (ProblemKey::Process(instance.name.clone()), path(&["processes", &instance.name]));
+    let key = ProblemKey::Process(instance.name.clone());
+    let href = path(&["processes", &instance.name]);
     let issue = |is_urgent, title, text: String| {
         Some(Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() })
     };
@@ -327,21 +328,22 @@ mod tests {
             summary[0],
             (true, "The before-send hook is not responding", "For now, messages are sent without a check.")
         );
-        assert!(!summary[1].0 && summary[1].1.contains("invalid") && found[1].href == "/web/extensions", "{summary:?}");
+        assert!(!summary[1].0, "{summary:?}");
+        assert!(summary[1].1.contains("invalid"), "{summary:?}");
+        assert_eq!(found[1].href, "/web/extensions", "{summary:?}");
     }
 
     #[test]
     fn healthy_node_has_no_issues_until_disk_fills() {
         let status = Snapshot { instances: vec![instance("api@0", State::Ready, "")], ..Default::default() };
-        assert!(
-            collect_issues(EN, Some(&status), &HealthSample::default(), None).is_empty()
-                && pending_restart_issue(EN, Some(&status)).is_none()
-        );
+        assert!(collect_issues(EN, Some(&status), &HealthSample::default(), None).is_empty());
+        assert!(pending_restart_issue(EN, Some(&status)).is_none());
         let disk_issues = |free_bytes, full_in_ms| {
             let reports = vec![NodeHealth { free_bytes, ..NodeHealth::default() }];
             collect_issues(EN, None, &HealthSample { free_bytes, full_in_ms, reports, ..HealthSample::default() }, None)
         };
-        assert!(disk_issues(Some(1 << 29), None)[0].is_urgent && !disk_issues(Some(3 << 30), None)[0].is_urgent);
+        assert!(disk_issues(Some(1 << 29), None)[0].is_urgent);
+        assert!(!disk_issues(Some(3 << 30), None)[0].is_urgent);
         assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk will be full in 5 d");
         assert!(disk_issues(Some(1 << 40), Some(50 * 86_400_000)).is_empty());
     }

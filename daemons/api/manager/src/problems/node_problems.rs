@@ -84,7 +84,8 @@ pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
 }
 
 fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> NodeProblem {
-    let (node, details) = (report.node, t.reason_or(&report.reason, &report.text));
+    let node = report.node;
+    let details = t.reason_or(&report.reason, &report.text);
     let (key, title, text) = match report.kind() {
         TroubleKind::Away if report.reason.as_ref().is_some_and(|reason| !reason.values.is_empty()) => (
             ProblemKey::NodeUnreachable,
@@ -102,7 +103,8 @@ fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> No
         TroubleKind::Slow => (ProblemKey::NodeSlow, t.node_slow(node), details),
         TroubleKind::Split => (ProblemKey::ClusterSplit, t.split_title().into(), t.split_text(node, details)),
         TroubleKind::Process => {
-            let (key, title) = (ProblemKey::Process(report.process.clone()), t.node_problem(node, details));
+            let key = ProblemKey::Process(report.process.clone());
+            let title = t.node_problem(node, details);
             return NodeProblem {
                 node,
                 key,

@@ -152,7 +152,8 @@ mod tests {
     fn unsafe_setting_of_all_nodes_is_listed_once_and_causes_no_alert() {
         let report = |node, risks| NodeHealth { node, risks, ..NodeHealth::default() };
         let reports = vec![report(1, vec!["token".into()]), report(2, vec!["token".into(), "demo".into()])];
-        let (status, sample) = (Snapshot::default(), HealthSample { reports, ..HealthSample::default() });
+        let status = Snapshot::default();
+        let sample = HealthSample { reports, ..HealthSample::default() };
         let issues = list_all(Lang::English, 1, Some(&status), &sample, Some(&two_nodes()));
         let found: Vec<_> = issues.iter().map(|issue| (issue.node, issue.text.as_str())).collect();
         assert_eq!(found, [(0, "token"), (2, "demo")]);

@@ -99,8 +99,8 @@ fn daemon_of(instance: &InstanceStatus) -> Option<Daemon> {
 
 /// Describes the problem: `Messages are delayed: worker.channel@0 is not running`.
 pub fn describe(t: Lang, instance: &InstanceStatus) -> ProcessProblem {
-    let (is_refusing, reported_reason) =
-        (instance.state() == State::Degraded, t.reason_or(&instance.reason, &instance.why));
+    let is_refusing = instance.state() == State::Degraded;
+    let reported_reason = t.reason_or(&instance.reason, &instance.why);
     let is_damaged = instance.reason.as_ref().is_some_and(|reason| reason.code == reasons::DAMAGED);
     let (effect, text) = match daemon_of(instance) {
         // Most requests still work then.
@@ -146,11 +146,9 @@ mod tests {
     #[test]
     fn recovered_crash_loop_is_not_a_failure() {
         let looping = |state, up_ms| InstanceStatus { crash_loop: true, up_ms, ..instance("gateway@0", state, "") };
-        assert!(
-            is_failing(&looping(State::Ready, 3_000))
-                && is_failing(&looping(State::Backoff, 0))
-                && is_failing(&looping(State::Starting, 22_000))
-        );
+        assert!(is_failing(&looping(State::Ready, 3_000)));
+        assert!(is_failing(&looping(State::Backoff, 0)));
+        assert!(is_failing(&looping(State::Starting, 22_000)));
         assert!(!is_failing(&looping(State::Ready, 22_000)));
     }
 

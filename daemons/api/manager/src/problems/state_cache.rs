@@ -225,7 +225,8 @@ impl StateCache {
         let started = Instant::now();
         let mut cached = self.snapshot.lock().await;
         let sample_ms = millis_i64(HISTORY_INTERVAL);
-        let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, sources.node_table.get());
+        let now_ms = unix_ms().div_euclid(sample_ms) * sample_ms;
+        let node_table = sources.node_table.get();
         // A new sample begins when new metrics arrive. If none arrive, it begins a little later.
         let is_due = sources.history.last_sample_ms() != cached.newest_row_ms
             || (now_ms - cached.sample.now_ms).abs() > sample_ms;
@@ -364,9 +365,11 @@ async fn last_backup_ms(sources: &Sources) -> Option<u64> {
 
 /// Collects the data that is available in this process, without calling others.
 fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> HealthSample {
-    let (config, history) = (&sources.config, &sources.history);
+    let config = &sources.config;
+    let history = &sources.history;
     let metrics_read_ms = history.last_sample_ms();
-    let (hour, day) = (history.window(now_ms, 3_600_000, 60), history.window(now_ms, 86_400_000, 24));
+    let hour = history.window(now_ms, 3_600_000, 60);
+    let day = history.window(now_ms, 86_400_000, 24);
     let latest = history.latest(now_ms);
     let has_had_clients = had_clients_before || {
         let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
@@ -394,7 +397,8 @@ fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> Hea
 }
 
 fn hook_failures(sources: &Sources) -> Vec<HookFailure> {
-    let (config, metrics) = (&sources.config, &sources.metrics);
+    let config = &sources.config;
+    let metrics = &sources.metrics;
     let refuses = config.before_send.on_timeout == OnTimeout::Refuse;
     let hook = if metrics.is_hook_unresponsive() {
         Some(HookFailure::HookDown { refuses })
@@ -414,7 +418,8 @@ fn hook_failures(sources: &Sources) -> Vec<HookFailure> {
 /// for each hour.
 fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
     let mut known = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
-    let ((first_index, first_free), (last_index, last_free)) = (known.next()?, known.next_back()?);
+    let (first_index, first_free) = known.next()?;
+    let (last_index, last_free) = known.next_back()?;
     let steps = (last_index - first_index) as f32;
     (steps >= FORECAST_HOURS_MIN && first_free > last_free)
         .then(|| to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
@@ -479,16 +484,13 @@ mod tests {
                 InstanceStatus { name: "api@0".into(), generation, state: state.into(), ..InstanceStatus::default() };
             Snapshot { instances: vec![instance], ..Snapshot::default() }
         };
-        assert!(
-            sample.is_current(Some(&status_with(2, State::Degraded)))
-                && !sample.is_current(Some(&status_with(2, State::Draining)))
-        );
-        assert!(!sample.is_current(Some(&status_with(3, State::Ready))) && !sample.is_current(None));
-        assert!(
-            !snapshot.is_stable(&table(3, State::Ready))
-                && !snapshot.is_stable(&table(2, State::Draining))
-                && !snapshot.is_stable(&Table::default())
-        );
+        assert!(sample.is_current(Some(&status_with(2, State::Degraded))));
+        assert!(!sample.is_current(Some(&status_with(2, State::Draining))));
+        assert!(!sample.is_current(Some(&status_with(3, State::Ready))));
+        assert!(!sample.is_current(None));
+        assert!(!snapshot.is_stable(&table(3, State::Ready)));
+        assert!(!snapshot.is_stable(&table(2, State::Draining)));
+        assert!(!snapshot.is_stable(&Table::default()));
         assert!(!NodeSnapshot::default().is_stable(&table(2, State::Ready)));
     }
 

@@ -64,7 +64,8 @@ pub fn build_timelines(events: &[Event]) -> BTreeMap<String, Timeline> {
             _ if !is_known && event.from == "down" => timeline.since_ms = Some(event.wall_ms),
             (Some(outage), true) => outage.to_ms = Some(event.wall_ms),
             (None, false) if !is_starting => {
-                let (cause, signal) = (event.cause.clone(), event.details.as_ref().map_or(0, |details| details.signal));
+                let cause = event.cause.clone();
+                let signal = event.details.as_ref().map_or(0, |details| details.signal);
                 timeline.outages.push(Outage { from_ms: event.wall_ms, to_ms: None, cause, signal });
             }
             _ => {}
@@ -121,7 +122,8 @@ mod tests {
         let outage = |from_ms, to_ms, cause: &str| Outage { from_ms, to_ms, cause: cause.into(), signal: 0 };
         assert_eq!(timeline.since_ms, Some(10));
         assert_eq!(timeline.outages, [outage(30, Some(35), "signal"), outage(90, None, "restart")]);
-        assert!(timeline.outages[0].is_crash() && !timeline.outages[1].is_crash());
+        assert!(timeline.outages[0].is_crash());
+        assert!(!timeline.outages[1].is_crash());
     }
 
     #[test]

@@ -126,7 +126,8 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
         return Action::Request { path: path.into(), with: Details::default() };
     }
     let mut fields = RequestFields(fields);
-    let (user, mut uids) = (fields.take_string("uid"), fields.take_strings("uids"));
+    let user = fields.take_string("uid");
+    let mut uids = fields.take_strings("uids");
     let channel = Channel {
         id: fields.take_string("channel_id"),
         r#type: fields.take_i64("channel_type").and_then(|kind| kind.try_into().ok()).unwrap_or(0),

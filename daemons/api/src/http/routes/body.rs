@@ -63,7 +63,8 @@ async fn collect_body<S: Send + Sync>(request: Request, state: &S) -> Result<Byt
 /// Reads and drops the rest of a body. Otherwise a client that is still sending would find its connection closed, and
 /// never see the answer.
 pub(crate) async fn drain_body(body: Body) {
-    let (mut rest, mut bytes_left) = (body.into_data_stream(), BODY_DRAIN_BYTES_MAX);
+    let mut rest = body.into_data_stream();
+    let mut bytes_left = BODY_DRAIN_BYTES_MAX;
     while bytes_left > 0
         && let Some(Ok(chunk)) = rest.next().await
     {

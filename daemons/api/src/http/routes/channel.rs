@@ -42,8 +42,8 @@ pub(super) async fn create(State(api): State<Api>, Utf8Body(body): Utf8Body) -> 
     responses((status = 200, body = ReaderPage), (status = 400, body = Problem)))]
 pub(super) async fn readers(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["channel_id", "channel_type", "login_uid", "after", "limit"])?;
-    let (uid_and_channel, page) =
-        ((query.first("login_uid"), query.first("channel_id")), (query.first("after"), query.strict_number("limit")?));
+    let uid_and_channel = (query.first("login_uid"), query.first("channel_id"));
+    let page = (query.first("after"), query.strict_number("limit")?);
     ok(&conversations::list_readers(&*api.node, uid_and_channel, query.strict_number("channel_type")?, page).await?)
 }
 

@@ -78,8 +78,8 @@ pub(super) struct AuthUser(String);
 
 /// Creates the routes. Requests of clients have their own limits, so they cannot block backends.
 pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
-    let (request_limits, read_permits) =
-        (layers::RequestLimits::for_clients(), ReadPermits::new(api.metrics.conversations_truncated.clone()));
+    let request_limits = layers::RequestLimits::for_clients();
+    let read_permits = ReadPermits::new(api.metrics.conversations_truncated.clone());
     let api = Api::from(ApiState { request_limits, read_permits, thread_pool, ..ApiState::clone(api) });
     let per_second = api.config.messages_per_second;
     let auth = Arc::new(AuthState {

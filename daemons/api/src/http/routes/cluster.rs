@@ -201,7 +201,8 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
     let channel_type = query::lenient_channel_type(query.first("channel_type"));
     let channel = (!text("channel_id").is_empty())
         .then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
-    let (id, offset_id) = (query.maybe_rounded_id("message_id")?, query.maybe_rounded_id("offset_message_id")?);
+    let id = query.maybe_rounded_id("message_id")?;
+    let offset_id = query.maybe_rounded_id("offset_message_id")?;
     let position = pb::SearchCursor {
         message_id: offset_id.literal,
         seq: query.strict_number("offset_message_seq")?,
@@ -288,7 +289,8 @@ pub(super) async fn users(State(api): State<Api>, query: Query) -> HandlerResult
     ),
     responses((status = 200, body = ListPage<DeviceListEntry>), (status = 400, body = Problem)))]
 pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Query) -> HandlerResult {
-    let (page, show_tokens) = (api.paging(&query)?, has_manager_token(&headers, &api.config.manager_token));
+    let page = api.paging(&query)?;
+    let show_tokens = has_manager_token(&headers, &api.config.manager_token);
     ok(&users::list_devices(
         api.services(),
         query.first("uid"),

@@ -94,7 +94,8 @@ impl<S: Sync> FromRequestParts<S> for VarzParams {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let query = Query::from_request_parts(parts, state).await?;
-        let (conn_limit, node_id) = (lenient_count(query.first("conn_limit")), lenient_number(query.first("node_id")));
+        let conn_limit = lenient_count(query.first("conn_limit"));
+        let node_id = lenient_number(query.first("node_id"));
         Ok(Self { show: query.first("show").to_owned(), conn_limit, node_id })
     }
 }

@@ -191,14 +191,13 @@ mod tests {
             folder.path(),
         )
         .unwrap();
-        let (registry, runtime_dir) = (Metrics::new(), Arc::new(folder.path().to_owned()));
+        let registry = Metrics::new();
+        let runtime_dir = Arc::new(folder.path().to_owned());
         let metrics = ApiMetrics::new(&registry);
-        let (proxy, table) =
-            (Proxy::new(metrics.clone()), NodeTableWatch::from_channel(watch::channel(Arc::default()).1));
-        let (auth, instance) = (
-            AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() },
-            "api@0".parse().unwrap(),
-        );
+        let proxy = Proxy::new(metrics.clone());
+        let table = NodeTableWatch::from_channel(watch::channel(Arc::default()).1);
+        let auth = AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() };
+        let instance = "api@0".parse().unwrap();
         (
             folder,
             router(
@@ -216,7 +215,8 @@ mod tests {
         let request =
             Request::get("/route?intranet=1").header("origin", "https://im.example.com").body(Body::empty()).unwrap();
         let response = router.oneshot(request).await.unwrap();
-        assert!(response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin"));
+        assert!(response.status() == StatusCode::OK);
+        assert!(response.headers().contains_key("access-control-allow-origin"));
         let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
         assert!(String::from_utf8_lossy(&body).contains(r#""tcp_addr":"10.0.0.1:5100""#), "{body:?}");
     }
@@ -240,9 +240,8 @@ mod tests {
             assert_eq!(unauthenticated.status(), StatusCode::UNAUTHORIZED);
             let request = builder().header("token", "secret").body(Body::from(body.unwrap_or_default())).unwrap();
             let response = router.clone().oneshot(request).await.unwrap();
-            assert!(
-                response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin")
-            );
+            assert!(response.status() == StatusCode::OK);
+            assert!(response.headers().contains_key("access-control-allow-origin"));
             String::from_utf8(to_bytes(response.into_body(), 1 << 16).await.unwrap().to_vec()).unwrap()
         };
         assert!(fetch("/route", None).await.contains(r#""tcp_addr":"10.0.0.1:5100""#));

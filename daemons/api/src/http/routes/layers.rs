@@ -289,15 +289,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_client_requests_wait_for_a_permit() {
-        let (backends, clients) = (RequestLimits::default(), RequestLimits::for_clients());
+        let backends = RequestLimits::default();
+        let clients = RequestLimits::for_clients();
         let all_permits = u32::try_from(REQUESTS_MAX).unwrap();
-        let (_backend_permits, client_permits) = (
-            backends.in_flight.acquire_many(all_permits).await,
-            clients.in_flight.acquire_many(all_permits).await.unwrap(),
-        );
+        let _backend_permits = backends.in_flight.acquire_many(all_permits).await;
+        let client_permits = clients.in_flight.acquire_many(all_permits).await.unwrap();
         let now = tokio::time::Instant::now();
-        assert!(backends.acquire().await.is_none() && now.elapsed().is_zero());
-        assert!(clients.acquire().await.is_none() && now.elapsed() >= CLIENT_PERMIT_TIMEOUT);
+        assert!(backends.acquire().await.is_none());
+        assert!(now.elapsed().is_zero());
+        assert!(clients.acquire().await.is_none());
+        assert!(now.elapsed() >= CLIENT_PERMIT_TIMEOUT);
         let release = async {
             tokio::time::sleep(CLIENT_PERMIT_TIMEOUT / 2).await;
             drop(client_permits);

@@ -77,7 +77,8 @@ pub(super) async fn forward_to_plugin(
     RawBody(body): RawBody,
 ) -> Response {
     let mut path_params = path_params.into_iter().map(|(_, part)| part);
-    let (plugin_no, path) = (path_params.next().unwrap_or_default(), path_params.next().unwrap_or_default());
+    let plugin_no = path_params.next().unwrap_or_default();
+    let path = path_params.next().unwrap_or_default();
     let query = Query::parse(uri.query().unwrap_or_default()).into_pairs();
     let request = proxy::PluginRequest { plugin_no, method, path: format!("/{path}"), headers, query, body };
     proxy::forward(&api.plugins, request).await

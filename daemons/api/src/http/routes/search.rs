@@ -51,8 +51,9 @@ pub(super) async fn plugin_search(
     (method, headers, uri): (Method, HeaderMap, Uri),
     RawBody(body): RawBody,
 ) -> HandlerResult {
-    let (plugin_no, path, is_post) =
-        (search_plugin::PLUGIN_NO.into(), search_plugin::PATH.into(), method == Method::POST);
+    let plugin_no = search_plugin::PLUGIN_NO.into();
+    let path = search_plugin::PATH.into();
+    let is_post = method == Method::POST;
     let query = Query::parse(uri.query().unwrap_or_default()).into_pairs();
     let request = PluginRequest { plugin_no, method, path, headers, query, body: body.clone() };
     if !is_post {

@@ -325,7 +325,9 @@ impl Node for FakeNode {
         }
         let item = ChannelSend::decode(&body).unwrap();
         assert_eq!(bucket, wk_types::ChannelKey::new(item.channel_id, item.channel_type).bucket());
-        assert!(item.conn.is_none() && item.system_device && item.message.message_id == message_id);
+        assert!(item.conn.is_none());
+        assert!(item.system_device);
+        assert!(item.message.message_id == message_id);
         // Message 9 is already stored with this `client_msg_no`.
         let stored_id = if item.message.client_msg_no == "twice" { 9 } else { message_id };
         let reason = if item.message.payload.windows(4).any(|part| part == b"spam") {

@@ -69,7 +69,8 @@ async fn request_waits_for_the_next_serving_node() {
 
 #[tokio::test(start_paused = true)]
 async fn request_times_out_without_serving_node() {
-    let (proxy, started) = (Proxy::new(ApiMetrics::new(&Metrics::new())), Instant::now());
+    let proxy = Proxy::new(ApiMetrics::new(&Metrics::new()));
+    let started = Instant::now();
     let response = proxy.forward(Port::Http, Request::new(Body::empty()), Retry::Never, PROXY_TIMEOUT).await;
     assert_eq!(
         (response.status(), response.headers().contains_key("retry-after")),
@@ -81,7 +82,8 @@ async fn request_times_out_without_serving_node() {
 /// While there is no serving node, apps keep retrying.
 #[tokio::test(start_paused = true)]
 async fn waiting_clients_do_not_block_backends() {
-    let (proxy, started) = (Proxy::new(ApiMetrics::new(&Metrics::new())), Instant::now());
+    let proxy = Proxy::new(ApiMetrics::new(&Metrics::new()));
+    let started = Instant::now();
     let clients = proxy.for_clients();
     let forward = |proxy: &Proxy, port| {
         let proxy = proxy.clone();
@@ -136,10 +138,9 @@ async fn unretryable_request_reports_unknown_outcome() {
     for (path, body) in [("/message/event", "word"), ("/plugin/install", ""), ("/user/token", &large)] {
         let ((status, text), [_, next]) =
             request_across_failover(async |follower| follower.post(path, body).await, ServingNode::kill).await;
-        assert!(
-            status == 502 && text.contains("may have been carried out") && text.contains(r#""status":502"#),
-            "{path}: {text}"
-        );
+        assert_eq!(status, 502, "{path}: {text}");
+        assert!(text.contains("may have been carried out"), "{path}: {text}");
+        assert!(text.contains(r#""status":502"#), "{path}: {text}");
         assert!(next.requests.lock().is_empty());
     }
 }
@@ -206,7 +207,8 @@ async fn truncated_response_is_an_error() {
 
 #[tokio::test]
 async fn request_refused_by_quiescing_node_goes_to_next_node() {
-    let (unused_recorder, next_recorder) = (Recorder::default(), Recorder::default());
+    let unused_recorder = Recorder::default();
+    let next_recorder = Recorder::default();
     let plugin = post(|| async { (StatusCode::SERVICE_UNAVAILABLE, Extension(RequestExecuted)) });
     let refusing_routes = Router::new().route("/", get(|| async { "first" })).route("/plugins/shop/order", plugin);
     let refusing_routes = refusing_routes.fallback(|| async { StatusCode::SERVICE_UNAVAILABLE });
@@ -226,7 +228,8 @@ async fn request_refused_by_quiescing_node_goes_to_next_node() {
         follower.follow(Some(&next_node));
     });
     assert_eq!(response, (200, "next".to_owned()));
-    assert!(unused_recorder.requests.lock().is_empty() && next_recorder.requests.lock().len() == 1);
+    assert!(unused_recorder.requests.lock().is_empty());
+    assert_eq!(next_recorder.requests.lock().len(), 1);
     // No request is in flight there, so this returns at once.
     timeout(TEST_TIMEOUT, first.server.drain()).await.unwrap();
 }

@@ -103,10 +103,10 @@ async fn client_address_is_forwarded_and_cannot_be_forged() {
         .header("connection", "keep-alive, x-hop")
         .header("x-hop", "1");
     let (status, body) = status_and_body(forged.send().await.unwrap()).await;
-    assert!(
-        status == 200 && body.starts_with("127.0.0.1:") && !body.contains("wk-") && !body.contains("hop"),
-        "{body}"
-    );
+    assert_eq!(status, 200, "{body}");
+    assert!(body.starts_with("127.0.0.1:"), "{body}");
+    assert!(!body.contains("wk-"), "{body}");
+    assert!(!body.contains("hop"), "{body}");
 }
 
 #[tokio::test]
@@ -147,7 +147,8 @@ async fn response_may_precede_end_of_request_body() {
     let serving_node =
         ServingNode::start(1002, routes().route("/refused", post(|| async { StatusCode::UNAUTHORIZED })));
     let follower = Follower::for_node(&serving_node);
-    let (first, stalled) = (stream::iter([test_chunk(0)]), stream::pending());
+    let first = stream::iter([test_chunk(0)]);
+    let stalled = stream::pending();
     let response = follower.http.post(follower.url("/refused")).body(streamed_body(first.chain(stalled))).send();
     assert_eq!(response.await.unwrap().status().as_u16(), 401);
 }
@@ -172,7 +173,8 @@ async fn protocol_upgrade_is_relayed() {
         head.push(client.read_u8().await.unwrap());
     }
     let head = String::from_utf8(head).unwrap();
-    assert!(head.starts_with("HTTP/1.1 101") && head.contains("upgrade: echo"), "{head}");
+    assert!(head.starts_with("HTTP/1.1 101"), "{head}");
+    assert!(head.contains("upgrade: echo"), "{head}");
     for payload in [b"one", b"two"] {
         client.write_all(payload).await.unwrap();
         let mut echoed = [0; 3];
@@ -187,7 +189,8 @@ async fn probes_report_whether_forwarding_works() {
     let follower = Follower::start(Port::Http);
     let started = Instant::now();
     let (status, text) = follower.get("/health").await;
-    assert!(status == 503 && text.contains("no serving node"), "{text}");
+    assert_eq!(status, 503, "{text}");
+    assert!(text.contains("no serving node"), "{text}");
     assert!(started.elapsed() < PROXY_TIMEOUT, "a load balancer waits: {:?}", started.elapsed());
     assert_eq!(follower.get("/healthz").await.0, 200, "this process lives");
     follower.follow(Some(&serving_node));
@@ -214,12 +217,14 @@ async fn metrics_are_served_locally() {
     let follower = Follower::start(Port::Manager);
     follower.follow(Some(&serving_node));
     let (status, text) = follower.get("/metrics").await;
-    assert!(status == 200 && text.contains("wk_api_connections{daemon=\"api\",slot=\"0\"} 1"), "{text}");
+    assert_eq!(status, 200, "{text}");
+    assert!(text.contains("wk_api_connections{daemon=\"api\",slot=\"0\"} 1"), "{text}");
 }
 
 #[tokio::test]
 async fn many_clients_share_limited_connections() {
-    let (active, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let active = Arc::new(AtomicUsize::new(0));
+    let peak = Arc::new(AtomicUsize::new(0));
     let shared_peak = Arc::clone(&peak);
     let handler = move |body: Bytes| async move {
         shared_peak.fetch_max(active.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -227,8 +232,8 @@ async fn many_clients_share_limited_connections() {
         active.fetch_sub(1, Ordering::Relaxed);
         body
     };
-    let (serving_node, follower) =
-        (ServingNode::start(1002, Router::new().route("/list", post(handler))), Follower::start(Port::Clients));
+    let serving_node = ServingNode::start(1002, Router::new().route("/list", post(handler)));
+    let follower = Follower::start(Port::Clients);
     follower.follow(Some(&serving_node));
     let responses = join_all((0..250).map(|_| follower.post("/list", "{}"))).await;
     assert!(responses.iter().all(|response| *response == (200, "{}".to_owned())), "{responses:?}");
@@ -237,10 +242,8 @@ async fn many_clients_share_limited_connections() {
 
 #[tokio::test]
 async fn refused_unfinished_upload_releases_its_connection() {
-    let (serving_node, follower) = (
-        ServingNode::start(1002, Router::new().route("/list", post(async || StatusCode::UNAUTHORIZED))),
-        Follower::start(Port::Clients),
-    );
+    let serving_node = ServingNode::start(1002, Router::new().route("/list", post(async || StatusCode::UNAUTHORIZED)));
+    let follower = Follower::start(Port::Clients);
     follower.follow(Some(&serving_node));
     let send_unfinished = async |_| {
         let mut client = TcpStream::connect(follower.address).await.unwrap();

@@ -70,7 +70,8 @@ impl Round<'_> {
 
     /// Node to which this node should transfer a group that it leads.
     fn transfer_target(&self, group: &GroupState) -> Option<NodeId> {
-        let (seen, status) = (self.seen, &group.status);
+        let seen = self.seen;
+        let status = &group.status;
         let preferred = seen.members.preferred_leader(group.id()).filter(|id| *id != seen.local_id);
         // The heartbeats of a leader without a majority keep its last followers from electing another one.
         let lacks_majority = seen.lacks_majority(seen.local_id, &status.voters);
@@ -137,9 +138,11 @@ impl Leaders {
 
     /// Makes one step in each group.
     pub(super) fn step<'a>(&mut self, round: &Round<'_>, groups: impl Iterator<Item = &'a GroupState>) -> Decision {
-        let (seen, mut decision) = (round.seen, Decision::default());
+        let seen = round.seen;
+        let mut decision = Decision::default();
         for group in groups {
-            let (id, leader) = (group.id(), group.status.leader);
+            let id = group.id();
+            let leader = group.status.leader;
             // Each round repeats a transfer, because its request may be lost, or arrive before the last entries.
             if group.is_leader()
                 && let Some(target) = round.transfer_target(group)

@@ -84,7 +84,8 @@ impl StepDown {
     ) -> Option<(NodeId, String)> {
         let defects = defects(seen);
         let next = best_successor(seen, &defects, |id| can_take_over(seen, id))?;
-        let (ours, theirs) = (defects.get(&seen.local_id)?, defects.get(&next)?);
+        let ours = defects.get(&seen.local_id)?;
+        let theirs = defects.get(&next)?;
         let [our_links, their_links] = [seen.local_id, next].map(|id| seen.responsive_peers(id).len());
         let lacks_api = theirs < ours && !runs_api(&seen.local_state);
         self.no_api_since = lacks_api.then(|| previous.no_api_since.unwrap_or(seen.now));

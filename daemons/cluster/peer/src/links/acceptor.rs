@@ -31,7 +31,8 @@ pub(super) async fn accept_loop(shared: &Arc<SharedLinkState>, listener: std::ne
         Ok(listener) => listener,
         Err(err) => return tracing::error!(%err, "the port for other nodes cannot be used"),
     };
-    let (mut handshakes, mut connections) = (PendingHandshakes::default(), JoinSet::new());
+    let mut handshakes = PendingHandshakes::default();
+    let mut connections = JoinSet::new();
     loop {
         // Cancel-safe: a connection is either accepted or still in the queue of the listener.
         tokio::select! {
@@ -200,7 +201,8 @@ impl SharedLinkState {
             return Err(format!("both nodes have the id {node}: {advice}"));
         }
         if hello.lease_ms != millis(settings.raft_lease) {
-            let (ours, theirs) = (millis(settings.raft_lease), hello.lease_ms);
+            let ours = millis(settings.raft_lease);
+            let theirs = hello.lease_ms;
             return Err(format!(
                 "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set the same value",
                 settings.node
@@ -232,7 +234,8 @@ impl SharedLinkState {
 
     /// Whether a member was last reached at this IP address.
     fn is_member_ip(&self, remote: IpAddr) -> bool {
-        let (members, address_book) = (self.members(), self.address_book.borrow());
+        let members = self.members();
+        let address_book = self.address_book.borrow();
         let mut addresses =
             members.into_iter().filter_map(|node| address_book.last_good(node)?.parse::<SocketAddr>().ok());
         addresses.any(|address| address.ip().to_canonical() == remote.to_canonical())
@@ -282,7 +285,8 @@ mod tests {
     /// Half of the unknown clients send nothing. The others send only the first bytes of a handshake.
     #[tokio::test]
     async fn idle_clients_cannot_lock_out_a_node() {
-        let (local, remote) = (open_links(1), open_links(2));
+        let local = open_links(1);
+        let remote = open_links(2);
         let mut idle_clients = Vec::new();
         for n in 0..2 * PEER_HANDSHAKES_MAX + 2 {
             let mut client = TcpStream::connect(local.listen_addr()).await.unwrap();

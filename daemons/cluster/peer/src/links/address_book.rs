@@ -160,13 +160,12 @@ mod tests {
         let mut book = AddressBook::default();
         let known = || ["joined:1".to_owned(), "settings:1".to_owned()];
         assert_eq!(book.candidates(NODE, known()), known());
-        assert!(
-            book.record_reported(NODE, "moved:1".into())
-                && !book.record_reported(NODE, "moved:1".into())
-                && !book.record_reported(NODE, String::new())
-        );
+        assert!(book.record_reported(NODE, "moved:1".into()));
+        assert!(!book.record_reported(NODE, "moved:1".into()));
+        assert!(!book.record_reported(NODE, String::new()));
         assert_eq!(book.candidates(NODE, known()), ["joined:1", "settings:1", "moved:1"]);
-        assert!(book.record_success(NODE, "moved:1") && !book.record_success(NODE, "moved:1"));
+        assert!(book.record_success(NODE, "moved:1"));
+        assert!(!book.record_success(NODE, "moved:1"));
         assert_eq!(book.candidates(NODE, known()), ["moved:1", "joined:1", "settings:1"]);
 
         let reloaded = AddressBook::parse(&format!("{}nonsense\n7\n", book.to_text()));
@@ -185,7 +184,8 @@ mod tests {
     #[test]
     fn advertised_address_prefers_config_over_socket() {
         let host_port = |host: &str| HostPort { host: host.into(), port: 4 };
-        let (wildcard, local_ip) = ("0.0.0.0:11110".parse().unwrap(), "10.0.0.2".parse().unwrap());
+        let wildcard = "0.0.0.0:11110".parse().unwrap();
+        let local_ip = "10.0.0.2".parse().unwrap();
         let mut settings = LinkSettings {
             node: NODE,
             listen: wildcard,

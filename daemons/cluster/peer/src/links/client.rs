@@ -230,7 +230,8 @@ impl Network for PeerNetwork {
     fn peer_progress(&self, group: GroupId) -> Vec<PeerProgress> {
         // Lock the members before the state. A change of the members uses the same order.
         let members = self.0.members();
-        let (tracker, now) = (self.0.tracker.lock(), Instant::now());
+        let tracker = self.0.tracker.lock();
+        let now = Instant::now();
         let progress_of = |node: NodeId| {
             let matched_index = tracker.last_state(node)?.applied.get(usize::try_from(group.0).ok()?).copied()?;
             Some(PeerProgress { node, matched_index, is_reachable: tracker.silence(now, node)? < UNREACHABLE_AFTER })

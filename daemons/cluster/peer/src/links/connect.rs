@@ -80,7 +80,8 @@ impl SharedLinkState {
         (purpose, process): (Purpose, &str),
         handshake_lock: &HandshakeLock,
     ) -> Result<(Box<dyn PeerStream>, pb::Hello), HandshakeError> {
-        let (started, mut round_trip) = (std::time::Instant::now(), Duration::ZERO);
+        let started = std::time::Instant::now();
+        let mut round_trip = Duration::ZERO;
         let opening = async {
             let socket = TcpStream::connect(address).await.map_err(explain_connect_error)?;
             round_trip = started.elapsed();

@@ -23,7 +23,8 @@ use crate::tls::PeerStream;
 /// Starts dialling new members, and stops dialling removed ones. Never returns.
 pub(super) async fn run(shared: &Arc<SharedLinkState>) {
     let mut peers = shared.peers.subscribe();
-    let (mut tasks, mut dial_tasks) = (JoinSet::new(), HashMap::<NodeId, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut dial_tasks = HashMap::<NodeId, AbortHandle>::new();
     loop {
         let nodes: Vec<NodeId> = peers.borrow_and_update().iter().flatten().map(|peer| peer.node).collect();
         dial_tasks.retain(|node, task| {
@@ -47,7 +48,8 @@ pub(super) async fn run(shared: &Arc<SharedLinkState>) {
 
 /// Keeps one node connected. Never returns.
 async fn dial_loop(shared: Arc<SharedLinkState>, node: NodeId) {
-    let (mut backoff, mut book_rx) = (RECONNECT_BACKOFF, shared.address_book.subscribe());
+    let mut backoff = RECONNECT_BACKOFF;
+    let mut book_rx = shared.address_book.subscribe();
     loop {
         let addresses = shared.addresses_of(node);
         // Cancel-safe: an interrupted attempt is repeated.
@@ -161,7 +163,8 @@ pub(super) async fn persist_address_book(shared: &SharedLinkState) {
         if text == saved_text {
             continue;
         }
-        let (path, content) = (file.clone(), text.clone());
+        let path = file.clone();
+        let content = text.clone();
         match spawn_blocking(move || file::replace(&path, MODE_DEFAULT, content)).await {
             Ok(Ok(())) => saved_text = text,
             failure => tracing::debug!(?failure, "cannot save the addresses of other nodes"),

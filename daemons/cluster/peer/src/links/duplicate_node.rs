@@ -88,14 +88,17 @@ mod tests {
 
     #[test]
     fn duplicate_has_other_incarnation_than_connected_node() {
-        assert!(is_duplicate(Some(5), 6) && !is_duplicate(Some(5), 5));
+        assert!(is_duplicate(Some(5), 6));
+        assert!(!is_duplicate(Some(5), 5));
         assert!(!is_duplicate(None, 6), "the previous process has ended");
     }
 
     #[test]
     fn duplicate_is_reported_while_refusals_continue() {
-        let (incarnations, node, ip, started) =
-            (Incarnations::new().unwrap(), NodeId(2), IpAddr::from([10, 0, 0, 2]), Instant::now());
+        let incarnations = Incarnations::new().unwrap();
+        let node = NodeId(2);
+        let ip = IpAddr::from([10, 0, 0, 2]);
+        let started = Instant::now();
         let at = |secs| started + std::time::Duration::from_secs(secs);
         let refuse = |secs| {
             incarnations.record_refusal(node, ip, at(secs));

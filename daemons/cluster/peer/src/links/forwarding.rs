@@ -61,13 +61,15 @@ pub(super) async fn serve_forwarded(
     // which the sender is down.
     let _in_flight = Arc::clone(shared.forward_server.in_flight.lock().entry(node).or_default());
     let handler = shared.forward_server.handler.get().and_then(Weak::upgrade).filter(|_| !shared.is_down(node));
-    let (Some(handler), Ok(request)) = (handler, Request::decode(body)) else { return Err(NetworkError::Refused) };
+    let Some(handler) = handler else { return Err(NetworkError::Refused) };
+    let Ok(request) = Request::decode(body) else { return Err(NetworkError::Refused) };
     Ok(handler.serve_forwarded(request).await.encode_to_vec().into())
 }
 
 pub(super) async fn serve_read(shared: &SharedLinkState, body: Bytes) -> Result<Bytes, NetworkError> {
     let handler = shared.forward_server.handler.get().and_then(Weak::upgrade);
-    let (Some(handler), Ok(read)) = (handler, RemoteRead::decode(body)) else { return Err(NetworkError::Refused) };
+    let Some(handler) = handler else { return Err(NetworkError::Refused) };
+    let Ok(read) = RemoteRead::decode(body) else { return Err(NetworkError::Refused) };
     let shards =
         read.shards.into_iter().map(u16::try_from).collect::<Result<_, _>>().map_err(|_| NetworkError::Refused)?;
     Ok(handler.serve_read(read.request.unwrap_or_default(), shards).await.encode_to_vec().into())

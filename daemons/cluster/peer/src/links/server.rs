@@ -166,7 +166,8 @@ impl ServerConn<'_> {
     }
 
     fn on_raft_rpc(&mut self, kind: RpcKind, frame: Frame) {
-        let (groups, frame_tx) = (self.shared.groups(), self.frame_tx.clone());
+        let groups = self.shared.groups();
+        let frame_tx = self.frame_tx.clone();
         self.tasks.spawn(async move {
             let response = serve_raft_rpc(groups, kind, &frame).await;
             // The error is ignored: it means that the connection has ended.
@@ -185,7 +186,9 @@ impl ServerConn<'_> {
     }
 
     fn on_forward(&mut self, frame: Frame) {
-        let (shared, node, frame_tx) = (Arc::clone(self.shared), self.node, self.frame_tx.clone());
+        let shared = Arc::clone(self.shared);
+        let node = self.node;
+        let frame_tx = self.frame_tx.clone();
         // The task outlives the connection: the write counts as in flight until it is applied or has failed.
         tokio::spawn(async move {
             let response = forwarding::serve_forwarded(&shared, node, frame.body.clone()).await;
@@ -194,7 +197,8 @@ impl ServerConn<'_> {
     }
 
     fn on_read(&mut self, frame: Frame) {
-        let (shared, frame_tx) = (Arc::clone(self.shared), self.frame_tx.clone());
+        let shared = Arc::clone(self.shared);
+        let frame_tx = self.frame_tx.clone();
         self.tasks.spawn(async move {
             let response = forwarding::serve_read(&shared, frame.body.clone()).await;
             drop(frame_tx.send(response_frame(&frame, response)).await);
@@ -202,7 +206,8 @@ impl ServerConn<'_> {
     }
 
     fn on_control(&mut self, frame: Frame) {
-        let (shared, frame_tx) = (Arc::clone(self.shared), self.frame_tx.clone());
+        let shared = Arc::clone(self.shared);
+        let frame_tx = self.frame_tx.clone();
         self.tasks.spawn(async move {
             let response = shared.serve_control(frame.kind, frame.body.clone()).await.ok_or(NetworkError::Refused);
             drop(frame_tx.send(response_frame(&frame, response)).await);

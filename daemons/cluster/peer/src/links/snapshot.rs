@@ -81,7 +81,8 @@ pub(super) async fn send(
     let conn =
         shared.connect(&address, Some(target), Purpose::Snapshot).await.map_err(|_| NetworkError::Unreachable)?;
     let (mut reader, mut writer) = tokio::io::split(conn);
-    let (started, mut bytes) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut bytes = 0;
     tracing::info!(node = %target, group = group.0, "sending a snapshot of a group");
     let sending = async {
         loop {

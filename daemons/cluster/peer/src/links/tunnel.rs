@@ -61,13 +61,17 @@ impl Drop for LocalSocket {
 
 impl Tunnels {
     pub(super) fn open() -> io::Result<Self> {
-        let (runtime, stop) = (Builder::new_current_thread().enable_all().build()?, CancellationToken::new());
-        let (handle, stopped) = (runtime.handle().clone(), stop.clone());
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let stop = CancellationToken::new();
+        let handle = runtime.handle().clone();
+        let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("wk-tunnels".into())
             .spawn(move || runtime.block_on(stopped.cancelled()))?;
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        let (thread, sockets, node_tokens) = (Mutex::new(Some(thread)), Mutex::default(), Mutex::default());
+        let thread = Mutex::new(Some(thread));
+        let sockets = Mutex::default();
+        let node_tokens = Mutex::default();
         Ok(Self { runtime: handle, stop, thread, sockets, node_tokens, permits })
     }
 
@@ -147,7 +151,8 @@ async fn accept_loop(
     {
         // If there are too many tunnels, the connection is dropped, and the client dials again.
         let Ok(permit) = Arc::clone(&shared.tunnels.permits).try_acquire_owned() else { continue };
-        let (shared, node_left) = (Arc::clone(&shared), node_left.child_token());
+        let shared = Arc::clone(&shared);
+        let node_left = node_left.child_token();
         tokio::spawn(async move {
             let result =
                 node_left.run_until_cancelled(forward_outbound(&shared, target, local_conn, handshake_permit)).await;
@@ -166,7 +171,8 @@ async fn forward_outbound(
 ) -> io::Result<(u64, u64)> {
     let conn = tunnel_dialer::open(shared, node, &process.to_string()).await;
     drop(handshake_permit);
-    let (mut local_conn, mut conn) = (Socket::new(local_conn)?, conn.map_err(io::Error::other)?);
+    let mut local_conn = Socket::new(local_conn)?;
+    let mut conn = conn.map_err(io::Error::other)?;
     copy_bidirectional_with_sizes(&mut local_conn, &mut conn, TUNNEL_BUFFER_BYTES, TUNNEL_BUFFER_BYTES).await
 }
 

@@ -9,7 +9,8 @@ fn one_way_partition_is_detected_on_both_sides() {
     let one = NodeId(1);
     let two = NodeId(2);
     let started = Instant::now();
-    let (mut left, mut right) = (PeerTracker::default(), PeerTracker::default());
+    let mut left = PeerTracker::default();
+    let mut right = PeerTracker::default();
     let mut now = started;
     for _ in 0..3 {
         now += SECOND;
@@ -19,7 +20,8 @@ fn one_way_partition_is_detected_on_both_sides() {
         left.record_message(now, one, 0, two, message);
     }
     assert_eq!(left.peer_status(now, two).silence, Some(Duration::ZERO));
-    assert!(left.is_acked_since(now, started, SECOND) && !left.is_acked_since(now, now, SECOND));
+    assert!(left.is_acked_since(now, started, SECOND));
+    assert!(!left.is_acked_since(now, now, SECOND));
     assert!(left.is_acked_since(now + 5 * SECOND, now, SECOND), "a silent node is ignored");
     assert_eq!(
         (right.peer_status(now, one).silence, right.peer_status(now, one).clock_offset_ms),
@@ -43,9 +45,11 @@ fn one_way_partition_is_detected_on_both_sides() {
 
 #[test]
 fn round_trip_excludes_the_delay_of_the_confirmation() {
-    let ([one, two], started) = ([1, 2].map(NodeId), Instant::now());
+    let [one, two] = [1, 2].map(NodeId);
+    let started = Instant::now();
     let at = |ms| started + Duration::from_millis(ms);
-    let (mut left, mut right) = (PeerTracker::new(0, SECOND), PeerTracker::new(0, SECOND));
+    let mut left = PeerTracker::new(0, SECOND);
+    let mut right = PeerTracker::new(0, SECOND);
     right.record_message(at(150), two, 0, one, left.next_message(at(0), pb::State::default()));
     left.record_message(at(500), one, 0, two, right.next_message(at(350), pb::State::default()));
     let state = left.add_links_to(at(500), Arc::default(), pb::State::default());
@@ -105,7 +109,8 @@ fn gateway_stays_listed_while_cluster_daemon_restarts() {
 
 #[test]
 fn restart_time_counts_from_last_message_until_ready() {
-    let (node, started) = (NodeId(3), Instant::now());
+    let node = NodeId(3);
+    let started = Instant::now();
     let incarnations = [7, 5, 9];
     let mut tracker = PeerTracker::default();
     let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
@@ -132,7 +137,8 @@ fn restart_time_counts_from_last_message_until_ready() {
 
 #[test]
 fn connect_error_is_reported_only_on_change() {
-    let (mut tracker, node) = (PeerTracker::default(), NodeId(3));
+    let mut tracker = PeerTracker::default();
+    let node = NodeId(3);
     let refused = || Some("connection refused".into());
     assert_eq!(
         [
@@ -155,8 +161,9 @@ fn connect_error_is_reported_only_on_change() {
 
 #[test]
 fn local_clock_jump_updates_offset_of_silent_node() {
-    let (mut tracker, started, [local_id, silent_node, other_node]) =
-        (PeerTracker::default(), Instant::now(), [1, 2, 3].map(NodeId));
+    let mut tracker = PeerTracker::default();
+    let started = Instant::now();
+    let [local_id, silent_node, other_node] = [1, 2, 3].map(NodeId);
     let state_at = |unix_ms| pb::State { unix_ms, ..pb::State::default() };
     tracker.record_message(started, local_id, 10_000, silent_node, state_at(10_000));
     tracker.record_message(started + SECOND, local_id, 91_000, other_node, state_at(11_000));

@@ -26,7 +26,8 @@ impl RestoredGroup {
     #[must_use]
     pub fn from_backup(group: GroupId, applied_record: Bytes, node: NodeId) -> Option<Self> {
         let (applied, members) = applied_decode(applied_record)?;
-        let (applied, node) = (applied?, to_raw_node_id(node));
+        let applied = applied?;
+        let node = to_raw_node_id(node);
         let sole_member = Membership::new_with_defaults(vec![BTreeSet::from([node])], [node]);
         let applied_record = applied_encode(Some(&applied), &StoredMembership::new(*members.log_id(), sole_member));
         let mut log_write = LogWrite::new(group, Durability::Synced);

@@ -38,7 +38,8 @@ impl Group {
     /// Members as of the last applied entry. `None`: nothing is applied yet.
     pub fn committed_members(&self) -> Option<CommittedMembers> {
         let applied = self.inner.progress.applied.lock();
-        let (log_id, membership) = (applied.membership.log_id().as_ref()?, applied.membership.membership());
+        let log_id = applied.membership.log_id().as_ref()?;
+        let membership = applied.membership.membership();
         Some(CommittedMembers {
             term: log_id.leader_id.term,
             index: log_id.index,
@@ -112,7 +113,8 @@ impl Group {
 
     /// Answers whether this node would vote for a candidate, ignoring promises to the current leader.
     pub(crate) fn pre_vote_response(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
-        let (vote, last_log_id) = (self.inner.log.vote().unwrap_or(request.vote), self.inner.log.last());
+        let vote = self.inner.log.vote().unwrap_or(request.vote);
+        let last_log_id = self.inner.log.last();
         VoteResponse::new(vote, last_log_id, request.last_log_id >= last_log_id && request.vote >= vote)
     }
 

@@ -42,10 +42,13 @@ impl Group {
         is_lost: impl Fn(NodeId) -> bool,
         command: Option<Bytes>,
     ) -> Result<(), GroupError> {
-        let (Inner { raft, log, node, .. }, old) = (&*self.inner, self.newest_membership());
+        let Inner { raft, log, node, .. } = &*self.inner;
+        let old = self.newest_membership();
         let remains = |id: &u64| from_raw_node_id(*id).is_some_and(|id| !is_lost(id));
         let lost_voter = old.voter_ids().find(|id| !remains(id)).filter(|_| self.lacks_quorum(&is_lost));
-        let (Some(lost_voter), Some(last), Some(vote)) = (lost_voter, log.last(), log.vote()) else { return Ok(()) };
+        let Some(lost_voter) = lost_voter else { return Ok(()) };
+        let Some(last) = log.last() else { return Ok(()) };
+        let Some(vote) = log.vote() else { return Ok(()) };
         let local_id = to_raw_node_id(*node);
         let voters = old.voter_ids().filter(remains).chain([local_id]).collect();
         let members = Membership::new_with_defaults(vec![voters], old.non_write_voter_ids().filter(remains));

@@ -30,7 +30,8 @@ impl GroupThreads {
         let mut threads = Vec::new();
         for n in 0..if count > 1 { count } else { 0 } {
             let runtime = Builder::new_current_thread().enable_time().build()?;
-            let (handle, (stop_tx, stop_rx)) = (runtime.handle().clone(), oneshot::channel());
+            let handle = runtime.handle().clone();
+            let (stop_tx, stop_rx) = oneshot::channel();
             let thread = std::thread::Builder::new()
                 .name(format!("wk-group-{n}"))
                 .spawn(move || drop(runtime.block_on(stop_rx)))?;

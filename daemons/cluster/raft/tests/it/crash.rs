@@ -83,8 +83,10 @@ fn acknowledged_proposals_survive_a_kill() {
         let numbers: Vec<u64> = found.iter().map(|row| u64::from_be_bytes(row.as_ref().try_into().unwrap())).collect();
         let second_start = numbers.iter().skip(1).position(|number| *number == 0).unwrap() + 1;
         let (first_run, second_run) = numbers.split_at(second_start);
-        assert!(first_run.iter().copied().eq(0..first_run.len() as u64) && first_run.len() >= ACKS_BEFORE_KILL);
-        assert!(second_run.iter().copied().eq(0..second_run.len() as u64) && second_run.len() >= ACKS_BEFORE_KILL);
+        assert!(first_run.iter().copied().eq(0..first_run.len() as u64));
+        assert!(first_run.len() >= ACKS_BEFORE_KILL);
+        assert!(second_run.iter().copied().eq(0..second_run.len() as u64));
+        assert!(second_run.len() >= ACKS_BEFORE_KILL);
         node.groups.shutdown().await;
     });
 }

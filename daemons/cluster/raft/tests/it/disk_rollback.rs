@@ -189,8 +189,8 @@ fn rolled_back_follower_refuses_vote_to_lagging_candidate() {
     block_on(async {
         let mut harness = Harness::new().await;
         let [leader, other, rolled_back] = harness.leader_and_followers().await;
-        let (old_disk, lagging_disk) =
-            (copy_as_if_killed(harness.disk(rolled_back)).unwrap(), harness.stop(other).await);
+        let old_disk = copy_as_if_killed(harness.disk(rolled_back)).unwrap();
+        let lagging_disk = harness.stop(other).await;
         harness.write(40).await;
         drop(harness.stop(rolled_back).await);
         harness.heartbeats_only.store(true, Ordering::Relaxed);
@@ -227,7 +227,8 @@ fn node_that_discards_its_replica_keeps_its_vote_and_elects_no_lagging_node() {
             let [leader, lagging, damaged] = harness.leader_and_followers().await;
             let lagging_disk = harness.stop(lagging).await;
             harness.write(40).await;
-            let (disk, leader_disk) = (harness.stop(damaged).await, harness.stop(leader).await);
+            let disk = harness.stop(damaged).await;
+            let leader_disk = harness.stop(leader).await;
             let log = RaftDb::open(&disk.path().join("raft"), &Options::default()).unwrap();
             let vote = log.meta(GROUP, MetaTag::Vote).unwrap();
             if discards_state {
@@ -236,7 +237,8 @@ fn node_that_discards_its_replica_keeps_its_vote_and_elects_no_lagging_node() {
             } else {
                 wk_raft::record_log_loss(&log, &[GROUP]).unwrap();
             }
-            assert!(vote.is_some() && log.meta(GROUP, MetaTag::Vote).unwrap() == vote);
+            assert!(vote.is_some());
+            assert!(log.meta(GROUP, MetaTag::Vote).unwrap() == vote);
             drop(log);
             harness.start(damaged, disk).await;
             harness.start(lagging, lagging_disk).await;

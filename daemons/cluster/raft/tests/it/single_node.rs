@@ -63,7 +63,8 @@ fn proposals_complete_in_order_up_to_in_flight_limit() {
                 Box::new(move |outcome| outcomes.lock().push((number, outcome.map(|applied| applied.response))));
             (Bytes::copy_from_slice(&number.to_be_bytes()), done)
         });
-        let (syncs_before, batch) = (node.writer.stats().syncs, batch.collect::<Vec<_>>());
+        let syncs_before = node.writer.stats().syncs;
+        let batch = batch.collect::<Vec<_>>();
         let proposer = group.clone();
         // This task runs on the thread of the group, so no proposal can end before the task has counted them.
         let in_flight = group.runtime().spawn(async move {

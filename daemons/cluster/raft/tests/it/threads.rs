@@ -17,9 +17,6 @@ fn cross_thread_tests_pass_on_three_threads() {
     let output =
         Command::new(std::env::current_exe().unwrap()).args(CROSS_THREAD_TESTS).env(THREADS_ENV, "3").output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && stdout.contains("4 passed"),
-        "{stdout}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(stdout.contains("4 passed"), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -37,7 +37,8 @@ fn unreachable_peer_is_retried_with_backoff() {
         let accepts = async |index: usize| groups[index].propose(Bytes::from_static(b"one")).await.is_ok();
         Poller::DEFAULT.assert("a node that accepts a command", async || accepts(0).await || accepts(1).await).await;
 
-        let (start, before) = (Instant::now(), attempts.load(Ordering::Relaxed));
+        let start = Instant::now();
+        let before = attempts.load(Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(2)).await;
         let attempt_count = attempts.load(Ordering::Relaxed) - before;
         // Allow one call after each backoff, plus the heartbeats.

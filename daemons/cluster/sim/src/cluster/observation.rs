@@ -28,7 +28,8 @@ impl Simulator {
     }
 
     pub(super) fn local_state(&self, id: NodeId) -> State {
-        let (node, daemon) = (&self.nodes[&id], self.daemon(id));
+        let node = &self.nodes[&id];
+        let daemon = self.daemon(id);
         let reported_groups = (0..SHARDS)
             .map(channel_group_id)
             .filter(|group| node.members.replication().is_some() && node.replicas[group].is_open);
@@ -65,7 +66,8 @@ impl Simulator {
     }
 
     pub(super) fn observe(&self, id: NodeId, with_groups: bool) -> Observation {
-        let (node, daemon) = (&self.nodes[&id], self.daemon(id));
+        let node = &self.nodes[&id];
+        let daemon = self.daemon(id);
         let known_for = Duration::from_micros(self.now - daemon.started_at);
         let peer = |other| (other, Peer { status: self.peer_status(id, other), known_for });
         let groups = node.replicas.values().filter(|replica| with_groups && replica.is_open);

@@ -40,7 +40,8 @@ impl Replica {
 
     pub(super) fn append(&mut self, io: &mut Io<'_>, payload: Payload) -> usize {
         self.push(io, Entry { term: self.term, payload });
-        let (index, membership) = (self.log.len(), self.membership().clone());
+        let index = self.log.len();
+        let membership = self.membership().clone();
         if let State::Leader { progress, .. } = &mut self.state {
             progress.retain(|id, _| membership.nodes.contains(id));
             for id in &membership.nodes {
@@ -78,7 +79,8 @@ impl Replica {
     }
 
     pub(super) fn on_append(&mut self, io: &mut Io<'_>, from: NodeId, append: Append) {
-        let (sent_at, is_heartbeat) = (append.sent_at, append.entries.is_empty());
+        let sent_at = append.sent_at;
+        let is_heartbeat = append.entries.is_empty();
         self.observe_term(io, append.term);
         let result = if append.term == self.term { self.follow(io, from, append) } else { Err(self.committed) };
         let response = |result| Message::AppendResponse(AppendResponse { term: self.term, result, sent_at });

@@ -238,7 +238,8 @@ fn delay_that_all_nodes_share_changes_no_roles() {
 fn disks_that_all_become_too_slow_evict_nobody() {
     let faults = [1, 2, 3].map(|id| Fault::SlowDisk(NodeId(id), 2 * SECOND));
     for outcome in outcomes(&Scenario::new(0, 3).with(faults, SECOND, Some(20 * SECOND))) {
-        assert!(outcome.role_changes <= 1 && outcome.evictions == 0, "{}", outcome.events.join("\n"));
+        assert!(outcome.role_changes <= 1, "{}", outcome.events.join("\n"));
+        assert_eq!(outcome.evictions, 0, "{}", outcome.events.join("\n"));
     }
 }
 

@@ -86,7 +86,8 @@ mod tests {
                 });
             }
         });
-        assert!(replies.try_recv().is_err() && gauge.get() == 1, "one channel is missing");
+        assert!(replies.try_recv().is_err(), "one channel is missing");
+        assert_eq!(gauge.get(), 1, "one channel is missing");
         drop(pending);
         let Ok(pb::Reply { id: 7, result: Some(ReplyResult::Append(reply)), .. }) = replies.try_recv() else {
             unreachable!("the request is answered")

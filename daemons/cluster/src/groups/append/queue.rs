@@ -174,7 +174,8 @@ mod tests {
         let entry = next_entry(&mut queue).expect("work");
         assert_eq!((entry.items.len(), entry.message_count, entry.command.len()), (2, 400, HEADER_BYTES + 20));
         assert_eq!(next_entry(&mut queue).map(|entry| entry.message_count), Some(200));
-        assert!(next_entry(&mut queue).is_none() && queue.is_empty());
+        assert!(next_entry(&mut queue).is_none());
+        assert!(queue.is_empty());
         queue.push(item(ENTRY_BYTES_TARGET, 1)).expect("room");
         queue.push(item(1, 1)).expect("room");
         assert_eq!(next_entry(&mut queue).map(|entry| entry.items.len()), Some(1));

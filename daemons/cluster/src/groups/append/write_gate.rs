@@ -179,18 +179,24 @@ mod tests {
     fn check_returns_the_refusal_until_it_is_cleared() {
         let gate = WriteGate::default();
         assert_eq!(gate.check(), Ok(()));
-        assert!(gate.set_refusal(Some(Refusal::disk_full("full"))) && gate.is_disk_full());
+        assert!(gate.set_refusal(Some(Refusal::disk_full("full"))));
+        assert!(gate.is_disk_full());
         assert!(!gate.set_refusal(Some(Refusal::disk_full("fuller"))));
         assert_eq!(gate.check(), Err(Refusal::disk_full("fuller")));
-        assert!(gate.set_refusal(Some(Refusal::overloaded("behind"))) && !gate.is_disk_full());
-        assert!(gate.set_refusal(None) && !gate.set_refusal(None));
-        assert!(gate.set_disk_low(true) && !gate.set_disk_low(true) && gate.is_disk_low());
+        assert!(gate.set_refusal(Some(Refusal::overloaded("behind"))));
+        assert!(!gate.is_disk_full());
+        assert!(gate.set_refusal(None));
+        assert!(!gate.set_refusal(None));
+        assert!(gate.set_disk_low(true));
+        assert!(!gate.set_disk_low(true));
+        assert!(gate.is_disk_low());
         assert_eq!(gate.check(), Ok(()));
     }
 
     #[test]
     fn outage_starts_after_grace_and_clears_after_recovery() {
-        let (mut outage, started) = (Outage::default(), Instant::now());
+        let mut outage = Outage::default();
+        let started = Instant::now();
         let mut update = |at_s: u64, reason: Option<(&str, u64)>| {
             outage.update(
                 started + Duration::from_secs(at_s),
@@ -205,11 +211,9 @@ mod tests {
         assert_eq!([update(6, Some(("behind", 5))), update(11, Some(("behind", 5)))], [None, Some("behind".into())]);
         assert_eq!(update(12, Some(("full", 0))).as_deref(), Some("full"));
         let almost_recovered_s = OUTAGE_RECOVERY_DELAY.as_secs() - 1;
-        assert!(
-            update(12 + almost_recovered_s, None).is_some()
-                && update(13 + almost_recovered_s, Some(("full", 0))).is_some()
-                && update(13 + 2 * almost_recovered_s, None).is_some()
-        );
+        assert!(update(12 + almost_recovered_s, None).is_some());
+        assert!(update(13 + almost_recovered_s, Some(("full", 0))).is_some());
+        assert!(update(13 + 2 * almost_recovered_s, None).is_some());
         assert_eq!(update(14 + 2 * almost_recovered_s, None), None);
         assert_eq!(update(100, Some(("full", 0))).as_deref(), Some("full"), "a full disk counts at once");
     }

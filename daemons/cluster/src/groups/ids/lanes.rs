@@ -110,7 +110,8 @@ impl LaneTable {
 
     /// Time from which new ids may be leased.
     fn lease_start_ms(&self, now_ms: i64) -> i64 {
-        let (min_ms, max_ms) = (EPOCH_MS.cast_signed(), (EPOCH_MS + TIME_RANGE_MS).cast_signed());
+        let min_ms = EPOCH_MS.cast_signed();
+        let max_ms = (EPOCH_MS + TIME_RANGE_MS).cast_signed();
         // The clock is ignored if its time is outside the range of ids.
         (if now_ms < max_ms { now_ms } else { min_ms }).max(min_ms).max(self.newest_ms)
     }

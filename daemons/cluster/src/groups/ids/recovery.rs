@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn safe_start_is_above_ceiling_newest_id_and_clock() {
-        let (now, id) = (NOW.cast_signed(), |ms: u64| first_id(ms.cast_signed(), NodeId(1), 0));
+        let now = NOW.cast_signed();
+        let id = |ms: u64| first_id(ms.cast_signed(), NodeId(1), 0);
         assert_eq!(safe_start_ms(0, 0, now), NOW + 4_000);
         assert_eq!(safe_start_ms(NOW + 9_000, 0, now), NOW + 13_000, "the clock was ahead");
         assert_eq!(safe_start_ms(0, id(NOW + 9_000), now), NOW + 13_001);

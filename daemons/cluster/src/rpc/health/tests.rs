@@ -51,7 +51,8 @@ fn summary_states_availability_and_fault_tolerance() {
 
 #[test]
 fn summary_names_each_stopped_shard_with_its_cause() {
-    let (no_quorum, no_commits) = (outage(OutageCause::NoQuorum, &[4, 5]), outage(OutageCause::NoCommits, &[2]));
+    let no_quorum = outage(OutageCause::NoQuorum, &[4, 5]);
+    let no_commits = outage(OutageCause::NoCommits, &[2]);
     let nodes = vec![node(1), node(2), node(3), unreachable(4), unreachable(5)];
     let reply = assess(nodes, &[(1..=5).collect()], &[no_quorum.clone(), no_commits, no_quorum]);
     assert_eq!(

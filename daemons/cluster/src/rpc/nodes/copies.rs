@@ -67,7 +67,8 @@ impl NodesService {
     /// UNAVAILABLE until they have moved.
     pub(super) async fn move_replicas_away(&self, id: NodeId) -> Result<(), Status> {
         let members = self.local.cluster_state.members();
-        let (Some(reconciler), Some(replication)) = (&self.reconciler, members.replication()) else { return Ok(()) };
+        let Some(reconciler) = &self.reconciler else { return Ok(()) };
+        let Some(replication) = members.replication() else { return Ok(()) };
         let view = reconciler.replica_view(&members);
         let is_needed = |shard| {
             let group = channel_group_id(shard);

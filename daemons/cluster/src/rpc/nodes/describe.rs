@@ -275,7 +275,8 @@ mod tests {
         let partitioned =
             PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
         let non_voter = describe(&Member { is_synced: true, ..member.clone() }, 2, &status(State::default()));
-        assert!(!non_voter.has_all_replicas && non_voter.waits_for == ["is becoming a voter"]);
+        assert!(!non_voter.has_all_replicas);
+        assert_eq!(non_voter.waits_for, ["is becoming a voter"]);
         let partitioned = describe(&Member { is_synced: true, ..member.clone() }, 0, &partitioned);
         assert_eq!(
             partitioned.waits_for,
@@ -363,7 +364,9 @@ mod tests {
         let is_unserved = |incarnation, served_gateways: &[(u32, u64)]| {
             is_gateway_unserved(NodeId(2), &gateway(incarnation, InstanceState::Ready), &serving_peer(served_gateways))
         };
-        assert!(!is_unserved(7, &[(2, 7), (3, 9)]) && is_unserved(8, &[(2, 7), (3, 9)]) && is_unserved(7, &[(3, 9)]));
+        assert!(!is_unserved(7, &[(2, 7), (3, 9)]));
+        assert!(is_unserved(8, &[(2, 7), (3, 9)]));
+        assert!(is_unserved(7, &[(3, 9)]));
         assert!(!is_unserved(7, &[]), "an older program does not report its gateways");
         assert!(
             !is_gateway_unserved(NodeId(2), &gateway(8, InstanceState::Starting), &serving_peer(&[(2, 7)])),

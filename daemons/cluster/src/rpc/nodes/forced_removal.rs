@@ -171,7 +171,8 @@ impl ForcedRemoval<'_> {
         if members.serving_term() > serving_term {
             return Ok(());
         }
-        let (voters, serving_node) = (members.voters(), members.serving_node());
+        let voters = members.voters();
+        let serving_node = members.serving_node();
         let can_serve = |member: &&Member| {
             Some(member.id) != serving_node && voters.contains(&member.id) && self.remaining.contains(&member.id)
         };

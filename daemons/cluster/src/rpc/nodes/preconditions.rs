@@ -147,7 +147,8 @@ mod tests {
         };
         assert!(!waits(node(3, true, Some(0)), &[1, 2, 3], None));
         assert!(waits(node(3, true, Some(0)), &[1, 2, 4], None), "node 4 still votes");
-        assert!(waits(node(3, false, Some(0)), &[1], Some(2)) && !waits(node(3, false, Some(0)), &[1], Some(3)));
+        assert!(waits(node(3, false, Some(0)), &[1], Some(2)));
+        assert!(!waits(node(3, false, Some(0)), &[1], Some(3)));
         assert!(!waits(node(3, false, None), &[1, 2, 4], None), "node 3 cannot take the vote of node 4");
     }
 
@@ -181,10 +182,8 @@ mod tests {
             [const { None }; 3]
         );
         assert_eq!(decide(&members, one, two, 0, None), lose_sessions(1));
-        assert!(
-            members.apply(lose_sessions(1).unwrap()) && !members.apply(lose_sessions(1).unwrap()),
-            "a repeated change is ignored"
-        );
+        assert!(members.apply(lose_sessions(1).unwrap()), "a repeated change is ignored");
+        assert!(!members.apply(lose_sessions(1).unwrap()), "a repeated change is ignored");
         assert_eq!(decide(&members, one, two, 0, None), None, "its new clients are not there yet");
         assert_eq!(
             [59, 61].map(|since_last| decide(&members, one, two, 1, Some(since_last))),
@@ -196,8 +195,8 @@ mod tests {
     fn node_is_removable_only_if_quorum_remains() {
         let [one, two, three, four, five] = [1, 2, 3, 4, 5].map(NodeId);
         let mut members = Members::for_test(5);
-        let (five_voters, mixed_voters) =
-            (vec![vec![one, two, three, four, five]], vec![vec![], vec![one], vec![one, two, three]]);
+        let five_voters = vec![vec![one, two, three, four, five]];
+        let mixed_voters = vec![vec![], vec![one], vec![one, two, three]];
         assert_eq!(removal_blocker(&members, five, &five_voters, |_| true), None);
         assert_eq!(
             removal_blocker(&members, five, &five_voters, |id| id != five && id != four),
@@ -222,7 +221,8 @@ mod tests {
             failover_blocker(&Members::default(), |_| true).unwrap(),
             "a failover needs three nodes whose replicas are in sync"
         );
-        assert!(members.apply(MemberChange::Leave(five)) && members.apply(MemberChange::Leave(four)));
+        assert!(members.apply(MemberChange::Leave(five)));
+        assert!(members.apply(MemberChange::Leave(four)));
         assert!(removal_blocker(&members, three, &five_voters, |_| true).unwrap().contains("try again"));
         assert_eq!(quorum_blocker(&mixed_voters, |id| id != two), None);
         assert!(quorum_blocker(&mixed_voters, |id| id == one).unwrap().contains("`wkctl nodes remove 2 3 --force`"));

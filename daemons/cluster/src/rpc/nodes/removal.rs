@@ -19,7 +19,8 @@ impl NodesService {
         let members = self.local.cluster_state.members();
         self.refuse_only_node(&members, id, "removed")?;
         let member = find_member(&members, id)?;
-        let (group_voters, is_reachable) = (self.group_voters(), |id| self.is_reachable(id));
+        let group_voters = self.group_voters();
+        let is_reachable = |id| self.is_reachable(id);
         let serving_refusal =
             || format!("node {id} is the serving node: run `wkctl nodes drain {id}` first, then remove it");
         let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
@@ -50,7 +51,8 @@ impl NodesService {
     pub(super) async fn remove_by_address(&self, address: &str) -> Result<(), Status> {
         let address = HostPort::parse_cluster_addr(address.trim())
             .ok_or_else(|| Status::invalid_argument("the address must be host:port, as `wkctl nodes` shows it"))?;
-        let (members, status) = (self.local.cluster_state.members(), self.cluster_status());
+        let members = self.local.cluster_state.members();
+        let status = self.cluster_status();
         let target = status.nodes.iter().find(|node| address.is_same(&node.address));
         if status.removed && target.is_none() {
             return Ok(());

@@ -34,12 +34,14 @@ struct StatusInput {
 impl NodesService {
     /// All nodes, and the state of the cluster.
     pub(crate) fn cluster_status(&self) -> pb::NodesReply {
-        let (local_id, applied) = (self.local.node, self.local.cluster_state.members());
+        let local_id = self.local.node;
+        let applied = self.local.cluster_state.members();
         let (members, health) = match &self.reconciler {
             Some(reconciler) => (reconciler.links().newest_members(applied), reconciler.health()),
             None => (applied, Arc::default()),
         };
-        let (voter_sets, shard_count) = (self.group_voters(), u32::from(self.local.shards.shard_count()));
+        let voter_sets = self.group_voters();
+        let shard_count = u32::from(self.local.shards.shard_count());
         let input = StatusInput {
             local_state: self.local.local_state(),
             peers: members.list().iter().map(|member| (member.id, self.peer_status(member.id))).collect(),
@@ -96,9 +98,10 @@ impl NodesService {
     }
 
     fn describe_member(&self, input: &StatusInput, member: &Member) -> (pb::NodeState, Vec<pb::NodeProblem>) {
-        let (StatusInput { members, peers, .. }, local_id) = (input, self.local.node);
-        let (peer, links) =
-            (peers.get(&member.id).cloned().unwrap_or_default(), self.reconciler.as_ref().map(Reconciler::links));
+        let StatusInput { members, peers, .. } = input;
+        let local_id = self.local.node;
+        let peer = peers.get(&member.id).cloned().unwrap_or_default();
+        let links = self.reconciler.as_ref().map(Reconciler::links);
         let is_voter = members.voters().contains(&member.id);
         let lacks_vote = |(actual, wanted): &(&Vec<NodeId>, &Vec<NodeId>)| {
             is_voter && wanted.contains(&member.id) && !actual.contains(&member.id)

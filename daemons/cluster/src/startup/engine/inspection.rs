@@ -94,7 +94,8 @@ fn compare(
     log: Result<RaftDb, wk_store::OpenError>,
     mut groups: Vec<GroupId>,
 ) -> Result<(), OpenError> {
-    let (new_machine, mut replicas) = (offline_machine(state, config.slot_groups), Vec::new());
+    let new_machine = offline_machine(state, config.slot_groups);
+    let mut replicas = Vec::new();
     groups.extend(log.iter().flat_map(|log| log.groups().unwrap_or_default()));
     groups.sort_unstable();
     groups.dedup();
@@ -169,7 +170,8 @@ fn explain_lost_identity(config: &Config, options: &Options, source: IdentityErr
             } else {
                 ""
             };
-            let (text, path) = (identity.to_text().replace('\n', "\\n"), Identity::path(&config.folder));
+            let text = identity.to_text().replace('\n', "\\n");
+            let path = Identity::path(&config.folder);
             OpenError::LostIdentity { problem: source, command: format!("printf '{text}' > {}{note}", path.display()) }
         }
         _ => source.into(),

@@ -39,7 +39,8 @@ pub(super) async fn open_storage_and_links(
     let config = &Config { node, ..config.clone() };
     let storage = open_or_repair(config, cluster_id, on_stage).await?;
     let members = Members::load(&storage.db).map_err(OpenError::Read)?;
-    let (identity, has_peers) = (&storage.identity, members.serving_node().is_some());
+    let identity = &storage.identity;
+    let has_peers = members.serving_node().is_some();
     let links = match links {
         Some(links) => links,
         None if config.peers.is_multi_node(config.node) => open_links(config, node, &identity.cluster_id, on_stage)?,

@@ -81,8 +81,8 @@ impl LockTable {
 
     /// Frees all locks, and raises the fencing numbers above those that were granted before. `now_ms`: ms since 1970.
     pub fn reset_after_restore(&mut self, now_ms: u64) {
-        let (last, by_time) =
-            (self.0.number_offset + 2 * self.0.grants, now_ms.saturating_mul(NUMBERS_PER_MS).min(RESTORE_NUMBER_MAX));
+        let last = self.0.number_offset + 2 * self.0.grants;
+        let by_time = now_ms.saturating_mul(NUMBERS_PER_MS).min(RESTORE_NUMBER_MAX);
         let number_offset = if by_time > last { by_time } else { last + RESTORE_NUMBER_GAP };
         self.0 = pb::LockTable { number_offset, ..pb::LockTable::default() };
     }
@@ -199,10 +199,12 @@ mod tests {
         let mut table = LockTable::default();
         let first = acquire(&mut table, "job", "ann", 60).unwrap();
         assert_eq!(acquire(&mut table, "job", "bob", 600).as_ref(), Some(&first));
-        assert!(!release(&mut table, "job", first.number + 2) && !release(&mut table, "other", first.number));
+        assert!(!release(&mut table, "job", first.number + 2));
+        assert!(!release(&mut table, "other", first.number));
         assert!(release(&mut table, "job", first.number));
         let second = acquire(&mut table, "job", "bob", 5).unwrap();
-        assert!(second.holder == "bob" && second.number > first.number);
+        assert_eq!(second.holder, "bob");
+        assert!(second.number > first.number);
         assert!(!release(&mut table, "job", first.number), "a repeated release does not free the next grant");
     }
 
@@ -269,16 +271,18 @@ mod tests {
             table.reset_after_restore(now_ms);
             (acquire(&mut table, "job", "ann", 5).unwrap().number, table)
         };
-        let (older, newer) =
-            (LockTable::default(), LockTable(pb::LockTable { grants: 1 << 30, ..pb::LockTable::default() }));
+        let older = LockTable::default();
+        let newer = LockTable(pb::LockTable { grants: 1 << 30, ..pb::LockTable::default() });
         let now_ms = 1_800_000_000_000;
         let (first, of_restored_node) = restored(&newer, now_ms);
         let later =
             [(&of_restored_node, 1), (&older, 2), (&older, 3)].map(|(backup, ms)| restored(backup, now_ms + ms).0);
-        assert!(first < later[0] && later.is_sorted_by(|a, b| a < b), "{first}, {later:?}");
+        assert!(first < later[0], "{first}, {later:?}");
+        assert!(later.is_sorted_by(|a, b| a < b), "{first}, {later:?}");
         let (with_wrong_clock, table) = restored(&older, u64::MAX);
         let afterwards = restored(&table, now_ms).0;
-        assert!(with_wrong_clock < afterwards && afterwards < 1 << 53);
+        assert!(with_wrong_clock < afterwards);
+        assert!(afterwards < 1 << 53);
     }
 
     #[test]

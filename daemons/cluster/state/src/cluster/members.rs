@@ -230,7 +230,8 @@ impl Members {
     /// number instead, so the votes can follow the shards at once.
     pub fn group_voters(&self, group: GroupId) -> Vec<NodeId> {
         let node_voters = self.voters();
-        let (Some(map), Some(shard)) = (&self.shard_map, shard_of_group(group)) else { return node_voters };
+        let Some(map) = &self.shard_map else { return node_voters };
+        let Some(shard) = shard_of_group(group) else { return node_voters };
         let mut voters: BTreeSet<NodeId> = map.leaders(shard.into()).collect();
         if let Some(replicas) = map.planned_replicas(shard.into()) {
             voters.extend(replicas.iter().filter(|id| !self.is_removed(**id)));
@@ -404,20 +405,26 @@ mod tests {
         let mut members = Members::default();
         assert_eq!((members.serving_node(), members.voters()), (None, vec![]));
         assert!(!members.apply(join(1)), "the first one is there already");
-        assert!(members.apply(join(2)) && !members.apply(join(2)));
+        assert!(members.apply(join(2)));
+        assert!(!members.apply(join(2)));
         assert_eq!((members.serving_node(), members.voters()), (Some(NodeId(1)), vec![NodeId(1)]));
-        assert!(members.apply(MemberChange::Synced(NodeId(2))) && !members.apply(MemberChange::Synced(NodeId(2))));
+        assert!(members.apply(MemberChange::Synced(NodeId(2))));
+        assert!(!members.apply(MemberChange::Synced(NodeId(2))));
         assert_eq!(members.voters(), [NodeId(1)], "with two voters, both would be needed");
-        assert!(members.apply(join(3)) && members.voters().len() == 1);
+        assert!(members.apply(join(3)));
+        assert_eq!(members.voters().len(), 1);
         assert!(members.apply(MemberChange::Synced(NodeId(3))));
         assert_eq!(members.voters(), [1, 2, 3].map(NodeId));
-        assert!(
-            members.can_join(NodeId(3), 300) && !members.can_join(NodeId(3), 301) && !members.can_join(NodeId(1), 0)
-        );
+        assert!(members.can_join(NodeId(3), 300));
+        assert!(!members.can_join(NodeId(3), 301));
+        assert!(!members.can_join(NodeId(1), 0));
         assert!(!members.apply(MemberChange::Leave(NodeId(1))), "the serving node cannot leave");
-        assert!(members.apply(MemberChange::Leave(NodeId(3))) && !members.apply(MemberChange::Leave(NodeId(3))));
-        assert!(!members.can_join(NodeId(3), 300) && !members.apply(join(3)));
-        assert!(members.is_removed(NodeId(3)) && !members.is_removed(NodeId(4)), "an unknown node has not left");
+        assert!(members.apply(MemberChange::Leave(NodeId(3))));
+        assert!(!members.apply(MemberChange::Leave(NodeId(3))));
+        assert!(!members.can_join(NodeId(3), 300));
+        assert!(!members.apply(join(3)));
+        assert!(members.is_removed(NodeId(3)), "an unknown node has not left");
+        assert!(!members.is_removed(NodeId(4)), "an unknown node has not left");
         assert_eq!((members.voters(), members.next_free_id(&[])), (vec![NodeId(1)], Some(NodeId(4))));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(Members::decode(&[9]).is_err());
@@ -452,7 +459,8 @@ mod tests {
         for id in [2, 3, 4] {
             assert!(members.apply(MemberChange::Synced(NodeId(id))));
         }
-        assert!(members.apply(serve(4, 1)) && !members.apply(serve(3, 1)), "two nodes want the same turn");
+        assert!(members.apply(serve(4, 1)), "two nodes want the same turn");
+        assert!(!members.apply(serve(3, 1)), "two nodes want the same turn");
         assert_eq!(
             (members.serving_node(), members.serving_term(), members.voters()),
             (Some(NodeId(4)), 1, [1, 2, 4].map(NodeId).to_vec())
@@ -465,15 +473,15 @@ mod tests {
         let mut after_graceful = members.clone();
         assert!(after_graceful.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 2, graceful: true }));
         assert_eq!(after_graceful.get(NodeId(4)).unwrap().session_losses, 0, "it has handed its work over");
-        assert!(members.apply(MemberChange::Leave(NodeId(1))) && !members.apply(MemberChange::Leave(NodeId(4))));
+        assert!(members.apply(MemberChange::Leave(NodeId(1))));
+        assert!(!members.apply(MemberChange::Leave(NodeId(4))));
         let lose_sessions = |node, session_losses| MemberChange::LoseSessions { node: NodeId(node), session_losses };
-        assert!(
-            members.apply(lose_sessions(2, 1)) && !members.apply(lose_sessions(2, 1)),
-            "a repeated command counts once"
-        );
+        assert!(members.apply(lose_sessions(2, 1)), "a repeated command counts once");
+        assert!(!members.apply(lose_sessions(2, 1)), "a repeated command counts once");
         assert!(!members.apply(lose_sessions(4, 1)), "clients of the serving node cannot be declared lost");
         let drain = |drained| MemberChange::Drain { node: NodeId(2), drained };
-        assert!(members.apply(drain(true)) && !members.apply(drain(true)));
+        assert!(members.apply(drain(true)));
+        assert!(!members.apply(drain(true)));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
         assert!(members.apply(drain(false)));
     }
@@ -488,8 +496,10 @@ mod tests {
                 .collect()
         };
         let mut members = Members::default();
-        assert!(members.apply(join(2)) && members.apply(join(3)));
-        assert!(members.apply(MemberChange::Synced(NodeId(2))) && members.apply(MemberChange::Leave(NodeId(3))));
+        assert!(members.apply(join(2)));
+        assert!(members.apply(join(3)));
+        assert!(members.apply(MemberChange::Synced(NodeId(2))));
+        assert!(members.apply(MemberChange::Leave(NodeId(3))));
         let v1_row = unhex(include_str!("../../testdata/rows/v1/members.hex"));
         assert_eq!(Members::decode(&v1_row).unwrap(), members, "the first member served");
         assert!(members.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 1, graceful: false }));
@@ -574,7 +584,9 @@ mod tests {
         }
         assert_eq!(members.preferred_leader(crate::group::slot_group_id(1)), Some(three));
         assert_eq!(Members::decode(&members.encode_row()).unwrap(), members);
-        assert!(members.change_map_for_test(MapChange::Switch) && members.apply(MemberChange::Leave(two)));
-        assert!(!members.is_down(two) && !members.change_map_for_test(MapChange::Plan(vec![one, two])));
+        assert!(members.change_map_for_test(MapChange::Switch));
+        assert!(members.apply(MemberChange::Leave(two)));
+        assert!(!members.is_down(two));
+        assert!(!members.change_map_for_test(MapChange::Plan(vec![one, two])));
     }
 }

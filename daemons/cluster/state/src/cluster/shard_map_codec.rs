@@ -50,7 +50,9 @@ pub(super) fn put_map(out: &mut BytesMut, map: &ShardMap) {
 }
 
 pub(super) fn read_map(r: &mut Reader<'_>, has_replication: bool) -> Result<ShardMap, DecodeError> {
-    let (epoch, down, targets) = (r.u64("epoch")?, read_nodes(r)?, read_nodes(r)?);
+    let epoch = r.u64("epoch")?;
+    let down = read_nodes(r)?;
+    let targets = read_nodes(r)?;
     let mut read_pool = || -> Result<PoolHomes, DecodeError> {
         Ok(PoolHomes { nodes: read_nodes(r)?, next_nodes: read_nodes(r)?, draining: r.u8("draining")? != 0 })
     };

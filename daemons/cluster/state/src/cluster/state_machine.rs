@@ -390,20 +390,14 @@ mod tests {
             ["groups 4, features 1", "features 10"]
         );
         assert_eq!([&[3, 1][..], &[], &[1, 1, 9]].map(describe_command), ["", "", ""]);
-        assert!(
-            apply(old.bootstrap_command()).unwrap()
-                && !apply(ClusterLayout::new("other", 8).bootstrap_command()).unwrap()
-        );
+        assert!(apply(old.bootstrap_command()).unwrap());
+        assert!(!apply(ClusterLayout::new("other", 8).bootstrap_command()).unwrap());
         assert_eq!(state.feature_level(), features::LEVEL_INITIAL);
-        assert!(
-            apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap()
-                && !apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap()
-        );
+        assert!(apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap());
+        assert!(!apply(ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)).unwrap());
         assert_eq!(state.feature_level(), features::LEVEL_SINGLE_NODE_AUTO);
-        assert!(
-            apply(Bytes::from_static(&[99, 1])).is_err() && apply(Bytes::from_static(&[3, 99])).is_err(),
-            "a newer command stops the machine"
-        );
+        assert!(apply(Bytes::from_static(&[99, 1])).is_err(), "a newer command stops the machine");
+        assert!(apply(Bytes::from_static(&[3, 99])).is_err(), "a newer command stops the machine");
         let reloaded = ClusterState::default();
         NodeStateMachine::new(db, reloaded.clone()).applied_record().unwrap();
         assert_eq!(reloaded.layout(), Some(ClusterLayout { features: features::LEVEL_SINGLE_NODE_AUTO, ..old }));

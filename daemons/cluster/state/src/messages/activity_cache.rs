@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn entry_is_valid_until_its_row_changes() {
         let folder = tempfile::tempdir().unwrap();
-        let (db, cache) = (DataDb::open(folder.path(), &Options::default()).unwrap(), ActivityCache::default());
+        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let cache = ActivityCache::default();
         let activity = ChannelActivity { last_seq: 7, last_ms: 1_000, changed_ms: 2_500 };
         assert!(!cache.is_unchanged(&db, b"a", 7, 0));
         cache.put(b"a", db.channel_version(b"a"), activity);

@@ -75,7 +75,8 @@ pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal
 fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQuery) -> Result<pb::Head, StoreError> {
     let uid_hash = keys::hash_uid(&query.uid);
     let last_sent_seq = if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, uid_hash)? };
-    let (first_seq, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
+    let first_seq = seq_u32(row.first_seq);
+    let first_ms = i64::from(row.first_time_s) * 1000;
     let log = MessageLog { db, bucket, row: *row };
     let count_after_seq =
         unread_floor(row, query.count_after_seq.unwrap_or(query.after_seq), last_sent_seq, query.marked_seq);
@@ -128,7 +129,8 @@ pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::Recen
     {
         return Err(Refusal::rejected("number of channels or limit is out of range"));
     }
-    let (mut reply, mut bytes) = (pb::RecentReply::default(), 0);
+    let mut reply = pb::RecentReply::default();
+    let mut bytes = 0;
     for chunk in request.channels.chunks(READ_BATCH_ROWS) {
         for (query, channel_row) in chunk.iter().zip(read_channel_rows(db, chunk)?) {
             let recent = recent_for_channel(db, query, channel_row, request.limit)?;

@@ -548,10 +548,8 @@ mod tests {
             change: MessageChange::UserEdit,
             row: b"abc",
         };
-        let (delete, deleted) = (
-            Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70)] },
-            DeletedRecords { now_ms: 5, records: b"abc" },
-        );
+        let delete = Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70)] };
+        let deleted = DeletedRecords { now_ms: 5, records: b"abc" };
         let end = StreamEnd { now_ms: 5, channel_type: 2, channel_id: "g", seq: 7 };
         for (encoded, command) in [
             (encode_edit(&edit), Command::Edit(edit)),

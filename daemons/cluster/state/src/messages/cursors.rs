@@ -50,7 +50,8 @@ impl Cursors {
             .map_or(Ok(JournalSummaryRow::default()), |value| JournalSummaryRow::decode(&value))?;
         cursors.summary_upto = summary.upto;
         summary.newest.into_iter().for_each(|(bucket, index)| cursors.record_row(bucket, index));
-        let (from, mut result) = (keys::jrnl(group, cursors.truncated_upto.max(summary.upto) + 1), Ok(()));
+        let from = keys::jrnl(group, cursors.truncated_upto.max(summary.upto) + 1);
+        let mut result = Ok(());
         db.scan(Cf::Jrnl, &from, &keys::jrnl(group, u64::MAX), Direction::Forward, |key, value| {
             result = cursors.replay_row(key, value);
             result.is_ok()

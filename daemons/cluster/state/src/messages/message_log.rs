@@ -108,7 +108,8 @@ impl MessageLog<'_> {
         direction: Direction,
         matches: impl Fn(i64) -> bool,
     ) -> Result<Option<u64>, StoreError> {
-        let (mut found, mut result) = (None, Ok(()));
+        let mut found = None;
+        let mut result = Ok(());
         self.scan(from, direction, |seq, row| {
             match decode_row(row) {
                 Ok((stored_s, _)) => found = matches(stored_s).then_some(seq),
@@ -130,7 +131,8 @@ impl MessageLog<'_> {
         &self,
         is_later: impl Fn(&[u8]) -> Result<bool, StoreError>,
     ) -> Result<u64, StoreError> {
-        let (mut low, mut high) = (self.row.first_seq, self.row.last_seq + 1);
+        let mut low = self.row.first_seq;
+        let mut high = self.row.last_seq + 1;
         while low < high {
             let middle = low + (high - low) / 2;
             let later = self.nearest(middle, Direction::Forward)?.map_or(Ok(true), |(_, row)| is_later(&row))?;

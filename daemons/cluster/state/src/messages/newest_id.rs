@@ -68,7 +68,8 @@ impl NewestIdTracker {
 
 /// Largest message id in these buckets. 0: there are no messages. Reads the row of every channel.
 pub fn scan_newest_id(db: &DataDb, buckets: impl Iterator<Item = Bucket>) -> Result<MessageId, StoreError> {
-    let (mut newest_id, mut result) = (0, Ok(()));
+    let mut newest_id = 0;
+    let mut result = Ok(());
     for bucket in buckets {
         let prefix = bucket.index().to_be_bytes();
         db.scan(Cf::Chan, &prefix, &keys::prefix_end(&prefix), Direction::Forward, |_, value| {

@@ -97,7 +97,8 @@ fn read_oldest(
     bytes_max: usize,
 ) -> Result<(usize, Bytes), StoreError> {
     let (from, to) = seq_range.key_bounds();
-    let (mut count, mut records) = (0, BytesMut::new());
+    let mut count = 0;
+    let mut records = BytesMut::new();
     db.scan(Cf::Msg, &from, &to, Direction::Forward, |key, value| {
         if count > 0 && records.len() + value.len() > bytes_max {
             return false;
@@ -113,7 +114,8 @@ fn read_oldest(
 
 /// Reads the newest rows backwards, and returns them in ascending order.
 pub(super) fn read_newest(db: &DataDb, seq_range: &SeqRange, limit: usize) -> Result<(usize, Bytes), StoreError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     let mut add_row = |seq, row: Bytes| {
         bytes += row.len() + 12;
         let fits = rows.is_empty() || bytes <= RESPONSE_BYTES_MAX;
@@ -122,7 +124,8 @@ pub(super) fn read_newest(db: &DataDb, seq_range: &SeqRange, limit: usize) -> Re
         }
         fits && rows.len() < limit
     };
-    let (mut next_seq, mut wants_more) = (seq_range.last, true);
+    let mut next_seq = seq_range.last;
+    let mut wants_more = true;
     let expected_rows = limit
         .min(usize::try_from(seq_range.last.saturating_sub(seq_range.first)).unwrap_or(usize::MAX).saturating_add(1));
     for seq in (seq_range.first..=seq_range.last).rev().take(if expected_rows <= POINT_READS_MAX {
@@ -184,7 +187,8 @@ pub fn read_journal(
     if query.limit == 0 || query.limit > JOURNAL_ENTRIES_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let (from, to) = (keys::jrnl(query.group, query.after.saturating_add(1)), keys::jrnl(query.group, u64::MAX));
+    let from = keys::jrnl(query.group, query.after.saturating_add(1));
+    let to = keys::jrnl(query.group, u64::MAX);
     let mut parts: Vec<(u64, JournalPart)> = Vec::new();
     let mut scanned_upto = query.after;
     let mut remaining = query.limit;
@@ -330,7 +334,9 @@ fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> R
         )?
     };
     let channel = Some(pb::ChannelRef { id: row.channel_id.to_owned(), r#type: u32::from(row.channel_type) });
-    let (count, timestamp, change) = (len_u32(count), row.time_s, row.change.into());
+    let count = len_u32(count);
+    let timestamp = row.time_s;
+    let change = row.change.into();
     Ok(pb::JournalEntry { index, channel, count, records, timestamp, change, ..pb::JournalEntry::default() })
 }
 

@@ -114,7 +114,8 @@ impl Reclaimer {
     }
 
     async fn compact(&self, db: &DataDb, range: BucketRange, stop: &CancellationToken) {
-        let (started, garbage_bytes) = (Instant::now(), self.0.garbage_bytes.lock().clone());
+        let started = Instant::now();
+        let garbage_bytes = self.0.garbage_bytes.lock().clone();
         // Flush first, because removals that are only in memory free no space. Index rows are dropped only after their
         // message is gone from the files.
         if let Err(err) = blocking_flush(db).await {
@@ -129,7 +130,8 @@ impl Reclaimer {
             let task_db = db.clone();
             let chunks = spawn_blocking(move || split_key_range(&task_db, cf, from, to)).await.unwrap_or_default();
             for (bytes, from, to) in chunks {
-                let (db, started) = (db.clone(), Instant::now());
+                let db = db.clone();
+                let started = Instant::now();
                 let compaction = spawn_blocking(move || db.compact(cf, &from.to_be_bytes(), &to.to_be_bytes())).await;
                 if compaction.is_err() || throttle(bytes, started.elapsed(), stop).await {
                     return;
@@ -251,6 +253,7 @@ mod tests {
         assert_eq!(split_key_range(&db, Cf::Msg, key_bounds(bucket, bucket).0, key_bounds(bucket, bucket).1), []);
         let key = wk_store::keys::msg(bucket, wk_store::ChannelNumber(7), 9);
         let (from, to) = key_bounds(bucket, bucket);
-        assert!(from.to_be_bytes().as_slice() <= &key[..] && &key[..] < to.to_be_bytes().as_slice());
+        assert!(from.to_be_bytes().as_slice() <= &key[..]);
+        assert!(&key[..] < to.to_be_bytes().as_slice());
     }
 }

@@ -119,11 +119,9 @@ impl MessageRemover<'_> {
         if !removed.is_empty() {
             self.put_row(&key, row);
             self.overlay.change_row = deleted_records.map(|deleted_records| {
-                let (change, time_s, deleted) = (
-                    MessageChange::Delete,
-                    deleted_records.now_ms.div_euclid(1000),
-                    select_records(deleted_records.records, &removed),
-                );
+                let change = MessageChange::Delete;
+                let time_s = deleted_records.now_ms.div_euclid(1000);
+                let deleted = select_records(deleted_records.records, &removed);
                 ChangeRow {
                     change,
                     time_s,
@@ -154,8 +152,8 @@ impl MessageRemover<'_> {
             .find_channel(removal.channel_type, removal.channel_id)?
             .filter(|(.., row)| row.last_seq == removal.last_seq && !row.claimed_by_import);
         let Some((bucket, key, row)) = found else { return Ok(removed_response(0)) };
-        let (channel_number, removed) =
-            (ChannelNumber(row.channel_number), self.count_below(bucket, &row, row.last_seq + 1)?);
+        let channel_number = ChannelNumber(row.channel_number);
+        let removed = self.count_below(bucket, &row, row.last_seq + 1)?;
         self.remove_rows(Cf::Msg, row.first_seq..row.last_seq + 1, |seq| keys::msg(bucket, channel_number, seq));
         for prefix in keys::idx_channel_prefixes(bucket, channel_number) {
             self.remove_index(row.channel_number, &prefix)?;
@@ -206,7 +204,8 @@ impl MessageRemover<'_> {
 
     /// Removes the channel's index rows whose keys begin with `prefix`.
     fn remove_index(&mut self, channel_number: u64, prefix: &[u8]) -> Result<(), StoreError> {
-        let (end, point_deletes_max) = (keys::prefix_end(prefix), usize::try_from(POINT_DELETES_MAX).unwrap_or(0));
+        let end = keys::prefix_end(prefix);
+        let point_deletes_max = usize::try_from(POINT_DELETES_MAX).unwrap_or(0);
         // Rows of the current batch cannot be read yet. If there are any, the whole range is removed.
         let rows = if self.overlay.has_channel(channel_number) {
             None
@@ -238,7 +237,8 @@ impl MessageRemover<'_> {
 
 /// Selects the frames with these sequence numbers.
 fn select_records(records: &[u8], seqs: &HashSet<u64>) -> BytesMut {
-    let (mut reader, mut selected) = (Reader::new(records), BytesMut::new());
+    let mut reader = Reader::new(records);
+    let mut selected = BytesMut::new();
     while let Ok((seq, row)) = StoredMessage::read_row(&mut reader) {
         if seqs.contains(&seq) {
             StoredMessage::encode_from_row(&mut selected, seq, row);
@@ -255,7 +255,8 @@ mod tests {
     fn removing_a_small_channel_uses_no_range_deletes() {
         let dir = tempfile::tempdir().expect("a folder");
         let db = DataDb::open(dir.path(), &wk_store::Options::default()).expect("a database");
-        let (bucket, channel_number) = (Bucket::for_key("t"), ChannelNumber(7));
+        let bucket = Bucket::for_key("t");
+        let channel_number = ChannelNumber(7);
         let index_key = |n: u64| {
             keys::idx_client_msg_no(bucket, channel_number, keys::ClientMsgHash { msg_no_hash: n, payload_hash: n })
         };

@@ -163,7 +163,8 @@ impl RestoreHistory {
     pub fn gap_for_new_channel(&self, now_ms: i64) -> u64 {
         // Clients may know a channel that was created after the backup, and then lost. If it was created soon after an
         // earlier restore, it began after the gap of that restore. So the gaps of such earlier restores are added.
-        let (mut skipped, mut created_ms) = (0, now_ms);
+        let mut skipped = 0;
+        let mut created_ms = now_ms;
         for restore in self.0.iter().rev() {
             let window_ms = (restore.restored_at_ms - restore.backup_ms)
                 .clamp(*NEW_CHANNEL_WINDOW_MS.start(), *NEW_CHANNEL_WINDOW_MS.end());
@@ -204,7 +205,8 @@ mod tests {
 
     #[test]
     fn recovery_skips_as_many_sequences_as_a_restore_of_its_newest_message() {
-        let (mut recovered, old_row) = (RestoreHistory::default(), row(NOW_MS - DAY_MS, NOW_MS - HOUR_MS));
+        let mut recovered = RestoreHistory::default();
+        let old_row = row(NOW_MS - DAY_MS, NOW_MS - HOUR_MS);
         recovered.record_recovery(NOW_MS - HOUR_MS, NOW_MS - 1);
         let restored = RestoreHistory(vec![restore(NOW_MS - HOUR_MS, NOW_MS)]);
         assert_eq!(recovered.gap_for_channel(&old_row, 50_000), restored.gap_for_channel(&old_row, 50_000));
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_channel_skips_the_gaps_of_all_restores_since_its_newest_message() {
-        let (first, second) = (restore(NOW_MS, NOW_MS + HOUR_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS));
+        let first = restore(NOW_MS, NOW_MS + HOUR_MS);
+        let second = restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS);
         let restores = RestoreHistory(vec![first, second]);
         let gap = |row: &ChannelRow| restores.gap_for_channel(row, 5);
         let before = row(1000, NOW_MS - 1);
@@ -268,9 +271,11 @@ mod tests {
     #[test]
     fn a_loss_counts_as_one_restore() {
         let mut restores = RestoreHistory(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
-        let (at_ms, before) = (NOW_MS + DAY_MS, restores.content_epoch());
+        let at_ms = NOW_MS + DAY_MS;
+        let before = restores.content_epoch();
         assert_eq!([at_ms, at_ms, NOW_MS].map(|at_ms| restores.record_loss(at_ms)), [true, false, false]);
-        assert!(restores.content_epoch() > before && restores.content_epoch() > at_ms.unsigned_abs());
+        assert!(restores.content_epoch() > before);
+        assert!(restores.content_epoch() > at_ms.unsigned_abs());
         assert_eq!(restores.applied_index(), 7);
         let gap = |last_ms| restores.gap_for_channel(&row(NOW_MS - DAY_MS, last_ms), 5);
         assert_eq!([gap(at_ms - 1), gap(at_ms)], [GAP_MIN, 0]);

@@ -168,7 +168,8 @@ impl ChannelRow {
             if version == VERSION {
                 return Ok(row);
             }
-            let (first_time_s, last_tombstone_seq) = (reader.u32("first_time_s")?, reader.u32("last_tombstone_seq")?);
+            let first_time_s = reader.u32("first_time_s")?;
+            let last_tombstone_seq = reader.u32("last_tombstone_seq")?;
             let senders = Some(RecentSenders::read(reader)?);
             let last_edit_ms = if version >= EDITED_VERSION { reader.i64("edited_ms")? } else { 0 };
             let mut row = Self { first_time_s, last_tombstone_seq, senders, last_edit_ms, ..row };
@@ -430,7 +431,8 @@ mod tests {
     }
 
     fn item() -> JournalItem {
-        let (channel_id, sender_conns) = ("bob@ann".into(), vec![5, 0]);
+        let channel_id = "bob@ann".into();
+        let sender_conns = vec![5, 0];
         JournalItem {
             bucket: 513,
             channel_type: 1,
@@ -448,7 +450,8 @@ mod tests {
     }
 
     fn channel_row() -> ChannelRow {
-        let (last_time_ms, last_message_id) = (1_700_000_000_123, 99);
+        let last_time_ms = 1_700_000_000_123;
+        let last_message_id = 99;
         ChannelRow {
             channel_number: 1,
             last_seq: 2,
@@ -534,7 +537,8 @@ mod tests {
         assert_eq!([hex(&summary.encode()), hex(&Tombstone::Deleted(99).encode())], *golden);
         assert_eq!(JournalSummaryRow::decode(&summary.encode()).expect("own row"), summary);
         assert_eq!(Tombstone::decode(&Tombstone::Deleted(99).encode()).expect("own row"), Tombstone::Deleted(99));
-        assert!(JournalSummaryRow::decode(&[1, 2]).is_err() && Tombstone::decode(&[1]).is_err());
+        assert!(JournalSummaryRow::decode(&[1, 2]).is_err());
+        assert!(Tombstone::decode(&[1]).is_err());
     }
 
     #[test]
@@ -591,10 +595,8 @@ mod tests {
                 assert!(decode_journal(&other).is_err());
             }
         }
-        assert!(
-            ChannelRow::decode(b"").is_err()
-                && CursorsRow::decode(&[1, 2]).is_err()
-                && decode_location(&[0; 17]).is_err()
-        );
+        assert!(ChannelRow::decode(b"").is_err());
+        assert!(CursorsRow::decode(&[1, 2]).is_err());
+        assert!(decode_location(&[0; 17]).is_err());
     }
 }

@@ -56,7 +56,8 @@ impl RecentSenders {
     /// # Errors
     /// The bytes end early, or there are too many senders.
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (count, mut senders) = (reader.u8("senders")?, Self::default());
+        let count = reader.u8("senders")?;
+        let mut senders = Self::default();
         for slot in senders.0.iter_mut().take(usize::from(count)) {
             *slot = LastSent { uid_hash: reader.u64("sender")?, seq: reader.u32("sequence of a sender")? };
         }
@@ -79,7 +80,8 @@ mod tests {
         for seq in 1..=4 {
             assert!(senders.record(LastSent { uid_hash: u64::from(seq), seq }).is_none());
         }
-        assert!(senders.is_full() && senders.record(LastSent { uid_hash: 1, seq: 5 }).is_none());
+        assert!(senders.is_full());
+        assert!(senders.record(LastSent { uid_hash: 1, seq: 5 }).is_none());
         assert_eq!(senders.record(LastSent { uid_hash: 9, seq: 6 }), Some(LastSent { uid_hash: 2, seq: 2 }));
         assert_eq!([1, 2, 9].map(|uid_hash| senders.last_seq_of(uid_hash)), [Some(5), None, Some(6)]);
     }

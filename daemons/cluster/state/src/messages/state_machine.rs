@@ -126,7 +126,8 @@ impl ChannelStateMachine {
             self.db.get(Cf::Sys, keys::sys(kind, group))?.map_or(Ok(default), |value| decode_number(&value))
         };
         let next_channel_number = read_number(SysKind::NextChannelNumber, FIRST_CHANNEL_NUMBER)?;
-        let (restores, cursors) = (RestoreHistory::load(&self.db, group)?, Cursors::load(&self.db, group)?);
+        let restores = RestoreHistory::load(&self.db, group)?;
+        let cursors = Cursors::load(&self.db, group)?;
         self.journal_head.send_replace(cursors.newest_index());
         self.newest_id.queue_scan(self.placement);
         self.placement.buckets().for_each(|bucket| self.expiry_schedule.add(bucket, 0));
@@ -147,7 +148,8 @@ impl ChannelStateMachine {
         self.batch.clear();
         self.overlay.clear();
         let mut responses = Vec::with_capacity(entries.len());
-        let (previous_head, mut has_changes) = (state.cursors.newest_index(), false);
+        let previous_head = state.cursors.newest_index();
+        let mut has_changes = false;
         for entry in entries {
             responses.push(match command::decode(&entry.command) {
                 Ok(command) => {

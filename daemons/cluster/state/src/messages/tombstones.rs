@@ -121,7 +121,8 @@ fn first_seq_of_newest_by(
     count: u64,
     is_excluded: impl Fn(Tombstone) -> bool,
 ) -> Result<u64, StoreError> {
-    let (mut end, mut remaining) = (row.last_seq + 1, count);
+    let mut end = row.last_seq + 1;
+    let mut remaining = count;
     if end.saturating_sub(row.first_seq) > count {
         scan(db, bucket, row, row.first_seq, Direction::Backward, |tombstone, missing| {
             let messages = end.saturating_sub(missing.end);
@@ -152,7 +153,8 @@ fn scan(
     if end <= from {
         return Ok(());
     }
-    let (key, mut result) = (|seq| keys::idx_tombstone(bucket, ChannelNumber(row.channel_number), seq), Ok(()));
+    let key = |seq| keys::idx_tombstone(bucket, ChannelNumber(row.channel_number), seq);
+    let mut result = Ok(());
     db.scan(Cf::Idx, &key(from), &key(end), direction, |key, value| {
         match (keys::idx_decode(key), Tombstone::decode(value)) {
             (Some(IdxKey::Tombstone { seq, .. }), Ok(tombstone)) => on_tombstone(tombstone, tombstone.seqs(seq)),
@@ -205,7 +207,8 @@ mod tests {
     fn skipped_seqs_count_only_within_the_range() {
         let folder = tempfile::tempdir().unwrap();
         let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-        let (bucket, mut batch) = (Bucket::for_key("g"), Batch::new());
+        let bucket = Bucket::for_key("g");
+        let mut batch = Batch::new();
         // Messages: 1, 2, 4, 5, 16, 18 to 20.
         for (seq, tombstone) in [(3, Tombstone::Deleted(9)), (15, Tombstone::Skipped(10)), (17, Tombstone::Deleted(9))]
         {

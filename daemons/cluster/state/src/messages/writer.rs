@@ -236,7 +236,8 @@ impl MessageWriter<'_> {
     /// # Errors
     /// A read has failed.
     pub(super) fn prefetch(&mut self, frames: &[CheckedFrame<'_>]) -> Result<(), StoreError> {
-        let (mut prefetch_keys, mut uncached) = (Vec::new(), Vec::new());
+        let mut prefetch_keys = Vec::new();
+        let mut uncached = Vec::new();
         for checked in frames {
             let Ok((bucket, _)) = &checked.messages else { continue };
             let key = keys::chan(*bucket, checked.frame.channel_type.0, checked.frame.channel_id.as_bytes());
@@ -295,7 +296,8 @@ impl MessageWriter<'_> {
         let mut row = old;
         // Always use the time of the entry, even if an earlier message has a later time because the clock was ahead.
         let timestamp_s = self.now_ms.div_euclid(1000);
-        let (mut stored, mut sender_conns) = (Vec::with_capacity(messages.len()), Vec::with_capacity(messages.len()));
+        let mut stored = Vec::with_capacity(messages.len());
+        let mut sender_conns = Vec::with_capacity(messages.len());
         let mut sender_channel_ids: Vec<Box<str>> = Vec::new();
         for ((decoded, hash), (conn, sender_channel_id)) in
             messages.iter().zip(hashes.iter().copied()).zip(frame.senders())
@@ -431,7 +433,8 @@ impl MessageWriter<'_> {
         bytes: &[u8],
         hash: Option<ClientMsgHash>,
     ) {
-        let (channel_number, seq) = (row.channel_number, row.last_seq);
+        let channel_number = row.channel_number;
+        let seq = row.last_seq;
         let Some(hash) = hash else {
             self.batch.put(
                 Cf::Idx,

@@ -460,7 +460,8 @@ mod tests {
         assert!(check_at_initial_level(two).is_err());
         let channel = Some(pb::ChannelRef { id: "g".into(), r#type: 2 });
         let sync = sync_command("ann", vec![pb::Position { channel, seq: 1 }]);
-        assert!(check(vec![sync.clone()]).is_ok() && check_at_initial_level(vec![sync]).is_err());
+        assert!(check(vec![sync.clone()]).is_ok());
+        assert!(check_at_initial_level(vec![sync]).is_err());
         let key = pb::DeadLetterKey { endpoint: "a".into(), time_ms: 1, number: 1 };
         let remove = pb::ProposeRequest {
             commands: vec![pb::Command {
@@ -468,7 +469,8 @@ mod tests {
                 change: Some(pb::command::Change::RemoveDeadLetter(key)),
             }],
         };
-        assert!(remove.commands.iter().all(frees_disk_space) && !frees_disk_space(&add("g", "g", "u")));
+        assert!(remove.commands.iter().all(frees_disk_space));
+        assert!(!frees_disk_space(&add("g", "g", "u")));
         let allowed = |level| check_feature_level(&remove, &[Bucket::for_key("a")], level).is_ok();
         assert_eq!([1, 2, 3, 4].map(allowed), [false, false, true, true]);
         let binding = wk_proto::Binding { uid: "bot".into(), plugin_no: "wk.plugin.x".into() };
@@ -479,7 +481,8 @@ mod tests {
             [false, false, true, true]
         );
         let many = vec![add("g", "g", "u"); LEGACY_COMMANDS_MAX + 1];
-        assert!(check(many.clone()).is_ok() && check_at_initial_level(many).is_err());
+        assert!(check(many.clone()).is_ok());
+        assert!(check_at_initial_level(many).is_err());
     }
 
     #[test]
@@ -491,10 +494,8 @@ mod tests {
         assert!(check(vec![add("g", "other", "u")]).is_err());
         assert!(check(vec![add("g", "g", &"u".repeat(600))]).is_err());
         assert!(check(vec![pb::Command { routing_id: "g".into(), change: None }]).is_err());
-        assert!(
-            check(vec![sync_command("ann", vec![])]).is_err()
-                && check(vec![sync_command("ann", vec![pb::Position::default()])]).is_err()
-        );
+        assert!(check(vec![sync_command("ann", vec![])]).is_err());
+        assert!(check(vec![sync_command("ann", vec![pb::Position::default()])]).is_err());
     }
 
     #[test]

@@ -120,15 +120,19 @@ mod tests {
     #[test]
     fn ack_matches_sync_by_last_or_largest_seq() {
         let mut unacked = UnackedCommandSyncs::default();
-        assert!(unacked.is_noop_ack(3) && acked_seqs(&mut unacked, 3).is_empty() && unacked.is_empty());
+        assert!(unacked.is_noop_ack(3));
+        assert!(acked_seqs(&mut unacked, 3).is_empty());
+        assert!(unacked.is_empty());
         unacked.add(sync(&[("a", 9), ("b", 3)]));
         unacked.add(sync(&[("a", 9), ("b", 3)]));
         unacked.add(sync(&[("a", 9), ("b", 5)]));
         unacked.add(sync(&[("a", 12)]));
         let original = unacked.clone();
-        assert!(!unacked.is_noop_ack(5) && !unacked.is_noop_ack(77));
+        assert!(!unacked.is_noop_ack(5));
+        assert!(!unacked.is_noop_ack(77));
         assert_eq!(acked_seqs(&mut unacked, 5), [9, 5], "by its last sequence");
-        assert!(unacked.is_noop_ack(5) && !unacked.is_noop_ack(77));
+        assert!(unacked.is_noop_ack(5));
+        assert!(!unacked.is_noop_ack(77));
         assert_eq!(acked_seqs(&mut unacked, 5), [0_u32; 0], "a repeated acknowledgement does not take the next offer");
         assert_eq!(acked_seqs(&mut unacked, 77), [12], "an unknown sequence acknowledges the oldest remaining offer");
         let mut unacked = original;

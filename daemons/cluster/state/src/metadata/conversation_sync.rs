@@ -64,8 +64,8 @@ pub fn sync_conversations(
     request: &pb::ConversationSyncRequest,
     rows_max: u32,
 ) -> Result<pb::ConversationSyncReply, Refusal> {
-    let (query, is_chat) =
-        (SyncQuery::new(db, Some(activity_cache), request, rows_max)?, request.kinds() != Kinds::Commands);
+    let query = SyncQuery::new(db, Some(activity_cache), request, rows_max)?;
+    let is_chat = request.kinds() != Kinds::Commands;
     if !is_chat || !request.channels.is_empty() {
         let page = query.find_candidates(Selection::Changed)?;
         return query.build_reply(query.read_channels(&page.candidates)?, is_chat, page.next);
@@ -243,7 +243,8 @@ impl<'a> SyncQuery<'a> {
             find_mention: true,
             ..pb::HeadQuery::default()
         };
-        let (mut bytes, mut message_count) = (0, 0);
+        let mut bytes = 0;
+        let mut message_count = 0;
         for (mut entry, log) in selected {
             if let Some(row) = entry.conversation.as_ref().filter(|_| with_messages && entry.last_seq > 0) {
                 head_query.after_seq = entry.after_seq();

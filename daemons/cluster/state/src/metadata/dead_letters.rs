@@ -143,7 +143,8 @@ pub(super) fn put(overlay: &mut Overlay, db: &DataDb, dead_letter: pb::DeadLette
 
 /// Removes a dead letter if it exists.
 pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, dead_key: &pb::DeadLetterKey) -> Result<(), ApplyError> {
-    let (key, usage_key) = (key(dead_key)?, counter_key(&dead_key.endpoint));
+    let key = key(dead_key)?;
+    let usage_key = counter_key(&dead_key.endpoint);
     let Some(value) = overlay.get(db, &key)? else { return Ok(()) };
     let mut usage = overlay.get(db, &usage_key)?.map_or(Ok(Usage::default()), |value| Usage::decode(&value))?;
     usage.remove(&value);
@@ -240,7 +241,8 @@ mod tests {
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
         assert_eq!(decode("crm", &row_key, &encode(&third)).expect("own row"), third);
         assert_eq!(Usage::decode(&usage.encode()).expect("own row"), usage);
-        assert!(decode("crm", &row_key, &[2]).is_err() && Usage::decode(&[1]).is_err());
+        assert!(decode("crm", &row_key, &[2]).is_err());
+        assert!(Usage::decode(&[1]).is_err());
     }
 
     #[test]

@@ -38,7 +38,8 @@ pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanRe
     let prefix = list_keys.members_prefix();
     let from =
         if request.after.is_empty() { prefix.clone() } else { key_after([&prefix, request.after.as_bytes()].concat()) };
-    let (mut reply, mut outcome) = (pb::ScanReply::default(), Ok(()));
+    let mut reply = pb::ScanReply::default();
+    let mut outcome = Ok(());
     db.scan(Cf::Meta, &from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         if reply.members.len() == limit {
             reply.more = true;

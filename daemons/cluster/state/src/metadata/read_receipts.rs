@@ -72,8 +72,8 @@ impl ReadPositionCache {
         let (bucket, Some(channel_row)) = read_channel_row(db, channel)? else {
             return Ok(pb::ReadersReply::default());
         };
-        let (members, excluded_hash) =
-            (self.cached_members(db, channel, bucket, &channel_row, now)?, hash_uid(&request.excluded_uid));
+        let members = self.cached_members(db, channel, bucket, &channel_row, now)?;
+        let excluded_hash = hash_uid(&request.excluded_uid);
         let mut reply = pb::ReadersReply::default();
         for seq in request.message_seqs.iter().copied().filter(|seq| u64::from(*seq) >= channel_row.first_seq) {
             let Some(row) =
@@ -84,7 +84,8 @@ impl ReadPositionCache {
             let (sent_at_s, _) = decode_row(&row).map_err(|_| StoreError::Malformed { what: "message row" })?;
             let was_member =
                 |member: &MemberPosition| member.joined_seq < seq && i64::from(member.added_s) <= sent_at_s;
-            let (mut read_count, mut unread_count) = (0, 0);
+            let mut read_count = 0;
+            let mut unread_count = 0;
             for member in members.iter().filter(|member| was_member(member) && member.uid_hash != excluded_hash) {
                 if member.read_seq >= seq {
                     read_count += 1;
@@ -220,8 +221,8 @@ fn advance_to_own_messages(
     if !senders.is_full() {
         return Ok(());
     }
-    let (first_key_of, mut outcome) =
-        (|channel_number| store_keys::idx_sender_seq(bucket, ChannelNumber(channel_number), 0), Ok(()));
+    let first_key_of = |channel_number| store_keys::idx_sender_seq(bucket, ChannelNumber(channel_number), 0);
+    let mut outcome = Ok(());
     db.scan(
         Cf::Idx,
         &first_key_of(channel_row.channel_number),

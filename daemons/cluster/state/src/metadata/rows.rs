@@ -102,10 +102,8 @@ mod tests {
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/owed.hex").lines().collect();
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
         assert_eq!(decode_pending_updates(&pending).expect("own row"), [join_update, leave_update]);
-        assert!(
-            decode_pending_updates(&[]).is_err()
-                && decode_pending_updates(&[2]).is_err()
-                && decode_pending_updates(&[1, 9]).is_err()
-        );
+        assert!(decode_pending_updates(&[]).is_err());
+        assert!(decode_pending_updates(&[2]).is_err());
+        assert!(decode_pending_updates(&[1, 9]).is_err());
     }
 }

@@ -66,7 +66,8 @@ fn put_or_delete(
     spool_key: &pb::SpoolKey,
     value: Option<&[u8]>,
 ) -> Result<(), ApplyError> {
-    let (key, size_key) = (key(spool_key)?, counter_key(&spool_key.queue));
+    let key = key(spool_key)?;
+    let size_key = counter_key(&spool_key.queue);
     let len = |value: Option<&[u8]>| value.map_or(0, |value| value.len() as u64);
     let old_bytes = len(overlay.get(db, &key)?.as_deref());
     let bytes = overlay.get(db, &size_key)?.map_or(Ok(0), |value| decode_number(&value))?;
@@ -84,7 +85,8 @@ fn put_or_delete(
 /// Removes every queue whose oldest row is not older than `since_ms`. Unit: ms since 1970.
 pub fn remove_recent_queues(db: &DataDb, batch: &mut Batch, since_ms: u64) -> Result<(), StoreError> {
     for bucket in Bucket::all() {
-        let (table, mut recent) = (meta(bucket, TABLE, &[]), Vec::new());
+        let table = meta(bucket, TABLE, &[]);
+        let mut recent = Vec::new();
         db.scan_with_seek(Cf::Meta, &table, &prefix_end(&table), |key, _| {
             let spool_key = key.split_last_chunk::<8>().and_then(|(rest, _)| rest.split_last_chunk::<8>());
             let Some((prefix, time_ms)) = spool_key else { return ScanStep::Next };
@@ -154,7 +156,9 @@ fn read_queue(
         Some(after) => [prefix.as_slice(), &after.time_ms.to_be_bytes(), &after.number.to_be_bytes(), &[0]].concat(),
         None => prefix.clone(),
     };
-    let (mut count, mut bytes, mut outcome) = (0, 0, Ok(()));
+    let mut count = 0;
+    let mut bytes = 0;
+    let mut outcome = Ok(());
     db.scan(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
         let Some((time_ms, number)) =
             key.split_last_chunk::<8>().and_then(|(rest, number)| Some((*rest.last_chunk::<8>()?, *number)))
@@ -185,7 +189,8 @@ mod tests {
         let keys = [hex(&key(&spool_key).expect("a key")), hex(&counter_key("a/b"))];
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/spool.hex").lines().collect();
         assert_eq!(keys.iter().map(String::as_str).collect::<Vec<_>>(), golden);
-        assert!(queue_prefix("").is_err() && queue_prefix(&"x".repeat(129)).is_err());
+        assert!(queue_prefix("").is_err());
+        assert!(queue_prefix(&"x".repeat(129)).is_err());
     }
 
     #[test]

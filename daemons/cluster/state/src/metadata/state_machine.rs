@@ -141,7 +141,8 @@ impl MetadataStateMachine {
             Change::AddPendingUpdate(update) => self.add_pending_update(&update, index)?,
             Change::ClearPendingUpdates(key) => {
                 let channel = key.channel.unwrap_or_default();
-                let (first, last) = (keys::pending_update(&channel, 0)?, keys::pending_update(&channel, key.index)?);
+                let first = keys::pending_update(&channel, 0)?;
+                let last = keys::pending_update(&channel, key.index)?;
                 for key in self.overlay.keys(&self.db, &first, &prefix_end(&last))? {
                     self.overlay.delete(key);
                 }
@@ -214,7 +215,8 @@ impl MetadataStateMachine {
     fn expire_members(&mut self, expire: pb::ExpireChannel, index: u64) -> Result<(), ApplyError> {
         let list_keys =
             ListKeys::new(&pb::ListKey { list: pb::List::Subscribers.into(), channel: expire.channel.clone() })?;
-        let (prefix, mut uids) = (list_keys.members_prefix(), Vec::new());
+        let prefix = list_keys.members_prefix();
+        let mut uids = Vec::new();
         for key in self.overlay.keys(&self.db, &prefix, &prefix_end(&prefix))? {
             let row = self.overlay.get(&self.db, &key)?.map(|value| MemberRow::decode(&value)).transpose()?;
             if row.is_some_and(|row| row.updated_at_ms >= expire.since_ms) {

@@ -174,7 +174,8 @@ pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsRep
     if request.streams.is_empty() || request.streams.len() > usize::try_from(ROWS_PER_READ_MAX).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of streams is out of range"));
     }
-    let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
+    let mut reply = pb::EventsReply::default();
+    let mut bytes = 0;
     for stream_ref in std::mem::take(&mut request.streams) {
         let mut events = read_stream(db, &StreamKeys::new(Some(&stream_ref))?)?;
         request.apply_limits(&mut events);

@@ -59,8 +59,8 @@ pub(super) struct BucketEntries {
 
 impl BucketEntries {
     fn load(db: &DataDb, list_kind: ListKind, bucket: Bucket) -> Result<Self, Refusal> {
-        let (mut cached, mut result) =
-            (Self { list_version: Some(db.list_version(list_kind, bucket)), ..Self::default() }, Ok(()));
+        let mut cached = Self { list_version: Some(db.list_version(list_kind, bucket)), ..Self::default() };
+        let mut result = Ok(());
         let (cf, prefix) = match keys::table_of_list(list_kind) {
             Some(table) => (Cf::Meta, keys::table_prefix(bucket, table)),
             None => row_kind_prefix(bucket, ROW_KIND_LOG),
@@ -84,8 +84,11 @@ impl BucketEntries {
     }
 
     fn push(&mut self, row: &RowSummary<'_>) {
-        let (id_offset, id_bytes) = (u32::try_from(self.ids.len()), u16::try_from(row.id.len()));
-        if let (Ok(id_offset), Ok(id_bytes)) = (id_offset, id_bytes) {
+        let id_offset = u32::try_from(self.ids.len());
+        let id_bytes = u16::try_from(row.id.len());
+        if let Ok(id_offset) = id_offset
+            && let Ok(id_bytes) = id_bytes
+        {
             let sort_key = list_sort_key(row.time_ms, row.id, row.sub_id.into());
             self.entries.push(CachedEntry { sort_key, id_offset, id_bytes, sub_id: row.sub_id, flags: row.flags });
             self.ids.push_str(row.id);
@@ -273,7 +276,8 @@ impl AgeCache {
         timeout: Duration,
         read_lists: impl FnOnce((&[BucketEntries], &[BucketEntries])) -> T,
     ) -> Result<T, Refusal> {
-        let (mut lists, deadline) = (self.lists.lock(), Instant::now() + timeout);
+        let mut lists = self.lists.lock();
+        let deadline = Instant::now() + timeout;
         refresh(&mut lists, db, ListKind::ChannelLogs, deadline)?;
         refresh(&mut lists, db, ListKind::ChannelSettings, deadline)?;
         match (lists.get(&ListKind::ChannelLogs), lists.get(&ListKind::ChannelSettings)) {
@@ -284,18 +288,20 @@ impl AgeCache {
 
     fn select_page(&self, db: &DataDb, list_kind: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
         let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_PER_READ_MAX).contains(&request.limit));
-        let (page, limit) =
-            (request.page.unwrap_or_default(), limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?);
+        let page = request.page.unwrap_or_default();
+        let limit = limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?;
         let mut lists = self.lists.lock();
         refresh(&mut lists, db, list_kind, Instant::now() + SEARCH_TIMEOUT)?;
-        let (cached, now_ms) = (lists.get(&list_kind).map_or(&[][..], Vec::as_slice), unix_ms());
+        let cached = lists.get(&list_kind).map_or(&[][..], Vec::as_slice);
+        let now_ms = unix_ms();
         let matches = |entry: &CachedEntry| {
             let flags = (u8::from(request.ban) * FLAG_BAN) | (u8::from(request.disband) * FLAG_DISBAND);
             request.sub.is_none_or(|sub_id| sub_id == u32::from(entry.sub_id)) && entry.flags & flags == flags
         };
         // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the
         // limit shows that a next page exists.
-        let (mut selected, mut total) = (BTreeSet::new(), 0);
+        let mut selected = BTreeSet::new();
+        let mut total = 0;
         for ((bucket, cached), _) in cached.iter().enumerate().zip(Bucket::all()).filter(|(_, id)| db.covers(*id)) {
             for (index, entry) in cached
                 .entries
@@ -339,7 +345,8 @@ fn refresh(
     list_kind: ListKind,
     deadline: Instant,
 ) -> Result<usize, Refusal> {
-    let (buckets, mut reloaded) = (cached_lists.entry(list_kind).or_default(), 0);
+    let buckets = cached_lists.entry(list_kind).or_default();
+    let mut reloaded = 0;
     buckets.resize_with(usize::from(BUCKETS), BucketEntries::default);
     let mut bytes: usize = buckets.iter().map(BucketEntries::memory_bytes).sum();
     for (bucket, cached) in (0..BUCKETS).filter_map(Bucket::from_index).zip(buckets.iter_mut()) {
@@ -412,7 +419,8 @@ mod tests {
             (ids, reply.more, reply.total)
         };
         for (sub_id, count) in [(None, 300), (Some(2), 150), (Some(4), 0)] {
-            let (mut pages, mut page) = (Vec::new(), pb::AgePage::default());
+            let mut pages = Vec::new();
+            let mut page = pb::AgePage::default();
             loop {
                 let (ids, has_more, total) = fetch_page(sub_id, page);
                 assert_eq!(total, count);
@@ -423,7 +431,8 @@ mod tests {
                 page.cursor = sort_key(&pages[pages.len() - 1][6]);
             }
             let all = pages.concat();
-            assert!(all.len() as u64 == count && all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
+            assert!(all.len() as u64 == count, "{all:?}");
+            assert!(all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
             if let Some(third) = pages.get(2) {
                 let previous_page = fetch_page(sub_id, pb::AgePage { cursor: sort_key(&third[0]), newer: true });
                 assert_eq!((previous_page.0, previous_page.1), (pages[1].clone(), true));
@@ -441,7 +450,8 @@ mod tests {
     #[test]
     fn lists_active_restrictions_once_newest_first() {
         let (_folder, db) = db();
-        let (mut batch, now_ms) = (Batch::new(), unix_ms());
+        let mut batch = Batch::new();
+        let now_ms = unix_ms();
         let restriction =
             |since_ms, until_ms| Some(pb::RestrictionDetails { since_ms, until_ms, ..Default::default() });
         for n in 0..2_000 {

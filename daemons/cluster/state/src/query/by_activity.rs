@@ -164,7 +164,8 @@ fn list_with_prefix(
     limit: usize,
     scan_limit: usize,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    let (mut page, mut scanned) = (PageBuilder::new(request, limit), 0);
+    let mut page = PageBuilder::new(request, limit);
+    let mut scanned = 0;
     let mut count_scanned = || {
         scanned += 1;
         if scanned > scan_limit {
@@ -207,7 +208,8 @@ fn list_all(
     buckets: &BucketRange,
     limit: usize,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    let (mut page, mut demo_count) = (PageBuilder::new(request, limit), 0);
+    let mut page = PageBuilder::new(request, limit);
+    let mut demo_count = 0;
     let matches_type = |channel_type: u8| [0, u32::from(channel_type)].contains(&request.r#type);
     let is_excluded = |id: &str| request.without_demo && is_demo_channel(id);
     let cached = (0..BUCKETS).filter_map(Bucket::from_index).zip(channel_lists.0.iter().zip(channel_lists.1));
@@ -216,7 +218,8 @@ fn list_all(
     // Buckets are read in order of their newest message.
     let mut buckets_by_time: Vec<(Reverse<i64>, u16)> = Vec::new();
     for (bucket, (with_messages, _)) in &cached {
-        let (mut has_match, mut excluded) = (false, 0);
+        let mut has_match = false;
+        let mut excluded = 0;
         for (id, _) in with_messages.ids_and_types().filter(|(_, channel_type)| matches_type(*channel_type)) {
             if is_excluded(id) { excluded += 1 } else { has_match = true }
         }
@@ -294,10 +297,8 @@ mod tests {
 
     /// Stores a message in a group.
     fn put_message(batch: &mut Batch, id: &str, last_time_ms: i64) {
-        let (bucket, row) = (
-            Bucket::for_key(id),
-            ChannelRow { channel_number: 1, first_seq: 1, last_seq: 1, last_time_ms, ..ChannelRow::default() },
-        );
+        let bucket = Bucket::for_key(id);
+        let row = ChannelRow { channel_number: 1, first_seq: 1, last_seq: 1, last_time_ms, ..ChannelRow::default() };
         batch.put(Cf::Chan, store_keys::chan(bucket, 2, id.as_bytes()), row.encode());
         batch.mark_list_changed(ListKind::ChannelLogs, bucket);
         batch.record_message_time(bucket, last_time_ms);
@@ -331,13 +332,12 @@ mod tests {
             (Ok(vec!["g19".into(), "g18".into()]), Err(pb::Code::TooLarge))
         );
         assert_eq!(list_ids("g0", 10), Ok(vec!["g09".into(), "g08".into()]), "others do not count");
-        let (ann, ben) = (demo::make_id("ann", "0123456789ab"), demo::make_id("ben", "0123456789ab"));
-        assert!(
-            is_demo_channel(&ann)
-                && is_demo_channel(&format!("{ann}@{ben}"))
-                && !is_demo_channel("demo-day")
-                && !is_demo_channel("ann@ben")
-        );
+        let ann = demo::make_id("ann", "0123456789ab");
+        let ben = demo::make_id("ben", "0123456789ab");
+        assert!(is_demo_channel(&ann));
+        assert!(is_demo_channel(&format!("{ann}@{ben}")));
+        assert!(!is_demo_channel("demo-day"));
+        assert!(!is_demo_channel("ann@ben"));
     }
 
     /// All channels from all pages, and the number of demo channels that were left out.
@@ -395,8 +395,8 @@ mod tests {
             let mut batch = Batch::new();
             (0..count).for_each(|n| put_message(&mut batch, &format!("group{n}"), n));
             db.write(&batch).unwrap();
-            let (age_cache, request) =
-                (AgeCache::default(), pb::ChannelsRequest { limit: 20, last_bucket: Some(1023), ..Default::default() });
+            let age_cache = AgeCache::default();
+            let request = pb::ChannelsRequest { limit: 20, last_bucket: Some(1023), ..Default::default() };
             for _ in 0..3 {
                 let started = std::time::Instant::now();
                 let found = list_by_activity(&db, &age_cache, &request).map(|reply| reply.channels.len());

@@ -121,7 +121,8 @@ mod tests {
             list_channels(&db, &request, &BucketRange(0..=BUCKETS - 1), page, 7).unwrap()
         };
         for (channel_type, count) in [(0, 300), (2, 150), (4, 0)] {
-            let (mut pages, mut page) = (Vec::new(), pb::AgePage::default());
+            let mut pages = Vec::new();
+            let mut page = pb::AgePage::default();
             loop {
                 let reply = fetch_page(channel_type, page);
                 assert_eq!(reply.total, Some(count));
@@ -132,7 +133,8 @@ mod tests {
                 page.cursor = sort_key(&pages[pages.len() - 1][6]);
             }
             let all = pages.concat();
-            assert!(all.len() as u64 == count && all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
+            assert!(all.len() as u64 == count, "{all:?}");
+            assert!(all.is_sorted_by(|a, b| sort_key(a) > sort_key(b)), "{all:?}");
             if let Some(third) = pages.get(2) {
                 let previous_page = fetch_page(channel_type, pb::AgePage { cursor: sort_key(&third[0]), newer: true });
                 assert_eq!((previous_page.channels, previous_page.next.is_empty()), (pages[1].clone(), false));

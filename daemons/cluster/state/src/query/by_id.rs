@@ -41,7 +41,8 @@ fn list_with_timeout(
     timeout: Duration,
 ) -> Result<pb::ChannelsReply, Refusal> {
     let (BucketRange(mut bucket_range), after) = decode_cursor(&request.after, all_buckets)?;
-    let (mut page, started) = (PageCollector::new(limit, after.clone(), &request.prefix), Instant::now());
+    let mut page = PageCollector::new(limit, after.clone(), &request.prefix);
+    let started = Instant::now();
     for from in bucket_range.clone().step_by(usize::from(BUCKETS_PER_BATCH)) {
         let to = from.saturating_add(BUCKETS_PER_BATCH - 1).min(*bucket_range.end());
         scan_buckets(db, request, &BucketRange(from..=to), &mut page)?;
@@ -88,7 +89,8 @@ pub(super) fn merge(
 ) -> Result<pb::ChannelsReply, Refusal> {
     let all_buckets = BucketRange::new(parse_bucket(request.bucket)?, request.last_bucket)?;
     let (BucketRange(requested), _) = decode_cursor(&request.after, &all_buckets)?;
-    let (mut pages, mut last_bucket) = (Vec::new(), *requested.end());
+    let mut pages = Vec::new();
+    let mut last_bucket = *requested.end();
     for reply in replies {
         let (BucketRange(next_buckets), end) = decode_cursor(&reply.next, &all_buckets)?;
         if !reply.next.is_empty() {
@@ -191,11 +193,9 @@ mod tests {
         let mut partial_pages = 0;
         loop {
             let reply = list_with_timeout(db, &request, &all_buckets, limit, timeout).unwrap();
-            assert!(
-                reply.sorted
-                    && reply.channels.is_sorted_by_key(|channel| channel.id.clone())
-                    && reply.channels.len() <= limit
-            );
+            assert!(reply.sorted);
+            assert!(reply.channels.is_sorted_by_key(|channel| channel.id.clone()));
+            assert!(reply.channels.len() <= limit);
             found.extend(reply.channels.into_iter().map(|channel| channel.id));
             partial_pages += usize::from(reply.partial);
             if reply.next.is_empty() {
@@ -234,9 +234,7 @@ mod tests {
             assert!(partial_pages >= usize::from(BUCKETS / BUCKETS_PER_BATCH), "{partial_pages}");
         }
         let all_buckets = BucketRange(0..=BUCKETS - 1);
-        assert!(
-            decode_cursor(&[RANGE_CURSOR_TAG, 1], &all_buckets).is_err()
-                && decode_cursor(&[RANGE_CURSOR_TAG, 0, 0, 255, 255], &all_buckets).is_err()
-        );
+        assert!(decode_cursor(&[RANGE_CURSOR_TAG, 1], &all_buckets).is_err());
+        assert!(decode_cursor(&[RANGE_CURSOR_TAG, 0, 0, 255, 255], &all_buckets).is_err());
     }
 }

@@ -23,7 +23,8 @@ pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::Edite
     if request.limit == 0 {
         return Ok(pb::EditedReply { last_ms: row.last_edit_ms, ..reply });
     }
-    let (log, channel_number) = (MessageLog { db, bucket, row }, ChannelNumber(row.channel_number));
+    let log = MessageLog { db, bucket, row };
+    let channel_number = ChannelNumber(row.channel_number);
     let mut records = BytesMut::new();
     let mut scanned = 0;
     let mut result = Ok(());
@@ -39,11 +40,10 @@ pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::Edite
         (reply.last_ms, scanned) = (time_ms, scanned + 1);
         Ok(reply.count < request.limit && scanned < ROWS_PER_READ_MAX && records.len() <= RESPONSE_BYTES_MAX)
     };
-    let (mut has_capacity, mut has_more) = (true, false);
-    let (from, to) = (
-        idx_edited(bucket, channel_number, request.after_ms.saturating_add(1)),
-        idx_edited(bucket, channel_number, i64::MAX),
-    );
+    let mut has_capacity = true;
+    let mut has_more = false;
+    let from = idx_edited(bucket, channel_number, request.after_ms.saturating_add(1));
+    let to = idx_edited(bucket, channel_number, i64::MAX);
     db.scan(Cf::Idx, &from, &to, Direction::Forward, |key, value| {
         if !has_capacity {
             has_more = true;

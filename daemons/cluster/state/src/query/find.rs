@@ -28,7 +28,8 @@ pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option
 /// Size of a channel's messages. Unit: bytes.
 pub fn channel_size_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, Refusal> {
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(0) };
-    let (log, end) = (MessageLog { db, bucket, row }, row.last_seq + 1);
+    let log = MessageLog { db, bucket, row };
+    let end = row.last_seq + 1;
     if end.saturating_sub(row.first_seq) > EXACT_SIZE_ROWS_MAX {
         return Ok(log.estimate_bytes(row.first_seq, end));
     }
@@ -54,7 +55,8 @@ fn find_with_limit(
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else {
         return Ok(Some(pb::FindReply { done: key_count, ..pb::FindReply::default() }));
     };
-    let (log, mut builder) = (MessageLog { db, bucket, row }, ReplyBuilder::default());
+    let log = MessageLog { db, bucket, row };
+    let mut builder = ReplyBuilder::default();
     if !ranges.is_empty() {
         let found =
             log.find_in_ranges(ranges.iter().map(|range| range.first..=range.last).collect(), LOOKUP_ROWS_MAX)?;

@@ -118,7 +118,8 @@ impl MessageLog<'_> {
     pub(super) fn find_by_ids(&self, ids: &[i64], scan_limit: usize) -> Result<Lookup<i64>, StoreError> {
         let mut lookup = Lookup { found: self.find_indexed(ids)?, keys_searched: ids.len(), is_truncated: false };
         let use_binary_search = ids.len().saturating_mul(BINARY_SEARCH_COST_ROWS) < self.len();
-        let (mut budget, mut unresolved) = (scan_limit, Vec::new());
+        let mut budget = scan_limit;
+        let mut unresolved = Vec::new();
         for (id, keys_searched) in ids.iter().zip(1..) {
             if lookup.found.contains_key(id) {
                 continue;
@@ -213,7 +214,9 @@ impl MessageLog<'_> {
     /// others. It begins at the end of the log with growing steps, so that a recent message is found even if its node
     /// rarely writes to the channel.
     fn expected_seq_for_node(&self, id: i64, node: NodeId, budget: &mut usize) -> Result<u64, StoreError> {
-        let (mut low, mut high, mut step) = (self.row.first_seq, self.row.last_seq + 1, NEARBY_ROWS);
+        let mut low = self.row.first_seq;
+        let mut high = self.row.last_seq + 1;
+        let mut step = NEARBY_ROWS;
         while low < high && *budget > 0 {
             let from = high.saturating_sub(step).max(low + (high - low) / 2);
             let mut earlier_seq = None;
@@ -239,7 +242,8 @@ impl MessageLog<'_> {
         {
             return Ok(Some(expected_seq));
         }
-        let (mut found, mut result) = (None, Ok(()));
+        let mut found = None;
+        let mut result = Ok(());
         self.scan(expected_seq.saturating_sub(NEARBY_ROWS), Direction::Forward, |seq, row| {
             match read_message_id(row) {
                 Ok(row_id) if row_id == id => found = Some(seq),

@@ -59,7 +59,8 @@ fn merge_by_age<T>(pages: Vec<(Vec<(i64, T)>, bool)>, newer: bool, limit: u32) -
 }
 
 pub fn merge_newest(request: &pb::NewestRequest, replies: Vec<pb::NewestReply>) -> pb::NewestReply {
-    let (total, newer) = (replies.iter().map(|reply| reply.total).sum(), request.page.is_some_and(|page| page.newer));
+    let total = replies.iter().map(|reply| reply.total).sum();
+    let newer = request.page.is_some_and(|page| page.newer);
     let pages = replies.into_iter().map(|reply| (reply.sort_keys.into_iter().zip(reply.rows).collect(), reply.more));
     let (entries, more) = merge_by_age(pages.collect(), newer, request.limit);
     let (sort_keys, rows): (Vec<i64>, _) = entries.into_iter().unzip();
@@ -117,14 +118,16 @@ pub fn merge_search(
     let distance = |key: &pb::SearchKey| {
         [key.time_s.into(), key.bucket.into(), key.channel_number.into(), key.seq.into()].map(|part: i128| sign * part)
     };
-    let (mut pages, mut cursors) = (Vec::new(), Vec::new());
+    let mut pages = Vec::new();
+    let mut cursors = Vec::new();
     for pb::SearchReply { messages, next, sort_keys } in replies {
         let end_key = sort_keys.get(messages.len()).copied();
         cursors.extend(end_key.zip(next));
         let entries = sort_keys.into_iter().zip(messages).map(|(key, hit)| (distance(&key), (key, hit))).collect();
         pages.push(Page { entries, end: end_key.as_ref().map(distance) });
     }
-    let (mut page, mut bytes) = (Page::merge(pages, request.limit), 0);
+    let mut page = Page::merge(pages, request.limit);
+    let mut bytes = 0;
     let last_that_fits = page.entries.iter().position(|(_, (_, hit))| {
         bytes += hit.record.len();
         bytes > RESPONSE_BYTES_MAX

@@ -190,9 +190,10 @@ impl<'a> Search<'a> {
     fn by_id_once(&self, assume_synced_clocks: bool) -> Result<pb::SearchReply, Refusal> {
         let id_range =
             self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
-        let (is_single_id, limit) =
-            (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        let is_single_id = id_range.first == id_range.last;
+        let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
+        let mut found = BTreeMap::new();
+        let mut bytes = 0;
         let after = self.request.cursor.as_ref().and_then(|cursor| cursor.channel.as_ref());
         let resume_after = self.for_each_channel_after(after, |log, channel| {
             let range = id_range.first..=id_range.last;
@@ -218,7 +219,8 @@ impl<'a> Search<'a> {
 
     /// Finds messages by `client_msg_no`, at most one in each channel.
     fn by_client_msg_no(&self) -> Result<pb::SearchReply, Refusal> {
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        let mut found = BTreeMap::new();
+        let mut bytes = 0;
         self.for_each_channel(|log, channel| {
             let request = self.request;
             let row = if request.from_uid.is_empty() {
@@ -246,9 +248,12 @@ impl<'a> Search<'a> {
 
     /// Reads the messages in their sort order.
     fn merge_channels(&self) -> Result<pb::SearchReply, Refusal> {
-        let (newer, (mut sources, is_truncated)) = (self.request.newer, self.open_sources()?);
+        let newer = self.request.newer;
+        let (mut sources, is_truncated) = self.open_sources()?;
         let mut reply = pb::SearchReply::default();
-        let (mut scanned, mut bytes, mut next_key) = (0, 0, None);
+        let mut scanned = 0;
+        let mut bytes = 0;
+        let mut next_key = None;
         while let Some((_, mut source)) = if newer { sources.pop_first() } else { sources.pop_last() } {
             let Some(row) = source.pop(newer)? else { continue };
             (scanned, reply.next) = (scanned + 1, Some(to_cursor(&source.channel, &row)));
@@ -393,7 +398,8 @@ pub(super) fn first_key_after(
     from: Option<SortKey>,
     newer: bool,
 ) -> Result<Option<SortKey>, StoreError> {
-    let (channel_key, row) = ((log.bucket.index(), log.row.channel_number), &log.row);
+    let channel_key = (log.bucket.index(), log.row.channel_number);
+    let row = &log.row;
     let seq = match from {
         None if newer => return Ok(None),
         None => row.last_seq,

@@ -76,7 +76,8 @@ fn scan_backwards<'a>(
     scan_limit: usize,
     found: &mut HashMap<&'a str, u64>,
 ) -> Result<bool, StoreError> {
-    let (mut end, mut budget) = (log.row.last_seq + 1, scan_limit as u64);
+    let mut end = log.row.last_seq + 1;
+    let mut budget = scan_limit as u64;
     while !unresolved.is_empty() && end > log.row.first_seq {
         if budget == 0 {
             return Ok(false);

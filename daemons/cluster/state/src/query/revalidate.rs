@@ -16,7 +16,8 @@ use crate::metadata::conversation::ConversationRow;
 
 /// Returns the state of each message. Ends early when the response gets too large.
 pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest, now_ms: i64) -> Result<pb::CurrentReply, Refusal> {
-    let (mut reply, mut bytes) = (pb::CurrentReply::default(), 0);
+    let mut reply = pb::CurrentReply::default();
+    let mut bytes = 0;
     for message in request.messages.iter().take(QUERIES_PER_LOOKUP_MAX) {
         let state = revalidate_one(db, message, now_ms)?;
         bytes += state.record.len();

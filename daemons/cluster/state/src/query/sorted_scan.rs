@@ -131,7 +131,10 @@ impl KeyLayout<'_> {
         let mut index = *buckets.0.start();
         let prefix_for = |index| Bucket::from_index(index).map(|bucket| (bucket, (self.bucket_prefix)(bucket)));
         let first_key = |bucket_prefix: &[u8]| [bucket_prefix, &vec![0; self.header_bytes], start.as_bytes()].concat();
-        let (Some(mut current), Some((_, last_prefix))) = (prefix_for(index), prefix_for(*buckets.0.end())) else {
+        let Some(mut current) = prefix_for(index) else {
+            return Ok(());
+        };
+        let Some((_, last_prefix)) = prefix_for(*buckets.0.end()) else {
             return Ok(());
         };
         db.scan_with_seek(self.cf, &first_key(&current.1), &store_keys::prefix_end(&last_prefix), |key, value| {

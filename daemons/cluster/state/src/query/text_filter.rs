@@ -28,7 +28,8 @@ pub(super) struct TextFilter {
 
 impl TextFilter {
     pub(super) fn new(request: pb::TextFilter) -> Result<Self, QueryError> {
-        let (text, content) = (Words::parse(&request.text)?, Words::parse(&request.content)?);
+        let text = Words::parse(&request.text)?;
+        let content = Words::parse(&request.content)?;
         let name = Words::parse(&request.name)?;
         Ok(Self { request, text, content, name, folded: String::new(), skipped_large: false })
     }

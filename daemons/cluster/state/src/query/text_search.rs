@@ -66,7 +66,8 @@ impl TextSearch {
         }
         let filter = request.filter.take().and_then(|filter| TextFilter::new(filter).ok());
         let filter = filter.ok_or_else(|| Refusal::rejected("filter is missing or too long"))?;
-        let (sources, hits) = (BTreeMap::new(), BTreeMap::new());
+        let sources = BTreeMap::new();
+        let hits = BTreeMap::new();
         let next_channel_key = request.all_channels.then(Vec::new);
         Ok(Self { db, request, next_channel_key, filter, sources, hits, hit_bytes: 0, dropped: None, messages_read: 0 })
     }
@@ -81,7 +82,8 @@ impl TextSearch {
     /// # Errors
     /// [`Refusal`].
     pub fn step(&mut self) -> Result<bool, Refusal> {
-        let (db, cutoff) = (self.db.clone(), self.cutoff());
+        let db = self.db.clone();
+        let cutoff = self.cutoff();
         if let Some(key) = self.next_channel_key.take() {
             self.open_stored_channels(&db, &key)?;
         } else if self.is_opening() {
@@ -157,7 +159,10 @@ impl TextSearch {
 
     /// Reads a batch of messages from `position` on. Puts the log back if it has more.
     fn read_batch(&mut self, db: &DataDb, mut position: SortKey, source: Source) -> Result<(), StoreError> {
-        let (mut rows, mut bytes, mut has_more, mut cutoff) = (0, 0, false, self.cutoff());
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut has_more = false;
+        let mut cutoff = self.cutoff();
         let log = MessageLog { db, bucket: source.bucket, row: source.row };
         log.scan(position.seq, Direction::Backward, |seq, row| {
             let Some((time_s, message)) = decode_message(row).ok_or_report(Damaged::Row, "message row") else {

@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn refusal_expires_after_retry_delay() {
-        let (guard, started) = (DiskGuard::new(0), Instant::now());
+        let guard = DiskGuard::new(0);
+        let started = Instant::now();
         assert_eq!(guard.active_refusal(started), None);
         *guard.last_refusal.lock() = Some((started, "full".into()));
         assert_eq!(guard.active_refusal(started + SNAPSHOT_RETRY_DELAY / 2).as_deref(), Some("full"));
@@ -97,9 +98,7 @@ mod tests {
         [&db_folder, &folder].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
         assert!(!can_hard_link(&db_folder, &folder));
         fs::write(db_folder.join("CURRENT"), "").unwrap();
-        assert!(
-            can_hard_link(&db_folder, &folder) && can_hard_link(&db_folder, &folder),
-            "nothing is left of the first try"
-        );
+        assert!(can_hard_link(&db_folder, &folder), "nothing is left of the first try");
+        assert!(can_hard_link(&db_folder, &folder), "nothing is left of the first try");
     }
 }

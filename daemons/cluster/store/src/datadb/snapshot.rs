@@ -508,13 +508,14 @@ impl<'a> SnapshotStager<'a> {
     /// Begins to write table files, because the snapshot is too large for memory. The rows received so far are written
     /// first.
     fn spill_to_tables(&mut self) -> Result<(), StoreError> {
-        let (db, group) = (&self.group.db, self.group.group);
+        let db = &self.group.db;
+        let group = self.group.group;
         let mut names = (0_u32..).map(|suffix| db.path().join(format!("{STAGING_PREFIX}{group}.{suffix}")));
         let path = names.find(|path| !path.exists()).ok_or_else(malformed_error)?;
         fs::create_dir(&path).map_err(|error| StoreError::Write(error.into()))?;
         self.staged.folder = Some(StagingFolder { db: db.clone(), path, bytes: 0, has_marker: false });
-        let (inline_rows, range_index) =
-            (std::mem::take(&mut self.staged.inline_rows), std::mem::take(&mut self.range_index));
+        let inline_rows = std::mem::take(&mut self.staged.inline_rows);
+        let range_index = std::mem::take(&mut self.range_index);
         for row in decode_rows(&inline_rows) {
             self.put(&row?)?;
         }

@@ -19,7 +19,8 @@ const BATCH_SIZES: [usize; 12] = [10, 300, 40_000, 100, 0, 7_000, 90_000, 33, 2_
 /// Writes one synced batch for each size, and copies the files while the database is open, as after a crash. Also
 /// returns the end of the log after each batch.
 fn crash_image(dir: &Path, sizes: &[usize]) -> (PathBuf, Vec<u64>) {
-    let (live, copy) = (dir.join("live"), dir.join("crashed"));
+    let live = dir.join("live");
+    let copy = dir.join("crashed");
     let db = RaftDb::open(&live, &Options::default()).unwrap();
     let mut batch_ends = vec![0];
     for (index, size) in (0..).zip(sizes) {
@@ -134,7 +135,8 @@ fn end_before(batch_ends: &[u64], at: u64) -> u64 {
 fn truncated_wal_keeps_every_complete_batch() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, batch_ends) = crash_image(dir.path(), &BATCH_SIZES);
-    let (last, len) = (batch_ends[batch_ends.len() - 4], batch_ends[batch_ends.len() - 1]);
+    let last = batch_ends[batch_ends.len() - 4];
+    let len = batch_ends[batch_ends.len() - 1];
     assert_eq!(reopen_after(&folder, |_| ()).unwrap(), BATCH_SIZES.len());
     let around = |at: u64| at.saturating_sub(9)..(at + 9).min(len);
     // Cuts at every byte of the last batches, and around each end of a batch or block.
@@ -181,7 +183,8 @@ fn trailing_zeros_are_torn_write_inner_zeros_are_damage() {
         assert_eq!(zeros(from, len + 5_000), Some(Ok(end_before(&batch_ends, from))), "zeros from {from}");
     }
     for batch in 0..BATCH_SIZES.len() - 1 {
-        let (begin, end) = (batch_ends[batch], batch_ends[batch + 1]);
+        let begin = batch_ends[batch];
+        let end = batch_ends[batch + 1];
         for (from, to) in [(begin, end), (begin, begin + 7), (begin + 4, begin + 7), (end - 5, end)] {
             assert_eq!(zeros(from, to), Some(Err(begin)), "zeros {from}..{to}");
         }
@@ -209,9 +212,13 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
                 log.write_all_at(&[byte[0] ^ 0x55], at).unwrap();
             };
             match reopen_after(&folder, flip) {
-                Ok(survivors) => assert!(is_last && survivors == batch, "{survivors} entries with byte {at} changed"),
+                Ok(survivors) => {
+                    assert!(is_last, "{survivors} entries with byte {at} changed");
+                    assert!(survivors == batch, "{survivors} entries with byte {at} changed");
+                }
                 Err(OpenError::LogLoss { accept_token, .. }) => {
-                    assert!(!is_last && accept_token.ends_with(&format!(":{}", window[0])), "byte {at}: {accept_token}")
+                    assert!(!is_last, "byte {at}: {accept_token}");
+                    assert!(accept_token.ends_with(&format!(":{}", window[0])), "byte {at}: {accept_token}");
                 }
                 Err(error) => unreachable!("byte {at}: {error}"),
             }
@@ -227,7 +234,8 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
     };
     options.accepted_loss = accept_token;
     assert_eq!(count_entries(&folder, &options).unwrap(), 5, "entries before the damage are kept");
-    assert!(RaftDb::is_loss_accepted(&folder, &options) && !RaftDb::is_loss_accepted(&folder, &Options::default()));
+    assert!(RaftDb::is_loss_accepted(&folder, &options));
+    assert!(!RaftDb::is_loss_accepted(&folder, &Options::default()));
     assert_eq!(fs::read(format!("{}.lost", log.display())).unwrap(), damaged, "nothing is destroyed");
     assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 5);
 }
@@ -235,12 +243,13 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
 /// Creates a log with two files that are both needed: only one column family of the first file was flushed. Also
 /// returns the end of each batch in the first file.
 fn image_with_two_wals(dir: &Path) -> (PathBuf, Vec<u64>) {
-    let (live, copy) = (dir.join("live"), dir.join("crashed"));
+    let live = dir.join("live");
+    let copy = dir.join("crashed");
     let db = open(&live, &Options::default()).unwrap();
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
-    let (log_cf, meta_cf) =
-        (db.cf_handle(rocksdb_options::LOG_CF).unwrap(), db.cf_handle(rocksdb_options::RAFT_META_CF).unwrap());
+    let log_cf = db.cf_handle(rocksdb_options::LOG_CF).unwrap();
+    let meta_cf = db.cf_handle(rocksdb_options::RAFT_META_CF).unwrap();
     let mut batch_ends = vec![0];
     for index in 0..8 {
         let mut batch = WriteBatch::default();
@@ -324,7 +333,8 @@ fn damaged_table_file_leaves_the_wal_untouched() {
 #[test]
 fn has_log_requires_a_wal_file() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(!has_log(dir.path()) && !has_log(&dir.path().join("none")));
+    assert!(!has_log(dir.path()));
+    assert!(!has_log(&dir.path().join("none")));
     drop(open(dir.path(), &Options::default()).unwrap());
     assert!(has_log(dir.path()));
     wal_files(dir.path()).iter().for_each(|log| fs::remove_file(log).unwrap());

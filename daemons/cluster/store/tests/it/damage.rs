@@ -50,7 +50,9 @@ fn every_changed_byte_of_a_table_is_found() {
     db.flush().unwrap();
     let first_release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/folder/v2/cluster");
     for (path, mut table) in tables(dir.path()).chain(tables(&first_release)) {
-        assert!(is_intact(&table) && !is_intact(&table[..table.len() - 1]) && !is_intact(&[]), "{path:?}");
+        assert!(is_intact(&table), "{path:?}");
+        assert!(!is_intact(&table[..table.len() - 1]), "{path:?}");
+        assert!(!is_intact(&[]), "{path:?}");
         for offset in 0..table.len() {
             table[offset] ^= 1 << (offset % 8);
             assert!(!is_intact(&table), "byte {offset} of {} in {path:?}", table.len());
@@ -66,7 +68,8 @@ fn tables_of_all_releases_and_sizes_are_intact() {
     // Enough for several partitions of the index and the filter.
     write_rows(&db, Cf::Idx, 0..50_000);
     for folder in [dir.path(), &Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/folder")] {
-        assert!(tables(folder).count() > 0 && tables(folder).all(|(_, table)| is_intact(&table)));
+        assert!(tables(folder).count() > 0);
+        assert!(tables(folder).all(|(_, table)| is_intact(&table)));
     }
     let (_, mut table) = tables(dir.path()).max_by_key(|(_, table)| table.len()).unwrap();
     for offset in (table.len() - 80_000..table.len()).step_by(1_999) {
@@ -101,7 +104,8 @@ fn read_names_the_file_and_later_writes_succeed() {
 fn open_for_writing_deletes_no_table_if_current_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path());
-    let (current, before) = (dir.path().join("CURRENT"), read_files(dir.path()));
+    let current = dir.path().join("CURRENT");
+    let before = read_files(dir.path());
     fs::remove_file(&current).unwrap();
     let error = DataDb::open(dir.path(), &Options::default()).unwrap_err();
     assert!(matches!(&error, OpenError::Damaged(damage) if damage.file == current), "{error}");
@@ -111,9 +115,11 @@ fn open_for_writing_deletes_no_table_if_current_is_missing() {
 
 /// Salvages a database after `damage`, which returns the damaged file. Returns the number of rows in [`Cf::Meta`].
 fn salvage_after(damage: impl FnOnce(&Path) -> PathBuf) -> u32 {
-    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let old = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     create(old.path());
-    let (file, before) = (damage(old.path()), read_files(old.path()));
+    let file = damage(old.path());
+    let before = read_files(old.path());
     let lost = salvage(Database::State, old.path(), new.path(), &Options::default(), &mut |_| {}).unwrap();
     assert_eq!(lost.iter().map(|lost| &lost.damage.file).collect::<Vec<_>>(), [&file]);
     assert!(read_files(old.path()) == before, "the old folder has changed");

@@ -42,7 +42,8 @@ fn range_is_bounded_in_both_directions() {
     }
     db.write(&batch).unwrap();
     let seqs = |direction, limit| -> Vec<u64> {
-        let (from, to) = (keys::msg(bucket, channel, 3), keys::msg(bucket, channel, 9));
+        let from = keys::msg(bucket, channel, 3);
+        let to = keys::msg(bucket, channel, 9);
         let rows = db.range(Cf::Msg, from, to, direction, limit).unwrap();
         rows.into_iter().map(|(key, _)| keys::msg_decode(&key).unwrap().2).collect()
     };

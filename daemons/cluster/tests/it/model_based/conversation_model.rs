@@ -134,8 +134,8 @@ impl Model {
     }
 
     pub(super) fn acknowledge(&mut self, user: User, seq: u32) {
-        let (unacked_syncs, acknowledged) =
-            (self.unacked_syncs.entry(user).or_default(), self.acknowledged.entry(user).or_default());
+        let unacked_syncs = self.unacked_syncs.entry(user).or_default();
+        let acknowledged = self.acknowledged.entry(user).or_default();
         let matches_ack = |sync: &Vec<Position>| {
             sync.last().is_some_and(|last| last.1 == seq) || sync.iter().map(|position| position.1).max() == Some(seq)
         };

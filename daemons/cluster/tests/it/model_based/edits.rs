@@ -142,7 +142,8 @@ impl Scenario<'_> {
                 self.edit(*channel, *seq, *versions_behind, *request_hash)
             }
             Event::Trim(channel, count) => {
-                let (id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let id = self.channel_id(*channel);
+                let model = &mut self.channels[*channel];
                 model.first_seq = (model.first_seq + count).min(model.last_seq + 1);
                 model.messages = model.messages.split_off(&model.first_seq);
                 let first = model.first_seq;
@@ -154,7 +155,8 @@ impl Scenario<'_> {
                 }]));
             }
             Event::Delete(channel, seq) => {
-                let (id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let id = self.channel_id(*channel);
+                let model = &mut self.channels[*channel];
                 let Some(deleted) = model.messages.remove(seq) else { return Ok(()) };
                 self.harness.propose_messages(encode_delete(&Delete {
                     channel_type: 2,
@@ -201,7 +203,8 @@ impl Scenario<'_> {
         let modeled = model.messages.get_mut(&seq);
         let last_edit = modeled.as_ref().and_then(|modeled| modeled.edited);
         let version = last_edit.map_or(0, |last_edit| last_edit.version);
-        let (expected_version, request_hash) = (version.saturating_sub(versions_behind), request_hash.into());
+        let expected_version = version.saturating_sub(versions_behind);
+        let request_hash = request_hash.into();
         let result = match (modeled, last_edit) {
             (None, _) => EditResult::Missing,
             (Some(modeled), _) if expected_version == version => {
@@ -238,7 +241,8 @@ impl Scenario<'_> {
             prop_assert_eq!(EditResult::decode(self.harness.response(index)), Ok(expected));
         }
         for channel in 0..CHANNELS {
-            let (id, model) = (self.channel_id(channel), &self.channels[channel]);
+            let id = self.channel_id(channel);
+            let model = &self.channels[channel];
             let request =
                 pb::ReadRequest { channel: Some(group_channel(&id)), first: 0, last: 0, limit: 1000, newest: false };
             let read = read_range(&self.harness.db, &request).expect("messages");
@@ -256,7 +260,8 @@ impl Scenario<'_> {
             // The list of edits, page by page.
             expected.retain(|(.., edited)| edited.is_some());
             expected.sort_by_key(|(.., edited)| edited.map(|edited| edited.time_ms));
-            let (mut listed, mut after_ms) = (Vec::new(), 0);
+            let mut listed = Vec::new();
+            let mut after_ms = 0;
             loop {
                 let request = pb::EditedRequest { channel: Some(group_channel(&id)), after_ms, limit: 2 };
                 let page = list_edited(&self.harness.db, &request).expect("edits");
@@ -284,7 +289,8 @@ fn edits_match_the_model_for_any_batching() {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let harness = Mutex::new(Harness::new());
     let run_scenario = |events: Vec<Event>| {
-        let (mut harness, model) = (harness.lock(), ModelChannel { first_seq: 1, ..ModelChannel::default() });
+        let mut harness = harness.lock();
+        let model = ModelChannel { first_seq: 1, ..ModelChannel::default() };
         let mut scenario = Scenario {
             harness: &mut harness,
             run_id: NEXT_RUN.fetch_add(1, Ordering::Relaxed),

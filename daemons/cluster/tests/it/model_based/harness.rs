@@ -147,7 +147,8 @@ impl Harness {
                 true
             });
             sent.expect("its rows");
-            let (rows, mut frames) = (machine.rows(), frames.into_iter());
+            let rows = machine.rows();
+            let mut frames = frames.into_iter();
             let staged = rows.stage_frames(|| frames.next()).expect("a copy");
             rows.install(staged, &index.to_be_bytes()).expect("a state");
             machine.on_snapshot_installed().expect("its new rows");

@@ -53,7 +53,8 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let (channel, user) = (0..CHANNELS, 0..USERS);
+    let channel = 0..CHANNELS;
+    let user = 0..USERS;
     let lost = prop::collection::vec((channel.clone(), user.clone()), 0..5);
     let old_messages = prop::collection::vec((prop_oneof![3 => Just(1_u32), 1 => 2..90_u32], user.clone()), 0..5);
     prop_oneof![
@@ -162,7 +163,8 @@ impl Scenario<'_> {
     fn append(&mut self, sent: SentMessage, previous_index: Option<usize>) {
         let mut command = begin_append(TRACK_SENDERS_VERSION, sent.timestamp_s * 1000, 0);
         command.put_slice(&encode_batches(&[(&self.channel_id(sent.channel), vec![sent.message.clone()])]));
-        let (index, model) = (self.harness.propose_messages(command.freeze()), &mut self.channels[sent.channel]);
+        let index = self.harness.propose_messages(command.freeze());
+        let model = &mut self.channels[sent.channel];
         let duplicate = previous_index.is_some() && sent.seq >= model.first_seq;
         if model.claimed && !duplicate {
             self.expected.push((index, ExpectedResponse::Append(ChannelResult::Refused(Refusal::importing()))));
@@ -189,7 +191,8 @@ impl Scenario<'_> {
             let SentMessage { message, timestamp_s, .. } = &self.sent[*sent_index];
             StoredMessage::encode_from_row(&mut records, (*seq).into(), &encode_row(*timestamp_s, &message.encode()));
         }
-        let (channel_id, (after_seq, after_id)) = (self.channel_id(request.channel), request.after);
+        let channel_id = self.channel_id(request.channel);
+        let (after_seq, after_id) = request.after;
         let import = Import {
             channel_type: 2,
             channel_id: &channel_id,
@@ -199,7 +202,8 @@ impl Scenario<'_> {
             records: &records,
         };
         let index = self.harness.propose_messages(encode_import(&import));
-        let (restores, model) = (self.harness.restores, &mut self.channels[request.channel]);
+        let restores = self.harness.restores;
+        let model = &mut self.channels[request.channel];
         let mut done = model.last == request.after;
         if done {
             model.claimed = request.more;
@@ -227,7 +231,8 @@ impl Scenario<'_> {
             }
             Event::Import(channel, steps, more) => {
                 let after = self.channels[*channel].last;
-                let (mut seq, mut old_messages) = (after.0, Vec::new());
+                let mut seq = after.0;
+                let mut old_messages = Vec::new();
                 for (step, user) in steps {
                     seq += step;
                     old_messages.push((seq, self.sent.len()));
@@ -243,7 +248,8 @@ impl Scenario<'_> {
                 }
             }
             Event::Trim(channel, count) => {
-                let (channel_id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let channel_id = self.channel_id(*channel);
+                let model = &mut self.channels[*channel];
                 model.first_seq = (model.first_seq + count).min(model.last.0 + 1);
                 model.messages = model.messages.split_off(&model.first_seq);
                 let first = model.first_seq.into();
@@ -255,7 +261,8 @@ impl Scenario<'_> {
                 }]));
             }
             Event::Delete(channel, position) => {
-                let (channel_id, model) = (self.channel_id(*channel), &mut self.channels[*channel]);
+                let channel_id = self.channel_id(*channel);
+                let model = &mut self.channels[*channel];
                 let Some(seq) = model.messages.keys().nth(*position).copied() else { return Ok(()) };
                 let (message_id, ..) = model.messages.remove(&seq).expect("it is there");
                 self.harness.propose_messages(encode_delete(&Delete {
@@ -321,7 +328,8 @@ impl Scenario<'_> {
     }
 
     fn check_channel(&self, channel: usize) -> Result<(), TestCaseError> {
-        let (id, model) = (self.channel_id(channel), &self.channels[channel]);
+        let id = self.channel_id(channel);
+        let model = &self.channels[channel];
         for (user, floor) in (0..USERS).zip([0, model.last.0 / 2, model.last.0.saturating_sub(5)]) {
             let query = pb::HeadQuery {
                 channel: Some(group_channel(&id)),
@@ -331,10 +339,8 @@ impl Scenario<'_> {
             };
             let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
                 .expect("messages");
-            let (head, records) = (
-                found.channels[0].head.expect("a head"),
-                StoredMessage::read_all(&found.channels[0].records).expect("records"),
-            );
+            let head = found.channels[0].head.expect("a head");
+            let records = StoredMessage::read_all(&found.channels[0].records).expect("records");
             let rows: Vec<_> =
                 records.iter().map(|row| (row.message_seq, row.message.message_id, row.timestamp_s)).collect();
             let messages_after = |seq: u32| model.messages.range(seq + 1..);

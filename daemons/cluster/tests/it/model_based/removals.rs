@@ -45,7 +45,8 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let (channel, user) = (0..CHANNELS, 0..USERS);
+    let channel = 0..CHANNELS;
+    let user = 0..USERS;
     prop_oneof![
         300 => (channel.clone(), user.clone()).prop_map(|(channel, user)| Event::Send(channel, user)),
         150 => (0..30_usize).prop_map(Event::Resend),
@@ -94,7 +95,8 @@ impl Scenario<'_> {
     }
 
     fn change_conversation(&mut self, channel: usize, user: usize, change: pb::ConversationChange) {
-        let (uid, kinds) = (self.uid(user), pb::Kinds::Chat.into());
+        let uid = self.uid(user);
+        let kinds = pb::Kinds::Chat.into();
         let change =
             pb::ConversationChange { uid: uid.clone(), channel: Some(self.channel_ref(channel)), kinds, ..change };
         let commands = vec![pb::Command { routing_id: uid, change: Some(pb::command::Change::Conversation(change)) }];
@@ -176,7 +178,8 @@ impl Scenario<'_> {
                 .iter()
                 .filter(|row| row.message_seq < first.into())
             {
-                let (bucket, number) = (wk_types::Bucket::for_key(&key.id), self.channel_number(&key));
+                let bucket = wk_types::Bucket::for_key(&key.id);
+                let number = self.channel_number(&key);
                 batch.delete(Cf::Msg, wk_store::keys::msg(bucket, number, row.message_seq));
             }
             self.harness.db.write(&batch).expect("a write");

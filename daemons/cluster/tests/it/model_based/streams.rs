@@ -115,7 +115,8 @@ struct Stream {
 impl Stream {
     /// Creates a save with the changes since the stored state.
     fn build_save(&self, stream_ref: pb::StreamRef) -> pb::EventsChange {
-        let (mut keys, mut pieces) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut pieces = Vec::new();
         for (key, (text, is_closed)) in &self.texts {
             let name = KEYS[*key].to_owned();
             let stored_row = self.stored.keys.iter().find(|row| row.key == name);
@@ -211,7 +212,8 @@ impl Scenario<'_> {
         let Some(save) = self.streams[stream].pending_save.clone() else { return };
         self.propose(save.clone());
         self.harness.apply(&[1]);
-        let (stored, sent) = (self.stored(stream), save.events.expect("events"));
+        let stored = self.stored(stream);
+        let sent = save.events.expect("events");
         if (stored.revision, stored.writer) != (sent.revision, sent.writer) {
             // A late save of a previous owner was stored first.
             return self.load(stream);

@@ -54,10 +54,8 @@ fn edits_subscription_gets_ready_event() {
         let Some(Command::Suback(LOCATION, frame)) = fixture.take_commands().pop_front() else { panic!("no answer") };
         if json {
             let text = String::from_utf8(frame.to_vec()).unwrap();
-            assert!(
-                text.contains(r#""type":"message_updates.ready""#) && text.contains(r#""data":"{\"enabled\":true}""#),
-                "{text}"
-            );
+            assert!(text.contains(r#""type":"message_updates.ready""#), "{text}");
+            assert!(text.contains(r#""data":"{\"enabled\":true}""#), "{text}");
         } else {
             check_frame(&frame, Version::V5, |frame| {
                 let ServerFrame::Event(event) = frame else { panic!("not an event") };

@@ -185,7 +185,9 @@ impl Conn {
             reason: Reason::SYSTEM_ERROR,
             client_msg_no: send.client_msg_no,
         };
-        let (json, version, dialect) = (self.json, self.version, self.dialect);
+        let json = self.json;
+        let version = self.version;
+        let dialect = self.dialect;
         let waiting_bytes = cx.out.len();
         self.write_frame_with(cx, |out| append_sendack(out, json, version, dialect, id, &sendack));
         if waiting_bytes == 0 {

@@ -30,7 +30,8 @@ impl Fixture {
     fn new(transport: Transport, settings: Settings) -> Self {
         let location = ConnLocation { conn: ConnId(1), slot: 0, reactor: 0 };
         let conn = Conn::new(location, transport, ([127, 0, 0, 1], 9).into(), &settings, 0);
-        let (ids, id) = (IdAllocator::new(1, IdSource::Gateway), |ms| first_id(ms, NodeId(1), 0));
+        let ids = IdAllocator::new(1, IdSource::Gateway);
+        let id = |ms| first_id(ms, NodeId(1), 0);
         ids.renew(IdLease { first: id(unix_ms()), end: id(unix_ms() + 3_600_000) });
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
         Self {
@@ -231,7 +232,8 @@ proptest! {
         let mut acks = 0usize;
         let mut acked = 0usize;
         let mut unfed = Vec::new();
-        let (mut opened, all) = (false, actions.into_iter().chain([Action::Connack]));
+        let mut opened = false;
+        let all = actions.into_iter().chain([Action::Connack]);
         for action in all {
             unfed.extend(encode_action(&action, sent));
             match action {
@@ -267,7 +269,8 @@ proptest! {
         prop_assert_eq!(fixture.sends().into_iter().map(|(n, _)| n).collect::<Vec<_>>(), (0..sent).collect::<Vec<_>>());
         prop_assert_eq!(fixture.out.iter().filter(|b| **b == 0x80).count(), pings);
         prop_assert_eq!(fixture.events.iter().filter(|e| matches!(e, Event::Recvack(..))).count(), acks);
-        prop_assert!(fixture.conn.parked.is_none() && fixture.conn.input.is_empty());
+        prop_assert!(fixture.conn.parked.is_none());
+        prop_assert!(fixture.conn.input.is_empty());
         prop_assert_eq!((fixture.conn.pending_sends, fixture.conn.pending_send_bytes), (0, 0));
     }
 
@@ -395,7 +398,9 @@ fn run_with_reexec(
 fn reexec_at_any_byte_offset_changes_nothing() {
     for (nth, (transport, stream)) in client_streams().into_iter().enumerate() {
         let unsplit = run_with_reexec(transport, &stream, 0);
-        assert!(unsplit.2.is_none() && unsplit.0.len() >= 3 && !unsplit.1.is_empty(), "{nth}: {unsplit:?}");
+        assert!(unsplit.2.is_none(), "{nth}: {unsplit:?}");
+        assert!(unsplit.0.len() >= 3, "{nth}: {unsplit:?}");
+        assert!(!unsplit.1.is_empty(), "{nth}: {unsplit:?}");
         for split_at in 1..=stream.len() {
             assert_eq!(
                 run_with_reexec(transport, &stream, split_at),
@@ -484,7 +489,8 @@ fn json_send_without_client_msg_no_gets_a_random_one() {
     assert_eq!(second, "mine");
     assert_ne!(first, parked);
     for generated in [first, parked] {
-        assert!(generated.len() == 32 && generated.bytes().all(|b| b.is_ascii_hexdigit()), "{generated}");
+        assert_eq!(generated.len(), 32, "{generated}");
+        assert!(generated.bytes().all(|b| b.is_ascii_hexdigit()), "{generated}");
     }
 }
 
@@ -577,7 +583,8 @@ fn active_client_is_not_pinged() {
         fixture.feed(&ws_frame(true, 2, &[0x70]));
         assert_eq!(std::mem::take(&mut fixture.out), [0x82, 1, 0x80]);
         fixture.with_conn(|conn, cx| conn.on_timer(true, cx).map(drop));
-        assert!(fixture.out.is_empty() && fixture.close_request.is_none());
+        assert!(fixture.out.is_empty());
+        assert!(fixture.close_request.is_none());
     }
 }
 
@@ -712,10 +719,9 @@ fn input_buffer_is_small_before_login_and_grows_after() {
     let mut fixture = Fixture::new(Transport::Tcp, Settings::default());
     fixture.feed(&connect());
     fixture.feed(half);
-    assert!(
-        fixture.close_request.is_none() && !fixture.conn.wants_read(&fixture.settings, 0),
-        "no more is taken before the answer to CONNECT"
-    );
+    assert!(fixture.close_request.is_none(), "no more is taken before the answer to CONNECT");
+    assert!(!fixture.conn.wants_read(&fixture.settings, 0), "no more is taken before the answer to CONNECT");
     fixture.complete_login();
-    assert!(fixture.conn.wants_read(&fixture.settings, 0) && fixture.conn.buffered_input_bytes() >= half.len());
+    assert!(fixture.conn.wants_read(&fixture.settings, 0));
+    assert!(fixture.conn.buffered_input_bytes() >= half.len());
 }

@@ -99,7 +99,8 @@ impl Tls {
     /// sends them. In both cases no record number is sent twice.
     pub(super) fn pack(&self, close_frame: &[u8], output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let TlsSession::Detached(record_layer) = &self.session else { return None };
-        let (len_before, mut fallback) = (output.len(), record_layer.clone());
+        let len_before = output.len();
+        let mut fallback = record_layer.clone();
         if fallback.encrypt(close_frame, output) {
             fallback.write_close_notify(output);
         }

@@ -24,7 +24,8 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let (cert_authority, dir) = (CertAuthority::new("root").unwrap(), tempfile::tempdir().unwrap());
+        let cert_authority = CertAuthority::new("root").unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (chain, key) = cert_authority.issue().unwrap();
         let file = dir.path().join("both.pem");
         std::fs::write(&file, chain + &key).unwrap();
@@ -63,7 +64,8 @@ impl Fixture {
 /// Passes bytes between client and server until neither has anything to send. The server gets them in pieces of
 /// `chunk_len` bytes. Returns the plaintext that the server received.
 fn pump(client: &mut ClientConnection, server: &mut Tls, chunk_len: usize) -> Result<Vec<u8>, CloseRequest> {
-    let (mut received, mut scratch) = (Vec::new(), Vec::new());
+    let mut received = Vec::new();
+    let mut scratch = Vec::new();
     loop {
         let mut sent = Vec::new();
         while client.wants_write() {
@@ -100,13 +102,16 @@ fn tls12_and_tls13_round_trip_for_any_chunking() {
     let fixture = Fixture::new();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         for chunk_len in [1, 7, 2048, usize::MAX] {
-            let (mut client, mut server) = (fixture.client(version), fixture.server());
-            assert!(pump(&mut client, &mut server, chunk_len).unwrap().is_empty() && server.established);
+            let mut client = fixture.client(version);
+            let mut server = fixture.server();
+            assert!(pump(&mut client, &mut server, chunk_len).unwrap().is_empty());
+            assert!(server.established);
             let payload: Vec<u8> = (0..50_000_u32).map(|n| n.to_le_bytes()[0]).collect();
             client.writer().write_all(&payload).unwrap();
             assert_eq!(pump(&mut client, &mut server, chunk_len).unwrap(), payload);
             let ciphertext = server.encrypt(&payload).unwrap();
-            assert!(ciphertext.len() > payload.len() && ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
+            assert!(ciphertext.len() > payload.len());
+            assert!(ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
             assert_eq!(client_decrypt(&mut client, &ciphertext), payload);
             assert_eq!(
                 (server.input.capacity(), server.output.capacity()),
@@ -138,7 +143,8 @@ fn simulate_reexec(server: Tls) -> Tls {
 
 /// Returns a connected client and server. The server's session has gone through one reexec.
 fn pair_after_reexec(fixture: &Fixture, version: &'static SupportedProtocolVersion) -> (ClientConnection, Tls) {
-    let (mut client, mut server) = (fixture.client(version), fixture.server());
+    let mut client = fixture.client(version);
+    let mut server = fixture.server();
     pump(&mut client, &mut server, usize::MAX).unwrap();
     let hello = server.encrypt(b"hello").unwrap();
     assert_eq!(client_decrypt(&mut client, &hello), b"hello");
@@ -151,9 +157,11 @@ fn session_survives_reexec_at_any_byte_offset() {
     // The certificate has an ECDSA key.
     let suites = default_provider().cipher_suites.into_iter().filter(|suite| !format!("{suite:?}").contains("_RSA_"));
     for suite in suites {
-        let (mut split_at, mut len) = (0, 0);
+        let mut split_at = 0;
+        let mut len = 0;
         while split_at <= len {
-            let (mut client, mut server) = (fixture.client_with_suite(suite), fixture.server());
+            let mut client = fixture.client_with_suite(suite);
+            let mut server = fixture.server();
             pump(&mut client, &mut server, usize::MAX).unwrap();
             // Three reexecs: the first one detaches the session from rustls, and the others pass on the detached
             // session.
@@ -162,7 +170,8 @@ fn session_survives_reexec_at_any_byte_offset() {
                 client.writer().write_all(b"are you?").unwrap();
                 let sent = take_client_output(&mut client);
                 len = sent.len();
-                let (mut received, mut scratch) = (Vec::new(), Vec::new());
+                let mut received = Vec::new();
+                let mut scratch = Vec::new();
                 let mut on_plaintext = |plaintext: &[u8]| {
                     received.extend_from_slice(plaintext);
                     Ok(())
@@ -191,7 +200,8 @@ fn restored_session_carries_large_data_and_closes_cleanly() {
             client.writer().write_all(&payload).unwrap();
             assert_eq!(pump(&mut client, &mut server, chunk_len).unwrap(), payload);
             let ciphertext = server.encrypt(&payload).unwrap();
-            assert!(ciphertext.len() > payload.len() && ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
+            assert!(ciphertext.len() > payload.len());
+            assert!(ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
             assert_eq!(client_decrypt(&mut client, &ciphertext), payload);
             assert_eq!(
                 (server.input.capacity(), server.output.capacity()),
@@ -201,10 +211,12 @@ fn restored_session_carries_large_data_and_closes_cleanly() {
         }
         client.send_close_notify();
         assert_eq!(pump(&mut client, &mut server, usize::MAX), Err(CloseRequest::after_flush(CloseReason::PeerClosed)));
-        assert!(server.request_close_notify() && server.wants_send());
+        assert!(server.request_close_notify());
+        assert!(server.wants_send());
         let ciphertext = server.encrypt(b"last words").unwrap();
         assert_eq!(client_decrypt(&mut client, &ciphertext), b"last words");
-        assert!(client.process_new_packets().unwrap().peer_has_closed() && !server.wants_send());
+        assert!(client.process_new_packets().unwrap().peer_has_closed());
+        assert!(!server.wants_send());
         // A program that does not support the session's cipher sends the closing records.
         let (mut client, mut server) = pair_after_reexec(&fixture, version);
         assert!(server.encrypt_pending(b"one, "));
@@ -223,11 +235,11 @@ fn key_update_survives_reexec_only_if_rustls_responded() {
     client.refresh_traffic_keys().unwrap();
     assert_eq!(pump(&mut client, &mut server, usize::MAX), Err(CloseRequest::TLS));
     let ciphertext = server.encrypt(&[]).unwrap();
-    assert!(
-        client_decrypt(&mut client, &ciphertext).is_empty() && client.process_new_packets().unwrap().peer_has_closed()
-    );
+    assert!(client_decrypt(&mut client, &ciphertext).is_empty());
+    assert!(client.process_new_packets().unwrap().peer_has_closed());
     for responded in [false, true] {
-        let (mut client, mut server) = (fixture.client(&rustls::version::TLS13), fixture.server());
+        let mut client = fixture.client(&rustls::version::TLS13);
+        let mut server = fixture.server();
         pump(&mut client, &mut server, usize::MAX).unwrap();
         client.refresh_traffic_keys().unwrap();
         pump(&mut client, &mut server, usize::MAX).unwrap();
@@ -250,7 +262,8 @@ fn restored_session_rejects_any_corrupted_byte() {
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let (mut client, server) = pair_after_reexec(&fixture, version);
         client.writer().write_all(b"a text").unwrap();
-        let (sent, mut alerts) = (take_client_output(&mut client), 0);
+        let sent = take_client_output(&mut client);
+        let mut alerts = 0;
         for offset in 0..sent.len() {
             let mut output = Vec::new();
             let state = server.pack(b"", &mut output).unwrap();
@@ -277,10 +290,13 @@ fn restored_session_rejects_any_corrupted_byte() {
 #[test]
 fn close_notify_works_in_both_directions() {
     let fixture = Fixture::new();
-    let (mut client, mut server) = (fixture.client(&rustls::version::TLS13), fixture.server());
-    assert!(!server.request_close_notify() && !server.wants_send(), "nobody is there yet");
+    let mut client = fixture.client(&rustls::version::TLS13);
+    let mut server = fixture.server();
+    assert!(!server.request_close_notify(), "nobody is there yet");
+    assert!(!server.wants_send(), "nobody is there yet");
     pump(&mut client, &mut server, usize::MAX).unwrap();
-    assert!(server.request_close_notify() && server.wants_send());
+    assert!(server.request_close_notify());
+    assert!(server.wants_send());
     let ciphertext = server.encrypt(b"last words").unwrap();
     assert!(!server.wants_send());
     let mut bytes = &ciphertext[..];
@@ -292,7 +308,8 @@ fn close_notify_works_in_both_directions() {
 
 #[test]
 fn garbage_gets_an_alert_and_input_is_bounded() {
-    let (fixture, mut scratch) = (Fixture::new(), Vec::new());
+    let fixture = Fixture::new();
+    let mut scratch = Vec::new();
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0x16, 3, 1, 0, 5, 9, 0, 0, 1, 7], &[0x17, 3, 3, 0, 1, 0]] {
         let mut server = fixture.server();
         assert_eq!(server.receive(garbage, &mut scratch, |_| Ok(())), Err(CloseRequest::TLS));

@@ -128,7 +128,9 @@ fn fuzz_corpus_replays() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
         let unsplit = decode_all([bytes.as_slice()]);
         let chunked = decode_all(bytes.chunks(3));
-        if let (Ok(unsplit), Ok(chunked)) = (&unsplit, &chunked) {
+        if let Ok(unsplit) = &unsplit
+            && let Ok(chunked) = &chunked
+        {
             assert_eq!(unsplit, chunked);
         }
         assert_eq!(unsplit.is_ok(), chunked.is_ok());

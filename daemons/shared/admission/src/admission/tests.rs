@@ -94,17 +94,22 @@ impl Node {
 fn overload_keeps_the_throughput_spares_light_senders_and_ends_at_once() {
     let mut node = Node::new();
     let overload = node.run(60_000, |_| 3 * CAPACITY);
-    assert!(overload.stored > 59_000 * CAPACITY && overload.delay_max_ms < 1_500, "{overload:?}");
-    assert!(node.light.refused == 0 && node.light.delay_max_ms < 1_000, "{:?}", node.light);
+    assert!(overload.stored > 59_000 * CAPACITY, "{overload:?}");
+    assert!(overload.delay_max_ms < 1_500, "{overload:?}");
+    assert_eq!(node.light.refused, 0, "{:?}", node.light);
+    assert!(node.light.delay_max_ms < 1_000, "{:?}", node.light);
     node.run(500, |_| CAPACITY / 2);
     let after = node.run(10_000, |_| CAPACITY / 2);
-    assert!(after.refused == 0 && after.delay_max_ms < 300 && node.admission.window.is_none(), "{after:?}");
+    assert_eq!(after.refused, 0, "{after:?}");
+    assert!(after.delay_max_ms < 300, "{after:?}");
+    assert!(node.admission.window.is_none(), "{after:?}");
 }
 
 #[test]
 fn mild_overload_is_detected_before_the_deadline_of_a_message() {
     let outcome = Node::new().run(60_000, |_| CAPACITY + 3);
-    assert!(outcome.stored > 59_000 * CAPACITY && outcome.delay_max_ms < 3_000, "{outcome:?}");
+    assert!(outcome.stored > 59_000 * CAPACITY, "{outcome:?}");
+    assert!(outcome.delay_max_ms < 3_000, "{outcome:?}");
 }
 
 #[test]
@@ -114,7 +119,8 @@ fn overload_by_light_senders_alone_is_limited_too() {
     node.run(3_000, |_| 3 * CAPACITY);
     node.run(2_000, |_| 3 * CAPACITY);
     let outcome = node.run(20_000, |_| 3 * CAPACITY);
-    assert!(outcome.stored > 19_900 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
+    assert!(outcome.stored > 19_900 * CAPACITY, "{outcome:?}");
+    assert!(outcome.delay_max_ms < 1_000, "{outcome:?}");
 }
 
 #[test]
@@ -122,7 +128,8 @@ fn window_does_not_collapse_when_refused_clients_retry_together() {
     let mut node = Node::new();
     node.run(3_000, |_| 3 * CAPACITY);
     let outcome = node.run(30_000, |node| if node.now_ms % 300 == 0 { 3 * 300 * CAPACITY } else { 0 });
-    assert!(outcome.stored > 22_000 * CAPACITY && outcome.delay_max_ms < 1_000, "{outcome:?}");
+    assert!(outcome.stored > 22_000 * CAPACITY, "{outcome:?}");
+    assert!(outcome.delay_max_ms < 1_000, "{outcome:?}");
 }
 
 #[test]
@@ -149,7 +156,8 @@ fn slow_start_of_a_new_process_is_no_overload() {
         node.capacity = CAPACITY;
         slow.refused + node.run(10_000, |_| CAPACITY / 2).refused
     };
-    assert!(refused(true) == 0 && refused(false) > 0);
+    assert_eq!(refused(true), 0);
+    assert!(refused(false) > 0);
 }
 
 #[test]
@@ -158,7 +166,8 @@ fn bursts_and_clients_that_wait_for_responses_are_no_overload() {
     node.run(1, |_| 2_000 * CAPACITY);
     assert_eq!(node.run(5_000, |_| CAPACITY / 10).refused, 0);
     let closed_loop = node.run(20_000, |node| (1_000 * CAPACITY).saturating_sub(node.in_flight()));
-    assert!(closed_loop.refused == 0 && closed_loop.delay_max_ms >= 1_000, "{closed_loop:?}");
+    assert_eq!(closed_loop.refused, 0, "{closed_loop:?}");
+    assert!(closed_loop.delay_max_ms >= 1_000, "{closed_loop:?}");
 }
 
 #[test]
@@ -169,7 +178,8 @@ fn large_batches_of_responses_neither_hide_overload_nor_look_like_it() {
         node.run(20_000, offered)
     };
     let overload = run(|_| 3 * CAPACITY);
-    assert!(overload.refused > 0 && overload.delay_max_ms < 5_000, "{overload:?}");
+    assert!(overload.refused > 0, "{overload:?}");
+    assert!(overload.delay_max_ms < 5_000, "{overload:?}");
     assert_eq!(run(|node| (1_000 * CAPACITY).saturating_sub(node.in_flight())).refused, 0);
 }
 
@@ -190,7 +200,8 @@ fn window_adapts_to_a_slow_disk() {
     let mut node = Node::new();
     node.base_delay_ms = 800;
     let overload = node.run(30_000, |_| 3 * CAPACITY);
-    assert!(overload.refused > 0 && overload.delay_max_ms < 5_000, "{overload:?}");
+    assert!(overload.refused > 0, "{overload:?}");
+    assert!(overload.delay_max_ms < 5_000, "{overload:?}");
     node.run(15_000, |_| CAPACITY / 2);
     assert_eq!(node.run(10_000, |_| CAPACITY / 2).refused, 0);
 }

@@ -11,7 +11,8 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
 }
 
 fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) -> Vec<FieldError<'a>> {
-    let (kind, url) = (receiver.effective_kind(), receiver.url.expose());
+    let kind = receiver.effective_kind();
+    let url = receiver.url.expose();
     let bad_name = check_name(&receiver.name, "receiver", previous.iter().map(|other| other.name.as_str()));
     let bad_url = if kind == AlertKind::Mail { check_smtp_url(url) } else { check_http_url(url) };
     let bad_secret = match kind {

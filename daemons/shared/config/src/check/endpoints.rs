@@ -30,7 +30,8 @@ pub(super) fn check_items<T>(
     problems: &mut Vec<Problem>,
 ) {
     let mut refuse = |key: String, value: &str, allowed: String, source: Option<&Source>| {
-        let (value, source) = (value.to_owned(), source.cloned().unwrap_or_default());
+        let value = value.to_owned();
+        let source = source.cloned().unwrap_or_default();
         problems.push(Problem { component: component_for_key(list_key), key, value, allowed, source });
     };
     if items.len() > ITEMS_MAX {

@@ -20,7 +20,8 @@ struct OrderedPair {
 }
 
 fn ordered_pairs(policy: &DaemonPolicy) -> [OrderedPair; 2] {
-    let (backoff, liveness) = (&policy.backoff, &policy.liveness);
+    let backoff = &policy.backoff;
+    let liveness = &policy.liveness;
     [
         OrderedPair {
             high: ("backoff.cap", backoff.cap.0),

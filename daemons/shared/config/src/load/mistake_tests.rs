@@ -145,7 +145,8 @@ fn yaml_error_includes_advice() {
         ("mode = release\naddr=1.2.3.4:5\n", "= in place of :; write `addr: 1.2.3.4:5` (w.yaml:2)"),
     ] {
         let output = diagnostics(text);
-        assert!(output.contains(expected) && !output.contains("abc"), "{text}{output}");
+        assert!(output.contains(expected), "{text}{output}");
+        assert!(!output.contains("abc"), "{text}{output}");
     }
 }
 
@@ -162,13 +163,11 @@ fn unknown_encoding_error_names_the_line() {
         load_bytes(&GB18030.encode("# 数据\nmode: debug # 模式\nrootDir: /数据\nmanagerToken: 密\n").0).unwrap_err();
     let sources: Vec<_> = error.problems.iter().map(|p| p.source.to_string()).collect();
     assert_eq!(sources, ["w.yaml:3", "w.yaml:4"], "{error}");
-    assert!(error.to_string().contains("`rootDir: /数据` as gb18030") && !error.to_string().contains('密'), "{error}");
+    assert!(error.to_string().contains("`rootDir: /数据` as gb18030"), "{error}");
+    assert!(!error.to_string().contains('密'), "{error}");
     let error = load_bytes(&WINDOWS_1252.encode("webhook:\n  focusEvents:\n    - a\n    - café\n").0).unwrap_err();
-    assert!(
-        error.to_string().contains("`- café` as windows-1252")
-            && error.problems[0].source == Source::File("w.yaml:4".into()),
-        "{error}"
-    );
+    assert!(error.to_string().contains("`- café` as windows-1252"), "{error}");
+    assert!(error.problems[0].source == Source::File("w.yaml:4".into()), "{error}");
     let error = load_bytes(&GB18030.encode("# 数据\ntokenAuthOn：true\n").0).unwrap_err();
     assert!(error.to_string().contains("`tokenAuthOn：true` as gb18030"), "{error}");
     assert!(load_bytes(&vec![b'#'; FILE_BYTES_MAX + 1]).unwrap_err().to_string().contains("larger than 1 MB"));

@@ -185,10 +185,8 @@ fn warns_about_insecure_access() {
         assert_eq!(warns(file, needle), should_warn, "{file}");
     }
     let closed = load_yaml("managerToken: t\nhttpsOnly: true\nhttpAddr: 0.0.0.0:5001").unwrap().config;
-    assert!(
-        closed.manager.addr.0.ip().is_loopback() && closed.http_addr == ListenAddr::any(5001),
-        "an address that is given holds"
-    );
+    assert!(closed.manager.addr.0.ip().is_loopback(), "an address that is given holds");
+    assert!(closed.http_addr == ListenAddr::any(5001), "an address that is given holds");
 }
 
 #[test]
@@ -222,8 +220,11 @@ fn original_config_warns_that_api_is_local() {
         load_yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"))
     };
     assert!(warns("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "its example");
-    assert!(warns("ginMode: release\n") && warns("auth: {kind: jwt}\n") && !warns("benchApi: {on: false, token: t}\n"));
-    assert!(!warns("ginMode: release\nmanagerToken: t\n") && !warns("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
+    assert!(warns("ginMode: release\n"));
+    assert!(warns("auth: {kind: jwt}\n"));
+    assert!(!warns("benchApi: {on: false, token: t}\n"));
+    assert!(!warns("ginMode: release\nmanagerToken: t\n"));
+    assert!(!warns("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
     assert!(!warns("mode: release\n"), "one of ours");
 }
 
@@ -273,7 +274,8 @@ fn json_round_trip_keeps_everything_and_entries_hide_secrets() {
     assert_eq!(Config::from_json(&config.to_json()).unwrap(), config);
     assert_eq!(config.supervisor.daemons.worker_user.stop_timeout, Some(Duration::from_secs(7)));
     let listing: String = config.entries().into_iter().map(|(k, v)| format!("{k}={v}\n")).collect();
-    assert!(!listing.contains("hunter2") && !listing.contains("a:b"), "{listing}");
+    assert!(!listing.contains("hunter2"), "{listing}");
+    assert!(!listing.contains("a:b"), "{listing}");
     assert!(listing.contains("storage.diskReserve=1GB\n"), "as people write it: {listing}");
     assert!(!format!("{config:?}").contains("hunter2"));
 }
@@ -281,7 +283,8 @@ fn json_round_trip_keeps_everything_and_entries_hide_secrets() {
 #[test]
 fn invalid_plugin_env_is_masked() {
     let problems = load_yaml("plugin: {env: [DB_PASS=hunter2, OOPS]}").unwrap_err().to_string();
-    assert!(problems.contains("plugin.env") && !problems.contains("hunter2"), "{problems}");
+    assert!(problems.contains("plugin.env"), "{problems}");
+    assert!(!problems.contains("hunter2"), "{problems}");
 }
 
 #[test]
@@ -448,14 +451,13 @@ fn clients_secret_must_be_long_and_unique() {
         format!("[{long_secret}, {long_secret}, {long_secret}]"),
     ] {
         let problems = load_yaml(&format!("clients: {{secret: {bad}}}")).unwrap_err().to_string();
-        assert!(problems.contains("clients.secret") && !problems.contains("short"), "{problems}");
+        assert!(problems.contains("clients.secret"), "{problems}");
+        assert!(!problems.contains("short"), "{problems}");
     }
     let reuse_error =
         load_yaml(&format!("clients: {{secret: [{long_secret}x, {long_secret}]}}\njwt: {{secret: {long_secret}}}"))
             .unwrap_err()
             .to_string();
-    assert!(
-        reuse_error.contains("a secret other than jwt.secret") && !reuse_error.contains(&long_secret),
-        "{reuse_error}"
-    );
+    assert!(reuse_error.contains("a secret other than jwt.secret"), "{reuse_error}");
+    assert!(!reuse_error.contains(&long_secret), "{reuse_error}");
 }

@@ -59,10 +59,8 @@ mod tests {
             let settings = text.lines().filter_map(|line| line.split('#').next()?.trim().split_once(": "));
             let secrets: Vec<_> =
                 settings.filter(|(key, _)| ["secret", "token", "managerToken"].contains(key)).collect();
-            assert!(
-                !secrets.is_empty() && secrets.iter().all(|(_, value)| is_placeholder(value)),
-                "{page}: {secrets:?}"
-            );
+            assert!(!secrets.is_empty(), "{page}: {secrets:?}");
+            assert!(secrets.iter().all(|(_, value)| is_placeholder(value)), "{page}: {secrets:?}");
         }
     }
 }

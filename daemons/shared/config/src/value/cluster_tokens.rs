@@ -83,7 +83,8 @@ mod tests {
         assert_eq!(config.fingerprints(), load_token("0123456789abcdef").unwrap().fingerprints(), "nodes may differ");
         for refused in ["[0123456789abcdef, short]", "[0123456789abcdef, 0123456789abcdeg, 0123456789abcdeh]"] {
             let error = load_token(refused).unwrap_err().to_string();
-            assert!(error.contains("cluster.token") && !error.contains("0123"), "{error}");
+            assert!(error.contains("cluster.token"), "{error}");
+            assert!(!error.contains("0123"), "{error}");
         }
     }
 }

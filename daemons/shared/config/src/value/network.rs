@@ -58,10 +58,14 @@ mod tests {
     #[test]
     fn parses_cidr_and_matches_addresses() {
         let contains = |network: &str, ip: &str| network.parse::<Network>().unwrap().contains(ip.parse().unwrap());
-        assert!(contains("10.0.0.0/8", "10.255.1.2") && !contains("10.0.0.0/8", "11.0.0.1"));
-        assert!(contains("10.0.0.1", "::ffff:10.0.0.1") && !contains("10.0.0.1", "10.0.0.2"));
-        assert!(contains("fd00::/8", "fd12::1") && !contains("fd00::/8", "10.0.0.1"));
-        assert!(contains("0.0.0.0/0", "1.2.3.4") && contains("::/0", "::1"));
+        assert!(contains("10.0.0.0/8", "10.255.1.2"));
+        assert!(!contains("10.0.0.0/8", "11.0.0.1"));
+        assert!(contains("10.0.0.1", "::ffff:10.0.0.1"));
+        assert!(!contains("10.0.0.1", "10.0.0.2"));
+        assert!(contains("fd00::/8", "fd12::1"));
+        assert!(!contains("fd00::/8", "10.0.0.1"));
+        assert!(contains("0.0.0.0/0", "1.2.3.4"));
+        assert!(contains("::/0", "::1"));
         for text in ["", "x", "10.0.0.0/33", "10.0.0.0/", "::1/129"] {
             assert!(text.parse::<Network>().is_err(), "{text}");
         }

@@ -98,11 +98,16 @@ impl Feed {
         let first = position.and_then(|position| {
             Some((self.queue.message_key(position), self.queue.single_batch(position, true)?.messages.pop()?.clone()))
         });
-        let (Some((message_key, message)), Some(blocked)) = (first, self.blocked_channels.get_mut(index)) else {
+        let Some((message_key, message)) = first else {
+            return self.unblock(index);
+        };
+        let Some(blocked) = self.blocked_channels.get_mut(index) else {
             return self.unblock(index);
         };
         blocked.is_in_flight = true;
-        let (shared, stop, channel) = (Arc::clone(&self.shared), self.stop.clone(), Arc::clone(&blocked.channel));
+        let shared = Arc::clone(&self.shared);
+        let stop = self.stop.clone();
+        let channel = Arc::clone(&blocked.channel);
         self.retries.spawn(async move {
             let outcome = shared
                 .send_unless_stopped(&Batch { isolated: true, ..Batch::new(std::slice::from_ref(&message)) }, &stop)
@@ -163,7 +168,8 @@ impl Feed {
     /// accepted none of them.
     async fn probe_finds_outage(&mut self, index: usize) -> bool {
         let Some(blocked) = self.blocked_channels.get(index) else { return false };
-        let (batch_key, round) = (blocked.batch_key, self.probe_rounds);
+        let batch_key = blocked.batch_key;
+        let round = self.probe_rounds;
         let probes = self.queue.probe_candidates(batch_key, PROBE_MESSAGES_MAX, round);
         let has_probes = !probes.is_empty();
         if self.send_probes(probes).await {
@@ -220,7 +226,8 @@ impl Feed {
     /// Turns the message into a dead letter and unblocks its channel.
     async fn dead_letter_message(&mut self, index: usize, failure: &Failure) {
         let Some(blocked) = self.blocked_channels.get_mut(index) else { return };
-        let (attempts, now_ms) = (blocked.poison_detector.tries(), self.shared.journal().now_ms());
+        let attempts = blocked.poison_detector.tries();
+        let now_ms = self.shared.journal().now_ms();
         let position = self.queue.first_in_channel(&blocked.channel);
         let Some((position, batch)) =
             position.and_then(|position| Some((position, self.queue.single_batch(position, true)?)))
@@ -236,7 +243,8 @@ impl Feed {
             now_ms,
         );
         self.shared.consumer.adapt_dead_letter(message, &mut dead_letter);
-        let (channel, seq) = (message.channel.id.clone(), message.seq);
+        let channel = message.channel.id.clone();
+        let seq = message.seq;
         if let Err(err) = self.shared.journal().put_dead_letter(dead_letter).await {
             tracing::warn!(consumer = &*self.shared.name, %err, "a dead letter was not stored");
             blocked.resume_at = Instant::now() + RETRY_BACKOFF_MIN;

@@ -90,7 +90,8 @@ impl Feed {
 
     /// Creates a message again from its current record.
     fn rebuild_message(&self, old: &Message, records: bytes::Bytes) -> Option<Message> {
-        let (channel, change) = (Some(pb::ChannelRef::clone(&old.channel)), old.change.into());
+        let channel = Some(pb::ChannelRef::clone(&old.channel));
+        let change = old.change.into();
         let entry = pb::JournalEntry {
             channel,
             count: 1,

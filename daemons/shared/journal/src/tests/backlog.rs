@@ -167,7 +167,8 @@ async fn replay_resends_messages_since_a_time() {
 async fn retention_cursor_trails_by_the_retention_time() {
     let journal = MemoryJournal::new(1);
     let fixture = Fixture::start(journal, Arc::default(), 100).await;
-    let (consumers, stop) = (fixture.consumers.clone(), fixture.scope.stop.clone());
+    let consumers = fixture.consumers.clone();
+    let stop = fixture.scope.stop.clone();
     fixture.scope.tasks.spawn(async move { consumers.retain_for("kept", Duration::from_secs(3_600), &stop).await });
     for index in 1..=100 {
         fixture.journal.append(0, index, 2, &[1]);
@@ -196,10 +197,9 @@ async fn oldest_messages_are_skipped_while_disk_is_low() {
     fixture.journal.disk_low.store(false, Ordering::Relaxed);
     let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
     let Some(pb::dead_letter::Content::Skipped(skipped)) = dead_letter.content else { unreachable!("{dead_letter:?}") };
-    assert!(
-        skipped.after == 0 && (9..=11).contains(&skipped.upto) && dead_letter.reason.contains("disk"),
-        "{skipped:?}"
-    );
+    assert_eq!(skipped.after, 0, "{skipped:?}");
+    assert!((9..=11).contains(&skipped.upto), "{skipped:?}");
+    assert!(dead_letter.reason.contains("disk"), "{skipped:?}");
     fixture.consumer.failures_left.store(0, Ordering::Relaxed);
     fixture.journal.wait_saved(0, 100).await;
     let first_id = u8::try_from(skipped.upto).unwrap() + 1;

@@ -104,7 +104,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start(refusals_max: u32, poison_id: Option<u8>) -> Self {
-        let (journal, backend) = (MemoryJournal::new(2), FlakyBackend::new(poison_id));
+        let journal = MemoryJournal::new(2);
+        let backend = FlakyBackend::new(poison_id);
         let scope = TaskScope::default();
         let consumers = ConsumerRegistry::new(Arc::clone(&journal) as Arc<dyn Journal>, &scope.tasks, &scope.stop);
         let registration = consumers.register(CONSUMER_NAME).await.unwrap();
@@ -167,7 +168,13 @@ async fn outages_never_lose_or_reorder_messages() {
         fixture.wait_for_all_but(0).await;
         let dead_letters = fixture.journal.dead_letters.lock().clone();
         assert!(
-            dead_letters.is_empty() && fixture.is_in_order(),
+            dead_letters.is_empty(),
+            "seed {seed}: {dead_letters:?} {:?} {:?}",
+            fixture.backend.received(),
+            fixture.stored
+        );
+        assert!(
+            fixture.is_in_order(),
             "seed {seed}: {dead_letters:?} {:?} {:?}",
             fixture.backend.received(),
             fixture.stored
@@ -198,10 +205,8 @@ async fn poison_message_blocks_its_channel_for_an_hour() {
         [1]
     );
     let isolated = fixture.backend.isolated.lock().clone();
-    assert!(
-        isolated.len() < 60 && isolated.iter().all(|id| *id == 1),
-        "over connections of its own, now and then: {isolated:?}"
-    );
+    assert!(isolated.len() < 60, "over connections of its own, now and then: {isolated:?}");
+    assert!(isolated.iter().all(|id| *id == 1), "over connections of its own, now and then: {isolated:?}");
     fixture.shutdown().await;
 }
 
@@ -249,10 +254,8 @@ async fn slow_retry_delays_only_its_own_channel() {
         assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
-    assert!(
-        fixture.backend.isolated.lock().len() > 4 && !fixture.backend.received().contains(&2),
-        "the blocked channel keeps its order"
-    );
+    assert!(fixture.backend.isolated.lock().len() > 4, "the blocked channel keeps its order");
+    assert!(!fixture.backend.received().contains(&2), "the blocked channel keeps its order");
     *fixture.backend.behavior.lock() = Behavior::Healthy;
     fixture.wait_for_all_but(0).await;
     assert!(fixture.is_in_order());

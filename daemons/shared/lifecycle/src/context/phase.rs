@@ -94,7 +94,8 @@ impl Context {
     /// Deadline of the drain; `None` before the drain has begun.
     pub fn drain_deadline(&self) -> Option<Instant> {
         let started_at = self.inner.drain_started_at.get()?;
-        let (config, daemon) = (&self.inner.config, self.inner.instance.daemon);
+        let config = &self.inner.config;
+        let daemon = self.inner.instance.daemon;
         let is_flushing = self.inner.is_flushing.load(Ordering::Relaxed);
         let timeout = if is_flushing { hard_stop_timeout(config, daemon) } else { stop_timeout(config, daemon) };
         // A tenth of the time is reserved for joining tasks and for the exit.

@@ -117,7 +117,8 @@ pub(crate) fn fixed_settings(config: &Config, daemon: Daemon) -> Vec<String> {
 /// new program to report.
 fn changed_fixed_settings(old: &Config, new: &str, daemon: Daemon) -> Option<&'static str> {
     let (new, invalid_keys) = Config::from_json_lenient(new).ok()?;
-    let (old, new) = (old.to_map(), new.to_map());
+    let old = old.to_map();
+    let new = new.to_map();
     let differs = |key: &&String| {
         is_fixed_at_spawn(key, daemon) && (old.get(*key) != new.get(*key) || invalid_keys.contains(key))
     };
@@ -160,10 +161,7 @@ mod tests {
             "beside a value that is not known here"
         );
         let settings = fixed_settings(&old, Daemon::Gateway);
-        assert!(
-            settings.len() == ADDRESS_KEYS.len() + LIMIT_KEYS.len()
-                && settings.contains(&"addr=0.0.0.0:5100".to_owned()),
-            "{settings:?}"
-        );
+        assert_eq!(settings.len(), ADDRESS_KEYS.len() + LIMIT_KEYS.len(), "{settings:?}");
+        assert!(settings.contains(&"addr=0.0.0.0:5100".to_owned()), "{settings:?}");
     }
 }

@@ -54,7 +54,8 @@ pub(super) async fn run(program: &Path, config: &str, formats: &RangeInclusive<u
 fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::ReexecReply> {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let parse_format = |prefix| stdout.lines().find_map(|line| line.strip_prefix(prefix)?.parse::<u32>().ok());
-    let (format_max, format_min) = (parse_format(FORMAT_MAX_PREFIX), parse_format(FORMAT_MIN_PREFIX).unwrap_or(1));
+    let format_max = parse_format(FORMAT_MAX_PREFIX);
+    let format_min = parse_format(FORMAT_MIN_PREFIX).unwrap_or(1);
     match format_max {
         // A program without support for trial runs rejects the argument.
         None if output.status.code() == Some(Exit::Usage.code().into()) => {
@@ -134,15 +135,19 @@ mod tests {
         // A program of the next release.
         assert_eq!(run_script("echo 'reads states up to 4'; echo and none before 3").await, Ok(3));
         let (reason, restart) = run_script("echo 'unexpected argument' >&2; exit 64").await.unwrap_err();
-        assert!(restart && reason.contains("that release"), "{reason}");
+        assert!(restart, "{reason}");
+        assert!(reason.contains("that release"), "{reason}");
         for (formats, age) in [("up to 1", "too old"), ("up to 5; echo and none before 4", "too new")] {
             let (reason, restart) = run_script(&format!("echo reads states {formats}")).await.unwrap_err();
-            assert!(!restart && reason.contains(age), "{reason}");
+            assert!(!restart, "{reason}");
+            assert!(reason.contains(age), "{reason}");
         }
         let (reason, restart) =
             run_script("echo 'reads states up to 2'; echo 'no library' >&2; exit 127").await.unwrap_err();
-        assert!(!restart && reason.contains("no library"), "{reason}");
+        assert!(!restart, "{reason}");
+        assert!(reason.contains("no library"), "{reason}");
         let missing = run(Path::new("/nowhere/wk-gateway"), "{}", &(1..=1)).await.unwrap_err();
-        assert!(!missing.restart && missing.why.contains("/nowhere/wk-gateway"), "{missing:?}");
+        assert!(!missing.restart, "{missing:?}");
+        assert!(missing.why.contains("/nowhere/wk-gateway"), "{missing:?}");
     }
 }

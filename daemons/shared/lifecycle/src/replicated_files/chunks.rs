@@ -46,7 +46,9 @@ pub(super) fn remove(queue: &str, name: &str, indexes: std::ops::Range<usize>) -
 /// Adds a row to the contents of the files. The rows must come in the order of their keys.
 pub(super) fn assemble(files: &mut BTreeMap<String, Vec<u8>>, row: &pb::SpoolRow) {
     let mut parts = row.value.splitn(2, |byte| *byte == 0);
-    let (Some(name), Some(data), Some(key)) = (parts.next(), parts.next(), &row.key) else { return };
+    let Some(name) = parts.next() else { return };
+    let Some(data) = parts.next() else { return };
+    let Some(key) = &row.key else { return };
     let name = String::from_utf8_lossy(name);
     if key.number == 0 {
         files.insert(name.into_owned(), data.to_vec());
@@ -63,8 +65,8 @@ mod tests {
 
     #[test]
     fn file_survives_appends_and_replacements_at_any_size() {
-        let (mut rows, content): (BTreeMap<_, _>, Vec<u8>) =
-            (BTreeMap::new(), (0..=250).cycle().take(60_000).collect());
+        let mut rows: BTreeMap<_, _> = BTreeMap::new();
+        let content: Vec<u8> = (0..=250).cycle().take(60_000).collect();
         let mut store = |first: usize, bytes: usize| {
             for command in put("q", "log", first, &content[first * CHUNK_BYTES..bytes]) {
                 let Some(Change::Spool(row)) = command.change else { panic!("not a row") };

@@ -36,8 +36,9 @@ pub struct FileFollower {
 
 impl FileFollower {
     pub(super) fn start(files: ReplicatedFiles, table: NodeTableWatch) -> io::Result<Self> {
-        let (cancel, (done_tx, done_rx), receiver) =
-            (CancellationToken::new(), oneshot::channel(), FileReceiver::new(files));
+        let cancel = CancellationToken::new();
+        let (done_tx, done_rx) = oneshot::channel();
+        let receiver = FileReceiver::new(files);
         let thread_cancel = cancel.clone();
         spawn_on_thread(async move {
             // Dropped when the thread is done, which [`FileFollower::stop`] waits for.

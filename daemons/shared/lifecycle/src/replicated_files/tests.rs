@@ -39,7 +39,8 @@ impl FakeServingNode {
 
     fn node_table(&self) -> pb::Table {
         let link_socket = self.data.path().join("link.sock").display().to_string();
-        let (name, state) = ("api@0".into(), pb::State::Ready.into());
+        let name = "api@0".into();
+        let state = pb::State::Ready.into();
         let api = pb::Instance {
             name,
             generation: 1,

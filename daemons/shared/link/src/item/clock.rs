@@ -105,7 +105,9 @@ mod tests {
 
     #[test]
     fn times_of_items_between_workers_are_converted() {
-        let (conn, channel_type, channel_id) = (ConnId(u64::MAX), ChannelType(2), "c");
+        let conn = ConnId(u64::MAX);
+        let channel_type = ChannelType(2);
+        let channel_id = "c";
         let message = Message {
             message_id: 1,
             flags: 0,

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn frame_out_round_trips_its_conns() {
-        let (one, two) = (ConnId(1), ConnId(u64::MAX));
+        let one = ConnId(1);
+        let two = ConnId(u64::MAX);
         let body = Encoder::default()
             .encode(&FrameOut { conns: &[one.0.to_le_bytes(), two.0.to_le_bytes()], frame: b"frame" });
         let decoded = FrameOut::decode(&body).expect("own bytes");

@@ -123,7 +123,8 @@ mod tests {
             payload: b"hi",
         };
         let device = Device { flag: DeviceFlag(1), level: DeviceLevel::MASTER, id: "phone" };
-        let (conn, channel_type) = (ConnId(3), ChannelType::PERSON);
+        let conn = ConnId(3);
+        let channel_type = ChannelType::PERSON;
         let request =
             HookRequest { request_id: 1, deadline_ms: 2, conn, device, channel_type, channel_id: "ben", message };
         let bytes = Encoder::default().encode(&request);

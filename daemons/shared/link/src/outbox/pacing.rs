@@ -70,7 +70,8 @@ mod tests {
         let mut outbox = Outbox::default();
         assert!(!outbox.hold(true), "an empty outbox needs no timer");
         push(&mut outbox, Kind::Send, 1);
-        assert!(outbox.can_send() && outbox.hold(true));
+        assert!(outbox.can_send());
+        assert!(outbox.hold(true));
         push(&mut outbox, Kind::Receipts, 1);
         assert!(!outbox.can_send(), "only the first item wakes the stream");
         outbox
@@ -93,7 +94,8 @@ mod tests {
         for cause in causes {
             let mut outbox = with_held_items();
             cause(&mut outbox);
-            assert!(outbox.can_send() && !outbox.hold(true));
+            assert!(outbox.can_send());
+            assert!(!outbox.hold(true));
             assert_eq!(outbox.next_batch().map(|batch| batch.first), Some(1));
             push(&mut outbox, Kind::Send, 1);
             assert!(outbox.hold(true), "later items wait again");

@@ -39,7 +39,8 @@ fn pump(outbox: &mut Outbox, inbox: &mut Inbox) -> Vec<u8> {
 
 #[test]
 fn only_settled_retention_outlasts_a_received_ack() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     push(&mut outbox, 0, RetainUntil::Received);
     let position = push(&mut outbox, 1, RetainUntil::Settled);
     assert_eq!(pump(&mut outbox, &mut inbox), [0, 1]);
@@ -64,7 +65,8 @@ fn frames_count_once_for_each_connection_in_the_size_of_a_batch() {
 
 #[test]
 fn new_receiver_gets_unsettled_items_in_order() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     for n in 0..4 {
         push(&mut outbox, n, RetainUntil::Settled);
     }
@@ -101,7 +103,8 @@ fn only_old_messages_that_no_receiver_has_seen_are_taken_back() {
 
 #[test]
 fn body_that_ends_like_a_gap_is_not_modified() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     let like_a_gap = [0, 0, 0, 0, 0, 0, 0, 0, 5, 0];
     push_body(&mut outbox, &like_a_gap, RetainUntil::Settled);
     push(&mut outbox, 1, RetainUntil::Settled);
@@ -127,7 +130,8 @@ fn only_item_in_progress_at_second_crash_is_poisoned() {
     assert!(outbox.on_stream_open(0, Restart::AfterCrash(None)).is_none());
     assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 1, 2]);
     let poisoned = outbox.on_stream_open(0, Restart::AfterCrash(Some(2))).expect("its second death");
-    assert!(poisoned.body[0] == 1 && matches!(poisoned.completion, Completion::Token(2)), "{poisoned:?}");
+    assert_eq!(poisoned.body[0], 1, "{poisoned:?}");
+    assert!(matches!(poisoned.completion, Completion::Token(2)), "{poisoned:?}");
     assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 2], "the others were only there");
 }
 
@@ -146,8 +150,10 @@ fn one_crash_and_a_drain_do_not_poison_an_item() {
 /// The receiver crashes whenever it gets `culprit`, and leaves no crash record. It settles all other items.
 #[test]
 fn culprit_is_isolated_without_a_crash_record() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
-    let (count, culprit) = (200_u8, 77_u8);
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
+    let count = 200_u8;
+    let culprit = 77_u8;
     for n in 0..count {
         push(&mut outbox, n, RetainUntil::Settled);
     }
@@ -177,7 +183,8 @@ fn culprit_is_isolated_without_a_crash_record() {
 
 #[test]
 fn lost_ack_is_resent_on_the_next_stream() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     push(&mut outbox, 0, RetainUntil::Settled);
     push(&mut outbox, 1, RetainUntil::Settled);
     pump(&mut outbox, &mut inbox);
@@ -259,7 +266,8 @@ proptest! {
         let mut pushed = 0_u64;
         let mut bodies: Vec<Vec<u8>> = Vec::new();
         let mut notified = 0_u64;
-        let (mut finished, mut poisoned) = (0_u64, 0_u64);
+        let mut finished = 0_u64;
+        let mut poisoned = 0_u64;
         let mut last_position = 0;
         let mut waiters: Vec<(bool, oneshot::Receiver<()>)> = Vec::new();
         let mut failed = BTreeSet::new();
@@ -365,7 +373,8 @@ proptest! {
 
 #[test]
 fn handover_preserves_tokens_and_refuses_invalid_state() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     push(&mut outbox, 6, RetainUntil::Settled);
     push(&mut outbox, 7, RetainUntil::Confirmed);
     pump(&mut outbox, &mut inbox);
@@ -376,7 +385,8 @@ fn handover_preserves_tokens_and_refuses_invalid_state() {
     restored.on_stream_open(inbox.received(), Restart::NotRestarted);
     let mut done = Vec::new();
     restored.on_acks(&inbox.take_acks().expect("something to say"), &mut done);
-    assert!(matches!(done[..], [Completion::Token(7)]) && restored.is_empty(), "{done:?}");
+    assert!(matches!(done[..], [Completion::Token(7)]), "{done:?}");
+    assert!(restored.is_empty(), "{done:?}");
     for invalid in [
         pb::RingState { first: 0, ..state.clone() },
         pb::RingState { next: 9, ..state.clone() },
@@ -389,7 +399,8 @@ fn handover_preserves_tokens_and_refuses_invalid_state() {
 
 #[test]
 fn routed_items_move_to_next_owner_with_replay_flag() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     let item = |n: u8| Outgoing {
         bucket: bucket(),
         kind: Kind::Send,
@@ -412,7 +423,8 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
     );
     assert_eq!((outbox.unsettled_count(), outbox.clear().len()), (1, 1), "what was meant for this slot alone is left");
     // The next owner gets the replay flag on items that the old owner may have handled.
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     for (item, completion, attempt) in routed {
         outbox.push_routed(item, completion, attempt);
     }
@@ -423,7 +435,8 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
 
 #[test]
 fn ack_requests_depend_on_load() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     let mut ack_requests = Vec::new();
     for n in 0..16 {
         push(&mut outbox, n, RetainUntil::Settled);
@@ -450,7 +463,8 @@ fn ack_requests_depend_on_load() {
 
 #[test]
 fn awaited_item_is_acked_immediately() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     let mut urgency = |outbox: &mut Outbox, settled: &[Position]| {
         if let Some(batch) = outbox.next_batch() {
             inbox.on_batch(batch.first, &batch.items, batch.wants_ack).expect("own bytes");
@@ -482,7 +496,8 @@ fn awaited_item_is_acked_immediately() {
 
 #[test]
 fn urgently_settled_item_is_acked_immediately() {
-    let (mut outbox, mut inbox) = (Outbox::default(), Inbox::default());
+    let mut outbox = Outbox::default();
+    let mut inbox = Inbox::default();
     let refused = push(&mut outbox, 1, RetainUntil::Settled);
     let batch = outbox.next_batch().expect("an item");
     inbox.on_batch(batch.first, &batch.items, batch.wants_ack).expect("own bytes");

@@ -88,7 +88,8 @@ mod tests {
         let mut timer = AckTimer::new(LastTableChange::default());
         assert!(!timer.is_due(AckUrgency::Received, false));
         tokio::time::advance(ACK_INTERVAL * 2).await;
-        assert!(!timer.is_due(AckUrgency::Received, false) && !timer.is_due(AckUrgency::Settled, false));
+        assert!(!timer.is_due(AckUrgency::Received, false));
+        assert!(!timer.is_due(AckUrgency::Settled, false));
         assert!(timer.sleep.deadline() <= Instant::now() + ACK_INTERVAL);
         timer.elapsed().await;
         assert!(timer.is_due(AckUrgency::Settled, false));

@@ -27,7 +27,8 @@ impl Shared {
         let Routing { routes, links } = &mut *routing;
         let mut lost = Vec::new();
         for link in links.values() {
-            let (gone, mut outbox) = (self.is_gone(&table, link.addr), link.outbox.lock());
+            let gone = self.is_gone(&table, link.addr);
+            let mut outbox = link.outbox.lock();
             link.is_receiver_gone.store(gone, Ordering::Relaxed);
             if gone {
                 lost.extend(link.with_addr(routes.reclaim_from(&mut outbox)));

@@ -32,7 +32,8 @@ const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
 /// Keeps the connection to one receiver while the set of links exists.
 pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
-    let (mut table, target) = (shared.table.clone(), shared.config.target);
+    let mut table = shared.table.clone();
+    let target = shared.config.target;
     let mut lag_detector = LagDetector::default();
     let mut failures = DialFailures::default();
     loop {

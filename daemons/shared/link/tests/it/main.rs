@@ -176,8 +176,10 @@ impl TestSender {
 
     fn with_batch_interval(target: Daemon, handover: SenderHandover, window: Window, batch_interval: Duration) -> Self {
         let (table, rx) = watch::channel(Arc::new(Table::default()));
-        let (done, poisoned) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
-        let (changed, stop) = (Arc::new(Notify::new()), CancellationToken::new());
+        let done = Arc::new(Mutex::new(Vec::new()));
+        let poisoned = Arc::new(Mutex::new(Vec::new()));
+        let changed = Arc::new(Notify::new());
+        let stop = CancellationToken::new();
         let instance = InstanceName { daemon: Daemon::Gateway, slot: 0 };
         let config = LinkSetConfig { window, batch_interval, ..LinkSetConfig::new(target, instance, 99) };
         let dir = tempfile::tempdir().expect("temporary folder");
@@ -333,7 +335,8 @@ async fn recvacks_are_batched() {
     let receiver = FakeReceiver::start(dir.path(), 1);
     sender.publish(&receiver.row);
     receiver.handler.wait_for_items(2).await;
-    let (started, before) = (Instant::now(), receiver.handler.batch_count.load(Ordering::Relaxed));
+    let started = Instant::now();
+    let before = receiver.handler.batch_count.load(Ordering::Relaxed);
     for n in 0..50 {
         sender.links.push(bucket(), Kind::Receipts, Bytes::copy_from_slice(&[n]), RetainUntil::Received, 0);
         // Let the link run after each item.
@@ -342,8 +345,8 @@ async fn recvacks_are_batched() {
         }
     }
     receiver.handler.wait_for_items(52).await;
-    let (batch_count, elapsed_ms) =
-        (receiver.handler.batch_count.load(Ordering::Relaxed) - before, started.elapsed().as_millis());
+    let batch_count = receiver.handler.batch_count.load(Ordering::Relaxed) - before;
+    let elapsed_ms = started.elapsed().as_millis();
     // The first item leaves at once, and the others on the ticks.
     assert!(u128::from(batch_count) <= 3 + elapsed_ms / 50, "{batch_count} in {elapsed_ms} ms");
     assert!(receiver.handler.bodies().into_iter().skip(2).eq(0..50));

@@ -101,7 +101,8 @@ async fn remote_times_are_converted_to_the_local_clock() {
 #[tokio::test]
 async fn items_of_a_down_node_reach_the_next_owner_first() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (local, remote) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let local = FakeReceiver::start(dir.path(), 1);
+    let remote = FakeReceiver::start(dir2.path(), 2);
     let sender = TestSender::start(Window::default());
     sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &local), (2, &remote)])));
     sender.push(1, RetainUntil::Settled);
@@ -136,7 +137,8 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
 #[tokio::test]
 async fn planned_move_holds_new_items_for_the_next_home() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (local, remote) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let local = FakeReceiver::start(dir.path(), 1);
+    let remote = FakeReceiver::start(dir2.path(), 2);
     let sender = TestSender::start(Window::default());
     let publish = |epoch, homes| {
         sender.table.send_replace(Arc::new(table_with_homes(1, epoch, Some(homes), &[(1, &local), (2, &remote)])));
@@ -185,7 +187,8 @@ async fn reexec_resumes_remote_links_without_duplicates() {
 async fn remote_sender_coexists_with_local_one_of_same_name() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let receiver = FakeReceiver::start(dir.path(), 1);
-    let (local, remote) = (TestSender::start(Window::default()), TestSender::start(Window::default()));
+    let local = TestSender::start(Window::default());
+    let remote = TestSender::start(Window::default());
     local.publish(&receiver.row);
     receiver.handler.wait_for_items(2).await;
     remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
@@ -207,7 +210,8 @@ async fn remote_sender_coexists_with_local_one_of_same_name() {
 #[tokio::test]
 async fn remote_sender_needs_table_entry_and_resends_preamble() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
+    let receiver = FakeReceiver::start(dir.path(), 1);
+    let remote = TestSender::start(Window::default());
     let (tables, watch) = watch::channel(Arc::new(table(1, 1, 1, &[(1, &receiver)])));
     receiver.server.follow_table(NodeTableWatch::from_channel(watch));
     assert!(!send_hello(&receiver).await.read_preface().await, "an answer would not find the sender");
@@ -227,7 +231,8 @@ async fn remote_sender_needs_table_entry_and_resends_preamble() {
 #[tokio::test]
 async fn preamble_is_resent_after_another_incarnation_had_the_name() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let (receiver, remote) = (FakeReceiver::start(dir.path(), 1), TestSender::start(Window::default()));
+    let receiver = FakeReceiver::start(dir.path(), 1);
+    let remote = TestSender::start(Window::default());
     let (tables, watch) = watch::channel(table_with_remote_gateway(1, 99));
     receiver.server.follow_table(NodeTableWatch::from_channel(watch));
     remote.table.send_replace(Arc::new(table(2, 1, 1, &[(1, &receiver)])));
@@ -242,7 +247,8 @@ async fn preamble_is_resent_after_another_incarnation_had_the_name() {
 #[tokio::test]
 async fn hung_node_congests_only_its_own_link() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
-    let (local, mut hung) = (FakeReceiver::start(dir.path(), 1), FakeReceiver::start(dir2.path(), 2));
+    let local = FakeReceiver::start(dir.path(), 1);
+    let mut hung = FakeReceiver::start(dir2.path(), 2);
     hung.stop.cancel();
     hung.thread.take().map(JoinHandle::join).expect("a thread").expect("the life ends well");
     let sender = TestSender::start(Window::default());
@@ -289,7 +295,8 @@ async fn lagging_node_is_reported_to_the_cluster_daemon() {
     (cluster.row.name, cluster.row.link_socket) = ("cluster@0".into(), socket.display().to_string());
     let sender = TestSender::connect_to(Daemon::Gateway, SenderHandover::default(), Window::default());
     sender.table.send_replace(Arc::new(table(1, 1, 2, &[(1, &cluster), (2, &slow)])));
-    let (body, retain_until) = (Bytes::from_static(&[1]), RetainUntil::Settled);
+    let body = Bytes::from_static(&[1]);
+    let retain_until = RetainUntil::Settled;
     let item = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, retain_until };
     sender.links.push_to(ProcessAddr::new(NodeId(2), 0), item, 1);
     slow.handler.wait_for_items(3).await;

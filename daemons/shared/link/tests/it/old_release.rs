@@ -53,7 +53,8 @@ async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
 #[tokio::test]
 async fn old_receiver_gets_only_supported_kinds() {
     let dir = tempfile::tempdir().expect("temporary folder");
-    let (socket, kinds) = (dir.path().join("s"), Arc::<Mutex<Vec<Kind>>>::default());
+    let socket = dir.path().join("s");
+    let kinds = Arc::<Mutex<Vec<Kind>>>::default();
     tokio::spawn(serve(UnixListener::bind(&socket).expect("bind"), Arc::clone(&kinds)));
     let sender = TestSender::start(Window::default());
     let push = |n: u8, kind| {
@@ -82,5 +83,6 @@ async fn old_receiver_gets_only_supported_kinds() {
     assert!(done_rx.await.is_err(), "what is never done is no success");
     sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
     assert_eq!(*kinds.lock(), [Kind::SnapshotBegin, Kind::SnapshotEnd, Kind::Send, Kind::Send]);
-    assert!(sender.links.supports(Kind::Send) && !sender.links.supports(Kind::Event));
+    assert!(sender.links.supports(Kind::Send));
+    assert!(!sender.links.supports(Kind::Event));
 }

@@ -52,7 +52,8 @@ impl Balancer<'_> {
         sources.into_iter().find_map(|source| {
             let routes = self.routes_from(homes, source).into_iter();
             let (target, moves) = routes.min_by_key(|(target, _)| self.weight(homes, *target))?;
-            let (high, low) = (self.weight(homes, source), self.weight(homes, target));
+            let high = self.weight(homes, source);
+            let low = self.weight(homes, target);
             (if is_moving { high > low + 2 } else { high / 2 > low / 2 + 1 }).then_some(moves)
         })
     }
@@ -60,7 +61,8 @@ impl Balancer<'_> {
     /// Receivers that can gain a shard at the expense of `source`, those with the fewest moves first. If a receiver can
     /// host none of its shards, a third node takes one, and passes one of its own on.
     fn routes_from(&self, homes: &[NodeId], source: NodeId) -> Vec<(NodeId, Moves)> {
-        let (mut routes, mut next) = (vec![(source, Moves::new())], 0);
+        let mut routes = vec![(source, Moves::new())];
+        let mut next = 0;
         while let Some((from, moves)) = routes.get(next).cloned() {
             for to in self.receivers {
                 let can_move = |(shard, home): &(usize, &NodeId)| **home == from && (self.may_host)(*shard, *to);

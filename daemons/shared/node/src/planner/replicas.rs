@@ -53,7 +53,8 @@ fn replace(row: &mut Vec<NodeId>, from: NodeId, to: NodeId) {
 impl ReplicaPlanner<'_> {
     /// Returns the next value of [`Replication::nodes`].
     pub(super) fn plan(&self) -> Table {
-        let (copies, old_table) = (usize::from(self.replication.copies), &self.replication.nodes);
+        let copies = usize::from(self.replication.copies);
+        let old_table = &self.replication.nodes;
         let is_first = old_table.is_empty();
         let has_enough_members = self.members.iter().filter(|id| self.stays(**id)).count() >= copies;
         if copies == 0 || !has_enough_members || (is_first && self.receivers.len() < copies) {
@@ -159,7 +160,9 @@ impl ReplicaPlanner<'_> {
             let best = moves
                 .filter(|(from, to)| self.zones.spread_gain(&row, *from, *to).is_gt())
                 .min_by_key(|(from, to)| (replica_count(table, *to), Reverse(replica_count(table, *from))));
-            if let (Some((from, to)), Some(row)) = (best, table.get_mut(shard)) {
+            if let Some((from, to)) = best
+                && let Some(row) = table.get_mut(shard)
+            {
                 replace(row, from, to);
             }
         }

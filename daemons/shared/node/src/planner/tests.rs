@@ -57,7 +57,8 @@ impl Cluster {
             round_trip: self.round_trip,
             voters: &self.voters,
         };
-        let (epoch, change) = (self.map.epoch, self.planner.next_change(&self.map, &view)?);
+        let epoch = self.map.epoch;
+        let change = self.planner.next_change(&self.map, &view)?;
         assert!(self.map.apply(epoch, &change));
         self.nodes.iter_mut().for_each(|node| node.has_applied_map = false);
         Some(change)
@@ -428,7 +429,8 @@ fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
             assert!(new.next_nodes.get(shard).map_or(may_withdraw || was_withdrawn, |next| next != home));
         }
     }
-    assert!(planned_moves <= 1 && !after.is_down(NodeId(1)));
+    assert!(planned_moves <= 1);
+    assert!(!after.is_down(NodeId(1)));
 }
 
 proptest! {
@@ -477,7 +479,8 @@ proptest! {
                 13 => cluster.node(id).is_stalled ^= true,
                 _ => _ = cluster.all_apply(),
             }
-            let (before, nodes) = (cluster.map.clone(), cluster.nodes.clone());
+            let before = cluster.map.clone();
+            let nodes = cluster.nodes.clone();
             cluster.wait(MS * (1 << time)).step();
             check_change(&before, &nodes, &cluster.map);
         }

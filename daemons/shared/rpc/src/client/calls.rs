@@ -389,7 +389,8 @@ impl ClusterDataClient {
     /// [`CallError`]. Some dead letters may have been stored. `NotReady` for 10 minutes after an upgrade.
     pub async fn put_dead_letters(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
         self.check_dead_letter_support()?;
-        let (mut commands, mut bytes) = (Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut bytes = 0;
         for dead_letter in dead_letters {
             let size = dead_letter.encoded_len();
             if !commands.is_empty()

@@ -62,9 +62,12 @@ fn buckets_belong_to_workers_of_the_serving_node() {
 fn buckets_have_no_owner_while_serving_node_is_down() {
     let before = Table::merged(node(1, 4, [1, 0]), cluster(3, 3, &[2, 3]), &Table::default());
     let table = Table::merged(node(1, 4, [1, 0]), cluster(3, 3, &[2]), &before);
-    assert!(table.owners(USER).all(|owners| owners == [None, None]) && !table.is_moving(USER));
+    assert!(table.owners(USER).all(|owners| owners == [None, None]));
+    assert!(!table.is_moving(USER));
     let addr = ProcessAddr::new(NodeId(3), 0);
-    assert!(before.is_expected(USER, addr) && !table.is_expected(USER, addr) && table.row(USER, addr).is_none());
+    assert!(before.is_expected(USER, addr));
+    assert!(!table.is_expected(USER, addr));
+    assert!(table.row(USER, addr).is_none());
 }
 
 #[test]

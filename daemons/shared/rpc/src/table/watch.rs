@@ -327,7 +327,8 @@ pub async fn follow_local_table(node_sock: &Path, instance: &str, mut on_table: 
 /// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last
 /// tables stay valid.
 async fn follow_cluster_table(merger: Arc<TableMerger>, instance: String) {
-    let (mut backoff, mut rows) = (RECONNECT_BACKOFF, merger.cluster_row.subscribe());
+    let mut backoff = RECONNECT_BACKOFF;
+    let mut rows = merger.cluster_row.subscribe();
     loop {
         let row = match rows.wait_for(Option::is_some).await {
             Ok(row) => row.clone(),

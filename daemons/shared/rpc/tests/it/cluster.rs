@@ -56,7 +56,8 @@ async fn alloc_ids(cluster: &ClusterDataClient, owner: u64) -> Result<i64, CallE
 #[tokio::test]
 async fn calls_return_responses_refusals_and_timeouts() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
+    let node = dir.path().join("node.sock");
+    let link = dir.path().join("c.sock");
     start_cluster(&link);
     FakeTable::new(sample_table(1, &link)).serve(&node);
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
@@ -136,7 +137,8 @@ async fn read_is_retried_after_restart() {
 #[tokio::test]
 async fn calls_continue_while_table_server_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, link) = (dir.path().join("node.sock"), dir.path().join("c.sock"));
+    let node = dir.path().join("node.sock");
+    let link = dir.path().join("c.sock");
     start_cluster(&link);
     let fake_table = FakeTable::new(sample_table(1, &link));
     let table_server = fake_table.serve(&node);

@@ -33,10 +33,12 @@ async fn follows_changes_and_reports_stalls() {
     assert_eq!((first.epoch, first.node_id.0), (3, 7));
     assert!(first.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1)]));
     let owner = first.owner(USER, Bucket::for_key("u1")).unwrap();
-    assert!(owner.is_local() && owner.slot() < 2);
+    assert!(owner.is_local());
+    assert!(owner.slot() < 2);
     assert!(first.owner(Daemon::Gateway, Bucket::for_key("u1")).is_none());
     let row = first.instance(cluster).unwrap();
-    assert!(row.is_dialable() && row.incarnation == 3);
+    assert!(row.is_dialable());
+    assert_eq!(row.incarnation, 3);
 
     server.table.send_modify(|t| t.instances[0].set_state(State::Backoff));
     let next = tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
@@ -48,7 +50,8 @@ async fn follows_changes_and_reports_stalls() {
 
     // Without ackers, an epoch counts as acknowledged when it arrives. With ackers, all must acknowledge it.
     wait_for_reported_epoch(&server, 3).await;
-    let (one, other) = (watch.epoch_acker(), watch.epoch_acker());
+    let one = watch.epoch_acker();
+    let other = watch.epoch_acker();
     server.table.send_modify(|t| t.epoch = 4);
     watch.wait_for(|t| (t.epoch == 4).then_some(())).await;
     one.ack_epoch(4);
@@ -61,7 +64,8 @@ async fn follows_changes_and_reports_stalls() {
 fn third_slot_moves_about_a_third_of_the_buckets() {
     let mut pb = sample_table(3, std::path::Path::new("c.sock"));
     let stable = table::Table::from(pb.clone());
-    assert!(Bucket::all().all(|b| !stable.is_bucket_moving(USER, b)) && !stable.is_moving(USER));
+    assert!(Bucket::all().all(|b| !stable.is_bucket_moving(USER, b)));
+    assert!(!stable.is_moving(USER));
     pb.pools[0].next = vec![0, 1, 2];
     pb.pools[0].draining = true;
     let moving = table::Table::from(pb);

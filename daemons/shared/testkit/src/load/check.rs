@@ -270,7 +270,9 @@ fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mu
                 findings.counts.refused += 1;
                 // After a reconnect, the refusal covers only the repeated SEND, and not the first one.
                 if stored.contains_key(&key) && !source.has_reconnected_since(sent) {
-                    let (id, sent_us, refused_us) = (response.id, sent.at_us, response.at_us);
+                    let id = response.id;
+                    let sent_us = sent.at_us;
+                    let refused_us = response.at_us;
                     findings.violations.push(Violation::RefusedButStored { key, id, sent_us, refused_us });
                 }
                 continue;

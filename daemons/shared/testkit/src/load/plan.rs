@@ -157,7 +157,8 @@ impl LoadPlan {
     }
 
     fn with_size(seed: u64, size: &PlanSize, send_interval: Duration) -> Self {
-        let (user_count, mut rng) = (size.users, Rng::new(seed));
+        let user_count = size.users;
+        let mut rng = Rng::new(seed);
         let users = (0..user_count).map(|n| format!("u{n}")).collect();
         let conns = (0..size.conns)
             .map(|n| ConnSpec {
@@ -174,7 +175,8 @@ impl LoadPlan {
         let mut pairs: BTreeSet<(usize, usize)> =
             (0..user_count).map(|a| (a.min((a + 1) % user_count), a.max((a + 1) % user_count))).collect();
         while pairs.len() < size.person_channels {
-            let (a, b) = (rng.below(user_count), rng.below(user_count));
+            let a = rng.below(user_count);
+            let b = rng.below(user_count);
             if a != b {
                 pairs.insert((a.min(b), a.max(b)));
             }

@@ -187,7 +187,8 @@ impl Recorder {
 
     /// Describes the unanswered messages of a source and its last disconnect, for the output of failing tests.
     pub fn describe_source(&self, source: usize) -> String {
-        let (now_us, record) = (self.now_us(), self.sources[source].lock());
+        let now_us = self.now_us();
+        let record = self.sources[source].lock();
         let ago = |us: &u64| Duration::from_micros(now_us.saturating_sub(*us));
         let pending = record.sent.iter().enumerate().filter(|(_, sent)| sent.responses.is_empty());
         let pending: Vec<String> = pending

@@ -124,13 +124,15 @@ impl LoadClient {
         resolver: &EndpointResolver,
         seed: u64,
     ) -> anyhow::Result<Self> {
-        let (plan, mut route_attempt) = (&recorder.plan, source);
+        let plan = &recorder.plan;
+        let mut route_attempt = source;
         let (endpoint, client) = connect_with_retry(plan, source, resolver, &mut route_attempt).await?;
         recorder.record_node(source, endpoint.node);
         let user = plan.conns[source].user;
         let channels = plan.user_channels(user);
         let channels_by_name = channels.iter().map(|&c| (plan.channel_for_user(c, user), c)).collect();
-        let (mut rng, now) = (Rng::new(seed ^ ((source as u64 + 1) << 32)), Instant::now());
+        let mut rng = Rng::new(seed ^ ((source as u64 + 1) << 32));
+        let now = Instant::now();
         let next_send_at = now + plan.send_interval.mul_f64(rng.below(100) as f64 / 100.0);
         Ok(Self {
             recorder: Arc::clone(recorder),
@@ -175,7 +177,8 @@ impl LoadClient {
     /// Reads the messages that were missed without a connection, like an app does.
     async fn catch_up(&mut self) -> anyhow::Result<()> {
         let Some(history_api) = self.resolver.history_api().cloned() else { return Ok(()) };
-        let (recorder, deadline) = (Arc::clone(&self.recorder), Instant::now() + self.recorder.plan.retry_timeout);
+        let recorder = Arc::clone(&self.recorder);
+        let deadline = Instant::now() + self.recorder.plan.retry_timeout;
         let uid = &recorder.plan.users[recorder.plan.conns[self.source].user];
         for ((id, channel_type), channel) in self.channels_by_name.clone() {
             let first_seq = self.newest_seqs.get(&channel).map_or(1, |seq| seq + 1);

@@ -68,13 +68,15 @@ impl MobileSdk {
     /// Returns the request for the missing messages of a page. The page ends below the sequence `before_seq`, or with
     /// the newest message if `before_seq` is 0.
     pub(super) fn next_request(self, page: &[u64], before_seq: u64) -> Option<SyncRange> {
-        let (first, last) = (page.first().copied().unwrap_or(0), page.last().copied().unwrap_or(0));
+        let first = page.first().copied().unwrap_or(0);
+        let last = page.last().copied().unwrap_or(0);
         let is_short = page.len() < self.page_size();
         match self {
             Self::Android if before_seq == 0 => Some(SyncRange::older(0, 0)),
             Self::Android if last > 0 && last + 1 < before_seq => Some(SyncRange::older(before_seq - 1, last)),
             Self::Android => {
-                let (mut page_gaps, start_seq) = (gaps(page), before_seq - 1);
+                let mut page_gaps = gaps(page);
+                let start_seq = before_seq - 1;
                 let Some((low, high)) = page_gaps.next() else {
                     // The page has no gaps. If it is not full and does not begin at sequence 1, Android still asks for
                     // older messages.

@@ -38,7 +38,8 @@ fn accepts_all_key_formats() {
 #[test]
 fn sorts_the_chain() {
     let root = CertAuthority::new("root").unwrap();
-    let (intermediate, other) = (root.new_intermediate("between").unwrap(), CertAuthority::new("other").unwrap());
+    let intermediate = root.new_intermediate("between").unwrap();
+    let other = CertAuthority::new("other").unwrap();
     let leaf = intermediate.sign(EC[0], DAY_S, 91 * DAY_S).unwrap();
     let ordered =
         read_pair([&leaf, &intermediate.pem(), &root.pem(), &other.pem()].map(String::as_str).concat(), EC[0]).unwrap();
@@ -73,7 +74,8 @@ fn errors_name_the_file_and_give_advice() {
     ];
     for (result, text, advice) in cases {
         let err = result.unwrap_err();
-        assert!(err.to_string().contains(text) && err.advice().contains(advice), "{err}: {}", err.advice());
+        assert!(err.to_string().contains(text), "{err}: {}", err.advice());
+        assert!(err.advice().contains(advice), "{err}: {}", err.advice());
     }
     let missing = CertFiles { certificate: "/nowhere/chain.pem".into(), key: "/nowhere/key.pem".into() };
     let err = CertPair::read(&missing).unwrap_err().to_string();
@@ -93,8 +95,10 @@ fn validity_depends_on_the_time() {
             .collect();
         (results, pair)
     };
-    let (valid, expiring) = ((Validity::Valid, None), (Validity::Expiring, Some(true)));
-    let (not_yet_valid, expired) = ((Validity::NotYetValid, Some(false)), (Validity::Expired, Some(false)));
+    let valid = (Validity::Valid, None);
+    let expiring = (Validity::Expiring, Some(true));
+    let not_yet_valid = (Validity::NotYetValid, Some(false));
+    let expired = (Validity::Expired, Some(false));
     let (results, pair) = validities(90, &[0, 1, 76, 77, 90, 91]);
     assert_eq!(results, [not_yet_valid, valid, valid, expiring, expiring, expired]);
     assert!(pair.problem(80 * DAY_S).unwrap().to_string().ends_with("chain.pem expires on 1970-04-02: renew it"));

@@ -100,10 +100,8 @@ async fn follows_symlink_renewal_and_skips_mismatched_pair() {
     });
     link(&new, "chain.pem");
     let message = problem_rx.recv().await.unwrap().unwrap();
-    assert!(
-        message.contains("does not match the certificate") && message.contains("still using the previous one"),
-        "{message}"
-    );
+    assert!(message.contains("does not match the certificate"), "{message}");
+    assert!(message.contains("still using the previous one"), "{message}");
     assert!(current().is_same(&before));
     link(&new, "key.pem");
     certificates.request_reload();

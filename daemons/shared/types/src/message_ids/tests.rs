@@ -52,7 +52,8 @@ fn two_lanes_have_exact_time_and_differ_as_f64() {
 #[test]
 fn bursts_differ_as_f64_and_stay_near_the_clock() {
     for now in TIMES {
-        let (generator, mut doubles) = (new_generator(now, 5_000, 2), HashSet::new());
+        let generator = new_generator(now, 5_000, 2);
+        let mut doubles = HashSet::new();
         for _ in 0..64 {
             assert!(doubles.insert(as_f64_bits(generator.generate(now).expect("there is room"))));
         }
@@ -60,7 +61,8 @@ fn bursts_differ_as_f64_and_stay_near_the_clock() {
         for ms in now + 100..now + 1_100 {
             for _ in 0..200 {
                 let id = generator.generate(ms).expect("there is room");
-                assert!(id > last && (ms..ms + 20).contains(&time_ms(id)), "{} at {ms}", time_ms(id));
+                assert!(id > last, "{} at {ms}", time_ms(id));
+                assert!((ms..ms + 20).contains(&time_ms(id)), "{} at {ms}", time_ms(id));
                 last = id;
             }
         }
@@ -71,11 +73,13 @@ fn bursts_differ_as_f64_and_stay_near_the_clock() {
 fn ids_increase_after_clock_is_set_back() {
     let [now, future] = TIMES;
     let generator = new_generator(future, 8_000, 0);
-    let (mut last, mut doubles) = (0, HashSet::new());
+    let mut last = 0;
+    let mut doubles = HashSet::new();
     // The clock was ahead and has been corrected. Now a message arrives every 10 ms.
     for ms in (now..now + 60_000).step_by(10) {
         let id = generator.generate(ms).expect("there is room");
-        assert!(id > last && doubles.insert(as_f64_bits(id)));
+        assert!(id > last);
+        assert!(doubles.insert(as_f64_bits(id)));
         last = id;
     }
     assert!(time_ms(last) - future < 7_000, "ids run slower than the clock");
@@ -88,10 +92,12 @@ fn ids_increase_after_clock_is_set_back() {
 #[test]
 fn out_of_range_clock_is_ignored() {
     let [now, _] = TIMES;
-    let (generator, mut last) = (new_generator(now, 8_000, 0), 0);
+    let generator = new_generator(now, 8_000, 0);
+    let mut last = 0;
     for bad_time in [0, 5_000, EPOCH_MS.cast_signed() - 1, i64::MIN, i64::MAX, 4_102_444_800_000] {
         let id = generator.generate(bad_time).expect("there is room");
-        assert!(id > last && time_ms(id) < now + 100, "{bad_time}: {}", time_ms(id));
+        assert!(id > last, "{bad_time}: {}", time_ms(id));
+        assert!(time_ms(id) < now + 100, "{bad_time}: {}", time_ms(id));
         last = id;
     }
     assert_eq!(generator.generate(now + 200).map(time_ms), Some(now + 200));
@@ -104,7 +110,9 @@ fn exhausted_lease_continues_on_another_lane() {
     assert_eq!((generator.generate(now), generator.remaining(), generator.needs_renewal()), (None, 0, true));
     generator.renew(lease(now, 2, 1));
     let ids: Vec<MessageId> = std::iter::from_fn(|| generator.generate(now)).collect();
-    assert!(ids.is_sorted() && ids.len() > 4 && generator.needs_renewal());
+    assert!(ids.is_sorted());
+    assert!(ids.len() > 4);
+    assert!(generator.needs_renewal());
     assert_eq!((generator.generate(now + 1), generator.generate(now + 2)), (None, None));
     generator.renew(lease(now + 1, 8_000, 5));
     let id = generator.generate(now + 3).expect("there is room");

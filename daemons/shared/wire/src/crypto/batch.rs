@@ -39,7 +39,8 @@ impl Batch {
     ) -> impl Iterator<Item = (MsgKey, &[u8])> {
         self.signed_fields.clear();
         put_signed_fields(x, &mut |bytes| self.signed_fields.extend_from_slice(bytes));
-        let (payloads, hashed_texts) = (&mut self.payloads[..keys.len()], &mut self.hashed_texts[..keys.len()]);
+        let payloads = &mut self.payloads[..keys.len()];
+        let hashed_texts = &mut self.hashed_texts[..keys.len()];
         self.encryptor.ciphers.clear();
         self.encryptor.ciphers.extend(keys.map(|keys| keys.cipher()));
         self.encryptor.encrypt(&[], |_| x.payload, payloads);
@@ -61,7 +62,8 @@ impl Encryptor {
             self.blocks.resize((lane + 1) * lane_len, u8::try_from(pad_len).unwrap_or(0));
         }
         // In CBC each block waits for the previous one. The lanes take turns, so that the processor overlaps them.
-        let (blocks, lane_blocks) = (self.blocks.as_chunks_mut::<BLOCK>().0, lane_len / BLOCK);
+        let blocks = self.blocks.as_chunks_mut::<BLOCK>().0;
+        let lane_blocks = lane_len / BLOCK;
         for index in 1..lane_blocks {
             for (cipher, lane) in self.ciphers.iter().zip(blocks.chunks_exact_mut(lane_blocks)) {
                 let chained = Array(std::array::from_fn(|byte| lane[index - 1][byte] ^ lane[index][byte]));

@@ -35,7 +35,8 @@ pub(super) fn digests(inputs: &mut [Vec<u8>]) -> [[u8; 16]; LANES] {
         input.resize(padded_len - 8, 0);
         input.extend_from_slice(&(len as u64 * 8).to_le_bytes());
     }
-    let (mut state, mut block) = (INITIAL_STATE.map(u32x16::splat), Block::default());
+    let mut state = INITIAL_STATE.map(u32x16::splat);
+    let mut block = Block::default();
     for offset in (0..padded_len).step_by(BLOCK_BYTES) {
         for (lane, input) in (0..LANES).zip(inputs.iter()) {
             for (word, bytes) in block.iter_mut().zip(input[offset..offset + BLOCK_BYTES].as_chunks().0) {

@@ -82,7 +82,8 @@ mod tests {
             version in (0_u8..=8).prop_map(Version::negotiate),
         ) {
             let keys = keys.iter().map(|keys| SessionKeys::from_bytes(keys).unwrap());
-            let (receivers, mut sealer): (Vec<_>, _) = (keys.enumerate().collect(), RecvSealer::default());
+            let receivers: Vec<_> = keys.enumerate().collect();
+            let mut sealer = RecvSealer::default();
             for payload in &payloads {
                 let recv = RecvRef {
                     flags: Flags::from_byte(0),

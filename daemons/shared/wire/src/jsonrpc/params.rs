@@ -145,7 +145,8 @@ fn payload(raw: &RawValue) -> Option<Vec<u8>> {
 
 /// Removes white space between the tokens of a JSON text. The tokens and their order are unchanged.
 fn compact(text: &str) -> Vec<u8> {
-    let (mut in_string, mut escaped) = (false, false);
+    let mut in_string = false;
+    let mut escaped = false;
     let mut kept = Vec::with_capacity(text.len());
     kept.extend(text.bytes().filter(|&byte| {
         if !in_string {

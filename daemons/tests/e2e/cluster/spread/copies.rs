@@ -34,8 +34,10 @@ type Responses = Vec<(String, Value)>;
 #[tokio::test]
 async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Result<()> {
     let _machine_lock = MACHINE_LOCK.lock().await;
-    let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
-    let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
+    let dir = tempfile::tempdir()?;
+    let sink = WebhookSink::start().await?;
+    let full = dir.path().join("full.tar");
+    let increment = dir.path().join("increment.tar");
     let webhook = format!("webhook: {{httpAddr: '{}', focusEvents: [msg.notify]}}\n", sink.url());
     let nodes = start_nodes(&vec![webhook; NODE_IDS.len()]).await?;
     let run = async {
@@ -82,7 +84,8 @@ async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Resu
 /// Starts one node for each text, which is added to the section `cluster` of its configuration. Their ids begin at
 /// 1001.
 pub(super) async fn start_nodes(extra_yaml: &[String]) -> anyhow::Result<Vec<Node>> {
-    let (mut nodes, mut seed) = (Vec::new(), String::new());
+    let mut nodes = Vec::new();
+    let mut seed = String::new();
     for ((id, port), extra_yaml) in (1001..).zip(free_ports()).zip(extra_yaml) {
         let yaml = node_options(id, port, &format!("  {TOKEN_CONFIG}\n{seed}{extra_yaml}")).extra_yaml;
         let yaml = yaml.replace(&format!("slotGroupCount: {SHARD_COUNT}"), &format!("slotGroupCount: {SHARDS}"));
@@ -129,7 +132,8 @@ async fn populate(api: &Api) -> anyhow::Result<String> {
     };
     let mut ids = Vec::new();
     for n in 0..CHAT_COUNT {
-        let (id, friend) = (format!("g{n}"), format!("friend{n}"));
+        let id = format!("g{n}");
+        let friend = format!("friend{n}");
         let group = (id.as_str(), 2);
         api.create_group(&id, &["ann", "bob", "cat"]).await?;
         let first_id = send("ann", group, "red_dot").await?;
@@ -183,7 +187,8 @@ async fn query_all(node: &Node, message_id: &str) -> anyhow::Result<Responses> {
             posts.push(("/channel/messagesync", body));
         }
     }
-    let (api, mut responses) = (node.api().await?, Responses::new());
+    let api = node.api().await?;
+    let mut responses = Responses::new();
     for path in gets {
         let (status, text) = api.get(&path).await?;
         ensure!(status == 200, "{path}: {status} {text}");
@@ -261,7 +266,8 @@ fn message_id_of(message: &Value) -> Option<i64> {
 
 /// Checks that the histories on this node have these messages of [`Sender`].
 async fn check_stored(node: &Node, ids: &[i64]) -> anyhow::Result<()> {
-    let (api, mut stored) = (node.api().await?, BTreeSet::<i64>::new());
+    let api = node.api().await?;
+    let mut stored = BTreeSet::<i64>::new();
     for n in 0..KEY_COUNT {
         let history = api.history("writer", &format!("peer{n}"), 1).await?;
         stored.extend(history.iter().filter_map(message_id_of));

@@ -407,7 +407,8 @@ impl ActiveStream {
 
 fn refuse(item: &EventItem, event: &Event<'_>, refusal: EventRefusal, output: &mut impl Output) {
     if !item.responded {
-        let (api_incarnation, event_number) = (item.api.incarnation, event.event_number);
+        let api_incarnation = item.api.incarnation;
+        let event_number = event.event_number;
         output.respond(
             item.api,
             &EventDone {

@@ -157,7 +157,8 @@ impl ChannelPool {
     /// Current states of streams, in order, as many as fit into one response. A state without keys means that the
     /// stored one is current.
     pub(in crate::channel) fn read_streams(&self, mut request: pb::EventsRequest) -> pb::EventsReply {
-        let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
+        let mut reply = pb::EventsReply::default();
+        let mut bytes = 0;
         for stream in std::mem::take(&mut request.streams) {
             let channel = stream.channel.clone().unwrap_or_default();
             let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));

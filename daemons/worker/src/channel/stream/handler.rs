@@ -294,7 +294,8 @@ impl Streams {
         self.active_streams.retain(|_, stream| {
             let keep = stream.dirty || stream.in_next_batch || !stream.is_idle() || !predicate(stream);
             if !keep {
-                let (channel_id, channel_type) = (&*stream.channel.id, stream.channel.kind);
+                let channel_id = &*stream.channel.id;
+                let channel_type = stream.channel.kind;
                 indexes.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &stream.client_msg_no });
             }
             keep

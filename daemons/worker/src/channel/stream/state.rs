@@ -85,7 +85,8 @@ impl StreamState {
     /// Creates the state from the stored one.
     pub(super) fn from_stored(events: Events) -> Self {
         let to_key_state = |mut row: EventKey| {
-            let (text, piece_count) = (std::mem::take(&mut row.text), std::mem::take(&mut row.pieces));
+            let text = std::mem::take(&mut row.text);
+            let piece_count = std::mem::take(&mut row.pieces);
             KeyState { saved_bytes: text.len(), text, piece_count, row, ..KeyState::default() }
         };
         let Events { revision, last_seq, keys, last_applied, .. } = events;
@@ -269,7 +270,8 @@ impl StreamState {
         writer: Incarnation,
         key_change: Option<KeyChange>,
     ) -> StateSave {
-        let (mut keys, mut pieces) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut pieces = Vec::new();
         for key in &self.keys {
             let changed = (key.version != key.saved_version).then_some(&key.row);
             let row =
@@ -287,7 +289,8 @@ impl StreamState {
                 pieces.push(EventPiece { key: key.row.key.clone(), number: key.piece_count, text: text.to_owned() });
             }
         }
-        let (mut last_applied, mut last_seq) = (self.last_applied.clone(), self.last_seq);
+        let mut last_applied = self.last_applied.clone();
+        let mut last_seq = self.last_seq;
         if let Some(key_change) = &key_change {
             record_applied(&mut last_applied, key_change.event_ref);
             last_seq = last_seq.max(key_change.row.seq);

@@ -436,7 +436,8 @@ fn message_completes_on_main_key_end_or_finish() {
         }
         fixture.out.final_texts
     };
-    let (word, close) = (delta_payload("a"), Event { id: "c", ..event(0, "stream.close", "") });
+    let word = delta_payload("a");
+    let close = Event { id: "c", ..event(0, "stream.close", "") };
     let finish = Event { id: "f", key: "__finish__", ..event(0, "stream.finish", "") };
     let delta = event(0, "stream.delta", &word);
     assert_eq!(
@@ -619,7 +620,8 @@ proptest! {
 
 #[test]
 fn detects_delta_applied_twice() {
-    let (mut runner, histories) = (TestRunner::deterministic(), histories());
+    let mut runner = TestRunner::deterministic();
+    let histories = histories();
     let fails = |_| {
         run_history(
             &histories.new_tree(&mut runner).expect("a history").current(),

@@ -60,7 +60,8 @@ impl PushWorker {
         let recvs_before = self.counts.recvs;
         let job = self.jobs.insert(DeliveryJob { settle_token, pending: 1 });
         let ctx = FanOut::new(&deliver, body, now, output);
-        let (mut offline_uids, mut plugin_uids) = (Vec::new(), Vec::new());
+        let mut offline_uids = Vec::new();
+        let mut plugin_uids = Vec::new();
         let is_streaming = ctx.template.is_stream_start();
         let plugins_may_reply = !self.plugin_uids.is_empty() && ctx.template.allows_plugin_reply() && !is_streaming;
         for uid in deliver.receivers.iter() {
@@ -179,7 +180,8 @@ impl PushWorker {
         output: &mut impl Output,
     ) {
         let Ok(deliver) = item::Deliver::decode(body) else { return };
-        let (ctx, recvs_before) = (FanOut::new(&deliver, body, now, output), self.counts.recvs);
+        let ctx = FanOut::new(&deliver, body, now, output);
+        let recvs_before = self.counts.recvs;
         for DeferredConn { conn, master_uid } in conns {
             let open_conn = self
                 .sessions

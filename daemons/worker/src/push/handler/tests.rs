@@ -209,7 +209,10 @@ fn identical_frames_are_encoded_once() {
     push.process_queue(at(0), &mut out);
     assert_eq!((out.items, out.sent.len()), (5, 6));
     let frame = |n: u64| &out.sent.iter().find(|sent| sent.0.counter() == n).expect("sent").1;
-    assert!(frame(2) == frame(3) && frame(2) == frame(6) && frame(2) != frame(1) && frame(2) != frame(5));
+    assert!(frame(2) == frame(3));
+    assert!(frame(2) == frame(6));
+    assert!(frame(2) != frame(1));
+    assert!(frame(2) != frame(5));
     let tokens: Vec<u64> = out.sent.iter().map(|sent| sent.2).collect();
     push.on_settled(&tokens, &mut out);
     assert_eq!((out.settled.len(), push.is_idle()), (1, true));
@@ -218,8 +221,8 @@ fn identical_frames_are_encoded_once() {
     for (n, uid) in (10..).zip(&uids) {
         push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, session(conn(0, n), uid)), &mut out);
     }
-    let (text, body) =
-        (vec![b'x'; 100 << 10], message(6, 0, ConnId::NONE, &uids.iter().map(String::as_str).collect::<Vec<_>>()));
+    let text = vec![b'x'; 100 << 10];
+    let body = message(6, 0, ConnId::NONE, &uids.iter().map(String::as_str).collect::<Vec<_>>());
     let mut large = wk_link::item::Deliver::decode(&body).expect("a message");
     large.message.payload = &text;
     push.on_item(channel_worker(), item(Kind::Deliver, 2, Encoder::default().encode(&large)), &mut out);
@@ -396,7 +399,8 @@ fn resends_until_recvack() {
 #[test]
 fn conn_close_and_gateway_restart_drop_unacked_frames() {
     let mut out = FakeOutput::default();
-    let (a, b) = (conn(0, 1), conn(0, 2));
+    let a = conn(0, 1);
+    let b = conn(0, 2);
     let mut push = worker_with_sessions(&[(a, "u2"), (b, "u2")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
     push.process_queue(at(0), &mut out);
@@ -428,7 +432,8 @@ fn closed(conn: ConnId) -> Bytes {
 #[test]
 fn only_master_devices_confirm_commands() {
     let command = Flags::SYNC_ONCE.get();
-    let (first, rounded) = (2_134_882_005_774_475_264, 2_134_882_005_774_475_300);
+    let first = 2_134_882_005_774_475_264;
+    let rounded = 2_134_882_005_774_475_300;
     let confirmed_by = |message_id: i64| {
         let mut out = FakeOutput::default();
         let master = conn(0, 1);
@@ -452,13 +457,15 @@ fn only_master_devices_confirm_commands() {
     assert_eq!(confirmed_by(first), ["u1 g1____cmd 9"]);
     // A browser repeats the id rounded.
     assert_eq!(confirmed_by(rounded), ["u1 g1____cmd 9"]);
-    assert!(confirmed_by(-first).is_empty() && confirmed_by(3).is_empty());
+    assert!(confirmed_by(-first).is_empty());
+    assert!(confirmed_by(3).is_empty());
     assert!(confirmed_by(4).is_empty(), "receiving a command in the chat itself is not reading");
 }
 
 #[test]
 fn accepts_batched_recvacks() {
-    let (mut out, phones) = (FakeOutput::default(), [1, 2, 3].map(|n| conn(0, n)));
+    let mut out = FakeOutput::default();
+    let phones = [1, 2, 3].map(|n| conn(0, n));
     let mut push = worker_with_sessions(&[(phones[0], "u1"), (phones[1], "u2"), (phones[2], "u3")], &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u1", "u2", "u3"])), &mut out);
     push.process_queue(at(0), &mut out);
@@ -473,7 +480,8 @@ fn accepts_batched_recvacks() {
 #[test]
 fn missed_messages_are_reported_after_grace_period() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
-    let (phone, web) = (conn(0, 1), conn(0, 2));
+    let phone = conn(0, 1);
+    let web = conn(0, 2);
     let mut push = worker_with_master((phone, "u2"), (web, "u2"), &mut out);
     for (id, flags) in [(1, 0), (2, 0), (3, Flags::NO_PERSIST.get()), (4, 0)] {
         push.on_item(
@@ -498,7 +506,8 @@ fn missed_messages_are_reported_after_grace_period() {
 #[test]
 fn ack_on_other_device_or_reconnect_cancels_notice() {
     let mut out = FakeOutput { wants_offline_notices: true, ..FakeOutput::default() };
-    let (phone, tablet) = (conn(0, 1), conn(0, 2));
+    let phone = conn(0, 1);
+    let tablet = conn(0, 2);
     let mut push_worker = worker_with_master((phone, "u2"), (tablet, "u2"), &mut out);
     let index = push_worker.sessions.index_of(tablet).expect("a session");
     push_worker.sessions.conn_mut(index).expect("a session").device_level = DeviceLevel::MASTER;

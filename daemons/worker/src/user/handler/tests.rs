@@ -575,7 +575,8 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
     let send = |conn, channel_id, channel_type| {
         Encoder::default().encode(&Send { conn, uid: VISITOR, channel_type, ..sample_send(channel_id, b"x") })
     };
-    let (service, person) = (ChannelType::CUSTOMER_SERVICE, ChannelType::PERSON);
+    let service = ChannelType::CUSTOMER_SERVICE;
+    let person = ChannelType::PERSON;
     let refused = || Action::ForwardRefusal(Reason::NOT_ALLOW_SEND, 7, Attempt::First);
     fixture.deliver(Kind::Send, send(conn_id(1), "v1___vstr|shop", service), false);
     assert_eq!(fixture.out.take_actions(), [Action::Forward("v1___vstr|shop".into(), b"x".to_vec(), 2)]);

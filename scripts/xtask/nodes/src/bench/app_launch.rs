@@ -130,7 +130,8 @@ impl Bench {
 impl BenchTarget {
     /// CPU time that `work` costs the server, without what it needs when idle. Unit: ns.
     fn cpu_ns(&mut self, work: impl FnOnce(&mut HttpClient) -> anyhow::Result<()>) -> anyhow::Result<f64> {
-        let (before, start) = (total_cpu_ns(&self.pids), Instant::now());
+        let before = total_cpu_ns(&self.pids);
+        let start = Instant::now();
         work(&mut self.http)?;
         Ok(as_f64(total_cpu_ns(&self.pids).saturating_sub(before)) - self.idle_ns_per_s * start.elapsed().as_secs_f64())
     }
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn ratios_cover_only_cpu_fields() {
-        let (ours, theirs) = (json!({"history_us": 100.0, "runs": 3}), json!({"history_us": 400.0, "runs": 3}));
+        let ours = json!({"history_us": 100.0, "runs": 3});
+        let theirs = json!({"history_us": 400.0, "runs": 3});
         assert_eq!(ratios(&ours, &theirs), json!({"history": 0.25}));
     }
 }

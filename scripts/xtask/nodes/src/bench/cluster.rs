@@ -310,7 +310,8 @@ fn node_id(number: u8) -> u32 {
 
 /// `seed_ip`: address of the first node of the cluster. `None`: the node is alone.
 fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>, shards: u16) -> String {
-    let (dir, id) = (dir.display(), node_id(number));
+    let dir = dir.display();
+    let id = node_id(number);
     // Only the mode `test` lets new nodes get shards early. Level 2 is the log level of the mode `release`.
     let mut config = format!(
         "mode: test\nlogger: {{level: 2}}\ndemo: {{on: false}}\nrootDir: {dir}\ndataDir: {dir}/data\n\
@@ -329,7 +330,8 @@ fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>
 
 fn is_balanced(members: &[Member], node_count: usize) -> bool {
     let homes = || members.iter().map(Member::homes);
-    let (fewest, most) = (homes().min().unwrap_or(0), homes().max().unwrap_or(0));
+    let fewest = homes().min().unwrap_or(0);
+    let most = homes().max().unwrap_or(0);
     let is_ready = |member: &Member| member.state == "up" && member.groups_missing == 0 && member.takes_clients;
     members.len() == node_count
         && (node_count == 1 || (members.iter().all(is_ready) && fewest > 0 && most - fewest <= 1))
@@ -393,7 +395,8 @@ mod tests {
     fn only_joining_nodes_have_a_seed() {
         let ip = Ipv4Addr::LOCALHOST;
         let config = |number, seed_ip| render_config(Path::new("/d"), number, ip, seed_ip, DEFAULT_SHARDS);
-        assert!(!config(1, None).contains("token:") && !config(1, Some(ip)).contains("seed:"));
+        assert!(!config(1, None).contains("token:"));
+        assert!(!config(1, Some(ip)).contains("seed:"));
         assert!(config(2, Some(ip)).ends_with("  seed: 1001@127.0.0.1:11110\n"));
     }
 }

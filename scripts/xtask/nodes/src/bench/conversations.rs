@@ -37,7 +37,8 @@ impl Bench {
                 // The last conversations appear a moment after their messages.
                 while sync_conversations(node)? < expected {}
                 progress.set_message(format!("{name}: {REQUESTS} answers"));
-                let (pids, before) = (node.pids(), total_cpu_ns(&node.pids()));
+                let pids = node.pids();
+                let before = total_cpu_ns(&node.pids());
                 for _ in 0..REQUESTS {
                     ensure!(sync_conversations(node)? == expected, "an answer lacks conversations");
                 }

@@ -42,7 +42,8 @@ impl HttpClient {
 
     /// Sends a request that must be answered with 200. Returns the response body.
     pub(super) fn post(&mut self, path: &str, body: &Value) -> anyhow::Result<String> {
-        let (address, body) = (&self.address, body.to_string());
+        let address = &self.address;
+        let body = body.to_string();
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}",
             body.len()

@@ -66,7 +66,8 @@ impl Bench {
     /// Measures one node. Returns a line for each of [`CASES`].
     fn measure_low_load(&self, node: &BenchNode) -> anyhow::Result<[Value; 4]> {
         sleep(WARM_UP);
-        let (before, start) = (total_cpu_ns(&node.pids()), Instant::now());
+        let before = total_cpu_ns(&node.pids());
+        let start = Instant::now();
         sleep(Duration::from_secs(self.seconds));
         let spent = Duration::from_nanos(total_cpu_ns(&node.pids()).saturating_sub(before));
         let idle = json!({"cpu_us_per_s": round(spent.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64())});
@@ -95,7 +96,8 @@ fn measure_history_page(node: &BenchNode) -> anyhow::Result<Value> {
         response["messages"].as_array().is_some_and(|messages| messages.len() == PAGE_MESSAGES),
         "a page lacks messages"
     );
-    let (before, start) = (total_cpu_ns(&node.pids()), Instant::now());
+    let before = total_cpu_ns(&node.pids());
+    let start = Instant::now();
     for _ in 0..PAGE_REQUESTS {
         node.post("/channel/messagesync", &request)?;
     }
@@ -110,8 +112,8 @@ fn baseline_ratios(medians: &BTreeMap<String, Value>) -> Value {
     for (case, fields) in CASES {
         for field in fields {
             let median = |name: &str| medians.get(name)?.get(field)?.as_f64();
-            if let (Some(ours), Some(other)) =
-                (median(case), median(&format!("{case}-against")).filter(|other| *other > 0.0))
+            if let Some(ours) = median(case)
+                && let Some(other) = median(&format!("{case}-against")).filter(|other| *other > 0.0)
             {
                 ratios.insert(format!("{case} {field}"), json!(round(ours / other)));
             }

@@ -336,7 +336,8 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
     // In an open loop, no goodput is a result too.
     let is_valid = |rate: &f64| *rate > 0.0 || report.get("offered_per_s").is_some();
     let rate = report["rate_per_s"].as_f64().filter(is_valid).context("nothing was completed")?;
-    let (mut by_node, mut by_program) = (BTreeMap::<&str, f64>::new(), BTreeMap::<&str, f64>::new());
+    let mut by_node = BTreeMap::<&str, f64>::new();
+    let mut by_program = BTreeMap::<&str, f64>::new();
     for (name, us) in report["cpu_us_per_msg"].as_object().into_iter().flatten() {
         let (program, _pid) = name.rsplit_once('/').context("a process without a pid")?;
         let (node, _) = program.split_once('/').context("a process without a node")?;

@@ -28,7 +28,8 @@ impl OriginalServer {
             .map(|port| anyhow::Ok(port?.local_addr()?.to_string()));
         let ports: Vec<String> = ports.collect::<anyhow::Result<_>>()?;
         let [tcp, ws, api, manager, cluster] = &ports[..] else { unreachable!("five ports") };
-        let (file, data) = (dir.join("wk.yaml"), dir.display());
+        let file = dir.join("wk.yaml");
+        let data = dir.display();
         let config = format!(
             "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
              httpAddr: {api}\n\

@@ -131,7 +131,9 @@ impl Bench {
         let rate = |multiple: f64| (capacity * multiple).ceil().to_string();
         let mut points = Vec::new();
         for multiple in &options.multiples {
-            let (offered, normal, seconds) = (rate(*multiple), rate(NORMAL_LOAD), self.seconds.to_string());
+            let offered = rate(*multiple);
+            let normal = rate(NORMAL_LOAD);
+            let seconds = self.seconds.to_string();
             let args =
                 ["--rate", &offered, "--normal-rate", &normal, "--light-users", LIGHT_USERS, "--seconds", &seconds];
             points.push(self.run_in_turns(
@@ -159,7 +161,8 @@ fn plot_script(points: &[Vec<Value>], baseline: Option<&Path>) -> anyhow::Result
          set key top left Left reverse\nset xlabel 'offered messages a second'\nset xrange [0:]\n\
          set style data linespoints\nset linetype 1 lc '#0072b2' lw 2 pt 7\nset linetype 2 lc '#d55e00' lw 2 pt 5\n",
     );
-    let (mut goodput, mut latency) = (Vec::new(), Vec::new());
+    let mut goodput = Vec::new();
+    let mut latency = Vec::new();
     for (index, name) in names.iter().enumerate() {
         writeln!(script, "$build{index} << END")?;
         for line in points.iter().filter_map(|builds| builds.get(index)) {

@@ -46,7 +46,8 @@ mod tests {
     fn reads_own_process_stats() {
         let pid = u64::from(std::process::id());
         let pids = Pids::from([("me".to_owned(), pid)]);
-        assert!(total_cpu_ns(&pids) > 0 && memory_bytes(pid, |status| status.vmrss) > 100_000);
+        assert!(total_cpu_ns(&pids) > 0);
+        assert!(memory_bytes(pid, |status| status.vmrss) > 100_000);
         assert!(user_memory(&pids).get("me").is_some_and(|bytes| *bytes > 0));
         assert!(descriptor_count(&pids) >= 3);
         assert_eq!((cpu_ns(0), memory_bytes(0, |status| status.vmrss)), (0, 0));

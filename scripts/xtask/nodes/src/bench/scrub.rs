@@ -32,7 +32,8 @@ impl Bench {
         let p99_ms = || self.run_load(node, workload, "scrub")?["p99_ms"].as_f64().context("the report has no p99_ms");
         let without = p99_ms()?;
         let mut scrub = node.wkctl().args(["verify", "--limit", SCRUB_RATE]).stdout(Stdio::null()).spawn()?;
-        let (with, ended) = (p99_ms(), scrub.try_wait()?);
+        let with = p99_ms();
+        let ended = scrub.try_wait()?;
         scrub.kill()?;
         scrub.wait()?;
         ensure!(ended.is_none(), "the scrub has ended before the measurement: reduce --seconds");

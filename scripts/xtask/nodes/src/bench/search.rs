@@ -89,7 +89,8 @@ impl Bench {
             if other_messages > 0 {
                 self.run_load(node, &Workload { messages: other_messages / ROUNDS, ..Workload::POPULATE }, "other")?;
             }
-            let (first, end) = (round * MESSAGES / ROUNDS, (round + 1) * MESSAGES / ROUNDS);
+            let first = round * MESSAGES / ROUNDS;
+            let end = (round + 1) * MESSAGES / ROUNDS;
             std::thread::scope(|scope| {
                 let write = |writer| scope.spawn(move || send(address, (first..end).filter(|n| n % WRITERS == writer)));
                 let threads: Vec<_> = (0..WRITERS).map(write).collect();
@@ -105,7 +106,8 @@ impl Bench {
         let alone = self.run_load(node, &SEND_LOAD, "sender")?;
         let is_done = &AtomicBool::new(false);
         let search_until_done = |language: &Language| {
-            let (mut client, mut count) = (HttpClient::connect(address)?, 0);
+            let mut client = HttpClient::connect(address)?;
+            let mut count = 0;
             while !is_done.load(Ordering::Relaxed) {
                 count_hits(&mut client, language, count, language.absent_word)?;
                 count += 1;
@@ -129,11 +131,13 @@ impl Bench {
 fn measure_small_search(address: &str) -> anyhow::Result<Value> {
     const LONG_SEARCHES: u64 = 4;
     let search_all = |first_reader: u64| {
-        let (mut client, language) = (HttpClient::connect(address)?, &LANGUAGES[0]);
+        let mut client = HttpClient::connect(address)?;
+        let language = &LANGUAGES[0];
         let mut readers = (0..READERS).filter(|reader| reader % LONG_SEARCHES == first_reader);
         readers.try_for_each(|reader| count_hits(&mut client, language, reader, language.absent_word).map(drop))
     };
-    let (mut client, mut times_ms) = (HttpClient::connect(address)?, Vec::new());
+    let mut client = HttpClient::connect(address)?;
+    let mut times_ms = Vec::new();
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..LONG_SEARCHES).map(|reader| scope.spawn(move || search_all(reader))).collect();
         while times_ms.is_empty() || !threads.iter().any(|thread| thread.is_finished()) {
@@ -166,7 +170,8 @@ fn send(address: &str, numbers: impl Iterator<Item = u64>) -> anyhow::Result<()>
 impl Language {
     /// Nine words that depend only on `number`.
     fn text(&self, number: u64) -> String {
-        let (vocabulary, mut state): (Vec<&str>, _) = (self.vocabulary.split(' ').collect(), number);
+        let vocabulary: Vec<&str> = self.vocabulary.split(' ').collect();
+        let mut state = number;
         let mut random = |end: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             usize::try_from(state >> 33).unwrap_or(0) % end

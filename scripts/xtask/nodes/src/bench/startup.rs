@@ -111,7 +111,8 @@ fn measure_idle(node: &BenchNode, fresh: bool) -> anyhow::Result<Value> {
     let cluster = *pids.get("cluster@0").context("no cluster daemon")?;
     let progress = spinner("watch an idle node");
     sleep(WARM_UP);
-    let (before, start) = (total_cpu_ns(&pids), Instant::now());
+    let before = total_cpu_ns(&pids);
+    let start = Instant::now();
     sleep(IDLE_TIME);
     let spent = Duration::from_nanos(total_cpu_ns(&pids).saturating_sub(before));
     let percent = round(spent.as_secs_f64() / start.elapsed().as_secs_f64() * 100.0);

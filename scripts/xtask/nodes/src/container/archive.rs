@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn docker_and_oci_indexes_reference_same_blobs() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
         fs::create_dir(&from).unwrap();
         let descriptor = |digest: &str| {
             json!({ "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip",

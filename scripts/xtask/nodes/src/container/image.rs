@@ -42,7 +42,8 @@ impl Image {
     pub(crate) fn build(source: &Path, bin_dir: &Path) -> anyhow::Result<Self> {
         let image = Self::empty()?;
         let stage = image.store.join("stage");
-        let (programs, plugins) = (stage.join("out/bin"), stage.join("out/plugins"));
+        let programs = stage.join("out/bin");
+        let plugins = stage.join("out/plugins");
         fs::create_dir_all(&programs)?;
         fs::create_dir_all(&plugins)?;
         let copies = PROGRAMS.map(|program| (program, programs.join(program)));
@@ -88,7 +89,8 @@ impl Image {
 
     /// Writes the image to a file, under a name with a tag.
     pub(crate) fn save(&self, file: &Path, name: &str) -> anyhow::Result<()> {
-        let (parts, layout) = (self.store.join("parts"), self.store.join("layout"));
+        let parts = self.store.join("parts");
+        let layout = self.store.join("layout");
         self.buildah(["push".to_owned(), IMAGE_NAME.to_owned(), format!("dir:{}", parts.display())])?;
         archive::write_oci_layout(&parts, &layout, name)?;
         tar(&layout, &archive::LAYOUT_ENTRIES, file)

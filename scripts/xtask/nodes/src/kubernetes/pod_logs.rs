@@ -49,7 +49,8 @@ pub(super) fn check_json() -> anyhow::Result<usize> {
 
 /// `log` has lines of the form `TIME STREAM TAG TEXT`. The tag P says that the next line continues the text.
 fn count_json_lines(log: &str) -> anyhow::Result<usize> {
-    let (mut count, mut line) = (0, String::new());
+    let mut count = 0;
+    let mut line = String::new();
     for record in log.split_inclusive('\n').filter(|record| record.ends_with('\n')) {
         let mut fields = record.trim_end_matches('\n').splitn(4, ' ').skip(2);
         let is_partial = fields.next() == Some("P");

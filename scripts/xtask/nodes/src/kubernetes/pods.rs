@@ -66,7 +66,8 @@ pub(super) fn list() -> anyhow::Result<Vec<Pod>> {
     let list: Value = serde_json::from_str(&kubectl(&["get", "pods", NODE_SELECTOR, "--output=json"])?)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let parse = |pod: &Value| {
-        let (metadata, container) = (&pod["metadata"], &pod["status"]["containerStatuses"][0]);
+        let metadata = &pod["metadata"];
+        let container = &pod["status"]["containerStatuses"][0];
         let name = text(&metadata["name"]);
         let restarts = container["restartCount"].as_u64().unwrap_or(0);
         ensure!(restarts == 0, "{name} has restarted: {}", container["lastState"]);
@@ -100,7 +101,8 @@ pub(super) fn wait_ready(count: usize) -> anyhow::Result<()> {
 /// Waits until `count` pods are updated and ready. Fails if fewer than `ready_min` are ready meanwhile.
 pub(super) fn wait_updated(count: usize, ready_min: usize) -> anyhow::Result<()> {
     wait_for(|| {
-        let (revision, pods) = (wanted_revision()?, list()?);
+        let revision = wanted_revision()?;
+        let pods = list()?;
         let ready = || pods.iter().filter(|pod| pod.is_ready);
         ensure!(ready().count() >= ready_min, "too many pods are unready at once: {pods:?}");
         let updated = ready().filter(|pod| Some(&pod.revision) == revision.as_ref()).count();

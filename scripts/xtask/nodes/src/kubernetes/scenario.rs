@@ -135,7 +135,8 @@ fn options(installation: &Installation<'_>) -> anyhow::Result<()> {
 }
 
 fn scale(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let (release, before) = (installation.release, pod_uids()?);
+    let release = installation.release;
+    let before = pod_uids()?;
     let mut longest = Duration::ZERO;
     for (name, replicas) in [("3 to 5", 5), ("5 to 3", 3), ("3 to 5 with the old volumes", 5)] {
         let upgrade = || release.upgrade(&[&format!("replicas={replicas}")]);
@@ -189,7 +190,8 @@ fn update(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     let image = images.lines().find(|name| name.ends_with(&format!("{IMAGE_NAME}:{VERSION}"))).context("no image")?;
     ctr(&["tag", "--force", image, &format!("{image}-next")])?;
     let secrets = || kubectl(&["get", "secret", NAME, "--output=jsonpath={.data}"]);
-    let (release, before) = (installation.release, secrets()?);
+    let release = installation.release;
+    let before = secrets()?;
     installation.under_load("rolling update", REPLICAS, || {
         release.upgrade(&[&format!("image.tag={VERSION}-next")])?;
         wait_rolled()
@@ -261,7 +263,8 @@ fn repair(installation: &mut Installation<'_>) -> anyhow::Result<()> {
 }
 
 fn restore(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let (release, backup) = (installation.release, tempfile::NamedTempFile::new()?);
+    let release = installation.release;
+    let backup = tempfile::NamedTempFile::new()?;
     // The backup must have the messages of this run, and may have some of the next.
     installation.under_load("before the backup", REPLICAS, || Ok(()))?;
     let in_backup = installation.recordings.len();
@@ -288,7 +291,8 @@ fn quota(installation: &Installation<'_>) -> anyhow::Result<()> {
 
 /// Runs the commands that Helm prints. Local volumes have no driver that resizes them, so only the claims change.
 fn grow_disk(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let (release, before) = (installation.release, pod_uids()?);
+    let release = installation.release;
+    let before = pod_uids()?;
     installation.under_load("larger claims", REPLICAS, || {
         release.upgrade(&["persistence.size=50Gi"])?;
         let notes = notes()?;
@@ -305,7 +309,8 @@ fn grow_disk(installation: &mut Installation<'_>) -> anyhow::Result<()> {
 
 /// This cluster does not enforce the NetworkPolicy.
 fn without_token(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let (release, backend) = (installation.release, Api { token: String::new(), ..installation.services.api.clone() });
+    let release = installation.release;
+    let backend = Api { token: String::new(), ..installation.services.api.clone() };
     let password = json!({"stringData": {"managerPassword": "a \"quoted\" \\ 密码 7Kq2"}});
     kubectl(&["patch", "secret", NAME, "--patch", &password.to_string()])?;
     // The hook of the second upgrade removes a node while the pods still have no token.

@@ -59,7 +59,8 @@ impl OnReadPuller {
             return;
         }
         // The semaphore is never closed.
-        let (permit, this) = (Arc::clone(&self.permits).acquire_owned().await, Arc::clone(self));
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let this = Arc::clone(self);
         // A request that fails or times out counts too, so that a backend that is down does not delay every read.
         *pulled_at = Some(Instant::now());
         // In its own task, because a reader who disconnects must not cancel the request.

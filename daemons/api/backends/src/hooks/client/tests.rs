@@ -92,7 +92,8 @@ async fn failed_batch_is_bisected_to_isolate_a_bad_message() {
 async fn retries_while_the_backend_restarts() {
     let addr = ReservedPort::new().unwrap();
     let client = HookClient::new(format!("http://{addr}/ask"), LONG_TIMEOUT, &[], LastResponse::default()).unwrap();
-    let (pending, deadline) = (hook_requests(&[b"bad"]), Instant::now() + LONG_TIMEOUT);
+    let pending = hook_requests(&[b"bad"]);
+    let deadline = Instant::now() + LONG_TIMEOUT;
     let restart = async {
         tokio::time::sleep(HOOK_RETRY_DELAY * 3).await;
         serve(TcpListener::bind(addr.addr()).await.unwrap())
@@ -108,15 +109,18 @@ async fn connection_error_omits_the_url_secret() {
         HookClient::new(format!("http://{addr}/ask?key=hunter2"), LONG_TIMEOUT, &[], LastResponse::default()).unwrap();
     let fault = client.post_once(Bytes::new()).await.unwrap_err();
     let logged = format!("{fault:?} {:?}", std::error::Error::source(&fault).map(ToString::to_string));
-    assert!(matches!(fault, HookFault::Http(_)) && !logged.contains("hunter2"), "{logged}");
+    assert!(matches!(fault, HookFault::Http(_)), "{logged}");
+    assert!(!logged.contains("hunter2"), "{logged}");
 }
 
 #[tokio::test]
 async fn unreachable_hook_is_recorded_on_first_failure() {
-    let (addr, last_response) = (ReservedPort::new().unwrap(), LastResponse::default());
+    let addr = ReservedPort::new().unwrap();
+    let last_response = LastResponse::default();
     let client = HookClient::new(format!("http://{addr}/ask"), LONG_TIMEOUT, &[], last_response.clone()).unwrap();
     assert_eq!(client.check_until(&hook_requests(&[b"hi"]), Instant::now() + HOOK_RETRY_DELAY).await, [None]);
-    assert!(last_response.is_missing() && last_response.parse_error().is_none());
+    assert!(last_response.is_missing());
+    assert!(last_response.parse_error().is_none());
 }
 
 #[tokio::test]

@@ -239,7 +239,8 @@ mod tests {
     use super::*;
 
     fn online_unit(conn_id: u64) -> DeliveryUnit {
-        let (conn, device_flag) = (ConnId(conn_id), DeviceFlag(0));
+        let conn = ConnId(conn_id);
+        let device_flag = DeviceFlag(0);
         let event = OnlineNotice {
             conn,
             online: true,
@@ -276,11 +277,9 @@ mod tests {
                 }
             }
             assert_eq!((accepted, conn_ids(&batch.split_off_rest())), ((1..bad).collect(), (bad + 1..=9).collect()));
-            assert!(
-                batch.on_isolated_failure(&refused, RequestSeqs::default(), 3, now).is_none()
-                    && batch.is_isolated()
-                    && batch.resume_at == Some(now)
-            );
+            assert!(batch.on_isolated_failure(&refused, RequestSeqs::default(), 3, now).is_none());
+            assert!(batch.is_isolated());
+            assert!(batch.resume_at == Some(now));
         }
     }
 

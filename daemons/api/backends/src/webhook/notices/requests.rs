@@ -388,7 +388,8 @@ mod tests {
             batch_size: Some(2),
         };
         let notice = |id, kind, uid| notice(id, kind, &[uid], Some(now));
-        let (group, person) = (ChannelType::GROUP, ChannelType::PERSON);
+        let group = ChannelType::GROUP;
+        let person = ChannelType::PERSON;
         let mut queue =
             waiting([notice(1, group, "a"), notice(2, person, "b"), notice(1, group, "c"), notice(3, group, "d")]);
         let NextStep::Send(units) = take_next(rules, &mut queue, now + MERGE_DELAY) else {
@@ -396,7 +397,8 @@ mod tests {
         };
         let value = body_json(rules, &units);
         assert_eq!((value.as_array().map(Vec::len), &value[0]["to_uids"]), (Some(1), &serde_json::json!(["a", "c"])));
-        assert!(queue.len() == 1 && first_body(rules, &[vec![self::notice(4, person, &["b"], None)]]).is_none());
+        assert_eq!(queue.len(), 1);
+        assert!(first_body(rules, &[vec![self::notice(4, person, &["b"], None)]]).is_none());
     }
 
     #[test]
@@ -441,16 +443,15 @@ mod tests {
         let (EncodeResult::Bodies(bodies), chunk_count) = rules.encode(&[&unit], 1, 7 << 19) else {
             unreachable!("there is something to say")
         };
-        assert!(bodies.len() == chunk_count && bodies.iter().all(|body| body.len() < 7 << 19), "{chunk_count}");
+        assert_eq!(bodies.len(), chunk_count, "{chunk_count}");
+        assert!(bodies.iter().all(|body| body.len() < 7 << 19), "{chunk_count}");
         let receivers = bodies.iter().flat_map(|body| {
             let value: serde_json::Value = serde_json::from_slice(body).expect("JSON");
             value["to_uids"].as_array().cloned().expect("receivers")
         });
         assert!(receivers.eq(uids.iter().map(|uid| serde_json::Value::from(uid.as_str()))));
-        assert!(
-            matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge)
-                && !can_split_receivers(&unit, 1_000)
-        );
+        assert!(matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge));
+        assert!(!can_split_receivers(&unit, 1_000));
     }
 
     #[test]

@@ -62,7 +62,8 @@ impl MemoryStore {
     }
 
     fn page(&self, after: Option<RowPosition>, limit: u32) -> RowPage {
-        let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
+        let rows = self.rows.lock();
+        let limit = usize::try_from(limit).unwrap();
         let row = |(position, items): (&RowPosition, &Vec<SpoolItem>)| Row {
             position: *position,
             bytes: 1,
@@ -211,10 +212,12 @@ impl Harness {
     fn with_config(config: QueueConfig, store: &Arc<MemoryStore>, backend: &Arc<FakeBackend>) -> Self {
         let (worker_tx, incoming) = mpsc::channel(NOTICE_QUEUE_CAPACITY);
         let metrics = ApiMetrics::new(&wk_telemetry::Metrics::new());
-        let (store, backend) = (Arc::clone(store), Arc::clone(backend));
+        let store = Arc::clone(store);
+        let backend = Arc::clone(backend);
         let endpoint = Endpoint::with_sender(Arc::clone(&backend) as _, endpoint_config("a"), metrics.clone());
         let driver = Driver::new("event", config, Arc::clone(&store) as _, Arc::clone(&endpoint), metrics);
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let task = tasks.spawn(driver.run(incoming, stop.clone())).abort_handle();
         tasks.close();
         Self { store, backend, endpoint, worker_tx, settled: Arc::default(), tasks, stop, task }
@@ -235,7 +238,8 @@ impl Harness {
     }
 
     fn submit_online(&self, id: u64, spooled_until_ms: u64) {
-        let (conn, device_flag) = (ConnId(id), DeviceFlag(0));
+        let conn = ConnId(id);
+        let device_flag = DeviceFlag(0);
         let event = OnlineNotice {
             conn,
             online: true,
@@ -328,7 +332,8 @@ async fn accepted_notices_bypass_the_spool() {
 #[tokio::test(start_paused = true)]
 async fn notices_are_settled_while_backend_is_down_or_hangs() {
     for should_hang in [false, true] {
-        let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
+        let store = Arc::default();
+        let backend = Arc::new(FakeBackend::default());
         if should_hang { &backend.should_hang } else { &backend.is_down }.store(true, Ordering::Relaxed);
         let harness = Harness::start(RequestRules::Online, &store, &backend);
         for id in 1..=50 {
@@ -337,7 +342,8 @@ async fn notices_are_settled_while_backend_is_down_or_hangs() {
         }
         sleep(SPILL_DELAY).await;
         assert_eq!(*harness.settled.lock(), ids_upto(50));
-        assert!(harness.received_ids().is_empty() && harness.store.len() > 1);
+        assert!(harness.received_ids().is_empty());
+        assert!(harness.store.len() > 1);
         backend.should_hang.store(false, Ordering::Relaxed);
         backend.is_down.store(false, Ordering::Relaxed);
         harness.submit_online(51, 0);
@@ -349,7 +355,8 @@ async fn notices_are_settled_while_backend_is_down_or_hangs() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_queue_sends_spooled_notices_first() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(RequestRules::Online, &store, &backend);
     harness.submit_online(1, 0);
@@ -368,7 +375,8 @@ async fn restarted_queue_sends_spooled_notices_first() {
 
 #[tokio::test(start_paused = true)]
 async fn rows_spooled_by_a_worker_are_sent_first() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     let harness = Harness::start(RequestRules::Online, &store, &backend);
     harness.submit_online(1, 0);
     harness.wait_until(|harness| harness.received_ids().len() == 1).await;
@@ -394,7 +402,8 @@ async fn rows_spooled_by_a_worker_are_sent_first() {
 
 #[tokio::test(start_paused = true)]
 async fn spool_drains_while_the_disk_is_full() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(RequestRules::Online, &store, &backend);
     for id in 1..=3 {
@@ -412,7 +421,8 @@ async fn spool_drains_while_the_disk_is_full() {
 
 #[tokio::test(start_paused = true)]
 async fn failed_spool_write_is_retried() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     store.is_failing.store(true, Ordering::Relaxed);
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(RequestRules::Online, &store, &backend);
@@ -428,7 +438,8 @@ async fn failed_spool_write_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_spool_write_does_not_reorder_events() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     store.lose_next_response.store(true, Ordering::Relaxed);
     let harness = Harness::start(RequestRules::Online, &store, &backend);
@@ -450,7 +461,8 @@ async fn unsubscribed_events_are_not_spooled() {
         channel_types: ChannelTypeSet::new(&[2]),
         batch_size: None,
     };
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(rules, &store, &backend);
     (1..=3).for_each(|id| harness.submit_offline_to((ChannelType::GROUP, &["u2"]), id, ""));
@@ -470,7 +482,8 @@ async fn dead_letter_with_many_receivers_is_split() {
         channel_types: ChannelTypeSet::ALL,
         batch_size: None,
     };
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
     let uids: Vec<String> = (0..100_000).map(|id| format!("a-user-with-a-long-name-{id:010}")).collect();
@@ -488,7 +501,8 @@ async fn dead_letter_with_many_receivers_is_split() {
 /// An event that the backend refuses forever becomes a dead letter, and all newer ones arrive.
 #[tokio::test(start_paused = true)]
 async fn refused_event_does_not_block_newer_events() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     *backend.refused_patterns.lock() = vec!["-1-3-1-1".into(), "-1-4-1-1".into()];
     let harness = Harness::start(RequestRules::Online, &store, &backend);
     for id in 1..=12 {
@@ -523,7 +537,8 @@ async fn refused_event_does_not_block_newer_events() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_offline_notices_do_not_block_others() {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for batch_size in [None, Some(50)] {
         let rules = RequestRules::Offline {
@@ -559,7 +574,8 @@ async fn a_channel_with_many_refused_events_does_not_delay_others() {
         channel_types: ChannelTypeSet::ALL,
         batch_size: None,
     };
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
     let mut backlogs = Vec::new();
@@ -583,7 +599,8 @@ async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
         channel_types: ChannelTypeSet::ALL,
         batch_size: None,
     };
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for id in 0..=1_100 {
         let (channel_type, client_msg_no) =
@@ -617,7 +634,8 @@ async fn spooled_offline_notices_arrive_in_order() {
         channel_types: ChannelTypeSet::ALL,
         batch_size: None,
     };
-    let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(rules, &store, &backend);
     (1..=300).for_each(|message_id| harness.submit_offline(message_id, ""));
@@ -632,7 +650,8 @@ async fn spooled_offline_notices_arrive_in_order() {
 /// Returns the notices that the backend never gets if the api dies after this time. The next process gets unsettled
 /// notices from the worker.
 async fn lost_after_crash(injected_bug: Option<InjectedBug>, crash_after: Duration) -> Vec<u64> {
-    let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+    let store = Arc::<MemoryStore>::default();
+    let backend = Arc::new(FakeBackend::default());
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::with_bug(injected_bug, RequestRules::Online, &store, &backend);
     let submit_all = async {
@@ -656,7 +675,8 @@ async fn lost_after_crash(injected_bug: Option<InjectedBug>, crash_after: Durati
 
 #[tokio::test(start_paused = true)]
 async fn no_notice_is_lost_at_any_crash_point() {
-    let (mut detected, crash_times) = (0, (0..60).map(|n| Duration::from_millis(n * 10)));
+    let mut detected = 0;
+    let crash_times = (0..60).map(|n| Duration::from_millis(n * 10));
     for crash_after in crash_times {
         assert_eq!(lost_after_crash(None, crash_after).await, [0_u64; 0], "{crash_after:?}");
         detected += usize::from(!lost_after_crash(Some(InjectedBug::AckNoticeEarly), crash_after).await.is_empty());
@@ -667,7 +687,8 @@ async fn no_notice_is_lost_at_any_crash_point() {
 #[tokio::test(start_paused = true)]
 async fn low_disk_evicts_old_notices_but_not_recent_ones() {
     for (age_ms, is_evicted) in [(0, false), (61_000, true)] {
-        let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+        let store = Arc::<MemoryStore>::default();
+        let backend = Arc::new(FakeBackend::default());
         store.age_ms.store(age_ms, Ordering::Relaxed);
         backend.is_down.store(true, Ordering::Relaxed);
         let harness = Harness::start(RequestRules::Online, &store, &backend);
@@ -680,10 +701,12 @@ async fn low_disk_evicts_old_notices_but_not_recent_ones() {
         sleep(Duration::from_secs(65)).await;
         store.is_disk_low.store(false, Ordering::Relaxed);
         let remaining = store.len();
-        assert!((remaining < waiting) == is_evicted && remaining > waiting / 2, "{remaining} of {waiting}");
+        assert!((remaining < waiting) == is_evicted, "{remaining} of {waiting}");
+        assert!(remaining > waiting / 2, "{remaining} of {waiting}");
         backend.is_down.store(false, Ordering::Relaxed);
         harness.wait_until(|harness| harness.store.len() == 0 && harness.received_ids().last() == Some(&100)).await;
-        assert!(harness.received_ids().is_sorted() && harness.received_ids().len() > 50);
+        assert!(harness.received_ids().is_sorted());
+        assert!(harness.received_ids().len() > 50);
         harness.shutdown().await;
     }
 }
@@ -691,7 +714,8 @@ async fn low_disk_evicts_old_notices_but_not_recent_ones() {
 #[tokio::test(start_paused = true)]
 async fn no_notice_expires_while_clocks_differ() {
     for clocks_differ in [false, true] {
-        let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
+        let store = Arc::<MemoryStore>::default();
+        let backend = Arc::new(FakeBackend::default());
         store.age_ms.store(25 * 3_600_000, Ordering::Relaxed);
         store.clocks_differ.store(clocks_differ, Ordering::Relaxed);
         backend.is_down.store(true, Ordering::Relaxed);

@@ -90,7 +90,8 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
         )
         .unwrap()
     };
-    let (crm, request) = (endpoint("crm"), webhook_request(Bytes::from_static(b"[1]")));
+    let crm = endpoint("crm");
+    let request = webhook_request(Bytes::from_static(b"[1]"));
     assert_eq!((crm.send(&request).await, crm.send(&request).await), (Ok(()), Ok(())));
     for _ in 0..2 {
         assert_eq!(
@@ -108,12 +109,11 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
     assert_eq!(failure, Some(FailureKind::Unavailable));
     // The endpoint gets nothing until it accepts a request of an operator.
     let failure = crm.send(&request).await.unwrap_err();
-    assert!(
-        failure.kind == FailureKind::Unavailable && failure.reason.contains("wkctl webhook test crm"),
-        "{failure:?}"
-    );
+    assert!(failure.kind == FailureKind::Unavailable, "{failure:?}");
+    assert!(failure.reason.contains("wkctl webhook test crm"), "{failure:?}");
     assert_eq!((received.lock().len(), crm.health().error), (5 + WEBHOOK_410_THRESHOLD, failure.reason));
-    assert!(crm.force_send(&request).await.is_err() && crm.force_send(&request).await.is_ok());
+    assert!(crm.force_send(&request).await.is_err());
+    assert!(crm.force_send(&request).await.is_ok());
     assert_eq!((crm.send(&request).await, crm.health()), (Ok(()), Health::default()));
     // The original treats 410 like any other refusal.
     let default = endpoint("default");
@@ -127,7 +127,8 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
 #[tokio::test]
 async fn isolated_request_uses_its_own_connection() {
     let conns = Arc::new(Mutex::new(Vec::new()));
-    let (listener, recorded_ports) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&conns));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let recorded_ports = Arc::clone(&conns);
     let sender = sender(format!("http://{}", listener.local_addr().unwrap()));
     let hook = any(move |ConnectInfo(peer): ConnectInfo<std::net::SocketAddr>| async move {
         recorded_ports.lock().push(peer.port())
@@ -138,7 +139,10 @@ async fn isolated_request_uses_its_own_connection() {
         sender.send(&WebhookRequest { isolated, ..webhook_request(Bytes::from_static(b"[1]")) }).await.unwrap();
     }
     let conns = conns.lock().clone();
-    assert!(conns[0] == conns[1] && conns[0] == conns[4] && conns[2] != conns[0] && conns[2] != conns[3], "{conns:?}");
+    assert!(conns[0] == conns[1], "{conns:?}");
+    assert!(conns[0] == conns[4], "{conns:?}");
+    assert!(conns[2] != conns[0], "{conns:?}");
+    assert!(conns[2] != conns[3], "{conns:?}");
 }
 
 #[tokio::test]
@@ -172,11 +176,9 @@ async fn follows_307_and_308_redirects() {
 fn detects_redirect_from_https_to_http() {
     let [tls, plain] = ["https://h/", "http://h/"].map(|url| Url::parse(url).unwrap());
     let [from_tls, from_plain] = [&tls, &plain].map(|url| vec![url.clone()]);
-    assert!(
-        is_tls_downgrade(&from_tls, &plain)
-            && !is_tls_downgrade(&from_tls, &tls)
-            && !is_tls_downgrade(&from_plain, &plain)
-    );
+    assert!(is_tls_downgrade(&from_tls, &plain));
+    assert!(!is_tls_downgrade(&from_tls, &tls));
+    assert!(!is_tls_downgrade(&from_plain, &plain));
 }
 
 /// Starts a server that answers one request with these bytes and closes the connection.

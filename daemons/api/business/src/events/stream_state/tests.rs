@@ -90,18 +90,18 @@ fn detects_stream_text_replaced_by_a_backend() {
         )
     };
     assert!(!replaced_after_finish(r#"{"content":"你"}"#), "the text goes on after `stream.finish`");
-    assert!(
-        replaced_after_finish(r#"{"content":"recalled"}"#)
-            && replaced_after_finish(r#"{"content":""}"#)
-            && replaced_after_finish("recalled")
-    );
+    assert!(replaced_after_finish(r#"{"content":"recalled"}"#));
+    assert!(replaced_after_finish(r#"{"content":""}"#));
+    assert!(replaced_after_finish("recalled"));
 }
 
 #[test]
 fn stream_finishes_with_main_key_or_finish_event() {
     let is_finished = |keys: Vec<pb::EventKey>| pb::Events { keys, ..pb::Events::default() }.is_editable();
-    let (tool, main) = (key("tool", EventStatus::Open, 0, ""), key("main", EventStatus::Open, 0, "a"));
-    assert!(!is_finished(vec![]) && !is_finished(vec![main.clone(), key("tool", EventStatus::Closed, 1, "")]));
+    let tool = key("tool", EventStatus::Open, 0, "");
+    let main = key("main", EventStatus::Open, 0, "a");
+    assert!(!is_finished(vec![]));
+    assert!(!is_finished(vec![main.clone(), key("tool", EventStatus::Closed, 1, "")]));
     assert!(is_finished(vec![tool, key("main", EventStatus::Cancelled, 1, "a")]));
     assert!(is_finished(vec![main, key("__finish__", EventStatus::Closed, 1, "")]));
 }

@@ -178,7 +178,8 @@ mod tests {
     #[tokio::test]
     async fn clock_offset_is_exact_within_half_a_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, routes) = (dir.path().join("api.sock"), Routes::new(ReportsServer::new(BootedOneDayEarlier)));
+        let path = dir.path().join("api.sock");
+        let routes = Routes::new(ReportsServer::new(BootedOneDayEarlier));
         tokio::spawn(serve(
             UnixListener::bind(&path).unwrap(),
             routes,

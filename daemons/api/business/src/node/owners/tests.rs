@@ -41,7 +41,8 @@ impl UserAdmin for FakeUserWorker {
         if let Some(table) = self.next_table.lock().take() {
             self.table_tx.send_replace(table);
         }
-        let (table, uids) = (self.table_tx.borrow().clone(), request.into_inner().uids);
+        let table = self.table_tx.borrow().clone();
+        let uids = request.into_inner().uids;
         if uids.iter().any(|uid| table.owner(self.name.daemon, Bucket::for_key(uid)) != Some(self.name.process_addr()))
         {
             return Err(with_code(Code::Fenced, "another worker owns this key"));

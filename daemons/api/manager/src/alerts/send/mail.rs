@@ -39,7 +39,8 @@ pub(super) async fn send(receiver: &AlertReceiver, message: &AlertMessage) -> Re
 }
 
 fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
-    let (envelope, raw_mail) = (mail.envelope(), mail.formatted());
+    let envelope = mail.envelope();
+    let raw_mail = mail.formatted();
     let mut transport = SmtpTransport::from_url(url.as_str())
         .map_err(|err| describe_error(url, &err))?
         .timeout(Some(ALERT_SMTP_TIMEOUT));
@@ -80,7 +81,8 @@ fn ehlo_name(host: &str, domain: &str) -> ClientId {
 
 /// Describes an error. If the port expects the other kind of TLS, the text says which URL to use.
 fn describe_error(url: &Url, err: &Error) -> String {
-    let (host, port) = (url.host_str().unwrap_or_default(), url.port());
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port();
     // The server has answered without TLS.
     let is_plaintext = successors(err.source(), |&err| err.source()).any(|err| {
         let inner = err.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
@@ -103,7 +105,8 @@ fn describe_error(url: &Url, err: &Error) -> String {
 
 pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
     let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"));
-    let (user, first_recipient) = (url.username().replace("%40", "@"), receiver.to.first().map_or("", String::as_str));
+    let user = url.username().replace("%40", "@");
+    let first_recipient = receiver.to.first().map_or("", String::as_str);
     let from = mailbox(
         [receiver.from.as_str(), &user, first_recipient]
             .into_iter()

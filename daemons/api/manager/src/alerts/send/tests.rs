@@ -28,7 +28,8 @@ async fn fake_http_server(response: &'static str) -> (SocketAddr, JoinHandle<(St
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let serve_once = async move |listener: TcpListener| {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-        let (mut head, mut line) = (String::new(), String::new());
+        let mut head = String::new();
+        let mut line = String::new();
         while stream.read_line(&mut line).await.unwrap() > 2 {
             head += &std::mem::take(&mut line);
         }
@@ -56,7 +57,8 @@ async fn each_chat_kind_gets_its_body_format() {
             fake_http_server("HTTP/1.1 200 OK\r\ncontent-length: 27\r\n\r\n{\"errcode\":0,\"errmsg\":\"ok\"}").await;
         send(&receiver(kind, format!("http://{addr}/hook?key=x"), secret), &message()).await.unwrap();
         let (path, _, body) = server.await.unwrap();
-        assert!(path.starts_with("/hook?key=x") && path.contains("&sign=") != secret.is_empty(), "{path}");
+        assert!(path.starts_with("/hook?key=x"), "{path}");
+        assert!(path.contains("&sign=") != secret.is_empty(), "{path}");
         assert_eq!(body, expected);
     }
 }
@@ -95,7 +97,8 @@ async fn chat_error_is_reported_for_any_http_status() {
     }
     let connect_error =
         send(&receiver(AlertKind::Slack, "http://127.0.0.1:1/hidden".into(), ""), &message()).await.unwrap_err();
-    assert!(connect_error.contains("refused") && !connect_error.contains("hidden"), "{connect_error}");
+    assert!(connect_error.contains("refused"), "{connect_error}");
+    assert!(!connect_error.contains("hidden"), "{connect_error}");
 }
 
 #[tokio::test]
@@ -104,7 +107,8 @@ async fn webhook_alert_is_signed() {
     send(&receiver(AlertKind::Webhook, format!("http://{addr}/alerts"), SECRET), &message()).await.unwrap();
     let (path, head, body) = server.await.unwrap();
     assert_eq!((path.as_str(), body), ("/alerts?event=node.alert", json!({ "node": 1001 })));
-    assert!(head.contains("webhook-signature: v1,") && head.contains("webhook-id: "), "{head}");
+    assert!(head.contains("webhook-signature: v1,"), "{head}");
+    assert!(head.contains("webhook-id: "), "{head}");
 }
 
 /// Text that a mail server has received.
@@ -113,7 +117,8 @@ type Transcript = Arc<Mutex<String>>;
 /// A mail server that refuses one address, and takes only mails with a Message-ID, as Gmail does.
 async fn fake_mail_server() -> (SocketAddr, Transcript) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (addr, transcript) = (listener.local_addr().unwrap(), Transcript::default());
+    let addr = listener.local_addr().unwrap();
+    let transcript = Transcript::default();
     let shared = Arc::clone(&transcript);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -126,7 +131,8 @@ async fn fake_mail_server() -> (SocketAddr, Transcript) {
 
 async fn serve_smtp(mut stream: BufReader<TcpStream>, transcript: &Transcript) -> std::io::Result<()> {
     stream.write_all(b"220 mail\r\n").await?;
-    let (mut in_data, mut has_id) = (false, false);
+    let mut in_data = false;
+    let mut has_id = false;
     loop {
         let mut line = String::new();
         if stream.read_line(&mut line).await? == 0 || line.starts_with("QUIT") {
@@ -171,7 +177,8 @@ async fn mail_is_sent_to_all_addresses() {
     ] {
         assert!(transcript.contains(part), "{part} is missing in\n{transcript}");
     }
-    assert!(undelivered.is_empty() && !transcript.contains("[127.0.0.1]"), "{undelivered} {transcript}");
+    assert!(undelivered.is_empty(), "{undelivered} {transcript}");
+    assert!(!transcript.contains("[127.0.0.1]"), "{undelivered} {transcript}");
 }
 
 #[tokio::test]
@@ -179,13 +186,13 @@ async fn rejected_address_does_not_block_the_others() {
     let (addr, transcript) = fake_mail_server().await;
     let receiver = mail_receiver(format!("smtp://{addr}"), &["nobody@example.com", "ops@example.com"]);
     let undelivered = send(&receiver, &message()).await.unwrap();
-    assert!(
-        undelivered.starts_with("nobody@example.com: ") && undelivered.contains("550") && !undelivered.contains("ops@"),
-        "{undelivered}"
-    );
+    assert!(undelivered.starts_with("nobody@example.com: "), "{undelivered}");
+    assert!(undelivered.contains("550"), "{undelivered}");
+    assert!(!undelivered.contains("ops@"), "{undelivered}");
     assert_eq!(transcript.lock().matches("\r\n.\r\n").count(), 1, "ops@ has it");
     let err = send(&mail_receiver(format!("smtp://{addr}"), &["nobody@example.com"]), &message()).await.unwrap_err();
-    assert!(err.contains("550") && err.contains("unknown"), "{err}");
+    assert!(err.contains("550"), "{err}");
+    assert!(err.contains("unknown"), "{err}");
 }
 
 #[tokio::test]
@@ -195,10 +202,8 @@ async fn tls_mismatch_error_suggests_the_right_url() {
         send(&mail_receiver(format!("smtps://ops%40example.com:hunter2@{addr}"), &["ops@example.com"]), &message())
             .await
             .unwrap_err();
-    assert!(
-        err.ends_with(&format!("take smtp://user:password@{addr}?tls=required")) && !err.contains("hunter2"),
-        "{err}"
-    );
+    assert!(err.ends_with(&format!("take smtp://user:password@{addr}?tls=required")), "{err}");
+    assert!(!err.contains("hunter2"), "{err}");
 }
 
 #[test]

@@ -105,7 +105,8 @@ impl ChannelData {
     /// Says what the user has read: `read up to 85 of 89`. `None`: unknown, or there are no messages.
     fn read_progress(&self, user: &Reader, t: ChannelTexts) -> Option<String> {
         let read_seq = user.read_to_msg_seq.filter(|_| self.last_seq > 0)?;
-        let (read_seq, last_seq) = (t.count(read_seq.min(self.last_seq).into()), t.count(self.last_seq.into()));
+        let read_seq = t.count(read_seq.min(self.last_seq).into());
+        let last_seq = t.count(self.last_seq.into());
         Some(if user.unread == Some(0) { t.read_all().to_owned() } else { t.read_up_to(read_seq, last_seq) })
     }
 
@@ -134,7 +135,8 @@ pub(super) async fn show(
     Path((kind, PathSegment(id))): Path<(String, PathSegment)>,
     ctx: PageContext,
 ) -> Response {
-    let (url, t) = (PageUrl::from_context(&ctx), ChannelTexts(ctx.t));
+    let url = PageUrl::from_context(&ctx);
+    let t = ChannelTexts(ctx.t);
     let Some(name) = ChannelName::parse(&kind, &id) else { return super::super::not_found(ctx).await };
     if let Some(target) = url.jump_to_member() {
         return redirect(&target);
@@ -192,7 +194,8 @@ struct ReadRequest<'a> {
 }
 
 async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<ChannelData, NodeError> {
-    let (node, name) = (&*pages.node, request.name);
+    let node = &*pages.node;
+    let name = request.name;
     let users = read_users(node, request);
     let storage_info = async { Ok(pages.monitor.channel_disk_usage(name.to_ref()).await.ok()) };
     let (responses, (users, more_users), storage_info, messages) =
@@ -201,7 +204,8 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
     let head = responses.next().unwrap_or_default().head.unwrap_or_default();
     let info_row = responses.next().unwrap_or_default().value;
     let info = info_row.and_then(|row| pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &name.id));
-    let (now_ms, t) = (unix_ms(), request.t.0);
+    let now_ms = unix_ms();
+    let t = request.t.0;
     let info = info.map(|info| info.without_expired(now_ms));
     let ban = info
         .as_ref()
@@ -259,7 +263,8 @@ async fn read_messages(
     pages: &Pages,
     request: &ReadRequest<'_>,
 ) -> Result<Vec<wk_business::dto::MessageResp>, NodeError> {
-    let (node, channel) = (&*pages.node, request.name.key());
+    let node = &*pages.node;
+    let channel = request.name.key();
     let mut messages = history::read_newest(node, &channel, request.before_seq, PAGE_ROWS.into()).await?;
     fill_stream_state(node, select_stream_messages(&channel, &mut messages).collect(), "basic").await?;
     Ok(messages)

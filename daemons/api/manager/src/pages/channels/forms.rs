@@ -98,11 +98,13 @@ pub(super) async fn change_members(State(pages): State<Pages>, ChannelForm { for
     // A user selected with a click is in a field of its own, because the name may contain any characters.
     let clicked_uid = form.field("user");
     let uids = if clicked_uid.is_empty() { parse_uids(form.field("users")) } else { vec![clicked_uid.to_owned()] };
-    let (list, add) = (form.field("list"), form.field("do") != "remove");
+    let list = form.field("list");
+    let add = form.field("do") != "remove";
     if uids.is_empty() {
         return form.redirect_back(t.no_uids_given());
     }
-    let (channel, users) = (name.to_audit_channel(), Users::from_uids(&uids));
+    let channel = name.to_audit_channel();
+    let users = Users::from_uids(&uids);
     let action = if add {
         Action::AddTo { list: list.into(), channel, users }
     } else {
@@ -168,7 +170,8 @@ pub(super) async fn send(State(pages): State<Pages>, ChannelForm { form, name, t
 /// Bans a channel, or lifts the ban.
 pub(super) async fn ban(State(pages): State<Pages>, ChannelForm { form, name, t }: ChannelForm) -> Response {
     let should_ban = form.field("do") != "allow";
-    let (channel, title) = (name.to_audit_channel(), name.title(t));
+    let channel = name.to_audit_channel();
+    let title = name.title(t);
     let action = if should_ban {
         Action::BanChannel { channel, term: action_text::restriction_terms_from_form(&form) }
     } else {
@@ -225,7 +228,8 @@ pub(super) async fn reveal_content(State(pages): State<Pages>, form: PostedForm)
     if !form.ctx.can_read_messages() {
         return form.audit_and_redirect(&action, t.content_forbidden());
     }
-    let (to, token) = (form.field("to"), reveal_token(&pages, &form.ctx, &name));
+    let to = form.field("to");
+    let token = reveal_token(&pages, &form.ctx, &name);
     let to = format!("{to}{}texts={token}", if to.contains('?') { '&' } else { '?' });
     form.audit_and_redirect_to(&to, &action, &t.content_revealed(name.title(t)))
 }

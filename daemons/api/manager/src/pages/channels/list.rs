@@ -65,8 +65,10 @@ struct ChannelRow {
 }
 
 pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
-    let (url, t) = (PageUrl::from_context(&ctx), ChannelTexts(ctx.t));
-    let (search, type_filter) = (url.get("q").trim(), url.get("type").parse().unwrap_or(0));
+    let url = PageUrl::from_context(&ctx);
+    let t = ChannelTexts(ctx.t);
+    let search = url.get("q").trim();
+    let type_filter = url.get("type").parse().unwrap_or(0);
     let listing = match timeout(
         MANAGER_PAGE_DEADLINE,
         read_page(&pages, search, type_filter, url.get("after"), !url.get("demo").is_empty()),
@@ -116,7 +118,8 @@ async fn read_page(
     };
     let pair = parse_user_pair(search).filter(|_| after.is_empty() && [0, 1].contains(&kind));
     let names = pair.into_iter().chain(reply.channels.into_iter().map(ChannelName::from_ref)).collect::<Vec<_>>();
-    let (partial, hidden_demo_count) = (reply.partial, reply.demo_count);
+    let partial = reply.partial;
+    let hidden_demo_count = reply.demo_count;
     let mut rows = load_rows(pages, names).await?;
     // The search text was two names. Show their channel only if it has messages.
     rows.retain(|row| row.name.user_pair().is_none() || row.last_ms > 0);

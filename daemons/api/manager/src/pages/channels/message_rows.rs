@@ -58,7 +58,8 @@ pub(super) fn history_rows(
     show_content: bool,
     t: ChannelTexts,
 ) -> Vec<HistoryRow> {
-    let (mut rows, mut next_seq) = (Vec::new(), end_seq);
+    let mut rows = Vec::new();
+    let mut next_seq = end_seq;
     for message in messages.into_iter().rev() {
         let missing = next_seq.saturating_sub(message.message_seq + 1);
         if missing > 0 {

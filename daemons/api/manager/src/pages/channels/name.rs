@@ -125,20 +125,22 @@ mod tests {
 
     #[test]
     fn person_channel_name_ignores_uid_order() {
-        let (first, second) =
-            (ChannelName::parse("1", "ann@ben").unwrap(), ChannelName::parse("1", "ben@ann").unwrap());
+        let first = ChannelName::parse("1", "ann@ben").unwrap();
+        let second = ChannelName::parse("1", "ben@ann").unwrap();
         assert_eq!(first, second);
         assert_eq!((first.title(EN).as_str(), first.confirmation_text()), ("ann · ben", "ann"));
-        assert!(!first.supports_ban() && !first.holds_only_access_lists());
+        assert!(!first.supports_ban());
+        assert!(!first.holds_only_access_lists());
         let lists = ChannelName::parse("1", "ann").unwrap();
-        assert!(lists.holds_only_access_lists() && lists.title(EN) == "ann");
+        assert!(lists.holds_only_access_lists());
+        assert_eq!(lists.title(EN), "ann");
         let topic = ChannelName::parse("5", "a@b").unwrap();
         assert_eq!((topic.title(EN).as_str(), topic.user_pair()), ("a@b", None));
         let hidden = ChannelName::parse("2", "te\u{200B}am").unwrap();
         assert_eq!(hidden.title(EN), "te⟨200B⟩am");
-        assert!(
-            hidden.is_confirmed("te⟨200B⟩am") && hidden.is_confirmed("te\u{200B}am") && !hidden.is_confirmed("team")
-        );
+        assert!(hidden.is_confirmed("te⟨200B⟩am"));
+        assert!(hidden.is_confirmed("te\u{200B}am"));
+        assert!(!hidden.is_confirmed("team"));
         assert_eq!(
             [
                 ChannelName::parse("0", "a"),

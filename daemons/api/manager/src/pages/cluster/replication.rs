@@ -66,28 +66,26 @@ pub(super) struct Replication {
 impl Replication {
     pub(super) fn from_status(reply: &pb::StatusReply) -> Self {
         let mut nodes = BTreeMap::from([(reply.node_id, Node { id: reply.node_id, ..Node::default() })]);
-        let (mut logs, mut tolerated_failures) = (Vec::new(), usize::MAX);
+        let mut logs = Vec::new();
+        let mut tolerated_failures = usize::MAX;
         // A replica of messages that is just arriving or leaving is open, but may know no leader.
         let is_kept = |group: &pb::Group| {
             group.kind != "channel" || group.replicas.iter().any(|replica| replica.node == reply.node_id)
         };
         for group in reply.groups.iter().filter(|group| group.open && is_kept(group)) {
             let replicas = &group.replicas;
-            let (mut health, mut lag) = (Health::InSync, 0);
+            let mut health = Health::InSync;
+            let mut lag = 0;
             for replica in replicas {
-                let (replica_lag, state) = (
-                    group.last_log.saturating_sub(replica.matched_index.unwrap_or(group.last_log)),
-                    replica_health(group, replica),
-                );
+                let replica_lag = group.last_log.saturating_sub(replica.matched_index.unwrap_or(group.last_log));
+                let state = replica_health(group, replica);
                 let node = nodes.entry(replica.node).or_insert_with(|| Node { id: replica.node, ..Node::default() });
                 node.lag = node.lag.max(replica_lag);
                 (health, lag) = (health.max(state), lag.max(replica_lag));
             }
             let voters = replicas.iter().filter(|replica| replica.is_voter);
-            let (voter_count, reachable) = (
-                voters.clone().count(),
-                voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count(),
-            );
+            let voter_count = voters.clone().count();
+            let reachable = voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count();
             tolerated_failures = tolerated_failures.min(reachable.saturating_sub(voter_count / 2 + 1));
             if group.leader == 0 {
                 health = Health::Leaderless;
@@ -153,10 +151,9 @@ pub(super) mod tests {
         let reply =
             pb::StatusReply { node_id: 7, groups: vec![group(0, 7, vec![replica(7, 5_000, 0)])], ..Default::default() };
         let replication = Replication::from_status(&reply);
-        assert!(
-            replication.is_single_node() && replication.health == Health::InSync && replication.tolerated_failures == 0,
-            "{replication:?}"
-        );
+        assert!(replication.is_single_node(), "{replication:?}");
+        assert!(replication.health == Health::InSync, "{replication:?}");
+        assert_eq!(replication.tolerated_failures, 0, "{replication:?}");
         assert_eq!(replication.nodes, [Node { id: 7, ..Node::default() }]);
     }
 

@@ -280,7 +280,8 @@ pub(super) fn format_ms(t: Lang, ms: u64) -> String {
 
 /// Describes the result of sending dead letters again.
 pub(super) fn describe_retry(t: Lang, name: &str, totals: &RetryDeadReply) -> String {
-    let (delivered, error) = (t.count(totals.accepted.into()), shorten(&totals.error));
+    let delivered = t.count(totals.accepted.into());
+    let error = shorten(&totals.error);
     if totals.down {
         t.webhook_retry_aborted(delivered, name, error)
     } else if totals.refused > 0 {

@@ -263,7 +263,8 @@ pub(super) async fn handle_action(
     if let Some(refusal) = form.check_right(RESOURCE_NODE) {
         return refusal;
     }
-    let (t, webhook) = (form.ctx.t, (&*name).into());
+    let t = form.ctx.t;
+    let webhook = (&*name).into();
     let (action, result) = match action_name.as_str() {
         "test" => (Action::TestWebhook { webhook }, send_test_event(&pages, t, &name).await),
         "replay" => (Action::ReplayWebhook { webhook }, replay(&pages, t, &name, form.field("minutes")).await),

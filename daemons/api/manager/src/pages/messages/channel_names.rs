@@ -51,10 +51,8 @@ mod tests {
             candidate_channels(name, sender).contains(&pb::ChannelRef { id: id.to_owned(), r#type: kind.0.into() })
         };
         let pair = person_channel_id("ann", "ben");
-        assert!(
-            is_candidate("team", "", ChannelType::GROUP, "team")
-                && is_candidate("team", "ann", ChannelType::GROUP, "team")
-        );
+        assert!(is_candidate("team", "", ChannelType::GROUP, "team"));
+        assert!(is_candidate("team", "ann", ChannelType::GROUP, "team"));
         for (name, sender) in [("ann ben", ""), ("ben@ann", ""), ("ann@ben", "carla"), ("ben", "ann")] {
             assert!(is_candidate(name, sender, ChannelType::PERSON, &pair), "{name} {sender}");
         }

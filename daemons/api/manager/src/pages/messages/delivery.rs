@@ -177,7 +177,8 @@ mod tests {
             let endpoint = Endpoint { name: "crm".into(), events, oldest_ms, dead_letters: 2, ..Endpoint::default() };
             WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|delivery| delivery.text)
         };
-        let (notified, pending) = ("crm was notified".to_owned(), "crm has not been notified yet".to_owned());
+        let notified = "crm was notified".to_owned();
+        let pending = "crm has not been notified yet".to_owned();
         assert_eq!(
             [status_text(&[MSG_NOTIFY], 0), status_text(&[MSG_OFFLINE], 6_000)],
             [Some(notified.clone()), Some(notified)]

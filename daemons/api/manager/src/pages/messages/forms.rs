@@ -51,7 +51,9 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     if let Some(refusal) = form.check_right("*") {
         return refusal;
     }
-    let (t, channel, id) = (form.ctx.t, form.field("id"), form.field("message"));
+    let t = form.ctx.t;
+    let channel = form.field("id");
+    let id = form.field("message");
     let kind: u8 = form.field("kind").parse().unwrap_or(0);
     let Ok(message_id) = id.parse() else { return form.redirect_back(&t.message_not_recalled(id)) };
     let params = MessageQuery { channel: channel.to_owned(), kind: kind.to_string(), ..MessageQuery::default() };
@@ -72,7 +74,8 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
         payload: Blob(Recall { revoker: REVOKER.to_owned() }.to_payload()),
         ..MessageUpdate::default()
     };
-    let (seq, audit_channel) = (message.seq.to_string().into(), Channel { id: channel.to_owned(), r#type: kind });
+    let seq = message.seq.to_string().into();
+    let audit_channel = Channel { id: channel.to_owned(), r#type: kind };
     let action = Action::RecallMessage {
         seq,
         sender: message.from_uid.into(),
@@ -109,7 +112,8 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
     };
     match retention::delete(&*pages.node, request).await {
         Ok(result) => {
-            let (from, mute_url) = (form.field("from"), user_url(form.field("from")) + "?ask=mute");
+            let from = form.field("from");
+            let mute_url = user_url(form.field("from")) + "?ask=mute";
             let sender = if from.is_empty() { t.message_backend().to_owned() } else { inline_name(from) };
             let message =
                 if result.deleted > 0 { t.message_deleted(sender) } else { t.message_already_deleted().to_owned() };
@@ -125,7 +129,8 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
 
 /// Describes the deletion for the audit log. Call this before deleting, because it reads the sender from the message.
 async fn delete_action(pages: &Pages, message_id: i64, kind: u8, channel: &str) -> Action {
-    let (id, audit_channel) = (message_id.to_string(), Channel { id: channel.to_owned(), r#type: kind });
+    let id = message_id.to_string();
+    let audit_channel = Channel { id: channel.to_owned(), r#type: kind };
     let params = MessageQuery { channel: channel.to_owned(), kind: kind.to_string(), ..MessageQuery::default() };
     match timeout(MANAGER_PAGE_DEADLINE, find_message(pages, &id, Some(RequestedId::exact(message_id)), &params)).await
     {

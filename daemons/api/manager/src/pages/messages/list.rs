@@ -230,7 +230,8 @@ async fn search_stored(
     filter: &Filter<'_>,
     params: &MessageQuery,
 ) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
-    let (request, deadline) = (search_request(filter, params), Instant::now() + ID_SEARCH_TIMEOUT);
+    let request = search_request(filter, params);
+    let deadline = Instant::now() + ID_SEARCH_TIMEOUT;
     let channels = if filter.channel.is_empty() { Vec::new() } else { resolve_channels(&*pages.node, params).await? };
     match channels.as_slice() {
         [] if filter.is_empty() || !filter.channel.is_empty() => Ok((Vec::new(), None)),
@@ -296,21 +297,16 @@ mod tests {
             kind: Some(kind).filter(|kind| *kind > 0),
             before_ms: i64::MAX,
         };
-        assert!(
-            filter("", "", 0).is_empty()
-                && filter("ann", "", 0).matches(&message("team", 2))
-                && !filter("ben", "", 0).matches(&message("team", 2))
-        );
-        assert!(
-            filter("", "team", 2).matches(&message("team", 2)) && !filter("", "team", 3).matches(&message("team", 2))
-        );
+        assert!(filter("", "", 0).is_empty());
+        assert!(filter("ann", "", 0).matches(&message("team", 2)));
+        assert!(!filter("ben", "", 0).matches(&message("team", 2)));
+        assert!(filter("", "team", 2).matches(&message("team", 2)));
+        assert!(!filter("", "team", 3).matches(&message("team", 2)));
         let pair = internal_id(ChannelType::PERSON, "ann", "ben");
-        assert!(
-            filter("", &pair, 1).matches(&message("ben", 1)) && filter("", "ann ben", 0).matches(&message("ben", 1))
-        );
-        assert!(
-            filter("", "team", 0).matches(&message("team", 2)) && !filter("", "other", 0).matches(&message("team", 2))
-        );
+        assert!(filter("", &pair, 1).matches(&message("ben", 1)));
+        assert!(filter("", "ann ben", 0).matches(&message("ben", 1)));
+        assert!(filter("", "team", 0).matches(&message("team", 2)));
+        assert!(!filter("", "other", 0).matches(&message("team", 2)));
         let row = MessageRow::from_refused(Lang::English, &message("team", 2));
         assert_eq!(
             (row.summary.as_str(), row.href.as_str()),

@@ -228,7 +228,8 @@ pub(super) async fn search(
     min_count: usize,
     deadline: Instant,
 ) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
-    let (mut found, can_use_conversations) = (Vec::new(), request.channel.is_none() && !request.from_uid.is_empty());
+    let mut found = Vec::new();
+    let can_use_conversations = request.channel.is_none() && !request.from_uid.is_empty();
     if can_use_conversations && has_many_channels(pages).await {
         return multi_channel::search_conversations(pages, &request, deadline).await;
     }

@@ -42,7 +42,8 @@ pub(super) async fn search_channels(
     channels: impl Iterator<Item = pb::ChannelRef>,
     deadline: Instant,
 ) -> Result<(Vec<MessageInfo>, Option<pb::SearchCursor>), NodeError> {
-    let (mut found, mut cutoff_s) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut cutoff_s = None;
     for channel in channels {
         let remaining_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let request = pb::SearchRequest {

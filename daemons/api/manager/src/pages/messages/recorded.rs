@@ -43,7 +43,8 @@ impl Recorded {
             all.is_tracing |= is_tracing;
             all.is_partial |= !is_tracing;
             for report in report.processes {
-                let (Ok(process), Some(trace)) = (report.name.parse(), report.trace) else { continue };
+                let Ok(process) = report.name.parse() else { continue };
+                let Some(trace) = report.trace else { continue };
                 all.entries.extend(trace.entries.iter().map(|entry| TraceEntry {
                     node: is_cluster.then_some(node),
                     process,

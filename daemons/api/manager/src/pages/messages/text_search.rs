@@ -232,7 +232,8 @@ mod tests {
         ] {
             let err = NodeError::Cluster(pb::Error { code: code.into(), ..pb::Error::default() }.into());
             let (status, text) = Failure::from(err).status_and_text(Lang::English);
-            assert!(status == expected_status && text.contains(advice), "{status} {text}");
+            assert!(status == expected_status, "{status} {text}");
+            assert!(text.contains(advice), "{status} {text}");
         }
     }
 }

@@ -102,7 +102,8 @@ pub(super) async fn create(State(pages): State<Pages>, form: PostedForm) -> Resp
         return reopen_dialog(&form, "new", t.password_weak());
     }
     let action = Action::MakeOperator { name: (&*name).into(), rights: rights.to_string().into() };
-    let (new_name, author) = (name.clone(), form.ctx.operator.name.to_string());
+    let new_name = name.clone();
+    let author = form.ctx.operator.name.to_string();
     match run_blocking(&pages, move |authenticator| {
         authenticator.create_operator(&new_name, &password, &rights, &author)
     })
@@ -146,8 +147,10 @@ pub(super) async fn remove(State(pages): State<Pages>, form: PostedForm) -> Resp
     if let Some(refusal) = form.check_right(RESOURCE_OPERATORS) {
         return refusal;
     }
-    let (t, name) = (form.ctx.t, form.field("name").to_owned());
-    let (action, removed_name) = (Action::RemoveOperator { name: (&*name).into() }, name.clone());
+    let t = form.ctx.t;
+    let name = form.field("name").to_owned();
+    let action = Action::RemoveOperator { name: (&*name).into() };
+    let removed_name = name.clone();
     let result = run_blocking(&pages, move |authenticator| authenticator.remove_operator(&removed_name)).await;
     form.audit_and_redirect_to(
         PAGE_PATH,

@@ -145,7 +145,8 @@ mod tests {
             dropped_conns: 1200,
             ..LastHourStats::default()
         });
-        assert!(dropped.title.ends_with("running again") && dropped.text.contains("1,200 connections"), "{dropped:?}");
+        assert!(dropped.title.ends_with("running again"), "{dropped:?}");
+        assert!(dropped.text.contains("1,200 connections"), "{dropped:?}");
         let timed_out =
             heading_for(&LastHourStats { restarts: vec!["cluster@0"], timed_out_sends: 3, ..LastHourStats::default() });
         assert!(timed_out.text.starts_with("3 messages"), "{timed_out:?}");
@@ -156,7 +157,8 @@ mod tests {
             just_restarted: Some("gateway@0"),
             ..LastHourStats::default()
         });
-        assert!(recent.text.contains("measuring") && !recent.text.contains("64"), "{recent:?}");
+        assert!(recent.text.contains("measuring"), "{recent:?}");
+        assert!(!recent.text.contains("64"), "{recent:?}");
     }
 
     #[test]
@@ -213,7 +215,8 @@ mod tests {
         let last_hour =
             LastHourStats { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHourStats::default() };
         let text = build_heading(EN, Some(&snapshot(&[])), &last_hour, Some(&three_nodes)).text;
-        assert!(text.contains("7 restarts") && text.contains("is unknown"), "{text}");
+        assert!(text.contains("7 restarts"), "{text}");
+        assert!(text.contains("is unknown"), "{text}");
     }
 
     #[test]

@@ -80,12 +80,13 @@ impl Chart {
         sample: &HealthSample,
         nodes: Option<&NodesReply>,
     ) -> Self {
-        let (to_ms, timelines) = (sample.now_ms, &sample.timelines);
+        let to_ms = sample.now_ms;
+        let timelines = &sample.timelines;
         let axis =
             Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
         let window = history.window(to_ms, axis.duration_ms(), POINTS);
-        let (latest, is_pending) =
-            (history.latest(to_ms).unwrap_or_default(), LastHourStats::from_sample(sample).just_restarted.is_some());
+        let latest = history.latest(to_ms).unwrap_or_default();
+        let is_pending = LastHourStats::from_sample(sample).just_restarted.is_some();
         let [clients, sends] = [(Series::ClusterClients, Series::Clients), (Series::ClusterSends, Series::Sends)]
             .map(|pair| cluster_or_local(&latest, pair));
         let instances = sample.status.as_ref().map_or(&[][..], |status| &status.instances);
@@ -114,7 +115,8 @@ impl Chart {
                 }
             })
             .collect();
-        let (hidden_bar_count, missing_nodes) = (instances.len() - process_bars.len(), history.missing_nodes());
+        let hidden_bar_count = instances.len() - process_bars.len();
+        let missing_nodes = history.missing_nodes();
         let first_starts = history
             .map_remote_events(|events| events.first().filter(|event| event.from == "down").map(|event| event.wall_ms));
         for (node, losses) in nodes.map(|nodes| node_losses(nodes, &sample.cluster_events, to_ms)).unwrap_or_default() {
@@ -477,11 +479,9 @@ mod tests {
         let is_pending = |to_ms, metrics_read_ms| {
             LastHourStats::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some()
         };
-        assert!(
-            is_pending(Some(100_000), Some(100_000))
-                && is_pending(Some(100_000), None)
-                && is_pending(None, Some(110_000))
-        );
+        assert!(is_pending(Some(100_000), Some(100_000)));
+        assert!(is_pending(Some(100_000), None));
+        assert!(is_pending(None, Some(110_000)));
         assert!(!is_pending(Some(100_000), Some(110_000)));
         assert!(!is_pending(Some(9_000_000), Some(110_000)), "the clock was set back");
         let impact_unknown = |since_ms| {
@@ -491,10 +491,9 @@ mod tests {
             })
             .impact_unknown
         };
-        assert!(
-            !impact_unknown(None) && !impact_unknown(Some(98_000)) && impact_unknown(Some(105_000)),
-            "another node served until then"
-        );
+        assert!(!impact_unknown(None), "another node served until then");
+        assert!(!impact_unknown(Some(98_000)), "another node served until then");
+        assert!(impact_unknown(Some(105_000)), "another node served until then");
     }
 
     #[test]

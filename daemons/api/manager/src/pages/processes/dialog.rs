@@ -43,7 +43,8 @@ pub(super) struct UpgradePlan {
 
 /// Returns the dialog that `?ask=WHAT` selects, if the operator has the right to run the command.
 pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapshot, name: &str) -> Dialog {
-    let (t, supervisor) = (ctx.t, pages.supervisor.client_for(&ctx.operator));
+    let t = ctx.t;
+    let supervisor = pages.supervisor.client_for(&ctx.operator);
     if !ctx.can_change(RESOURCE_NODE) {
         return Dialog::Closed;
     }

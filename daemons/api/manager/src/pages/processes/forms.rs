@@ -34,7 +34,8 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
     let name = form.field("name");
     let action_name = form.field("do");
     let mut supervisor = pages.supervisor.client_for(&form.ctx.operator);
-    let (names, process) = (vec![name.to_owned()], name.into());
+    let names = vec![name.to_owned()];
+    let process = name.into();
     let (action, outcome) = match action_name {
         "upgrade" => return upgrade(&pages, supervisor, &form).await,
         "restart" => {
@@ -101,8 +102,8 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
     };
     let include_gateway = form.field("gateway") == "1"
         || dialog::keeps_connections(supervisor.clone(), "roll", dialog::outdated_processes(&status, true)).await;
-    let (names, before) =
-        (dialog::outdated_processes(&status, include_gateway), read_client_counters(pages, &status).await);
+    let names = dialog::outdated_processes(&status, include_gateway);
+    let before = read_client_counters(pages, &status).await;
     if names.is_empty() {
         return form.audit_and_redirect(&Action::Upgrade {}, t.nothing_to_upgrade());
     }

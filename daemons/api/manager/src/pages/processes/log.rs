@@ -70,7 +70,8 @@ struct LogPage<'a> {
 pub(super) async fn tail(mut supervisor: Supervisor, name: &str, lines: u32) -> Result<Vec<LogRow>, tonic::Status> {
     let read = async {
         let request = LogsRequest { names: vec![name.to_owned()], lines, ..Default::default() };
-        let (mut stream, mut found) = (supervisor.logs(request).await?.into_inner(), Vec::new());
+        let mut stream = supervisor.logs(request).await?.into_inner();
+        let mut found = Vec::new();
         while let Some(line) = stream.message().await? {
             found.push(LogRow::parse(&line.text));
         }
@@ -103,7 +104,8 @@ mod tests {
     #[test]
     fn parses_log_line_and_highlights_warnings() {
         let line = |level: &str| LogRow::parse(&format!("2026-12-20T20:10:31.090602Z {level} wk_rpc::disk: slow: 3 s"));
-        let (warn, info) = (line(" WARN"), line(" INFO"));
+        let warn = line(" WARN");
+        let info = line(" INFO");
         assert_eq!(
             (warn.class, warn.module.as_str(), warn.text.as_str()),
             ("warn-text", "wk_rpc::disk", "WARN slow: 3 s")

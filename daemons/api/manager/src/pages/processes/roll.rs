@@ -148,7 +148,8 @@ pub(super) async fn past_events(mut supervisor: Supervisor, op: u64) -> Vec<OpEv
     let Ok(Ok(stream)) = timeout(MANAGER_PAGE_DEADLINE, supervisor.wait_op(OpId { op })).await else {
         return Vec::new();
     };
-    let (mut stream, mut events) = (stream.into_inner(), Vec::new());
+    let mut stream = stream.into_inner();
+    let mut events = Vec::new();
     while let Ok(Ok(Some(event))) = timeout_at(Instant::now() + EVENT_IDLE_TIMEOUT, stream.message()).await {
         let is_done = matches!(event.end, Some(op_event::End::Done(_)));
         events.push(event);

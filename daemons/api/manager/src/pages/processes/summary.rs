@@ -80,7 +80,8 @@ pub(super) fn cluster_severity(local: &NodeProcesses, others: &[NodeProcesses]) 
 /// Returns the heading and the sentence below it.
 pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
     let wanted = || status.instances.iter().filter(|instance| instance.wanted);
-    let (total, ready) = (wanted().count(), wanted().filter(|instance| is_working(instance.state())).count());
+    let total = wanted().count();
+    let ready = wanted().filter(|instance| is_working(instance.state())).count();
     let is_running = |kind: &str| status.ops.iter().any(|op| op.kind == kind && op.state == "running");
     let is_stopping = matches!(status.overall.as_str(), "down" | "stopping");
     if let Some(problem) =

@@ -26,7 +26,8 @@ pub(super) struct SubstringHits {
 
 /// Returns the first names that contain this text, about `limit` of each kind.
 pub(super) async fn find_substring(monitor: &dyn Monitor, text: &str, limit: usize) -> SubstringHits {
-    let (deadline, lowercase) = (Instant::now() + NAME_SEARCH_TIMEOUT, text.to_lowercase());
+    let deadline = Instant::now() + NAME_SEARCH_TIMEOUT;
+    let lowercase = text.to_lowercase();
     let ((mut users, users_truncated), (channels, channels_truncated), online) = join!(
         scan_users(monitor, &lowercase, limit, deadline),
         scan_channels(monitor, &lowercase, limit, deadline),
@@ -70,7 +71,8 @@ async fn scan_channels(
     limit: usize,
     deadline: Instant,
 ) -> (Vec<ChannelRef>, bool) {
-    let (mut after, mut found) = (Vec::new(), Vec::new());
+    let mut after = Vec::new();
+    let mut found = Vec::new();
     loop {
         let request = ChannelsRequest {
             after,

@@ -111,8 +111,8 @@ async fn with_timeout<T>(read: impl Future<Output = Result<T, Status>>) -> Resul
 
 async fn read_events(mut supervisor: Supervisor) -> Result<String, String> {
     with_timeout(async {
-        let (mut stream, mut text) =
-            (supervisor.events(pb::EventsRequest::default()).await?.into_inner(), String::new());
+        let mut stream = supervisor.events(pb::EventsRequest::default()).await?.into_inner();
+        let mut text = String::new();
         while let Some(event) = stream.message().await? {
             let pb::Event { wall_ms, kind, instance, from, to, cause, text: message, .. } = event;
             // The error is ignored: writing to a string cannot fail.
@@ -126,7 +126,8 @@ async fn read_events(mut supervisor: Supervisor) -> Result<String, String> {
 async fn read_logs(mut supervisor: Supervisor) -> Result<String, String> {
     with_timeout(async {
         let request = pb::LogsRequest { lines: LOG_LINES, ..Default::default() };
-        let (mut stream, mut text) = (supervisor.logs(request).await?.into_inner(), String::new());
+        let mut stream = supervisor.logs(request).await?.into_inner();
+        let mut text = String::new();
         while let Some(line) = stream.message().await? {
             // The error is ignored: writing to a string cannot fail.
             writeln!(text, "{} {}", line.instance, line.text).ok();
@@ -203,18 +204,22 @@ mod tests {
         let log = "api@0 INFO sent uid=\"zoe \\\" smith\" took=5\napi@0 WARN late channel_id=g1 uids=[\"ben\", \"a]\"] \
             pid=7 uid=\"zoe \\\" smith\"";
         let text = pseudonymize(log, &hasher);
-        assert!(
-            !text.contains("zoe") && !text.contains("smith") && !text.contains("g1") && !text.contains("ben"),
-            "{text}"
-        );
-        assert!(text.contains("took=5\n") && text.contains(" pid=7 "), "{text}");
+        assert!(!text.contains("zoe"), "{text}");
+        assert!(!text.contains("smith"), "{text}");
+        assert!(!text.contains("g1"), "{text}");
+        assert!(!text.contains("ben"), "{text}");
+        assert!(text.contains("took=5\n"), "{text}");
+        assert!(text.contains(" pid=7 "), "{text}");
         let uids: Vec<&str> = text.split(" uid=").skip(1).filter_map(|rest| rest.split([' ', '\n']).next()).collect();
-        assert!(uids.len() == 2 && uids[0] == uids[1], "{text}");
+        assert_eq!(uids.len(), 2, "{text}");
+        assert!(uids[0] == uids[1], "{text}");
         let command_line =
             "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
         let json = "api@0 {\"level\":\"INFO\",\"uid\":\"zoe\",\"took\":5}";
         let text = pseudonymize(&format!("{command_line}\n{json}"), &hasher);
-        assert!(!text.contains("zoe") && text.contains("admin") && text.contains("\"took\":5"), "{text}");
+        assert!(!text.contains("zoe"), "{text}");
+        assert!(text.contains("admin"), "{text}");
+        assert!(text.contains("\"took\":5"), "{text}");
     }
 
     #[test]
@@ -222,7 +227,8 @@ mod tests {
         let bytes = pack_tar_gz(&[("a.txt", "hello".to_owned()), ("b.txt", String::new())], 5_000).unwrap();
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bytes.as_slice()));
         let read = |entry: io::Result<tar::Entry<'_, flate2::read::GzDecoder<&[u8]>>>| {
-            let (mut entry, mut text) = (entry.unwrap(), String::new());
+            let mut entry = entry.unwrap();
+            let mut text = String::new();
             entry.read_to_string(&mut text).unwrap();
             (entry.path().unwrap().display().to_string(), text)
         };

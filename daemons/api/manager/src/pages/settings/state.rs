@@ -169,11 +169,13 @@ mod tests {
 
     #[test]
     fn heading_names_settings_that_are_not_applied() {
-        let (settings, t) = (pb::SettingsReply::default(), Lang::English);
+        let settings = pb::SettingsReply::default();
+        let t = Lang::English;
         let heading_for = |status: &pb::Snapshot, dry_run: &pb::ReloadReply| {
             SupervisorReplies { settings: Ok(&settings), status: Some(status), dry_run: Some(dry_run) }.heading(t)
         };
-        let (mut status, mut dry_run) = (pb::Snapshot::default(), pb::ReloadReply::default());
+        let mut status = pb::Snapshot::default();
+        let mut dry_run = pb::ReloadReply::default();
         assert_eq!(heading_for(&status, &dry_run).title, "All settings are applied");
         assert!(heading_for(&status, &dry_run).advice.contains("no configuration file"));
         status.waiting_keys = vec!["dataDir".into()];
@@ -219,9 +221,14 @@ mod tests {
             source: source.into(),
             ..pb::Setting::default()
         };
-        let (set, unset) = (entry("2m", "w.yaml:3"), entry("3m", ""));
-        assert!(is_visible(&set, "", false) && !is_visible(&unset, "", false) && is_visible(&unset, "", true));
-        assert!(is_visible(&unset, "IDLE", false) && is_visible(&set, "yaml", false) && !is_visible(&unset, "x", true));
+        let set = entry("2m", "w.yaml:3");
+        let unset = entry("3m", "");
+        assert!(is_visible(&set, "", false));
+        assert!(!is_visible(&unset, "", false));
+        assert!(is_visible(&unset, "", true));
+        assert!(is_visible(&unset, "IDLE", false));
+        assert!(is_visible(&set, "yaml", false));
+        assert!(!is_visible(&unset, "x", true));
         let source = |entry| describe_source(Lang::English, &entry);
         assert_eq!([source(set), source(unset), source(entry("4m", ""))], ["w.yaml:3", "default", "derived"]);
     }

@@ -105,11 +105,13 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let limit = if ctx.should_render("list") { offset + PAGE_ROWS + 1 } else { 0 };
     let request = ConnectionsRequest { sort: sort.into(), descending, limit, ..ConnectionsRequest::default() };
     let replies = pages.monitor.connections(request, MANAGER_PAGE_DEADLINE).await;
-    let (missing, replies) = (replies.missing(), replies.into_values());
+    let missing = replies.missing();
+    let replies = replies.into_values();
     let total =
         (missing.is_empty() || !replies.is_empty()).then(|| replies.iter().map(|reply| u64::from(reply.total)).sum());
     let mut found = merge_page(replies, descending, offset, PAGE_ROWS + 1);
-    let (has_more, next_offset) = (found.len() > PAGE_ROWS as usize, offset + PAGE_ROWS);
+    let has_more = found.len() > PAGE_ROWS as usize;
+    let next_offset = offset + PAGE_ROWS;
     found.truncate(PAGE_ROWS as usize);
     let at_offset_limit = next_offset + PAGE_ROWS > CONNECTIONS_OFFSET_MAX;
     let mut warnings = Vec::from_iter(total.and(ctx.missing_nodes_note(&missing)));

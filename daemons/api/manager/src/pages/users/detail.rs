@@ -354,7 +354,8 @@ pub(super) async fn show(
     ctx: PageContext,
     Path(PathSegment(uid)): Path<PathSegment>,
 ) -> Response {
-    let (t, now_ms) = (ctx.t, unix_ms());
+    let t = ctx.t;
+    let now_ms = unix_ms();
     let (data, erasure) = join!(
         load_user(&pages, &uid, !ctx.is_part_requested("all")),
         // The page of the erasure shows the error.
@@ -495,7 +496,8 @@ mod tests {
         let stored = StoredUser { is_system: true, deny_list_len: 3, ..StoredUser::default() };
         let info = cluster::ChannelInfoRow { send_ban: true, ..Default::default() };
         let sentences = user_notes(t, &stored, &info, 0);
-        assert!(sentences.len() == 3 && sentences[2] == "3 users are on the deny list.", "{sentences:?}");
+        assert_eq!(sentences.len(), 3, "{sentences:?}");
+        assert_eq!(sentences[2], "3 users are on the deny list.", "{sentences:?}");
         assert!(user_notes(t, &StoredUser::default(), &cluster::ChannelInfoRow::default(), 0).is_empty());
     }
 }

@@ -97,7 +97,8 @@ pub(super) async fn start(
     if let Some(refusal) = form.check_right(RESOURCE_USERS) {
         return refusal;
     }
-    let (t, user_href) = (form.ctx.t, user_url(&uid));
+    let t = form.ctx.t;
+    let user_href = user_url(&uid);
     // A name with characters that cannot be typed may be entered as it is shown.
     if ![uid.clone(), display_name(&uid)].iter().any(|name| name == form.field("word")) {
         return form.ctx.redirect_with_flash(&format!("{user_href}?ask=erase"), t.erasure_name_mismatch());
@@ -175,17 +176,11 @@ mod tests {
             ..ErasureReport::default()
         };
         let text = report_text(Lang::English, 7, &report);
-        assert!(
-            text.starts_with("\u{feff}Erased: ann, node 7\r\n")
-                && text.contains("- Messages: 1,234, in channels: 0\r\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("before 1970-01-02 01:00 UTC")
-                && text.contains("1970-01-01 00:01")
-                && !text.contains("The ban"),
-            "{text}"
-        );
+        assert!(text.starts_with("\u{feff}Erased: ann, node 7\r\n"), "{text}");
+        assert!(text.contains("- Messages: 1,234, in channels: 0\r\n"), "{text}");
+        assert!(text.contains("before 1970-01-02 01:00 UTC"), "{text}");
+        assert!(text.contains("1970-01-01 00:01"), "{text}");
+        assert!(!text.contains("The ban"), "{text}");
         assert!(retained_items(Lang::Chinese, &ErasureReport { barred: true, ..report }).len() == 7);
     }
 }

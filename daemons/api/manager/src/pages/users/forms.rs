@@ -105,7 +105,8 @@ pub(super) struct Dialog {
 impl Dialog {
     /// Returns the dialog that `?ask=` selects. `None` if the operator may not take the action.
     pub(super) fn from_query(ctx: &PageContext, uid: &str, conns: &[Connection]) -> Option<Self> {
-        let (t, dialog) = (ctx.t, ctx.query_param("ask"));
+        let t = ctx.t;
+        let dialog = ctx.query_param("ask");
         ctx.can_change(RESOURCE_USERS)
             .then(|| {
                 Self::new(t, &dialog, &inline_name(uid), conns, &ctx.query_param("conn"), &ctx.query_param("flag"))
@@ -205,7 +206,8 @@ async fn remove_token(pages: &Pages, t: Lang, uid: &str, flag: u8) -> Result<Str
 }
 
 async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<String, NodeError> {
-    let (t, conn_id) = (form.ctx.t, form.field("conn"));
+    let t = form.ctx.t;
+    let conn_id = form.field("conn");
     let online = pages.node.online_conns(vec![uid.to_owned()]).await?;
     let selected: Vec<OnlineConn> =
         online.into_iter().filter(|conn| conn_id.is_empty() || conn.conn.to_string() == conn_id).collect();
@@ -312,9 +314,8 @@ mod tests {
         assert_eq!(dialog("kick", "", "").unwrap().title, "Kick ann from all devices?");
         assert_eq!(dialog("kick", "8", "").unwrap().title, "Kick #8 of ann?");
         assert_eq!(dialog("token", "", "2").unwrap().title, "Remove the token of ann for PC?");
-        assert!(
-            dialog("mute", "", "").unwrap().has_reason_fields && !dialog("unmute", "", "").unwrap().has_reason_fields
-        );
+        assert!(dialog("mute", "", "").unwrap().has_reason_fields);
+        assert!(!dialog("unmute", "", "").unwrap().has_reason_fields);
         assert_eq!(dialog("unban", "", "").unwrap().fields, [("rule", "unban".to_owned())]);
         assert_eq!((dialog("", "", ""), dialog("token", "", "x"), dialog("delete", "", "")), (None, None, None));
     }

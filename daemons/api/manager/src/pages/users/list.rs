@@ -81,8 +81,10 @@ impl UserRow {
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
-    let (monitor, t) = (&*pages.monitor, ctx.t);
-    let (search, after) = (ctx.query_param("q"), ctx.query_param("after"));
+    let monitor = &*pages.monitor;
+    let t = ctx.t;
+    let search = ctx.query_param("q");
+    let after = ctx.query_param("after");
     // A search includes users who are offline.
     let include_offline = !search.is_empty() || !ctx.query_param("all").is_empty();
     let found =

@@ -123,8 +123,8 @@ async fn mark_resolved(node: &dyn Node, rows: &mut [RefusedRow], deadline: Insta
 
 /// Returns the reason of a refusal, and what to do.
 fn explain(t: Lang, refused: &RefusedLogin, device: &str) -> (String, String) {
-    let (device_flag, plain) =
-        (refused.device_flag, |reason: &str, advice: &str| (reason.to_owned(), advice.to_owned()));
+    let device_flag = refused.device_flag;
+    let plain = |reason: &str, advice: &str| (reason.to_owned(), advice.to_owned());
     match refused.cause() {
         Cause::NoToken => (t.login_error_no_token().to_owned(), t.login_fix_no_token(device_flag)),
         Cause::TokenNotSet => (t.login_error_token_unset(device), t.login_fix_token_unset(device_flag)),
@@ -158,7 +158,8 @@ struct RefusedPage<'a> {
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
-    let (t, deadline) = (ctx.t, Instant::now() + MANAGER_PAGE_DEADLINE);
+    let t = ctx.t;
+    let deadline = Instant::now() + MANAGER_PAGE_DEADLINE;
     let (replies, unresponsive) =
         pages.monitor.login_reports(LoginsRequest { uid: String::new(), limit: u32::MAX }).await;
     let refusals = newest_first(replies.into_iter().flat_map(|reply| reply.refused).collect());
@@ -240,7 +241,8 @@ mod tests {
     fn every_refusal_cause_has_advice() {
         let row = |cause, reason| RefusedRow::new(Lang::English, refused("ann", cause, reason, 0));
         let wrong = row(Cause::WrongToken, Reason::AUTH_FAIL);
-        assert!(wrong.reason == "Wrong token" && wrong.advice.contains("device_flag 2"), "{wrong:?}");
+        assert_eq!(wrong.reason, "Wrong token", "{wrong:?}");
+        assert!(wrong.advice.contains("device_flag 2"), "{wrong:?}");
         assert_eq!(row(Cause::TokenNotSet, Reason::AUTH_FAIL).reason, "No token is set for PC");
         assert_eq!(row(Cause::Unspecified, Reason::BAN).reason, "Banned");
         assert_eq!(row(Cause::Unspecified, Reason(77)).reason, "Refused with reason 77");

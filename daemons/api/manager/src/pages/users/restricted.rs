@@ -75,7 +75,8 @@ struct RestrictionsPage<'a> {
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
-    let (t, cursor) = (ctx.t, ctx.query_param("from").parse().unwrap_or(0));
+    let t = ctx.t;
+    let cursor = ctx.query_param("from").parse().unwrap_or(0);
     let (found, error) =
         match timeout(MANAGER_PAGE_DEADLINE, restrictions::list(&*pages.monitor, cursor, PAGE_ROWS, None)).await {
             Ok(Ok(found)) => (found, None),

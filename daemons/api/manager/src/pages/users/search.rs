@@ -27,7 +27,8 @@ pub struct FoundUsers {
 pub async fn find_by_prefix(monitor: &dyn Monitor, prefix: &str, after: &str, limit: usize) -> FoundUsers {
     let (connected, stored) =
         join!(connected::list_users(monitor, prefix, after, limit), stored_users(monitor, prefix, after, limit));
-    let (gateway_down, cluster_down) = (connected.is_none(), stored.is_none());
+    let gateway_down = connected.is_none();
+    let cluster_down = stored.is_none();
     let (users, has_more) = merge_pages(connected.unwrap_or_default(), stored.unwrap_or_default(), limit);
     FoundUsers { users, has_more, gateway_down, cluster_down }
 }
@@ -42,7 +43,8 @@ async fn stored_users(
 ) -> Option<(Vec<String>, bool)> {
     let table = Table::User.into();
     let after = (!after.is_empty()).then(|| RowKey { table, id: after.to_owned(), sub: 0 });
-    let (limit, last_bucket) = (u32::try_from(users_max).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
+    let limit = u32::try_from(users_max).unwrap_or(u32::MAX);
+    let last_bucket = Some(u32::from(BUCKETS) - 1);
     let request = RowsRequest { table, bucket: 0, after, limit, prefix: prefix.to_owned(), last_bucket };
     let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.rows(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "users cannot be listed")).ok()?;

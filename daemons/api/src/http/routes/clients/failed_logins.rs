@@ -67,8 +67,11 @@ mod tests {
 
     #[test]
     fn limited_address_still_admits_known_credentials() {
-        let (logins, address) = (FailedLogins::default(), |text: &str| text.parse::<IpAddr>().unwrap());
-        let (attacker, same_network, other) = (address("2001:db8::1"), address("2001:db8::2"), address("192.0.2.1"));
+        let logins = FailedLogins::default();
+        let address = |text: &str| text.parse::<IpAddr>().unwrap();
+        let attacker = address("2001:db8::1");
+        let same_network = address("2001:db8::2");
+        let other = address("192.0.2.1");
         logins.record(same_network, ("ann", "right"), true);
         let is_blocked = |n: u32| {
             logins.record(attacker, ("ann", &n.to_string()), false);

@@ -116,13 +116,12 @@ mod tests {
     #[test]
     fn in_flight_limit_is_per_user_and_released_on_drop() {
         let limiter = InFlightLimiter::new(2);
-        let (first, second) = (limiter.try_acquire("ann"), limiter.try_acquire("ann"));
-        assert!(
-            first.is_some()
-                && second.is_some()
-                && limiter.try_acquire("ann").is_none()
-                && limiter.try_acquire("ben").is_some()
-        );
+        let first = limiter.try_acquire("ann");
+        let second = limiter.try_acquire("ann");
+        assert!(first.is_some());
+        assert!(second.is_some());
+        assert!(limiter.try_acquire("ann").is_none());
+        assert!(limiter.try_acquire("ben").is_some());
         drop(first);
         assert!(limiter.try_acquire("ann").is_some());
         drop(second);
@@ -131,7 +130,8 @@ mod tests {
 
     #[test]
     fn allows_burst_of_100_then_20_per_second() {
-        let (limiter, second) = (RateLimiter::default(), Duration::from_secs(1));
+        let limiter = RateLimiter::default();
+        let second = Duration::from_secs(1);
         let accepted = |now: Duration| (0..1000).filter(|_| limiter.try_acquire_at("ann", now)).count();
         assert_eq!((accepted(second), accepted(second), accepted(second * 2), accepted(second * 4)), (100, 0, 20, 40));
         assert_eq!(accepted(second * 3600), 100);

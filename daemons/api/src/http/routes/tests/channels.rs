@@ -13,7 +13,9 @@ async fn channels_are_written_through_their_owners() {
     let changes: Vec<Change> = commands.into_iter().map(|command| command.change.unwrap()).collect();
     let Change::Put(put) = &changes[0] else { unreachable!("{changes:?}") };
     let row = pb::ChannelInfoRow::decode(&*put.value).unwrap();
-    assert!(row.ban && !row.disband && row.created_at_ms > 0);
+    assert!(row.ban);
+    assert!(!row.disband);
+    assert!(row.created_at_ms > 0);
     assert!(matches!(&changes[1], Change::Clear(list) if list.list() == pb::List::Subscribers));
     assert!(matches!(&changes[2], Change::Add(add) if add.members == ["u1", "u2"]));
 
@@ -32,7 +34,9 @@ async fn channels_are_written_through_their_owners() {
     let commands = server.node.writes.lock().remove(0).2;
     let Some(Change::Put(put)) = &commands[0].change else { unreachable!("{commands:?}") };
     let deleted = pb::ChannelInfoRow::decode(&*put.value).unwrap();
-    assert!(deleted.disband && deleted.ban && deleted.created_at_ms == row.created_at_ms);
+    assert!(deleted.disband);
+    assert!(deleted.ban);
+    assert!(deleted.created_at_ms == row.created_at_ms);
 
     // An existing channel keeps its flags when members are added. The default type is group.
     assert_eq!(
@@ -107,7 +111,8 @@ async fn long_member_list_is_rejected_early_or_resumed() {
     let oversized =
         serde_json::json!({"channel_id": "g1", "subscribers": vec!["u"; 2 * limits::JSON_VALUES_MAX]}).to_string();
     let (status, text) = server.post("/channel/subscriber_add", &oversized).await;
-    assert!(status == 400 && text.contains("at most 500000 values"), "{text}");
+    assert_eq!(status, 400, "{text}");
+    assert!(text.contains("at most 500000 values"), "{text}");
     assert!(server.node.writes.lock().is_empty());
     // An attempt that timed out has stored the first two members.
     let take_added_count = |server: &TestServer| {

@@ -188,7 +188,8 @@ async fn request_cannot_impersonate_another_user() {
         (vec![1], vec![])
     );
     assert_eq!(client_port.refusal_code("eve", &person_channel, 1).await, Some("not_a_member".to_owned()));
-    let (hall, room) = (ChannelKey::new("hall", ChannelType::GROUP), ChannelKey::new("room", ChannelType::GROUP));
+    let hall = ChannelKey::new("hall", ChannelType::GROUP);
+    let room = ChannelKey::new("room", ChannelType::GROUP);
     client_port.set_list_member(pb::List::Subscribers, &hall, ("eve", true)).await;
     client_port.node.store_message(&room, "ann");
     let duplicate_field = r#"{"channel_type":2,"channel_id":"hall","Channel_ID":"room"}"#;
@@ -220,8 +221,8 @@ async fn request_cannot_impersonate_another_user() {
 #[tokio::test]
 async fn stored_conversation_grants_no_access() {
     let client_port = ClientPort::start(&[]).await;
-    let (room, agent_channel) =
-        (ChannelKey::new("room", ChannelType::GROUP), ChannelKey::new("ann@bot", ChannelType::AGENT));
+    let room = ChannelKey::new("room", ChannelType::GROUP);
+    let agent_channel = ChannelKey::new("ann@bot", ChannelType::AGENT);
     let count = async |path: &str| {
         let (status, response) = client_port.call_as("eve", path, &json!({"msg_count": 1})).await;
         (status, response.as_array().map(Vec::len))
@@ -340,7 +341,9 @@ async fn business_routes_are_not_exposed() {
         status_and_body(client_port.send(Request::get(path).body(Body::empty()).unwrap()).await).await
     };
     let (status, route) = get("/route?intranet=1").await;
-    assert!(status == 200 && route.contains("1.2.3.4:5100") && !route.contains("10.0.0.1"), "{route}");
+    assert_eq!(status, 200, "{route}");
+    assert!(route.contains("1.2.3.4:5100"), "{route}");
+    assert!(!route.contains("10.0.0.1"), "{route}");
     assert_eq!(get("/healthz").await.0, 200);
     assert!(!get("/readyz").await.1.contains("blocking"));
 }
@@ -385,11 +388,9 @@ async fn page_size_body_size_and_rate_are_limited() {
         }
         accepted += 1;
     };
-    assert!(
-        accepted >= 100
-            && refused.status() == StatusCode::SERVICE_UNAVAILABLE
-            && refused.headers().contains_key(header::RETRY_AFTER)
-    );
+    assert!(accepted >= 100);
+    assert!(refused.status() == StatusCode::SERVICE_UNAVAILABLE);
+    assert!(refused.headers().contains_key(header::RETRY_AFTER));
     assert_eq!(
         client_port.call_as("eve", "/message/syncack", &json!({"last_message_seq": 1})).await.0,
         200,

@@ -78,7 +78,8 @@ fn is_in_range(bucket: u32, last_bucket: Option<u32>, prefix: &str, id: &str) ->
 /// The newest rows of all, or g1 as the only channel with messages. Filters are ignored, because the routes have to
 /// work without them.
 pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
-    let (page, limit) = (request.page.unwrap(), request.limit as usize);
+    let page = request.page.unwrap();
+    let limit = request.limit as usize;
     let sort_key = |row: &pb::PutRow| {
         let key = row.key.as_ref().unwrap();
         list_sort_key(key.id.trim_start_matches(char::is_alphabetic).parse().unwrap(), &key.id, key.sub)
@@ -255,7 +256,8 @@ async fn message_search_accepts_rounded_ids() {
     let next = get_json(&server, &format!("{path}&offset_message_seq=2")).await;
     assert_eq!(column(&next, "message_id"), [LARGE_IDS[0].to_string()]);
     let (status, text) = server.get(&path).await;
-    assert!(status == 400 && text.contains("could be several messages"), "{text}");
+    assert_eq!(status, 400, "{text}");
+    assert!(text.contains("could be several messages"), "{text}");
     for (path, name) in [
         ("messages?message_id=abc", "message_id"),
         ("messages?message_id=1.5", "message_id"),
@@ -266,7 +268,8 @@ async fn message_search_accepts_rounded_ids() {
         ("devices?device_flag=x", "device_flag"),
     ] {
         let (status, text) = server.get(&format!("/cluster/{path}")).await;
-        assert!(status == 400 && text.contains(&format!("{name}: expected a whole number, found")), "{path}: {text}");
+        assert_eq!(status, 400, "{path}: {text}");
+        assert!(text.contains(&format!("{name}: expected a whole number, found")), "{path}: {text}");
     }
     assert_eq!(
         column(&get_json(&server, "/cluster/messages?message_id=&device_flag=").await, "message_id"),

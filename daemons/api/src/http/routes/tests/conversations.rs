@@ -69,15 +69,13 @@ async fn channel_readers_lists_members_by_page() {
     let rest = r#"{"status":200,"last_msg_seq":2,"more":0,"members":[{"uid":"u2","online":1}]}"#;
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2&after=u1").await, (200, rest.into()));
     let (status, person_readers) = server.get("/channel/readers?channel_id=u1&channel_type=1&login_uid=u9").await;
-    assert!(
-        status == 200
-            && person_readers.contains(r#"{"uid":"u1","online":1}"#)
-            && person_readers.contains(r#"{"uid":"u9","online":0}"#),
-        "{person_readers}"
-    );
+    assert_eq!(status, 200, "{person_readers}");
+    assert!(person_readers.contains(r#"{"uid":"u1","online":1}"#), "{person_readers}");
+    assert!(person_readers.contains(r#"{"uid":"u9","online":0}"#), "{person_readers}");
     // The visitor of a customer service channel is also a reader.
     let (status, service_readers) = server.get("/channel/readers?channel_id=a|shop&channel_type=3&limit=1").await;
-    assert!(status == 200 && service_readers.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service_readers}");
+    assert_eq!(status, 200, "{service_readers}");
+    assert!(service_readers.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service_readers}");
     for (query, expected) in [
         ("channel_type=2", "channel_id不能为空！"),
         ("channel_id=g", "channel_type不能为0"),
@@ -87,7 +85,8 @@ async fn channel_readers_lists_members_by_page() {
         ("channel_id=g&channel_type=2&loginUid=u1", "数据格式有误！"),
     ] {
         let (status, text) = server.get(&format!("/channel/readers?{query}")).await;
-        assert!(status == 400 && text.contains(expected), "{query}: {text}");
+        assert_eq!(status, 400, "{query}: {text}");
+        assert!(text.contains(expected), "{query}: {text}");
     }
     server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2").await, refusal("获取conversation失败！"));
@@ -112,7 +111,8 @@ async fn readers_of_messages_are_counted() {
         (&many, "message_seqs: at most 100"),
     ] {
         let (status, text) = server.post("/message/readers", body).await;
-        assert!(status == 400 && text.contains(expected), "{body}: {text}");
+        assert_eq!(status, 400, "{body}: {text}");
+        assert!(text.contains(expected), "{body}: {text}");
     }
     server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/message/readers", request_body).await, refusal("获取conversation失败！"));

@@ -15,7 +15,8 @@ struct DemoFixture {
 
 impl DemoFixture {
     fn new(can_kill: bool) -> Self {
-        let (server, folder) = (test_server(test_config()), tempfile::tempdir().unwrap());
+        let server = test_server(test_config());
+        let folder = tempfile::tempdir().unwrap();
         let addr = "127.0.0.1:5200".parse().unwrap();
         let config =
             wk_business::config::DemoConfig { addr, allow_kill: can_kill, gateway: addr, needs_proxy_header: false };
@@ -70,7 +71,8 @@ impl DemoFixture {
 #[tokio::test]
 async fn session_is_limited_to_its_own_users_and_group() {
     let fixture = DemoFixture::new(false);
-    let ((id, key), (_, other_key)) = (fixture.create_session().await, fixture.create_session().await);
+    let (id, key) = fixture.create_session().await;
+    let (_, other_key) = fixture.create_session().await;
     let tokens: Vec<_> =
         fixture.node.tokens.lock().iter().map(|request| (request.uid.clone(), request.token.clone())).collect();
     assert_eq!(tokens[..2], [(make_id("ann", &id), key.clone()), (make_id("ben", &id), key.clone())]);
@@ -116,10 +118,9 @@ async fn edit_routes_require_key_and_session_channel() {
     // All messages of the fake node are from `u1`.
     let edit = r#"{"login_uid":"u1","message_id":"101","expected_version":"0","payload":"aG8="}"#;
     let (status, response) = fixture.post(&format!("message/update?with=team&key={key}"), edit.into()).await;
-    assert!(
-        status == 403 && response.contains("not_yours") && fixture.node.edits.lock().is_empty(),
-        "{status} {response}"
-    );
+    assert_eq!(status, 403, "{status} {response}");
+    assert!(response.contains("not_yours"), "{status} {response}");
+    assert!(fixture.node.edits.lock().is_empty(), "{status} {response}");
 }
 
 #[tokio::test]
@@ -166,10 +167,9 @@ async fn sessions_are_limited_per_visitor_and_in_total() {
 async fn page_allows_gateway_on_the_request_host() {
     let fixture = DemoFixture::new(false);
     let (status, headers, page) = fixture.request(Method::GET, "/chatdemo/", &[("host", "im.example.com:5172")]).await;
-    assert!(
-        status == 200 && page.contains("data-ws=\"ws://im.example.com:5200\"") && !page.contains("data-try=\"kill\""),
-        "{page}"
-    );
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("data-ws=\"ws://im.example.com:5200\""), "{page}");
+    assert!(!page.contains("data-try=\"kill\""), "{page}");
     assert!(headers["content-security-policy"].contains("connect-src 'self' ws://im.example.com:5200 "), "{headers:?}");
     let file = page.split("src=\"").nth(1).unwrap().split('"').next().unwrap();
     assert_eq!(fixture.request(Method::GET, file, &[]).await.0, 200, "{file}");
@@ -184,7 +184,8 @@ async fn page_allows_gateway_on_the_request_host() {
 async fn expired_session_is_removed_completely() {
     let fixture = DemoFixture::new(false);
     let (id, key) = fixture.create_session().await;
-    let (ann, ben) = (make_id("ann", &id), make_id("ben", &id));
+    let ann = make_id("ann", &id);
+    let ben = make_id("ben", &id);
     fixture.demo.remove_expired(i64::MAX).await;
     assert_eq!(
         fixture.node.sign_outs.lock().iter().map(|quit| quit.uid.clone()).collect::<Vec<_>>(),
@@ -196,9 +197,7 @@ async fn expired_session_is_removed_completely() {
         _ => None,
     });
     let rows: Vec<_> = rows.collect();
-    assert!(
-        rows.contains(&(ann, pb::Table::User)) && rows.contains(&(make_id("team", &id), pb::Table::ChannelInfo)),
-        "{rows:?}"
-    );
+    assert!(rows.contains(&(ann, pb::Table::User)), "{rows:?}");
+    assert!(rows.contains(&(make_id("team", &id), pb::Table::ChannelInfo)), "{rows:?}");
     assert_eq!(fixture.request(Method::GET, &format!("/chatdemo/conversations?key={key}"), &[]).await.0, 401);
 }

@@ -17,7 +17,8 @@ async fn docs_are_embedded_and_disabled_in_release_mode() {
     let fields = &document["components"]["schemas"]["MessageSend"]["properties"];
     assert_eq!(fields["payload"]["type"], "string");
     let (status, page) = debug_server.get("/docs/").await;
-    assert!(status == 200 && page.contains("swagger-ui"), "{page}");
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("swagger-ui"), "{page}");
     assert!(!page.contains("https://"), "{page}");
     for asset in ["/docs/swagger-ui-bundle.js", "/docs/swagger-ui.css", "/docs/swagger-initializer.js"] {
         assert_eq!(debug_server.get(asset).await.0, 200, "{asset}");
@@ -38,7 +39,8 @@ async fn manager_port_serves_metrics_and_probes() {
         async move { status_and_body(router.oneshot(request).await.unwrap()).await }
     };
     let (status, page) = get("/metrics").await;
-    assert!(status == 200 && page.contains("app_conn_count_total{daemon=\"gateway\",slot=\"0\"} 4"), "{page}");
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("app_conn_count_total{daemon=\"gateway\",slot=\"0\"} 4"), "{page}");
     assert_eq!(get("/readyz").await.0, 200);
     assert_eq!(get("/user/token").await.0, 401, "a stranger learns nothing of the routes");
 }

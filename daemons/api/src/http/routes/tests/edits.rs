@@ -117,7 +117,8 @@ async fn refused_edit_has_error_code() {
     }
     for body in ["", "[", "{}"] {
         let (status, reply) = server.post("/message/update", body).await;
-        assert!(status == 400 && reply.contains(r#""code":"invalid_request""#), "{reply}");
+        assert_eq!(status, 400, "{reply}");
+        assert!(reply.contains(r#""code":"invalid_request""#), "{reply}");
     }
     assert!(server.node.announced_edits.lock().is_empty());
     server.node.should_fail.store(true, Ordering::Relaxed);
@@ -126,7 +127,8 @@ async fn refused_edit_has_error_code() {
         let response = server.call(request).await;
         assert!(response.headers().contains_key(header::RETRY_AFTER));
         let (status, reply) = status_and_body(response).await;
-        assert!(status == 503 && reply.contains(r#""code":"unavailable""#), "{reply}");
+        assert_eq!(status, 503, "{reply}");
+        assert!(reply.contains(r#""code":"unavailable""#), "{reply}");
     }
 }
 
@@ -165,7 +167,8 @@ async fn message_updates_are_paged_by_cursor() {
     assert_eq!(update["channel_id"], "u2", "as it was asked for");
     let (status, response) =
         server.post("/channel/messageupdates", r#"{"channel_id":"g","channel_type":2,"update_cursor":"x"}"#).await;
-    assert!(status == 400 && response.contains(r#""code":"invalid_request""#), "{response}");
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains(r#""code":"invalid_request""#), "{response}");
 }
 
 #[tokio::test]

@@ -26,5 +26,6 @@ async fn send_without_client_msg_no_uses_the_forwarded_one() {
     let [first, retry] = [&client_msg_nos[..5], &client_msg_nos[5..]];
     assert_eq!(first, retry, "retries have the same numbers, so the cluster detects them");
     assert_eq!(first[..3], [client_msg_no, "mine", client_msg_no]);
-    assert!(first[3] != first[4] && first[3].len() == client_msg_no.len(), "both messages to one user are kept");
+    assert!(first[3] != first[4], "both messages to one user are kept");
+    assert_eq!(first[3].len(), client_msg_no.len(), "both messages to one user are kept");
 }

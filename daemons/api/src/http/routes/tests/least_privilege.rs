@@ -98,8 +98,8 @@ async fn node_removal_without_manager_token_needs_the_right_node() {
 
 #[tokio::test]
 async fn payloads_and_tokens_are_hidden_without_the_right() {
-    let ((read_only, bearer), (admin, admin_bearer)) =
-        (ManagerPort::with_rights("[*:r,texts:none]").await, ManagerPort::with_rights("*").await);
+    let (read_only, bearer) = ManagerPort::with_rights("[*:r,texts:none]").await;
+    let (admin, admin_bearer) = ManagerPort::with_rights("*").await;
     let paths = route_paths(&read_only.browser.router);
     for known in ["/cluster/devices", "/plugin/install", "/plugins/u1/u1", "/web/users/u1", "/metrics/app"] {
         assert!(paths.iter().any(|path| path == known), "{known} is missing: {paths:?}");
@@ -107,7 +107,8 @@ async fn payloads_and_tokens_are_hidden_without_the_right() {
     let mut payloads_seen = 0;
     for path in &paths {
         let (status, response) = read_only.request(&Method::GET, path, &bearer, "").await;
-        assert!(!response.contains(USER_TOKEN) && !response.contains(MESSAGE_PAYLOAD), "{path} {status}: {response}");
+        assert!(!response.contains(USER_TOKEN), "{path} {status}: {response}");
+        assert!(!response.contains(MESSAGE_PAYLOAD), "{path} {status}: {response}");
         let (_, response) = admin.request(&Method::GET, path, &admin_bearer, "").await;
         assert!(
             !response.contains(USER_TOKEN),
@@ -168,5 +169,6 @@ async fn user_tokens_require_the_manager_token() {
         .body(Body::empty())
         .unwrap();
     let (status, response) = status_and_body(server.call(request).await).await;
-    assert!(status == 200 && !response.contains(USER_TOKEN), "{response}");
+    assert_eq!(status, 200, "{response}");
+    assert!(!response.contains(USER_TOKEN), "{response}");
 }

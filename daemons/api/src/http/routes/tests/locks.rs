@@ -55,7 +55,8 @@ async fn replies_of_the_lock_service_become_responses() {
 #[tokio::test]
 async fn lock_requests_have_limits() {
     let (server, _) = monitor::server_with_monitor("");
-    let (longest, too_long) = ("a".repeat(128), "é".repeat(65));
+    let longest = "a".repeat(128);
+    let too_long = "é".repeat(65);
     for seconds in [5, 86_400] {
         assert_eq!(server.post("/lock/acquire", &acquire_body(&longest, &longest, seconds)).await.0, 200);
     }
@@ -73,7 +74,9 @@ async fn lock_requests_have_limits() {
         ("/lock/acquire?name=job", acquire_body("job", "ann", 5), "the body"),
     ] {
         let (status, text) = server.post(path, &body).await;
-        assert!(status == 400 && text.contains(reason) && text.is_ascii(), "{body}: {status} {text}");
+        assert_eq!(status, 400, "{body}: {status} {text}");
+        assert!(text.contains(reason), "{body}: {status} {text}");
+        assert!(text.is_ascii(), "{body}: {status} {text}");
     }
 }
 

@@ -125,7 +125,8 @@ async fn id_may_be_string_and_ambiguous_rounding_is_rejected() {
         (format!(r#""message_id":{}"#, LARGE_IDS[2] - 1), 3),
     ] {
         let (status, response) = server.post("/message", &body_with(&body)).await;
-        assert!(status == 200 && response.contains(&format!(r#""message_seq":{seq},"#)), "{body}: {response}");
+        assert_eq!(status, 200, "{body}: {response}");
+        assert!(response.contains(&format!(r#""message_seq":{seq},"#)), "{body}: {response}");
         if body.contains(',') {
             continue;
         }
@@ -144,10 +145,9 @@ async fn id_may_be_string_and_ambiguous_rounding_is_rejected() {
     ] {
         let end = if name.ends_with('[') { "]" } else { "" };
         let (status, text) = server.post(path, &body_with(&format!("{name}{}{end}", rounded[0]))).await;
-        assert!(
-            status == 400 && LARGE_IDS[..2].iter().all(|id| text.contains(&id.to_string())) && text.contains("as text"),
-            "{path}: {text}"
-        );
+        assert_eq!(status, 400, "{path}: {text}");
+        assert!(LARGE_IDS[..2].iter().all(|id| text.contains(&id.to_string())), "{path}: {text}");
+        assert!(text.contains("as text"), "{path}: {text}");
     }
 }
 

@@ -211,10 +211,8 @@ async fn connz_merges_all_gateways() {
     assert_eq!(server.get("/connz?node_id=77").await, refusal("节点不存在！"));
     assert_eq!(server.get("/connz?uid=nobody%20answers").await, refusal("获取连接失败！"));
     let (_, body) = server.get("/connz?offset=4294967295&limit=99999999999").await;
-    assert!(
-        body.starts_with(r#"{"connections":[],"#) && body.ends_with(r#""offset":4294967295,"limit":1000}"#),
-        "{body}"
-    );
+    assert!(body.starts_with(r#"{"connections":[],"#), "{body}");
+    assert!(body.ends_with(r#""offset":4294967295,"limit":1000}"#), "{body}");
     let too_deep = "offset + limit must be at most 10000: narrow the list with uid";
     assert_eq!(server.get("/connz?uid=many&offset=9990").await, refusal(too_deep));
 }

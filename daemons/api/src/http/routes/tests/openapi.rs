@@ -127,7 +127,8 @@ pub(super) async fn validate_response(request: Request, next: Next) -> Response 
 
 #[test]
 fn spec_has_unique_ids_descriptions_and_valid_examples() {
-    let (mut ids, mut errors) = (HashSet::new(), Vec::new());
+    let mut ids = HashSet::new();
+    let mut errors = Vec::new();
     for (path, method, operation) in SPEC.operations() {
         let id = operation["operationId"].as_str().unwrap();
         if !ids.insert(id) {
@@ -152,7 +153,8 @@ fn spec_has_unique_ids_descriptions_and_valid_examples() {
             ));
         }
     }
-    assert!(ids.len() > 100 && errors.is_empty(), "{}", errors.join("\n"));
+    assert!(ids.len() > 100, "{}", errors.join("\n"));
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 /// Returns the example body of a request.
@@ -179,7 +181,8 @@ const ID_FIELDS: [&str; 5] = ["uid", "uids", "channel_id", "channel_type", "plug
 #[tokio::test]
 async fn required_fields_match_validation() {
     let (server, _) = monitor::server_with_monitor("");
-    let (mut checked, mut errors) = (0, Vec::new());
+    let mut checked = 0;
+    let mut errors = Vec::new();
     for (path, method, operation) in SPEC.operations() {
         let request = ExampleRequest::new(&path, &method, operation);
         if request.send_without(&server, "").await != 200 {
@@ -187,7 +190,8 @@ async fn required_fields_match_validation() {
         }
         checked += 1;
         for (name, is_required) in &request.fields {
-            let (is_refused, field) = (request.send_without(&server, name).await != 200, format!("{path} {name}"));
+            let is_refused = request.send_without(&server, name).await != 200;
+            let field = format!("{path} {name}");
             let is_exception =
                 if is_refused { CONDITIONALLY_REQUIRED.contains(&&*field) } else { ID_FIELDS.contains(&&**name) };
             if is_refused != *is_required && !is_exception {
@@ -195,7 +199,8 @@ async fn required_fields_match_validation() {
             }
         }
     }
-    assert!(checked > 60 && errors.is_empty(), "{checked}\n{}", errors.join("\n"));
+    assert!(checked > 60, "{checked}\n{}", errors.join("\n"));
+    assert!(errors.is_empty(), "{checked}\n{}", errors.join("\n"));
 }
 
 /// [`validate_response`] checks the responses.
@@ -235,7 +240,8 @@ impl ExampleRequest {
         let body = example_body(operation);
         let mut fields = Vec::new();
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
-            let (name, example) = (parameter["name"].as_str().unwrap(), &parameter["example"]);
+            let name = parameter["name"].as_str().unwrap();
+            let example = &parameter["example"];
             let text = example.as_str().map_or_else(|| example.to_string(), str::to_owned);
             if parameter["in"] == "path" {
                 path = path.replace(&format!("{{{name}}}"), &text);

@@ -76,7 +76,8 @@ async fn error_texts_match_the_specification() {
     }
     assert_eq!(server.get("/channel/max_message_seq").await, refusal("channel_id不能为空"));
     assert_eq!(server.get("/channel/last_message?channel_id=a&channel_type=1").await, refusal("login_uid不能为空"));
-    assert!(server.node.writes.lock().is_empty() && server.node.sent_items.lock().is_empty());
+    assert!(server.node.writes.lock().is_empty());
+    assert!(server.node.sent_items.lock().is_empty());
 }
 
 #[tokio::test]
@@ -109,7 +110,8 @@ async fn get_routes_support_head() {
         "/channel/max_message_seq?channel_id=g&channel_type=2",
         "/plugin/bind",
     ] {
-        let (get, head) = (server.get(path).await, server.request(Method::HEAD, path, "").await);
+        let get = server.get(path).await;
+        let head = server.request(Method::HEAD, path, "").await;
         assert_eq!((get.0, head), (200, (200, String::new())), "{path}");
     }
 }
@@ -125,15 +127,18 @@ async fn non_utf8_body_and_query_are_rejected() {
     // 李雷 in GBK, as a Chinese Windows sends it. Then in UTF-16, and in UTF-8 with a byte-order mark, as Notepad
     // writes it.
     let (status, response) = post(b"{\"channel_id\":\"\xc0\xee\xc0\xd7\",\"channel_type\":2}").await;
-    assert!(status == 400 && response.contains("not UTF-8"), "{response}");
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains("not UTF-8"), "{response}");
     let utf_16: Vec<u8> = "\u{feff}{\"channel_id\":\"李雷\"}".encode_utf16().flat_map(u16::to_le_bytes).collect();
     let (status, response) = post(&utf_16).await;
-    assert!(status == 400 && response.contains("The body is UTF-16"), "{response}");
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains("The body is UTF-16"), "{response}");
     assert!(server.node.writes.lock().is_empty());
     assert_eq!(post("\u{feff}{\"channel_id\":\"李雷\",\"channel_type\":2}".as_bytes()).await, (200, OK_BODY.into()));
     assert_eq!(server.node.writes.lock()[0].1, "李雷");
     let (status, response) = server.get("/channel/whitelist?channel_id=%C0%EE%C0%D7&channel_type=2").await;
-    assert!(status == 400 && response.contains("not UTF-8"), "{response}");
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains("not UTF-8"), "{response}");
     assert_eq!(server.get("/channel/whitelist?channel_id=%E6%9D%8E%EF%BF%BD&channel_type=2").await.0, 200);
 }
 
@@ -161,7 +166,8 @@ async fn token_is_required_except_for_preflight_and_probes() {
     for path in ["/health", "/route", "/docs", "/nothing"] {
         for token in [None, Some("secreT")] {
             let (status, response) = status_and_body(server.call(build_request(token, Method::GET, path)).await).await;
-            assert!(status == 401 && response.contains("managerToken"), "{path}: {response}");
+            assert_eq!(status, 401, "{path}: {response}");
+            assert!(response.contains("managerToken"), "{path}: {response}");
         }
     }
     assert_eq!(server.call(build_request(Some("secret"), Method::GET, "/health")).await.status(), StatusCode::OK);
@@ -207,13 +213,15 @@ async fn gzip_body_error_names_the_encoding() {
         status_and_body(server.call(request).await).await
     };
     let (status, response) = post(b"\x1f\x8b\x08\0\0\0\0\0\0\x03").await;
-    assert!(status == 400 && response.contains("Compressed bodies are not supported"), "{response}");
+    assert_eq!(status, 400, "{response}");
+    assert!(response.contains("Compressed bodies are not supported"), "{response}");
     assert_eq!(post(br#"{"uid":"u1","token":"t"}"#).await, (200, OK_BODY.into()), "it was plain all the same");
 }
 
 #[tokio::test]
 async fn whole_copy_is_required_only_on_request() {
-    let (mut server, folder) = (test_server(test_config()), tempfile::tempdir().unwrap());
+    let mut server = test_server(test_config());
+    let folder = tempfile::tempdir().unwrap();
     server.api.runtime_dir = folder.path().into();
     server.router = validated_business_router(server.api.clone());
     let statuses = async || [server.get("/readyz").await.0, server.get("/readyz?copy=whole").await.0];
@@ -289,9 +297,11 @@ async fn large_body_parsing_does_not_block_the_runtime() {
     let array_body = |value: &str| {
         format!(r#"{{"channel_id":"b","channel_type":1,"payload":[{}7]}}"#, format!("{value},").repeat(2_000_000))
     };
-    let (byte_array, int_array) = (array_body("7"), array_body("256"));
+    let byte_array = array_body("7");
+    let int_array = array_body("256");
     // All requests share one thread. This counter shows that it is not blocked while a large body is parsed.
-    let (mut ticks, mut tick) = (0, tokio::time::interval(Duration::from_millis(1)));
+    let mut ticks = 0;
+    let mut tick = tokio::time::interval(Duration::from_millis(1));
     let requests =
         async { (server.post("/message/send", &byte_array).await, server.post("/message/send", &int_array).await) };
     tokio::pin!(requests);
@@ -318,7 +328,8 @@ async fn foreign_origin_is_forbidden_without_token() {
             .header("origin", origin);
         server.call(request.body(Body::empty()).unwrap()).await.status().as_u16()
     };
-    let (local_origin, foreign_origin) = ("http://localhost:3000", "https://evil.example");
+    let local_origin = "http://localhost:3000";
+    let foreign_origin = "https://evil.example";
     assert_eq!(
         [
             get_status("", "/user/systemuids", local_origin).await,

@@ -37,7 +37,9 @@ async fn messages_are_deleted_by_id_and_cleared_by_bound() {
         assert_eq!(server.post(path, r#"{"channel_id":"g"}"#).await, refusal("channel_type不能为0"));
         assert_eq!(server.post(path, r#"{"channel_id":"u","channel_type":1}"#).await, refusal("login_uid不能为空！"));
         let (status, text) = server.post(path, r#"{"channel_id":5}"#).await;
-        assert!(status == 400 && text.contains("数据格式有误") && text.contains("channel_id"), "{text}");
+        assert_eq!(status, 400, "{text}");
+        assert!(text.contains("数据格式有误"), "{text}");
+        assert!(text.contains("channel_id"), "{text}");
     }
     server.node.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/messages/delete", body).await, refusal("删除消息失败！"));
@@ -65,13 +67,15 @@ async fn malformed_delete_requests_are_rejected() {
     ] {
         let (status, text) =
             server.post(path, &format!(r#"{{"channel_id":"g","channel_type":2,{extra_fields}}}"#)).await;
-        assert!(status == 400 && text.contains(expected), "{path} {extra_fields}: {text}");
+        assert_eq!(status, 400, "{path} {extra_fields}: {text}");
+        assert!(text.contains(expected), "{path} {extra_fields}: {text}");
     }
     // Fields in the query, or after the end of the JSON object, are refused, because they would have no effect.
     let unbounded = r#"{"channel_id":"g","channel_type":2}"#;
     for misplaced in ["before_seq=5", "traceId=7&beforeSeq=5"] {
         let (status, text) = server.post(&format!("/channel/messages/clear?{misplaced}"), unbounded).await;
-        assert!(status == 400 && text.contains("belongs in the body"), "{misplaced}: {text}");
+        assert_eq!(status, 400, "{misplaced}: {text}");
+        assert!(text.contains("belongs in the body"), "{misplaced}: {text}");
     }
     assert_eq!(server.post("/channel/messages/clear", &format!("{unbounded},\"before_seq\":5")).await.0, 400);
     assert!(server.node.writes.lock().is_empty());
@@ -137,7 +141,8 @@ async fn retention_limits_can_be_set_read_and_removed() {
         ("channel_id=g&channel_id=h&channel_type=2", "channel_id is given twice"),
     ] {
         let (status, text) = server.get(&format!("/channel/retention?{query}")).await;
-        assert!(status == 400 && text.contains(expected), "{query}: {text}");
+        assert_eq!(status, 400, "{query}: {text}");
+        assert!(text.contains(expected), "{query}: {text}");
     }
     // Limits that are too small are raised to the minimum.
     assert_eq!(

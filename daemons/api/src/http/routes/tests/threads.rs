@@ -15,7 +15,8 @@ async fn cpu_bound_request_does_not_block_others() {
     let path = "/channel/last_message?channel_id=g1&channel_type=2&login_uid=u1";
     let expected = server.get(path).await;
     assert_eq!(expected.0, 200);
-    let ((started_tx, started_rx), (finish_tx, finish_rx)) = (oneshot::channel(), mpsc::sync_channel(1));
+    let (started_tx, started_rx) = oneshot::channel();
+    let (finish_tx, finish_rx) = mpsc::sync_channel(1);
     *server.node.on_next_read.lock() = Some(Box::new(move || {
         started_tx.send(()).unwrap();
         finish_rx.recv_timeout(TIMEOUT).unwrap();

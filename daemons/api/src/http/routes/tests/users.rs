@@ -69,30 +69,30 @@ async fn ban_and_mute_are_stored_with_expiry() {
         (200, OK_BODY.into())
     );
     let ban = take_written_row(&server).banned.unwrap();
-    assert!(ban.until_ms >= before_ms + 86_400_000 && ban.reason == "spam" && ban.by.is_empty(), "{ban:?}");
+    assert!(ban.until_ms >= before_ms + 86_400_000, "{ban:?}");
+    assert_eq!(ban.reason, "spam", "{ban:?}");
+    assert!(ban.by.is_empty(), "{ban:?}");
     assert_eq!(server.post("/user/mute", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
     let banned_and_muted = take_written_row(&server);
-    assert!(
-        banned_and_muted.ban
-            && banned_and_muted.send_ban
-            && banned_and_muted.banned == Some(ban)
-            && banned_and_muted.muted.unwrap().until_ms == 0
-    );
+    assert!(banned_and_muted.ban);
+    assert!(banned_and_muted.send_ban);
+    assert!(banned_and_muted.banned == Some(ban));
+    assert_eq!(banned_and_muted.muted.unwrap().until_ms, 0);
     assert_eq!(server.post("/user/unban", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
     let muted = take_written_row(&server);
-    assert!(!muted.ban && muted.banned.is_none() && muted.send_ban);
+    assert!(!muted.ban);
+    assert!(muted.banned.is_none());
+    assert!(muted.send_ban);
     // The route of the original replaces the whole row, and has no end time.
     assert_eq!(
         server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"ban":1}"#).await,
         (200, OK_BODY.into())
     );
     let legacy_row = take_written_row(&server);
-    assert!(
-        legacy_row.ban
-            && legacy_row.banned.is_none()
-            && !legacy_row.send_ban
-            && legacy_row.without_expired(i64::MAX).ban
-    );
+    assert!(legacy_row.ban);
+    assert!(legacy_row.banned.is_none());
+    assert!(!legacy_row.send_ban);
+    assert!(legacy_row.without_expired(i64::MAX).ban);
     for (path, invalid, expected) in [
         ("/user/ban", r#"{"uid":"u1","second":5}"#, "did you mean seconds?"),
         ("/user/ban", r#"{"uid":"u1","seconds":0}"#, "leave it out"),
@@ -102,14 +102,13 @@ async fn ban_and_mute_are_stored_with_expiry() {
         ("/user/ban?uid=u1", r#"{"uid":"u1"}"#, "belongs in the body"),
     ] {
         let (status, text) = server.post(path, invalid).await;
-        assert!(status == 400 && text.contains(expected), "{path} {invalid}: {text}");
+        assert_eq!(status, 400, "{path} {invalid}: {text}");
+        assert!(text.contains(expected), "{path} {invalid}: {text}");
     }
     assert!(server.node.writes.lock().is_empty());
     let (status, bans) = server.get("/user/bans").await;
-    assert!(
-        status == 200 && bans.starts_with(r#"{"status":200,"bans":[]"#),
-        "the only ban here is that of a channel: {bans}"
-    );
+    assert_eq!(status, 200, "the only ban here is that of a channel: {bans}");
+    assert!(bans.starts_with(r#"{"status":200,"bans":[]"#), "the only ban here is that of a channel: {bans}");
     assert_eq!((server.get("/user/bans?form=1").await.0, server.get("/user/bans?from=-1").await.0), (400, 400));
 }
 
@@ -127,7 +126,8 @@ async fn erase_deletes_user_data_and_keeps_report() {
         (r#"{"uid":"u1@u2"}"#, "uid不能包含特殊字符"),
     ] {
         let (status, text) = server.post("/user/erase", invalid).await;
-        assert!(status == 400 && text.contains(expected), "{invalid}: {text}");
+        assert_eq!(status, 400, "{invalid}: {text}");
+        assert!(text.contains(expected), "{invalid}: {text}");
     }
     let no_erasure = |uid: &str| {
         (

@@ -54,15 +54,19 @@ async fn pages_require_sign_in() {
     let browser = Browser::new();
     for path in ["/web/", "/web/users", "/web/login", "/web/none?a=b"] {
         let (status, _, page) = browser.request(Method::GET, path, &[], "").await;
-        assert!(status == 200 && page.contains("name=\"password\""), "{path}: {page}");
+        assert_eq!(status, 200, "{path}: {page}");
+        assert!(page.contains("name=\"password\""), "{path}: {page}");
     }
     assert_eq!(browser.request(Method::GET, "/web/none?parts=x", &[], "").await.0, 401);
     let (status, _, page) = browser.sign_in("ann", "no").await;
-    assert!(status == 200 && page.contains("Wrong name or password") && page.contains("value=\"ann\""), "{page}");
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("Wrong name or password"), "{page}");
+    assert!(page.contains("value=\"ann\""), "{page}");
     let (status, location, _) = browser.sign_in("ann", "pwd").await;
     assert_eq!((status, location.as_str()), (303, "/web/none"));
     let (status, _, page) = browser.request(Method::GET, "/web/none", &[], "").await;
-    assert!(status == 404 && page.contains("signed in as ann"), "{page}");
+    assert_eq!(status, 404, "{page}");
+    assert!(page.contains("signed in as ann"), "{page}");
     let (_, _, page) = browser.request(Method::GET, "/web/none", &[("accept-language", "zh-CN")], "").await;
     assert!(page.contains("已登录 ann"), "{page}");
 }
@@ -72,10 +76,9 @@ async fn processes_page_points_to_wkctl_without_supervisor() {
     let browser = Browser::new();
     browser.sign_in("ann", "pwd").await;
     let (status, _, page) = browser.request(Method::GET, "/web/processes", &[], "").await;
-    assert!(
-        status == 200 && page.contains("This node runs on systemd units") && page.contains("wkctl status"),
-        "{page}"
-    );
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("This node runs on systemd units"), "{page}");
+    assert!(page.contains("wkctl status"), "{page}");
     assert!(!page.contains("ask=scale"), "nothing here can do that");
     assert_eq!(browser.request(Method::GET, "/web/processes/%3Cscript%3E", &[], "").await.0, 404);
 }
@@ -118,7 +121,8 @@ async fn manager_login_returns_token_with_rights() {
             )
         }
     };
-    let ((ann, ann_rights), (guest, guest_rights)) = (login("ann").await, login("guest").await);
+    let (ann, ann_rights) = login("ann").await;
+    let (guest, guest_rights) = login("guest").await;
     assert_eq!((ann_rights.as_str(), guest_rights.as_str()), ("*:*", "*:r"));
     let elect = |token: String| {
         let browser = &browser;
@@ -134,11 +138,12 @@ async fn overview_renders_without_supervisor() {
     let browser = Browser::new();
     browser.sign_in("ann", "pwd").await;
     let (status, _, page) = browser.request(Method::GET, "/web/?span=6h", &[], "").await;
-    assert!(
-        status == 200 && page.contains("the supervisor is not responding") && page.contains("The last 6 hours"),
-        "{page}"
-    );
+    assert_eq!(status, 200, "{page}");
+    assert!(page.contains("the supervisor is not responding"), "{page}");
+    assert!(page.contains("The last 6 hours"), "{page}");
     let (status, _, fragment) = browser.request(Method::GET, "/web/?parts=past", &[], "").await;
-    assert!(status == 200 && fragment.contains("Clients connected") && !fragment.contains("<html"), "{fragment}");
+    assert_eq!(status, 200, "{fragment}");
+    assert!(fragment.contains("Clients connected"), "{fragment}");
+    assert!(!fragment.contains("<html"), "{fragment}");
     assert_eq!(browser.request(Method::GET, "/web/?parts=other", &[], "").await.0, 404);
 }

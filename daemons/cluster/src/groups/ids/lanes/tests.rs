@@ -74,7 +74,8 @@ proptest! {
                             generator.generate(now_ms)
                         });
                         let id = id.expect("a node serves at once, whatever its clock says");
-                        prop_assert!(id > 0 && seen.insert(id), "{id} came twice");
+                        prop_assert!(id > 0, "{id} came twice");
+                        prop_assert!(seen.insert(id), "{id} came twice");
                     }
                 }
                 Event::Killed(process) => {

@@ -20,10 +20,8 @@ impl Members {
         };
         let mut members = Self::default();
         for id in 2..=count {
-            assert!(
-                members.apply(MemberChange::Join { founder: member(1), joiner: member(id) })
-                    && members.apply(MemberChange::Synced(NodeId(id)))
-            );
+            assert!(members.apply(MemberChange::Join { founder: member(1), joiner: member(id) }));
+            assert!(members.apply(MemberChange::Synced(NodeId(id))));
         }
         members
     }
@@ -34,9 +32,8 @@ impl Members {
         assert!(members.apply(MemberChange::Distribute { shard_count: u16::try_from(homes.len()).unwrap() }));
         assert!(members.change_map_for_test(MapChange::Plan(homes.iter().copied().map(NodeId).collect())));
         for pool in wk_types::Pool::ALL {
-            assert!(
-                members.change_map_for_test(MapChange::Hold(pool)) && members.change_map_for_test(MapChange::Switch)
-            );
+            assert!(members.change_map_for_test(MapChange::Hold(pool)));
+            assert!(members.change_map_for_test(MapChange::Switch));
         }
         members
     }

@@ -70,7 +70,8 @@ impl MessageWriter<'_> {
         let mut message = BytesMut::with_capacity(edit.row.len() + EDIT_INFO_BYTES_MAX);
         message.extend_from_slice(edit.row);
         edit_info.encode(&mut message);
-        let (message, channel_number) = (message.freeze(), ChannelNumber(row.channel_number));
+        let message = message.freeze();
+        let channel_number = ChannelNumber(row.channel_number);
         if let Some(last_edit) = last_edit {
             self.batch.delete(Cf::Idx, keys::idx_edited(bucket, channel_number, last_edit.time_ms));
         }

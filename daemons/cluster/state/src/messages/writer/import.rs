@@ -125,7 +125,8 @@ impl MessageWriter<'_> {
 
     /// Skips the sequence numbers between the channel's last one and `next`. They are never used.
     pub(super) fn skip_seqs(&mut self, bucket: Bucket, row: &mut ChannelRow, next: u64) {
-        let (last, count) = (next - 1, next - 1 - row.last_seq);
+        let last = next - 1;
+        let count = next - 1 - row.last_seq;
         if count > 0 {
             let tombstone = Tombstone::Skipped(seq_u32(count));
             self.batch.put(

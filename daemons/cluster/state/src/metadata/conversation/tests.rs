@@ -73,7 +73,8 @@ fn golden_row_v1() {
     let hex: String = row.encode().iter().map(|b| format!("{b:02x}")).collect();
     assert_eq!(hex, include_str!("../../../testdata/rows/v1/conversation.hex").trim());
     assert_eq!(ConversationRow::decode(&row.encode()).expect("own row"), row);
-    assert!(ConversationRow::decode(&row.encode()[1..]).is_err() && ConversationRow::decode(&[2; 30]).is_err());
+    assert!(ConversationRow::decode(&row.encode()[1..]).is_err());
+    assert!(ConversationRow::decode(&[2; 30]).is_err());
 }
 
 #[test]

@@ -12,7 +12,8 @@ const ID_SECOND: i64 = 1000 << ID_TIME_SHIFT;
 
 /// Creates a log with these ids. One message is stored each second. A negative id marks a deleted message.
 fn write_log(db: &DataDb, ids: &[i64]) -> ChannelRow {
-    let (mut batch, channel_number) = (Batch::new(), 7);
+    let mut batch = Batch::new();
+    let channel_number = 7;
     for (id, seq) in ids.iter().zip(1..).filter(|(id, _)| **id > 0) {
         let message = Message {
             message_id: *id,
@@ -71,7 +72,8 @@ fn lookup_ignores_skew_between_ids_and_timestamps() {
         let in_ranges =
             log.find_in_ranges(vec![ids[800]..=ids[801], ids[5] - 1..=ids[5] + 1], LOOKUP_ROWS_MAX).unwrap();
         assert_eq!(in_ranges, [(ids[5], 6), (ids[800], 801), (ids[801], 802)]);
-        assert!(log.may_contain(ids[3]) && !log.may_contain(ids[1_999] + year));
+        assert!(log.may_contain(ids[3]));
+        assert!(!log.may_contain(ids[1_999] + year));
     });
 }
 

@@ -18,11 +18,12 @@ impl Fixture {
     /// 1,000 times the number of its group, plus its sequence.
     fn new(logs: &[Vec<(i64, String)>]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (db, mut batch) = (DataDb::open(folder.path(), &Options::default()).unwrap(), Batch::new());
+        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let mut batch = Batch::new();
         for (channel_number, log) in (0..).zip(logs) {
             let id = format!("g{channel_number}");
-            let (bucket, mut row) =
-                (Bucket::for_key(&id), ChannelRow { channel_number, first_seq: 1, ..Default::default() });
+            let bucket = Bucket::for_key(&id);
+            let mut row = ChannelRow { channel_number, first_seq: 1, ..Default::default() };
             for (offset_s, payload) in log {
                 (row.last_seq, row.last_time_ms) = (row.last_seq + 1, (START_S + offset_s) * 1000);
                 let message = Message {
@@ -150,7 +151,8 @@ fn no_cursor_reaches_hidden_messages_or_other_channels() {
 #[test]
 fn channels_are_opened_in_several_steps() {
     let logs: Vec<_> = (0..).take(2 * OPEN_BATCH_CHANNELS + 1).map(|offset_s| vec![(offset_s, text("a"))]).collect();
-    let (fixture, all) = (Fixture::new(&logs), request(words("a"), 1000));
+    let fixture = Fixture::new(&logs);
+    let all = request(words("a"), 1000);
     let page = fixture.page(&all);
     assert_eq!(page.hits.len(), logs.len());
     let to_searched =

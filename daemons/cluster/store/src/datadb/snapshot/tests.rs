@@ -92,7 +92,8 @@ fn snapshot_replaces_only_its_own_group() {
     fill(&target, OTHER, "ours", 10);
     let before = export_all(&group_rows(&target, OTHER, 0));
     for inline_bytes_max in [0, 200_000, usize::MAX] {
-        let (from, to) = (group_rows(&source, GROUP, inline_bytes_max), group_rows(&target, GROUP, inline_bytes_max));
+        let from = group_rows(&source, GROUP, inline_bytes_max);
+        let to = group_rows(&target, GROUP, inline_bytes_max);
         let list_version = target.list_version(ListKind::ChannelLogs, Bucket::from_index(1).unwrap());
         let channel_version = target.channel_version(b"any");
         let (staged, record) = transfer(&from, &to);
@@ -133,8 +134,8 @@ fn install_is_atomic_across_a_crash_at_any_step() {
             fill(&target, GROUP, "old", 2_000);
             fill(&target, OTHER, "ours", 10);
             target.flush().unwrap();
-            let (old, others) =
-                (export_all(&group_rows(&target, GROUP, 0)), export_all(&group_rows(&target, OTHER, 0)));
+            let old = export_all(&group_rows(&target, GROUP, 0));
+            let others = export_all(&group_rows(&target, OTHER, 0));
             let to = group_rows(&target, GROUP, inline_bytes_max);
             let (staged, record) = transfer(&group_rows(&source, GROUP, 0), &to);
             faults.remaining.store(step, Ordering::Relaxed);
@@ -214,17 +215,16 @@ fn snapshot_is_refused_when_disk_reserve_is_reached() {
         })
         .unwrap();
     let receive = |inline_bytes_max| {
-        let (mut frames_read, mut frames) = (0, frames.iter().cloned());
+        let mut frames_read = 0;
+        let mut frames = frames.iter().cloned();
         let received =
             group_rows(&target, GROUP, inline_bytes_max).stage_frames(|| frames.next().inspect(|_| frames_read += 1));
         (received.err().map(|error| error.to_string()), frames_read)
     };
     assert_eq!(receive(usize::MAX), (None, frames.len()), "a small copy needs no files");
     let (reason, frames_read) = receive(0);
-    assert!(
-        reason.as_ref().is_some_and(|reason| reason.contains("storage.diskReserve")) && frames_read > 0,
-        "{reason:?}"
-    );
+    assert!(reason.as_ref().is_some_and(|reason| reason.contains("storage.diskReserve")), "{reason:?}");
+    assert!(frames_read > 0, "{reason:?}");
     assert_eq!(
         (staging_folder_count(target.path()), target.snapshot_refusal()),
         (0, reason.clone()),
@@ -242,16 +242,16 @@ fn install_marker_format_is_stable() {
         InstallMarker::decode(&marker)
             .is_some_and(|marker| marker.folder == b"copy-3.0" && marker.applied_record == b"r")
     );
-    assert!(
-        InstallMarker::decode(&marker[..9]).is_none() && InstallMarker::decode(&[&marker[..], b"1"].concat()).is_none()
-    );
+    assert!(InstallMarker::decode(&marker[..9]).is_none());
+    assert!(InstallMarker::decode(&[&marker[..], b"1"].concat()).is_none());
 }
 
 #[test]
 fn concurrent_trim_does_not_change_the_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-    let (bucket, channel) = (Bucket::from_index(1).unwrap(), keys::ChannelNumber(1));
+    let bucket = Bucket::from_index(1).unwrap();
+    let channel = keys::ChannelNumber(1);
     let index_key = keys::idx_client_msg_no(bucket, channel, keys::ClientMsgHash { msg_no_hash: 1, payload_hash: 1 });
     let mut batch = Batch::new();
     // The message fills the first frame, so the index is read after that frame was sent.
@@ -263,7 +263,8 @@ fn concurrent_trim_does_not_change_the_snapshot() {
         db.flush().unwrap();
         db.compact(Cf::Idx, &[0], &[1]);
     };
-    let (before, mut sent) = (export_all(&rows).0, Vec::new());
+    let before = export_all(&rows).0;
+    let mut sent = Vec::new();
     rows.export_frames(|frame| {
         db.record_trim(bucket, channel, 2);
         compact();

@@ -20,7 +20,8 @@ impl Fixture {
         self.now_ms += PARKED_WAIT_MS_MAX;
         self.feed(&send(5, 10));
         self.with_conn(|conn, cx| conn.complete_send(0, cx));
-        let (mut refused, mut rest) = (Vec::new(), self.out.as_slice());
+        let mut refused = Vec::new();
+        let mut rest = self.out.as_slice();
         while let Some(frame) = Frame::next(rest, 1 << 20).unwrap() {
             let ServerFrame::Sendack(ack) = decode_server(&frame.head, frame.body, Version::V5).unwrap() else {
                 panic!("not a SENDACK")
@@ -57,5 +58,6 @@ fn nothing_is_refused_if_shedding_is_off() {
 fn reading_pauses_before_the_input_budget_is_full() {
     let Fixture { conn, settings, .. } = Fixture::with_parked_sends(Settings::default());
     let half = settings.input_total_bytes_max / 2;
-    assert!(conn.wants_read(&settings, half) && !conn.wants_read(&settings, half + 1));
+    assert!(conn.wants_read(&settings, half));
+    assert!(!conn.wants_read(&settings, half + 1));
 }

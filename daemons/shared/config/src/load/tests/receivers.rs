@@ -106,9 +106,6 @@ fn reports_all_invalid_alert_receivers() {
     ] {
         assert!(error.contains(&format!("alerts.receivers.{expected}")), "{expected} is missing in\n{error}");
     }
-    assert!(
-        !error.contains("hunter2")
-            && load_yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"),
-        "{error}"
-    );
+    assert!(!error.contains("hunter2"), "{error}");
+    assert!(load_yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"), "{error}");
 }

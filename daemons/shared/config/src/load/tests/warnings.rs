@@ -15,7 +15,9 @@ fn original_cluster_settings_apply_or_warn() {
         cluster.init_nodes.iter().map(|node| (node.id, node.addr.port)).collect::<Vec<_>>(),
         [(1001, 11110), (1002, 1)]
     );
-    assert!(cluster.is_multi_node() && cluster.addr.port() == 10_001 && cluster.server_addr.is_some());
+    assert!(cluster.is_multi_node());
+    assert_eq!(cluster.addr.port(), 10_001);
+    assert!(cluster.server_addr.is_some());
     let warnings = loaded.warnings.join("\n");
     for key in [
         "slotCount",
@@ -42,7 +44,8 @@ fn warns_about_too_many_shards_only_in_a_cluster() {
         warnings.iter().any(|warning| warning.contains("with more than 128 shards"))
     };
     assert!(is_warned("slotGroupCount: 129, token: sixteen letters."));
-    assert!(!is_warned("slotGroupCount: 128, token: sixteen letters.") && !is_warned("slotGroupCount: 1024"));
+    assert!(!is_warned("slotGroupCount: 128, token: sixteen letters."));
+    assert!(!is_warned("slotGroupCount: 1024"));
 }
 
 #[test]
@@ -61,10 +64,8 @@ fn warns_about_external_address_of_another_node() {
         [("ip: 10.0.0.1", "ip"), ("tcpAddr: '10.0.0.1:5100'", "tcpAddr"), ("wsAddr: 'ws://10.0.0.1:5200'", "wsAddr")]
     {
         let warnings = external_warnings(external, seed);
-        assert!(
-            warnings.len() == 1 && warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
-            "{warnings:?}"
-        );
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].starts_with(&format!("external.{key} is the address of node 1001")), "{warnings:?}");
     }
     for (external, peers) in
         [("ip: 10.0.0.2", seed), ("", seed), ("ip: 10.0.0.1", "initNodes: ['1001@10.0.0.1:1', '1002@10.0.0.1:2']")]
@@ -145,7 +146,8 @@ fn likely_mistakes_are_ignored_with_advice() {
     }
     // Other problems are reported at the same time.
     let error = load_yaml("retention: {maxAge: 90}\nconnIdleTime: 5x\n").unwrap_err().to_string();
-    assert!(error.contains("retention.maxAge") && error.contains("connIdleTime"), "{error}");
+    assert!(error.contains("retention.maxAge"), "{error}");
+    assert!(error.contains("connIdleTime"), "{error}");
 }
 
 #[test]
@@ -168,7 +170,8 @@ fn plausible_values_are_accepted() {
     );
     // The first releases also accepted nanoseconds for retention limits.
     let nanoseconds = load_yaml("retention: {maxAge: 7776000000000000, types: {2: {maxAge: 3600000000000}}}").unwrap();
-    let (all, groups) = (nanoseconds.config.retention.max_age, nanoseconds.config.retention.types.group.max_age);
+    let all = nanoseconds.config.retention.max_age;
+    let groups = nanoseconds.config.retention.types.group.max_age;
     assert_eq!(
         (all, groups),
         (Some(KeepZero(Duration::from_secs(90 * 86_400))), Some(KeepZero(Duration::from_secs(3600))))
@@ -176,16 +179,15 @@ fn plausible_values_are_accepted() {
     assert!(nanoseconds.ignored_values.is_empty(), "{:?}", nanoseconds.ignored_values);
     // The first releases also accepted small sizes.
     let small = load_yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
-    let (all, size) = (&small.config.retention, |size| Some(KeepZero(size)));
+    let all = &small.config.retention;
+    let size = |size| Some(KeepZero(size));
     assert_eq!((all.max_bytes, all.total_bytes), (size(ByteSize::kib(20)), size(ByteSize(500_000))));
     assert_eq!(all.types.group.max_bytes, size(ByteSize::kib(100)));
     assert!(small.ignored_values.is_empty(), "{:?}", small.ignored_values);
     // An environment variable overrides the file, so the value in the file does not matter.
     let overridden = load_with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
-    assert!(
-        overridden.ignored_values.is_empty()
-            && overridden.config.retention.max_age == Some(KeepZero(Duration::from_secs(90 * 86_400)))
-    );
+    assert!(overridden.ignored_values.is_empty());
+    assert!(overridden.config.retention.max_age == Some(KeepZero(Duration::from_secs(90 * 86_400))));
     // The configuration from a supervisor was checked before, and has no units.
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
@@ -202,8 +204,9 @@ fn unused_invalid_urls_are_cleared() {
         let any_set = [&config.datasource.addr, &config.agent.webhook_http_addr, &config.webhook.http_addr]
             .into_iter()
             .any(|url| !url.is_empty());
+        assert!(!any_set, "{loaded:?}");
         assert!(
-            !any_set && loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))),
+            loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))),
             "{loaded:?}"
         );
     }

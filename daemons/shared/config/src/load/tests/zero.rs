@@ -59,8 +59,10 @@ fn zero_replaces_the_default_and_the_file_and_reaches_the_daemons() {
 fn schema_allows_every_zero_that_the_shipped_file_explains() {
     let lines = include_str!("../../../wukongim.yaml").lines().filter(|line| line.contains(" 0: "));
     let names = lines.filter_map(|line| line.trim_start_matches([' ', '#']).split(':').next());
-    let (names, keys): (Vec<&str>, _) = (names.filter(|name| !name.contains(' ')).collect(), zero_keys());
-    assert!(names.contains(&"streamTimeout") && names.contains(&"warmup"), "{names:?}");
+    let names: Vec<&str> = names.filter(|name| !name.contains(' ')).collect();
+    let keys = zero_keys();
+    assert!(names.contains(&"streamTimeout"), "{names:?}");
+    assert!(names.contains(&"warmup"), "{names:?}");
     for name in names {
         assert!(keys.iter().any(|key| key.split('.').any(|part| part == name)), "give {name} a range from 0");
     }

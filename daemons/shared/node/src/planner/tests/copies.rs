@@ -38,7 +38,8 @@ impl Cluster {
     pub(super) fn assert_even(&self, copies: usize) {
         let is_even = |counts: Vec<usize>| counts.iter().max() <= counts.iter().min().map(|min| min + 1).as_ref();
         assert!(self.replicas().iter().all(|nodes| nodes.len() == copies), "{:?}", self.map);
-        assert!(is_even(self.replica_counts()) && is_even(self.counts()), "{:?}", self.map);
+        assert!(is_even(self.replica_counts()), "{:?}", self.map);
+        assert!(is_even(self.counts()), "{:?}", self.map);
     }
 }
 

@@ -45,7 +45,8 @@ impl FakeRun {
             source: u16::try_from(source).unwrap(),
             index: u32::try_from(self.sources[source].sent.len()).unwrap(),
         };
-        let (seq, id) = (self.histories[channel].len() as u64 + 1, 1000 + i64::try_from(self.webhooks.len()).unwrap());
+        let seq = self.histories[channel].len() as u64 + 1;
+        let id = 1000 + i64::try_from(self.webhooks.len()).unwrap();
         let acked_seq = if source < self.plan.conns.len() { seq } else { 0 };
         self.sources[source].sent.push(SentMessage {
             channel,
@@ -318,7 +319,8 @@ fn key_parses_from_payload() {
 #[test]
 fn missed_delivery_is_allowed_only_while_disconnected() {
     let mut run = FakeRun::clean();
-    let (early, late) = (run.store(2, 1, "ben"), run.store(2, 1, "ben"));
+    let early = run.store(2, 1, "ben");
+    let late = run.store(2, 1, "ben");
     run.sources[2].sent[late.index as usize].at_us = 500;
     run.sources[2].sent[late.index as usize].responses[0].at_us = 700;
     // The source gets its own message on a later connection of its user.

@@ -85,7 +85,8 @@ fn conversation_requests_in_flight_are_bounded() {
     let mut fixture = Fixture::with_conversations(Rules::default());
     let count = CONVERSATIONS_IN_FLIGHT * CONVERSATION_BATCH_MAX + 100;
     for id in 0..count {
-        let (sender, receiver) = (format!("a{id}"), format!("b{id}"));
+        let sender = format!("a{id}");
+        let receiver = format!("b{id}");
         let channel = wk_types::channel::person_channel_id(&sender, &receiver);
         fixture.send(i64::try_from(id).unwrap() + 1, &channel, ChannelType::PERSON, &sender);
     }

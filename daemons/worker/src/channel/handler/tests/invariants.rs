@@ -41,7 +41,8 @@ proptest! {
             || BeforeSendConfig { timeout_ms: 200, allow_on_timeout: true, ..BeforeSendConfig::default() });
         let mut fixture = Fixture::new(Rules { batch_messages_max: 3, before_send, ..Rules::default() });
         let channel_ids = ["u2@u1", "u3@u1", "u4@u1"];
-        let (mut sent, mut distributed) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut distributed = Vec::new();
         let mut last_id = 0;
         let mut run_step = |fixture: &mut Fixture, step: Step| {
             match step {

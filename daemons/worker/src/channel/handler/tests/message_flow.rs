@@ -184,7 +184,8 @@ fn only_completable_stream_messages_are_marked_as_streaming() {
         fixture.run_until_idle();
         *fixture.out.audiences.last().expect("a Deliver")
     };
-    let (stream, empty) = (2, br#"{"type":1,"content":""}"#);
+    let stream = 2;
+    let empty = br#"{"type":1,"content":""}"#;
     assert_eq!(send(1, true, stream, empty), Audience::StreamStart);
     assert_eq!(send(2, true, 0, empty), Audience::AllExcept(ConnId::NONE));
     assert_eq!(

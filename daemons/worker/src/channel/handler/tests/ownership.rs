@@ -240,10 +240,8 @@ fn lost_deliver_reaches_new_owners_before_newer_messages() {
     let mut fixture = fixture_with_lost_deliver(&drain_table);
     fixture.send(2, "g", GROUP, &id_for_slot(0)).run_until_idle();
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
-    assert!(
-        fixture.out.delivers.is_empty() && fixture.worker.can_move_buckets(&drain_table, 0),
-        "the Deliver waits for the move, not the reverse"
-    );
+    assert!(fixture.out.delivers.is_empty(), "the Deliver waits for the move, not the reverse");
+    assert!(fixture.worker.can_move_buckets(&drain_table, 0), "the Deliver waits for the move, not the reverse");
     fixture.worker.on_table(&node_table("worker.push", &[0], &[], false), ProcessAddr::local(0), &mut fixture.out);
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
     fixture.run_until_idle();
@@ -255,7 +253,8 @@ fn lost_deliver_reaches_new_owners_before_newer_messages() {
 
 #[test]
 fn bucket_move_shortens_hook_timeout() {
-    let (moving_id, staying_id) = (id_for_slot(1), id_for_slot(0));
+    let moving_id = id_for_slot(1);
+    let staying_id = id_for_slot(0);
     for (pool, [first, second]) in [
         ("worker.channel", [(&moving_id, &staying_id), (&staying_id, &moving_id)]),
         ("worker.user", [(&staying_id, &moving_id), (&moving_id, &staying_id)]),

@@ -87,7 +87,8 @@ impl ActiveStream {
         self.save_can_wait()?;
         let pending = self.next_save(incarnation);
         (pending.in_flight, pending.attempts) = (true, pending.attempts + 1);
-        let (change, row) = (pb::command::Change::Events(pending.save.change.clone()), pending.stream_row.clone());
+        let change = pb::command::Change::Events(pending.save.change.clone());
+        let row = pending.stream_row.clone();
         let resumed = pending.save.resumed;
         let mut commands = vec![pb::Command { routing_id: self.channel.id.to_string(), change: Some(change) }];
         commands.extend(row.map(|row| row.put_command(&self.client_msg_no)));

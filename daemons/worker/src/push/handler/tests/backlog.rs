@@ -6,7 +6,8 @@ use crate::limits::BACKLOG_BYTES_MAX;
 /// A worker that knows gateway 0 here and one on node 2, each with a session of level master. Also returns both
 /// connections.
 fn worker_with_remote_gateway(remote: ProcessAddr, out: &mut FakeOutput) -> (PushWorker, ConnId, ConnId) {
-    let (local_conn, remote_conn) = (conn(0, 1), ConnId::new(remote.node(), 0, 1));
+    let local_conn = conn(0, 1);
+    let remote_conn = ConnId::new(remote.node(), 0, 1);
     let mut push_worker = worker_with_sessions(&[], out);
     push_worker.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (remote, 5)]));
     push_worker.on_item(gateway(0, 1), item(Kind::SessionUp, 0, master_session(local_conn, "near")), out);

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::build::{Profile, cargo_for};
 use crate::rules::{
-    expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, references, shared_generics,
-    systemd_units, unsafe_code, unused_metrics, url_leaks,
+    expired_compat, features, frozen_wire_tests, layers, line_width, module_cycles, plain_statements, references,
+    shared_generics, systemd_units, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, run_quiet, run_verbose};
 use crate::workspace::{Metadata, read_files, read_rust_sources, root};
@@ -75,6 +75,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     let sources = read_rust_sources(root)?;
     steps.run("format", || run_quiet(cargo(root).args(["fmt", "--all", "--", "--check", "-l"])));
     steps.run("line width", || line_width::check(&sources));
+    steps.run("plain statements", || plain_statements::check(&sources, frozen_wire_tests::WIRE_TESTS_DIR));
     steps.run("layers", || layers::check(&metadata));
     steps.run("import cycles", || module_cycles::check(&sources));
     steps.run("unsafe code", || unsafe_code::check(&sources));

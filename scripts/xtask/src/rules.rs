@@ -6,6 +6,7 @@ pub(crate) mod frozen_wire_tests;
 pub(crate) mod layers;
 pub(crate) mod line_width;
 pub(crate) mod module_cycles;
+pub(crate) mod plain_statements;
 pub(crate) mod references;
 pub(crate) mod shared_generics;
 pub(crate) mod systemd_units;

@@ -19,7 +19,7 @@ use wk_types::{Daemon, Pool};
 pub(crate) use exposure::opened_addrs;
 pub use wk_ctl::config_loading::ConfigSource;
 
-use crate::config_diff::{apply_pinned, fingerprints, pinned_values};
+use crate::config_diff::{apply_pinned, fingerprints, parse_values, pinned_values};
 use crate::limits::FIRST_START_TIMEOUT_MAX;
 use crate::os::cgroup::CgroupMode;
 use crate::roles::{AccessPolicy, Role};
@@ -375,21 +375,43 @@ impl Config {
     pub fn for_running_node(mut self, running_json: &str, runtime_dir: Option<&Path>) -> Result<Self, LoadError> {
         let (json, pending_keys) = apply_pinned(&self.json, &pinned_values(running_json));
         if !pending_keys.is_empty() {
-            let values = LoadedConfig {
-                config: wk_config::Config::from_json(&json)?,
-                warnings: self.warnings,
-                sources: self.key_sources,
-                ignored_values: self.ignored_problems,
-                overridden: self.overridden,
-            };
-            let pinned =
-                Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)?;
-            self = Self { pending_keys, ..pinned };
+            self = Self { pending_keys, ..self.with_values(&json)? };
         }
         let running = Arc::new(wk_config::Config::from_json_lenient(running_json)?.0);
         let earlier_settings = fingerprints(&running).into_iter().map(|key| (key, running.clone())).collect();
         let runtime_dir = runtime_dir.unwrap_or(&self.runtime_dir).to_owned();
         Ok(Self { runtime_dir, earlier_settings, ..self })
+    }
+
+    /// Like [`Self::for_running_node`], for a new supervisor. It keeps the addresses for clients too, if they would be
+    /// open to more machines. A restarted gateway could otherwise open them before the running workers check tokens.
+    pub fn for_takeover(mut self, running_json: &str, runtime_dir: Option<&Path>) -> Result<Self, LoadError> {
+        let (running, _) = wk_config::Config::from_json_lenient(running_json)?;
+        let mut opened = opened_addrs(&running, &self.settings);
+        opened.retain(|addr| addr.daemon == Daemon::Gateway);
+        if self.settings.requires_tokens() && !opened.is_empty() {
+            let running_values = running.to_map();
+            let mut values = parse_values(&self.json);
+            for PublicAddr { key, addr, .. } in opened {
+                values.insert(key.to_owned(), running_values.get(key).cloned().unwrap_or_default());
+                self.warnings.push(format!("{key} = {addr} opens with `wkctl reload --apply`"));
+            }
+            // Serializing a map of strings cannot fail.
+            self = self.with_values(&serde_json::to_string(&values).unwrap_or_default())?;
+        }
+        self.for_running_node(running_json, runtime_dir)
+    }
+
+    /// The same sources and warnings, with other values.
+    fn with_values(self, json: &str) -> Result<Self, LoadError> {
+        let values = LoadedConfig {
+            config: wk_config::Config::from_json(json)?,
+            warnings: self.warnings,
+            sources: self.key_sources,
+            ignored_values: self.ignored_problems,
+            overridden: self.overridden,
+        };
+        Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)
     }
 
     /// Builds the configuration that was in use before the file was refused.

@@ -36,6 +36,8 @@ STORIES = [
     "home start:options:owner kill-supervisor other-data turn-link start:bare:cron turn-link reload:apply:cron reexec",
     "home start:options:owner kill-supervisor set-variable edit:data start:options:owner kill-supervisor"
     " start:bare:cron",
+    "home start:options:owner stop:push:owner reboot start:options:owner",
+    "home start:options:owner edit:open kill-supervisor start:bare:cron kill-daemon:gateway reexec reload:apply:cron",
     "home set-variable start:options:owner edit:token reload:plain:owner set-variable roll:owner",
     "shared start:options:owner backup:admin backup:viewer backup:stranger kill-supervisor stop:all:root",
     "home root-node failed-trial start:options:owner stop:all:cron start:bare:owner",

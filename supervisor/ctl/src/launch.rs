@@ -263,11 +263,11 @@ async fn ensure_same_settings(client: &mut Client, selection: &Selection) -> Res
 async fn finish(dir: &Path, op_options: &OpOptions, output: OutputFormat) -> Result<Exit, Failure> {
     let mut client = client::dial(dir, RESPONSE_TIMEOUT).await?;
     let ops = client.ops(pb::OpsRequest {}).await?.into_inner().ops;
-    let operation = match ops.iter().filter(|op| op.kind == "start").map(|op| op.op).max() {
+    let operation = match ops.iter().filter(|op| op.kind == "start" && op.names.is_empty()).map(|op| op.op).max() {
         Some(_) if output == OutputFormat::Table => return Ok(Exit::Success),
         // Programs get the same events as from any other start.
         Some(id) => Operation::Wait(id),
-        // It has adopted the daemons of a killed supervisor. Some of them may be stopped.
+        // It continues the work of a killed supervisor, under which some daemons may have been stopped.
         None => Operation::Start(op_options.to_request()),
     };
     ops::run(client, operation, op_options, output).await

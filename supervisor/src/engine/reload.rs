@@ -185,11 +185,11 @@ impl Engine {
         fingerprints.map(|(name, value)| (name, config.earlier_settings.get(&(name.daemon, value)).cloned())).collect()
     }
 
-    /// Whether the configuration requires tokens, and a user worker still accepts logins without them.
+    /// Whether the configuration requires tokens, and a user worker may still accept logins without them.
     pub(super) fn awaits_token_check(&self, config: &Config) -> bool {
         config.settings.requires_tokens()
             && self.stale_settings(config).iter().any(|(name, settings)| {
-                name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_some_and(|s| !s.requires_tokens())
+                name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_none_or(|s| !s.requires_tokens())
             })
     }
 

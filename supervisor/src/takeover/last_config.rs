@@ -41,5 +41,5 @@ pub fn load(source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
         _ => env.clone(),
     };
     let config = load(&env).or_else(|error| Config::from_saved(&source, &env, &saved.json, &error))?;
-    config.for_running_node(&saved.json, Some(&dir))
+    config.for_takeover(&saved.json, Some(&dir))
 }

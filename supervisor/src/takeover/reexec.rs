@@ -175,7 +175,7 @@ impl Handover {
     }
 
     fn keep_running_node(&self, config: Config) -> Result<Config, LoadError> {
-        config.for_running_node(&self.config, self.sources.as_ref().map(|sources| sources.runtime_dir.as_path()))
+        config.for_takeover(&self.config, self.sources.as_ref().map(|sources| sources.runtime_dir.as_path()))
     }
 
     fn source(&self, command_line: &ConfigSource, env: &Env) -> ConfigSource {

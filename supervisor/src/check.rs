@@ -7,9 +7,10 @@
 use std::fs;
 use std::path::Path;
 
+use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::config_loading::EnvFiles;
-use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, Unit};
+use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, UNIT_DIRS, Unit};
 use wk_ctl::systemd_mode::{self, SystemdMode};
 use wk_types::Daemon;
 
@@ -49,12 +50,20 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
     run_in_node_env(&ConfigSource { env_files, ..config_source.clone() }, &run_as.env(env), unit_dirs)
 }
 
-/// Like [`run`], with the variables that the node has.
-pub(crate) fn run_in_node_env(
-    config_source: &ConfigSource,
-    env: &Env,
-    unit_dirs: &[&Path],
-) -> (Vec<Finding>, Option<Config>) {
+/// Checks what a reload of this running configuration would read.
+pub(crate) fn run_for_reload(config: &Config, strict: bool, production: bool) -> Vec<Finding> {
+    let source = ConfigSource { strict, production, ..config.source.clone() };
+    let (mut findings, loaded) = run_in_node_env(&source, &config.env, &UNIT_DIRS.map(Path::new));
+    if loaded.is_some()
+        && let Err(err) = config.reload()
+    {
+        findings.push(error("reload", error_chain(&err), ""));
+    }
+    findings
+}
+
+/// Runs all checks with the variables that the node has.
+fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec<Finding>, Option<Config>) {
     let unit = Unit::find(unit_dirs, SUPERVISOR_UNIT);
     let (run_as, user_error) = RunAs::resolve(config_source, unit.as_ref());
     let (mut findings, loaded) = config_file::load_and_check(config_source, env, &run_as);

@@ -307,7 +307,9 @@ impl Config {
         let names: BTreeSet<&str> = self.env.iter().chain(previous_env.iter()).map(|(name, _)| name).collect();
         for name in names {
             if self.env.get(name) != previous_env.get(name) && !self.env.is_key_variable(name) {
-                warnings.push(format!("{name} is no key, so its change needs `systemctl restart wukongim`"));
+                warnings.push(format!(
+                    "{name} is not a configuration key, so its change needs `systemctl restart wukongim`"
+                ));
             }
         }
         for key in self.settings.to_map().into_keys() {
@@ -383,8 +385,8 @@ impl Config {
         Ok(Self { runtime_dir, earlier_settings, ..self })
     }
 
-    /// Like [`Self::for_running_node`], for a new supervisor. It keeps the addresses for clients too, if they would be
-    /// open to more machines. A restarted gateway could otherwise open them before the running workers check tokens.
+    /// Adapts this configuration to the daemons of an earlier supervisor. They also keep each address for clients that
+    /// would be open to more machines. A restarted gateway could otherwise open it before the workers check tokens.
     pub fn for_takeover(mut self, running_json: &str, runtime_dir: Option<&Path>) -> Result<Self, LoadError> {
         let (running, _) = wk_config::Config::from_json_lenient(running_json)?;
         let mut opened = opened_addrs(&running, &self.settings);
@@ -402,7 +404,7 @@ impl Config {
         self.for_running_node(running_json, runtime_dir)
     }
 
-    /// The same sources and warnings, with other values.
+    /// Replaces the values, and keeps the sources and warnings.
     fn with_values(self, json: &str) -> Result<Self, LoadError> {
         let values = LoadedConfig {
             config: wk_config::Config::from_json(json)?,

@@ -1,7 +1,6 @@
 //! Control thread. It serves `control.sock` for `wkctl` and `node.sock` for the daemons, answers queries from
 //! snapshots, and sends commands to the engine through one queue.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -10,7 +9,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use wk_base::error::error_chain;
 use wk_ctl::event_format::state_name;
-use wk_ctl::installation::UNIT_DIRS;
 use wk_ctl::{daemon_sockets, names};
 use wk_proto::lifecycle::v1::ComponentsRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
@@ -21,7 +19,7 @@ use wk_proto::supervisor::v1::supervisor_server::Supervisor;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::check;
-use crate::config::{ConfigSource, LoadError};
+use crate::config::LoadError;
 use crate::engine::InstanceCommand;
 use crate::engine::control_sockets::SocketKind;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
@@ -386,9 +384,11 @@ impl Supervisor for ControlService {
         let _permit = self.0.forwarder.permit(&peer::actor(&request))?;
         let pb::CheckRequest { strict, production } = request.into_inner();
         let config = self.0.call_engine(|engine| engine.config()).await?;
-        let source = ConfigSource { strict, production, ..config.source.clone() };
-        let (findings, _) =
-            run_blocking(move || check::run_in_node_env(&source, &config.env, &UNIT_DIRS.map(Path::new))).await;
+        let mut findings = run_blocking(move || check::run_for_reload(&config, strict, production)).await;
+        // Viewers may call this.
+        for finding in &mut findings {
+            finding.text = settings::redact_secrets(&finding.text);
+        }
         let (report, exit) = check::render_report(&findings);
         Ok(Response::new(pb::CheckReply { code: exit.code().into(), report }))
     }

@@ -146,7 +146,13 @@ impl NodeSelector<'_> {
         if self.is_for_installation() {
             return Vec::new();
         }
-        let records = folder.starts().unwrap_or_default().into_iter().chain(folder.attempt());
+        let mut starts = folder.starts().unwrap_or_default();
+        // So must a node that was started with `--runtime`, once another one has been started.
+        if self.is_default() && !starts.is_empty() {
+            let earlier = starts.split_off(1);
+            starts.extend(earlier.into_iter().filter(|start| start.paths.runtime.is_none()));
+        }
+        let records = starts.into_iter().chain(folder.attempt());
         records.filter(|record| self.selects(&record.runtime_dir)).collect()
     }
 

@@ -49,7 +49,7 @@ pub fn main(env: &Env) -> u8 {
     }
 }
 
-/// What a command needs of its node.
+/// The part of a node that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
     /// It works on files, or its options name the node.

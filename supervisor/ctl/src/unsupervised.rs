@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -19,6 +20,8 @@ use crate::{interrupt, json, launch, log_folder, names};
 
 /// State of the node and its daemons in `-o json`.
 const STATE: &str = "unsupervised";
+/// Longest wait for a stop that is in progress. With the default timeouts, a stop takes less.
+const OTHER_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `dir`: runtime folder of the node.
 pub(crate) async fn run(
@@ -121,7 +124,9 @@ async fn stop(
 async fn follow(mut drain: tokio::process::Command, dir: &Path, output: OutputFormat) -> Result<(), Failure> {
     if let Some(pid) = discovery::lock_holder(dir) {
         json::print_progress(output, &format!("waiting for the stop that is in progress (pid {pid})"));
-        while discovery::lock_holder(dir) == Some(pid) && !discovery::runs_a_node(pid) {
+        let deadline = Instant::now() + OTHER_STOP_TIMEOUT;
+        // After that, the drain fails and names the holder of the lock.
+        while discovery::lock_holder(dir) == Some(pid) && !discovery::runs_a_node(pid) && Instant::now() < deadline {
             tokio::time::sleep(IN_FLIGHT_POLL_INTERVAL).await;
         }
     }

@@ -83,7 +83,7 @@ fn warning_findings(config: &Config) -> Vec<Finding> {
     let others = others.map(|text| warning("configuration", text, "see the key in wukongim.yaml"));
     let variables = config.env_file_problems.iter().map(|problem| {
         let advice = match problem {
-            EnvFileProblem::Unreadable { .. } => "this check and a reload miss changes in it; check again as root",
+            EnvFileProblem::Unreadable { .. } => "a reload misses changes in it; `wksupervisor check` as root reads it",
             EnvFileProblem::InvalidName { .. } => "correct it, then check again",
         };
         warning("variables", problem.to_string(), advice)

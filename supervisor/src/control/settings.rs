@@ -100,7 +100,7 @@ fn shown_values(settings: &wk_config::Config) -> Vec<(String, String)> {
 }
 
 /// Hides user, password and query in addresses, because they may be secret. A value may be a list.
-fn redact_secrets(value: &str) -> String {
+pub(super) fn redact_secrets(value: &str) -> String {
     let part = |part: &str| {
         let Some((scheme, rest)) = part.split_once("://") else { return part.to_owned() };
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));

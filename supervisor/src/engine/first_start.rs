@@ -98,7 +98,9 @@ impl Engine {
         }
         // Until the first start is over, it may still be rolled back.
         let is_ready = self.first_start.is_none() && self.process_table.accepts_clients();
-        let waits_for_nodes = self.process_table.views(self.now()).iter().any(|view| view.waits_externally);
+        // A single node can only wait for its disk.
+        let waits_for_nodes = self.config.settings.cluster.is_multi_node()
+            && self.process_table.views(self.now()).iter().any(|view| view.waits_externally);
         if (is_ready || waits_for_nodes)
             && let Some(attempt) = self.start_attempt.take()
         {

@@ -103,17 +103,7 @@ impl Engine {
         new.earlier_settings.extend(self.config.earlier_settings.clone());
         let in_use: Vec<(Daemon, u64)> = self.fingerprints().map(|(name, value)| (name.daemon, value)).collect();
         new.earlier_settings.retain(|key, _| in_use.contains(key));
-        let opened = opened_addrs(&self.config.settings, &new.settings);
-        if let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway)
-            && !(apply || dry_run)
-            && self.awaits_token_check(&new)
-        {
-            let text = format!(
-                "{} = {} must not open before worker.user checks tokens: use `wkctl reload --apply`",
-                addr.key, addr.addr
-            );
-            return Err(Refusal::new(Exit::BadConfig, text));
-        }
+        self.check_opened_ports(&new, apply || dry_run)?;
         new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
         warnings.extend(new.source.file.is_none().then(|| NO_FILE_WARNING.to_owned()));
@@ -161,6 +151,19 @@ impl Engine {
         }
         let changes = changes.iter().map(Change::to_proto).collect();
         Ok(pb::ReloadReply { message, changes, op, warnings, ..Default::default() })
+    }
+
+    /// Refuses to open a port for clients unless a roll first replaces the workers that check no tokens.
+    fn check_opened_ports(&self, new: &Config, will_roll: bool) -> Result<(), Refusal> {
+        let opened = opened_addrs(&self.config.settings, &new.settings);
+        let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway) else { return Ok(()) };
+        let is_held = self.process_table.instances_on_hold().any(|name| name.daemon == Daemon::Worker(Pool::User));
+        if !self.awaits_token_check(new) || will_roll && !is_held {
+            return Ok(());
+        }
+        let advice = if is_held { "run `wkctl unhold worker.user` first" } else { "use `wkctl reload --apply`" };
+        let text = format!("{} = {} must not open before worker.user checks tokens: {advice}", addr.key, addr.addr);
+        Err(Refusal::new(Exit::BadConfig, text))
     }
 
     /// Makes the daemons with TLS read their certificate again. False: there are none.

@@ -175,13 +175,27 @@ async fn failed_start_is_not_repeated() {
 #[tokio::test]
 async fn start_that_waits_for_other_nodes_is_recorded() {
     let home = Home(NodeBuilder::new("").with_fault("cluster@0", "waits=other_nodes"));
-    home.run(&format!("{START} --timeout 10ms"), 9).await;
+    let mut start = home.wkctl(&format!("{START} --timeout 10ms"));
+    start.env("WK_CLUSTER_TOKEN", "5f0e9d1c77a24b385f0e9d1c").env("WK_CLUSTER_ADDR", "tcp://127.0.0.1:0");
+    expect_code(&mut start, 9).await;
     // The status may have the reason from the daemon before the supervisor has it.
     let started_at = Instant::now();
     while !home.path(RECORD).exists() {
         assert!(started_at.elapsed() < WAIT_TIMEOUT, "the start is not recorded");
         home.wait_for_status("other nodes").await;
     }
+}
+
+#[tokio::test]
+async fn start_of_a_single_node_that_waits_is_not_recorded() {
+    let home = Home(NodeBuilder::new("").with_fault("cluster@0", "waits=the_disk"));
+    home.run(&format!("{START} --timeout 10ms"), 9).await;
+    let started_at = Instant::now();
+    // With a name, the status has only what the supervisor knows.
+    while !home.run("status cluster", 1).await.contains("the disk") {
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "the status does not name the disk");
+    }
+    assert!(!home.path(RECORD).exists());
 }
 
 #[tokio::test]

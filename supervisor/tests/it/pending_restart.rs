@@ -163,6 +163,11 @@ async fn check_reads_the_sources_of_the_node() {
     edit_config(&node, "connIdleTime: 90s", "connIdelTime: 90s");
     node.wkctl_ok(&["check"]).await;
     assert!(node.wkctl_expect_code(&["check", "--strict"], 78).await.contains("connIdelTime"));
+    edit_config(&node, "connIdelTime: 90s", "webhook: {httpAddr: 'htps://ann:hunter2@example.com'}");
+    let report = node.wkctl_expect_code(&["check"], 78).await;
+    assert!(!report.contains("hunter2"), "{report}");
+    std::fs::write(node.dir().join("wukongim.yaml"), "").unwrap();
+    assert!(node.wkctl_expect_code(&["check"], 78).await.contains("has lost all of its keys"));
 }
 
 #[tokio::test]
@@ -175,4 +180,16 @@ async fn start_and_restart_name_the_changes_that_they_do_not_load() {
         let warnings = String::from_utf8(node.wkctl(&[command]).await.stderr).unwrap();
         assert!(warnings.contains("does not load the changes of connIdleTime"), "{command}: {warnings}");
     }
+}
+
+#[tokio::test]
+async fn client_port_stays_closed_while_a_worker_without_tokens_is_held() {
+    let node = NodeBuilder::new("tokenAuthOn: false").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    node.wkctl_ok(&["hold", "worker.user"]).await;
+    edit_config(&node, "tokenAuthOn: false", "tokenAuthOn: true");
+    edit_config(&node, "tcp://127.0.0.1:0", "tcp://0.0.0.0:0");
+    node.wkctl_expect_code(&["reload", "--apply"], 78).await;
+    node.wkctl_ok(&["unhold", "worker.user"]).await;
+    node.wkctl_ok(&["reload", "--apply", "--dry-run"]).await;
 }

@@ -14,7 +14,7 @@ pub(super) const BACKUP_EXIT_CODES: &str = "Exit codes:
   64  the request is not possible
   69  the node does not run
   75  another backup is running, or the repository is locked
-  77  not permitted: call it as root, or as the user of the node";
+  77  not permitted: it needs the admin role";
 
 /// Exit codes of a restore.
 pub(super) const RESTORE_EXIT_CODES: &str = "Exit codes:
@@ -32,7 +32,7 @@ pub(super) const VERIFY_EXIT_CODES: &str = "Exit codes:
   5   a file is damaged
   69  the node does not run
   75  another verification is running
-  77  not permitted: call it as root, or as the user of the node";
+  77  not permitted: it needs the operator role";
 
 /// Exit codes of a salvage.
 pub(super) const SALVAGE_EXIT_CODES: &str = "Exit codes:

@@ -190,6 +190,7 @@ async fn start_that_waits_for_other_nodes_is_recorded() {
 async fn start_of_a_single_node_that_waits_is_not_recorded() {
     let home = Home(NodeBuilder::new("").with_fault("cluster@0", "waits=the_disk"));
     home.run(&format!("{START} --timeout 10ms"), 9).await;
+    home.wait_for_status("the disk").await;
     let started_at = Instant::now();
     // With a name, the status has only what the supervisor knows.
     while !home.run("status cluster", 1).await.contains("the disk") {

@@ -98,9 +98,19 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
         .await
         .with_context(|| slow.log_tail())?;
     wait_spread(&first, &[1001, 1002], SHARD_COUNT).await.with_context(|| first.log_tail())?;
-    // The slow node may be marked as down while it has a shard or a move waits for it. Its daemons then restart.
+    let generation = slow.instance("gateway@0").await?.generation;
+    let Err(error) = send_through_slow_node(&slow, &first).await else { return Ok(()) };
+    // The node is marked as down once if its shard has stalled, even just after that shard has left. Its daemons then
+    // restart, and clients reconnect. No other failure is accepted.
+    let has_restarted = async || Ok(slow.instance("gateway@0").await?.generation > generation);
+    POLL.until_true("a restart of the gateway", has_restarted).await.context(error)?;
+    send_through_slow_node(&slow, &first).await
+}
+
+/// Waits until node 1003 has no shard and asks for no clients. It must still serve a client that connects.
+async fn send_through_slow_node(slow: &Node, serving: &Node) -> anyhow::Result<()> {
     let is_settled = |node: &Value| node["id"] == 1003 && node["homes"] == 0 && node["down"] == false;
-    for via in [&slow, &first] {
+    for via in [slow, serving] {
         POLL.until_true("the end of the move", async || Ok(list_nodes(via).await?.iter().any(is_settled)))
             .await
             .with_context(|| via.log_tail())?;

@@ -135,7 +135,10 @@ def configure(host):
     config = block(PRODUCTION, "mode: release").replace("nodeId: 1001", f"nodeId: {1000 + host.number}")
     config, count = re.subn(r"(?<!@)10\.0\.0\.1:", f"{host.address}:", config)
     assert count == 6, "the page speaks of six addresses"
-    host.file("/etc/wukongim/wukongim.yaml").write_text(config)
+    file = host.file("/etc/wukongim/wukongim.yaml")
+    # The page says to keep this key.
+    admin_group = re.findall(r"^supervisor:\n +adminGroup:.*\n", file.read_text(), re.MULTILINE)[0]
+    file.write_text(config + admin_group)
     host.file("/etc/default/wukongim").write_text(block(PRODUCTION, "_FILE="))
 
 

@@ -162,9 +162,10 @@ impl NodeSelector<'_> {
         logs_dirs.extend(records.iter().filter_map(|record| record.logs_dir(self.env)));
         let written_at = |dir: &PathBuf| dir.join(crate::event_file::NAME).metadata().and_then(|m| m.modified()).ok();
         if self.is_default() {
-            let loaded = match installation::is_installed() {
-                true => installation::load(),
-                false => ConfigSource::default().load(self.env, &[]),
+            let loaded = if installation::is_installed() {
+                installation::load()
+            } else {
+                ConfigSource::default().load(self.env, &[])
             };
             let configured = loaded.ok().map(|loaded| loaded.values.config.logs_path());
             logs_dirs.extend(configured.filter(|dir| written_at(dir).is_some()));

@@ -93,9 +93,10 @@ pub(crate) async fn start_without_options(
     ensure_adoptable(state)?;
     let starts = read_starts(node.env)?;
     let is_adoption = matches!(state, NodeState::Unsupervised { .. });
-    let last = match is_adoption {
-        true => record_of(node, state),
-        false => starts.iter().find(|start| node.selects(&start.runtime_dir)).cloned(),
+    let last = if is_adoption {
+        record_of(node, state)
+    } else {
+        starts.iter().find(|start| node.selects(&start.runtime_dir)).cloned()
     };
     let selection = match (last, state) {
         (Some(last), _) => {

@@ -226,7 +226,7 @@ impl Engine {
         restart_delay: Option<Duration>,
     ) -> Result<Vec<InstanceName>, Refusal> {
         let found = self.process_table.resolve_names(names)?;
-        let restart_delay = restart_delay.filter(|_| sent_signal.signal == SIGKILL);
+        let restart_delay = if sent_signal.signal == SIGKILL { restart_delay } else { None };
         if restart_delay.is_some() {
             self.process_table.check_restartable(&found)?;
         }

@@ -85,15 +85,17 @@ pub(crate) fn describe_daemons(dir: &Path, daemons: &[UnsupervisedDaemon]) -> St
         wkctl += &format!(" --runtime {}", shlex::try_quote(&dir.to_string_lossy()).unwrap_or_default());
     }
     let caller = rustix::process::geteuid();
-    let starter = if installation::is_installed() && dir.starts_with(RUNTIME_BASE) {
+    let start_as = if installation::is_installed() && dir.starts_with(RUNTIME_BASE) {
         ", as root".to_owned()
     } else if evidence::is_own(dir) {
         String::new()
     } else {
         format!(", as user {}", owner_name(dir))
     };
-    let stopper = if caller.is_root() || evidence::is_own(dir) { "" } else { starter.as_str() };
-    format!("{summary}\n  {effect}\n  adopt them{starter}: {wkctl} start\n  drain and stop them{stopper}: {wkctl} stop")
+    let stop_as = if caller.is_root() || evidence::is_own(dir) { "" } else { start_as.as_str() };
+    format!(
+        "{summary}\n  {effect}\n  adopt them{start_as}: {wkctl} start\n  drain and stop them{stop_as}: {wkctl} stop"
+    )
 }
 
 fn describe_other_node(node: &RunningNode) -> String {

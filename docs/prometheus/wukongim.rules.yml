@@ -206,7 +206,7 @@ groups:
       - alert: WuKongIMBug
         expr: |
           sum by (job, instance, id, daemon, slot) (
-            {job="wukongim", __name__=~"wk_damaged_data_total|wk_worker_.+_broken_total|wk_(gateway_items|worker_.+)_poisoned_total|wk_api_webhook_poison_total|wk_plugin_host_unreadable_total"}
+            {job="wukongim", __name__=~"wk_damaged_data_total|wk_.+_broken_total|wk_(gateway_items|worker_.+)_poisoned_total|wk_api_webhook_poison_total|wk_plugin_host_unreadable_total"}
           ) > 0
         labels: {severity: warning}
         annotations:

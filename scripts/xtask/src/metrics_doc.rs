@@ -29,7 +29,14 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "supervisor/src/control/metrics_page.rs",
         ],
     ),
-    ("Every process", &["daemons/shared/telemetry/src/process.rs", "daemons/shared/telemetry/src/damaged.rs"]),
+    (
+        "Every process",
+        &[
+            "daemons/shared/telemetry/src/process.rs",
+            "daemons/shared/telemetry/src/damaged.rs",
+            "daemons/shared/telemetry/src/invariant.rs",
+        ],
+    ),
 ];
 /// Identifiers that introduce a registration in the code, each with the kind of the metric and its number of labels.
 const REGISTRATION_KEYWORDS: &[(&str, &str, usize)] = &[

@@ -7,6 +7,7 @@
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod damaged;
+mod invariant;
 mod log;
 mod merge;
 mod metrics;
@@ -15,6 +16,7 @@ mod rate_limit;
 pub mod trace;
 
 pub use damaged::{Damaged, OkOrReport, read_text_or_report};
+pub use invariant::report_broken_invariant;
 pub use log::{FilterError, InitError, LogFormat, LogHandle, init_logging};
 pub use merge::{daemon_labels, merge_metrics};
 pub use metrics::{

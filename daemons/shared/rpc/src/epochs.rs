@@ -164,7 +164,8 @@ impl EpochReporter {
         let mut cluster_channel = None;
         loop {
             let table = Arc::clone(&self.table.borrow_and_update());
-            let cluster_row = self.cluster_row.borrow_and_update().clone().filter(|_| !self.is_single_node);
+            let cluster_row = self.cluster_row.borrow_and_update().clone();
+            let cluster_row = if self.is_single_node { None } else { cluster_row };
             let (due, connect_count) = self.due_reports(&table, cluster_row);
             if due.to_supervisor.is_none() && due.to_cluster.is_none() {
                 tokio::select! {

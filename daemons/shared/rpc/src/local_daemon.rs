@@ -1,5 +1,6 @@
 //! Connection to a daemon that has one process on this node. It follows the daemon across restarts.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -37,9 +38,8 @@ impl LocalDaemon {
     /// # Cancel safety
     /// Cancelling loses nothing.
     pub async fn connect(&self) -> Result<Channel, DialError> {
-        let endpoint = |row: &InstanceRow| row.is_dialable().then(|| (row.incarnation, row.link_socket.clone()));
         let (incarnation, socket) =
-            self.table.clone().wait_for(|table| table.local_instances(self.daemon).find_map(endpoint)).await;
+            self.table.clone().wait_for(|table| table.local_instances(self.daemon).find_map(dialable_endpoint)).await;
         if let Some((_, channel)) = self.channel.lock().as_ref().filter(|(cached, _)| *cached == incarnation) {
             return Ok(channel.clone());
         }
@@ -47,4 +47,8 @@ impl LocalDaemon {
         *self.channel.lock() = Some((incarnation, channel.clone()));
         Ok(channel)
     }
+}
+
+fn dialable_endpoint(row: &InstanceRow) -> Option<(Incarnation, PathBuf)> {
+    row.is_dialable().then(|| (row.incarnation, row.link_socket.clone()))
 }

@@ -186,7 +186,11 @@ impl Table {
         let home = self.node(owner.node())?;
         let is_ready = |row: &InstanceRow| row.state == RowState::Ready;
         let has_gateway = home.instances.values().any(|row| row.name.daemon == Daemon::Gateway && is_ready(row));
-        home.client_addrs.as_ref().filter(|_| has_gateway && self.row(user_worker, owner).is_some_and(is_ready))
+        if has_gateway && self.row(user_worker, owner).is_some_and(is_ready) {
+            home.client_addrs.as_ref()
+        } else {
+            None
+        }
     }
 
     /// True while the shard of a bucket has no quorum. Nothing should wait for it.

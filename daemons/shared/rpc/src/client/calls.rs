@@ -163,10 +163,14 @@ impl ClusterDataClient {
     pub async fn channel_heads(&self, channels: Vec<pb::HeadQuery>) -> Result<Vec<pb::Head>, CallError> {
         let queries = channels.into_iter().map(|head| pb::Query { kind: Some(pb::query::Kind::Head(head)) }).collect();
         let responses = self.lookup(queries).await?;
-        let head = |response: pb::QueryResult| {
-            response.error.map_or_else(|| response.head.ok_or(CallError::Mismatch), |error| Err(error.into()))
-        };
-        responses.into_iter().map(head).collect()
+        let mut heads = Vec::with_capacity(responses.len());
+        for response in responses {
+            if let Some(error) = response.error {
+                return Err(error.into());
+            }
+            heads.push(response.head.ok_or(CallError::Mismatch)?);
+        }
+        Ok(heads)
     }
 
     /// Returns the state of many channels, each with its newest messages. A reply that is full ends early. The caller
@@ -431,12 +435,8 @@ impl ClusterDataClient {
     /// [`CallError`]. The call can be repeated. `NotReady` for 10 minutes after an upgrade.
     pub async fn remove_dead_letters(&self, keys: &[pb::DeadLetterKey]) -> Result<(), CallError> {
         self.check_dead_letter_support()?;
-        let command = |key: &pb::DeadLetterKey| {
-            let change = Some(pb::command::Change::RemoveDeadLetter(key.clone()));
-            pb::Command { routing_id: key.endpoint.clone(), change }
-        };
         for keys in keys.chunks(DEAD_LETTER_BATCH_LEN_MAX) {
-            self.propose(keys.iter().map(command).collect()).await?;
+            self.propose(keys.iter().map(remove_dead_letter_command).collect()).await?;
         }
         Ok(())
     }
@@ -487,13 +487,7 @@ impl ClusterDataClient {
     pub async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         let mut all = Vec::with_capacity(copies.len());
         while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
-            let mut entry_count = 0;
-            let fits = |copy: &&pb::MessageCopy| {
-                let is_first = entry_count == 0;
-                entry_count += 1 + copy.receivers.len();
-                is_first || entry_count <= CURRENT_REQUEST_ENTRIES_MAX
-            };
-            let request = pb::CurrentRequest { messages: rest.iter().take_while(fits).cloned().collect() };
+            let request = next_current_request(rest);
             let requested = request.messages.len();
             let reply: Result<pb::CurrentReply, CallError> = call_with_retry!(self, Current(request), CONTROL_DEADLINE);
             let messages = reply?.messages;
@@ -536,4 +530,23 @@ impl ClusterDataClient {
         let request = pb::LoadCursorsRequest { consumer: consumer.to_owned(), buckets, partial: true };
         call!(self, LoadCursors(request), self.read_deadline(CONTROL_DEADLINE))
     }
+}
+
+/// A request for as many of the first messages as fit into it, and for at least one.
+fn next_current_request(copies: &[pb::MessageCopy]) -> pb::CurrentRequest {
+    let mut messages = Vec::new();
+    let mut entry_count = 0;
+    for copy in copies {
+        entry_count += 1 + copy.receivers.len();
+        if !messages.is_empty() && entry_count > CURRENT_REQUEST_ENTRIES_MAX {
+            break;
+        }
+        messages.push(copy.clone());
+    }
+    pb::CurrentRequest { messages }
+}
+
+fn remove_dead_letter_command(key: &pb::DeadLetterKey) -> pb::Command {
+    let change = Some(pb::command::Change::RemoveDeadLetter(key.clone()));
+    pb::Command { routing_id: key.endpoint.clone(), change }
 }

@@ -85,5 +85,10 @@ async fn receive(mut replies: MessageReader<pb::Reply>, shared: &Shared) -> io::
 
 /// Completes when the table shows that the cluster process has been replaced.
 async fn wait_replaced(table: &mut NodeTableWatch, incarnation: Incarnation) {
-    table.wait_for(|t| t.instance(CLUSTER_INSTANCE).is_some_and(|r| r.incarnation != incarnation).then_some(())).await;
+    table
+        .wait_for(|table| match table.instance(CLUSTER_INSTANCE) {
+            Some(row) if row.incarnation != incarnation => Some(()),
+            _ => None,
+        })
+        .await;
 }

@@ -28,7 +28,10 @@ impl PendingCalls {
     pub(super) fn take(&mut self, id: u64) -> Option<oneshot::Sender<CallResult>> {
         let slot = usize::try_from(id >> 32).ok()?;
         let (generation, _) = self.slots.get(slot)?;
-        (u64::from(*generation) == id & 0xffff_ffff).then(|| self.slots.remove(slot).1)
+        if u64::from(*generation) != id & 0xffff_ffff {
+            return None;
+        }
+        Some(self.slots.remove(slot).1)
     }
 
     /// Ends every open request with an unknown outcome, by dropping the waiters.

@@ -53,20 +53,25 @@ impl PoolSlots {
 impl From<pb::Table> for Node {
     /// Ignores rows and pools whose names this build does not know.
     fn from(table: pb::Table) -> Self {
-        let pool = |pool: pb::PoolSlots| {
-            let slots = |list: Vec<u32>| list.into_iter().filter_map(|s| u16::try_from(s).ok()).collect();
-            Some((
-                pool.daemon.parse().ok()?,
-                PoolSlots { slots: slots(pool.slots), next_slots: slots(pool.next), draining: pool.draining },
-            ))
-        };
         Self {
             epoch: table.epoch,
             instances: table.instances.into_iter().filter_map(parse_row).map(|row| (row.name, row)).collect(),
-            pools: table.pools.into_iter().filter_map(pool).collect(),
-            client_addrs: table.client_addrs.filter(|_| table.admitted && !table.quiescing),
+            pools: table.pools.into_iter().filter_map(parse_pool).collect(),
+            client_addrs: if table.admitted && !table.quiescing { table.client_addrs } else { None },
         }
     }
+}
+
+fn parse_pool(pool: pb::PoolSlots) -> Option<(Daemon, PoolSlots)> {
+    let daemon = pool.daemon.parse().ok()?;
+    Some((
+        daemon,
+        PoolSlots { slots: parse_slots(pool.slots), next_slots: parse_slots(pool.next), draining: pool.draining },
+    ))
+}
+
+fn parse_slots(slots: Vec<u32>) -> Box<[u16]> {
+    slots.into_iter().filter_map(|slot| u16::try_from(slot).ok()).collect()
 }
 
 impl Node {
@@ -100,9 +105,8 @@ pub(super) struct Homes {
 impl Homes {
     /// Returns the home of a bucket's shard, now and after the current move.
     pub(super) fn for_bucket(&self, bucket: Bucket) -> Option<(NodeId, NodeId)> {
-        let home_in = |nodes: &[NodeId]| nodes.get(usize::from(bucket.index()).checked_rem(nodes.len())?).copied();
-        let current = home_in(&self.nodes)?;
-        Some((current, home_in(&self.next_nodes).unwrap_or(current)))
+        let current = home_in(&self.nodes, bucket)?;
+        Some((current, home_in(&self.next_nodes, bucket).unwrap_or(current)))
     }
 
     /// True when a node is the home of any shard, now or after the current move.
@@ -117,6 +121,10 @@ impl Homes {
     pub(super) fn is_draining(&self) -> bool {
         self.draining && self.is_moving()
     }
+}
+
+fn home_in(nodes: &[NodeId], bucket: Bucket) -> Option<NodeId> {
+    nodes.get(usize::from(bucket.index()).checked_rem(nodes.len())?).copied()
 }
 
 /// Data of the cluster. Here the local node always has the id 0.

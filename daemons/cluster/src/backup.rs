@@ -156,7 +156,7 @@ impl Backups {
     /// Path of the configuration file, if the node was started with one and it is gone.
     pub async fn missing_config_file(&self) -> Option<PathBuf> {
         let path = self.extra_files.config_file.clone()?;
-        tokio::task::spawn_blocking(move || (!path.is_file()).then_some(path)).await.ok()?
+        tokio::task::spawn_blocking(move || if path.is_file() { None } else { Some(path) }).await.ok()?
     }
 
     fn disk_guard(&self) -> DiskGuard {
@@ -211,11 +211,17 @@ impl Backups {
         let mut files = Vec::new();
         let mut is_needed = |entry: &FileEntry| {
             let is_in_base = entry.name.starts_with("cluster/") && base_names.contains(entry.name.as_str());
-            if is_in_base { &mut base.files } else { &mut files }.push(entry.clone());
+            if is_in_base {
+                base.files.push(entry.clone());
+            } else {
+                files.push(entry.clone());
+            }
             !is_in_base
         };
         sources.retain(|source| is_needed(&source.entry));
-        checkpoints.iter_mut().for_each(|checkpoint| checkpoint.files.retain(|(_, entry)| is_needed(entry)));
+        for checkpoint in &mut checkpoints {
+            checkpoint.files.retain(|(_, entry)| is_needed(entry));
+        }
         let local_id_time_ms = dispatcher.id_service.ceiling_ms().await;
         let id_times = checkpoints.iter().map(|checkpoint| checkpoint.id_time_max_ms);
         let manifest = Manifest {
@@ -238,7 +244,7 @@ impl Backups {
         let (remote_files, pull) = RemoteFiles::new(checkpoints);
         let sink = PartSink { tx: parts_tx, stop };
         let disk_guard = workspace.disk_guard().clone();
-        let db = (!request.rescue).then(|| shards.db().clone());
+        let db = if request.rescue { None } else { Some(shards.db().clone()) };
         let archive = Archive { manifest, sources, db, remote_files, bytes_per_s: request.bytes_per_s, disk_guard };
         let send = async move {
             let job_sink = sink.clone();
@@ -261,24 +267,31 @@ impl Backups {
         dispatcher: Arc<Dispatcher>,
         stop: CancellationToken,
     ) {
-        let serve = |(number, mut conn): (usize, BackupConn)| {
-            let this = &self;
-            let dispatcher = &dispatcher;
-            let stop = &stop;
-            async move {
-                let workspace = Workspace::for_other_node(this.disk_guard(), number);
-                let serving = remote::serve(&mut conn, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
-                if let Some(Err(err)) = stop.run_until_cancelled(serving).await {
-                    tracing::warn!(%err, "the backup of another node did not get the messages of this node");
-                }
-                if let Ok(workspace) = workspace {
-                    workspace.close().await;
-                }
-            }
-        };
         // The timers of all nodes may start their backups at the same time.
         let conns = ReceiverStream::new(conns).take_until(stop.cancelled());
-        conns.enumerate().for_each_concurrent(CLUSTER_NODES_MAX, serve).await;
+        conns
+            .enumerate()
+            .for_each_concurrent(CLUSTER_NODES_MAX, |(number, conn)| {
+                self.serve_other_node(number, conn, &dispatcher, &stop)
+            })
+            .await;
+    }
+
+    async fn serve_other_node(
+        &self,
+        number: usize,
+        mut conn: BackupConn,
+        dispatcher: &Arc<Dispatcher>,
+        stop: &CancellationToken,
+    ) {
+        let workspace = Workspace::for_other_node(self.disk_guard(), number);
+        let serving = remote::serve(&mut conn, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
+        if let Some(Err(err)) = stop.run_until_cancelled(serving).await {
+            tracing::warn!(%err, "the backup of another node did not get the messages of this node");
+        }
+        if let Ok(workspace) = workspace {
+            workspace.close().await;
+        }
     }
 }
 
@@ -293,12 +306,11 @@ async fn request_checkpoints(
     let peers = reconciler.links().calls();
     let members = shards.cluster_state().members();
     let view = reconciler.replica_view(&members);
-    let sources_of = |shard: u16| {
-        let sources = view.sources(&members, channel_group_id(shard)).into_iter();
-        (shard, sources.filter(|node| *node != shards.groups().node()).collect())
-    };
-    let missing = (0..shards.shard_count()).filter(|shard| !shards.can_read(&members, *shard));
-    let mut sources: BTreeMap<u16, Vec<NodeId>> = missing.map(sources_of).collect();
+    let mut sources: BTreeMap<u16, Vec<NodeId>> = BTreeMap::new();
+    for shard in (0..shards.shard_count()).filter(|shard| !shards.can_read(&members, *shard)) {
+        let nodes = view.sources(&members, channel_group_id(shard)).into_iter();
+        sources.insert(shard, nodes.filter(|node| *node != shards.groups().node()).collect());
+    }
     let mut last_error = None;
     loop {
         let parts = remote::choose_parts(sources.clone()).map_err(|error| last_error.take().unwrap_or(error))?;

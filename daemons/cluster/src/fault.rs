@@ -46,7 +46,7 @@ pub struct RequestFault(PathBuf);
 impl RequestFault {
     /// `None` outside of mode `test`.
     pub fn from_env(mode: Mode, env: &Env) -> Option<Self> {
-        env.get(REQUESTS_ENV).filter(|_| mode == Mode::Test).map(|path| Self(path.into()))
+        test_variable(mode, env, REQUESTS_ENV).map(|path| Self(path.into()))
     }
 
     /// Outcome of a request that fails. `None`: it is carried out.
@@ -65,7 +65,7 @@ impl RequestFault {
 impl WriteDelay {
     /// `None` outside of mode `test`.
     pub fn from_env(mode: Mode, env: &Env) -> Option<Self> {
-        let text = env.get(WRITE_DELAY_ENV).filter(|_| mode == Mode::Test)?;
+        let text = test_variable(mode, env, WRITE_DELAY_ENV)?;
         Some(if text.starts_with('/') { Self::File(text.into()) } else { Self::Fixed(parse_delay(text)) })
     }
 }
@@ -76,12 +76,17 @@ fn parse_delay(text: &str) -> Duration {
 
 /// The time in the environment variable `name`. `None` outside of mode `test`.
 pub fn duration(mode: Mode, env: &Env, name: &str) -> Option<Duration> {
-    env.get(name).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+    test_variable(mode, env, name).and_then(|text| text.parse().ok()).map(Duration::from_millis)
 }
 
 /// Size of a write buffer of the log. `None` outside of mode `test`.
 pub fn log_buffer_bytes(mode: Mode, env: &Env) -> Option<usize> {
-    env.get(LOG_BUFFER_ENV).filter(|_| mode == Mode::Test)?.parse().ok()
+    test_variable(mode, env, LOG_BUFFER_ENV)?.parse().ok()
+}
+
+/// The value of an environment variable that only the test mode reads.
+fn test_variable<'a>(mode: Mode, env: &'a Env, name: &str) -> Option<&'a str> {
+    if mode == Mode::Test { env.get(name) } else { None }
 }
 
 /// Faults with which the databases are opened.

@@ -92,10 +92,13 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<Reason>) -> Component
 /// Whether clients of this node can send and receive messages. While only some shards are stopped they can, and no
 /// other node could do more for them.
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
-    let stopped_text = reply.is_stopped().then(|| nothing_stored(reply));
-    let local_without_clients = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
-    let text = stopped_text
-        .or_else(|| local_without_clients.map(|_| reasons::this_node(reasons::no_clients(reply.serving_node))));
+    let text = if reply.is_stopped() {
+        Some(nothing_stored(reply))
+    } else if reply.nodes.iter().any(|node| node.id == reply.node && node.no_clients) {
+        Some(reasons::this_node(reasons::no_clients(reply.serving_node)))
+    } else {
+        None
+    };
     ComponentHealth { is_healthy: text.is_none(), text }
 }
 

@@ -1,7 +1,7 @@
 //! Background work of the node: decides whether writes are accepted, updates gauges, flushes the state and purges the
 //! log.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -91,9 +91,10 @@ impl Maintenance {
     async fn record_stalls(&self) {
         let shards = &self.dispatcher.shards;
         let damage = Arc::clone(&self.dispatcher.damage);
-        let Some(stalls) = damage.has_damage().then(|| damage.changed_stalls(&shards.groups().list())).flatten() else {
+        if !damage.has_damage() {
             return;
-        };
+        }
+        let Some(stalls) = damage.changed_stalls(&shards.groups().list()) else { return };
         if let Err(error) = blocking_flush(shards.db()).await {
             abort_process(&error);
         }
@@ -157,10 +158,7 @@ impl Maintenance {
     }
 
     fn read_fullest_disk(&self) -> Option<DiskSpace> {
-        let read_disk = |folder: &PathBuf| {
-            DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
-        };
-        self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)
+        self.folders.iter().filter_map(|folder| read_disk_space(folder)).min_by_key(|disk_space| disk_space.free_bytes)
     }
 
     /// A disk with less free space is nearly full.
@@ -185,18 +183,19 @@ impl Maintenance {
             }
         }
         let is_full = disk_space.is_full(self.disk_reserve_bytes, self.write_gate.is_disk_full());
-        is_full.then(|| {
-            let text = disk_space.full_message(self.disk_reserve_bytes);
-            let DiskSpace { folder, free_bytes, total_bytes, .. } = disk_space;
-            reasons::disk_full_until(
-                text,
-                folder.display(),
-                free_bytes >> 20,
-                self.disk_reserve_bytes >> 20,
-                total_bytes >> 20,
-                DiskSpace::resume_mb(self.disk_reserve_bytes),
-            )
-        })
+        if !is_full {
+            return None;
+        }
+        let text = disk_space.full_message(self.disk_reserve_bytes);
+        let DiskSpace { folder, free_bytes, total_bytes, .. } = disk_space;
+        Some(reasons::disk_full_until(
+            text,
+            folder.display(),
+            free_bytes >> 20,
+            self.disk_reserve_bytes >> 20,
+            total_bytes >> 20,
+            DiskSpace::resume_mb(self.disk_reserve_bytes),
+        ))
     }
 
     /// Refuses writes when the compaction of the state database is too far behind. Otherwise RocksDB would block the
@@ -215,15 +214,16 @@ impl Maintenance {
         if stats.current_write_time > STORAGE_STALL_TIMEOUT {
             return Some(reasons::disk_hangs(folder.display(), stats.current_write_time.as_secs()));
         }
-        (sync_time > SLOW_SYNC_THRESHOLD)
-            .then(|| reasons::disk_too_slow(folder.display(), format!("{:.1}", sync_time.as_secs_f64())))
+        if sync_time > SLOW_SYNC_THRESHOLD {
+            return Some(reasons::disk_too_slow(folder.display(), format!("{:.1}", sync_time.as_secs_f64())));
+        }
+        None
     }
 
     fn update_metrics(&self, previous: &WriterStats) -> WriterStats {
         let metrics = &self.dispatcher.metrics;
         let store = &metrics.store;
         let current = self.log_writer.stats();
-        let add_delta = |counter: &IntCounter, new: u64, old: u64| counter.inc_by(new.saturating_sub(old));
         add_delta(&store.syncs, current.syncs, previous.syncs);
         add_delta(&store.sync_items, current.items, previous.items);
         add_delta(&store.sync_bytes, current.bytes, previous.bytes);
@@ -249,6 +249,14 @@ impl Maintenance {
         leaders.into_iter().enumerate().for_each(|(kind, count)| metrics.leaders.at(kind).set(count));
         current
     }
+}
+
+fn add_delta(counter: &IntCounter, new: u64, old: u64) {
+    counter.inc_by(new.saturating_sub(old));
+}
+
+fn read_disk_space(folder: &Path) -> Option<DiskSpace> {
+    DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
 }
 
 fn set_gauge(gauge: &IntGauge, value: u64) {

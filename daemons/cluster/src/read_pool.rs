@@ -100,11 +100,11 @@ impl ReadPool {
         let mut join_guard = JoinGuard { shared: Arc::clone(&shared), handles: Vec::with_capacity(count) };
         for index in 0..count {
             let thread_shared = Arc::clone(&shared);
-            let run = move || {
+            let handle = std::thread::Builder::new().name(priority.thread_name(index)).spawn(move || {
                 priority.apply();
                 thread_shared.run();
-            };
-            join_guard.handles.push(std::thread::Builder::new().name(priority.thread_name(index)).spawn(run)?);
+            })?;
+            join_guard.handles.push(handle);
         }
         Ok(Self { shared, _threads: Arc::new(join_guard) })
     }

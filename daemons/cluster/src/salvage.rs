@@ -140,7 +140,10 @@ fn find_log_loss(folder: &Path, state: &DataDb, shard_count: u16, node: Option<N
     let new_machine = offline_machine(state, shard_count);
     all_groups(shard_count).find_map(|group| {
         let error = wk_raft::check_replica(&log, group, new_machine(group).applied_record().ok()?, node?).err()?;
-        matches!(error, ReplicaError::LogBehindState { .. }).then(|| error.to_string())
+        match error {
+            ReplicaError::LogBehindState { .. } => Some(error.to_string()),
+            _ => None,
+        }
     })
 }
 

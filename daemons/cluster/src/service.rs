@@ -82,19 +82,7 @@ fn restart_as_new_node(config: &Config, node: NodeId) -> Failure {
 async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failure> {
     let metrics = Metrics::register(context.metrics());
     let wait_status = progress::WaitStatus::new(context);
-    let on_stage = |stage: StartupStage| {
-        let name = match stage {
-            StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
-            StartupStage::PeerPort => PEER_PORT_COMPONENT,
-            StartupStage::Store => STORE_COMPONENT,
-            StartupStage::NodeRaft => NODE_RAFT_COMPONENT,
-            StartupStage::SlotRaft => SLOT_RAFT_COMPONENT,
-            StartupStage::ChannelRaft => CHANNEL_RAFT_COMPONENT,
-            StartupStage::MessageIds => MESSAGE_IDS_COMPONENT,
-        };
-        wait_status.set_reason(String::new());
-        context.component(name).set_serving();
-    };
+    let on_stage = |stage| report_stage(context, &wait_status, stage);
     let engine = match progress::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await
     {
         Ok(engine) => Arc::new(engine),
@@ -115,6 +103,20 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
             "a database is damaged: this node restarts, and fetches its data from the other nodes",
         ))),
     }
+}
+
+fn report_stage(context: &Context, wait_status: &progress::WaitStatus, stage: StartupStage) {
+    let name = match stage {
+        StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
+        StartupStage::PeerPort => PEER_PORT_COMPONENT,
+        StartupStage::Store => STORE_COMPONENT,
+        StartupStage::NodeRaft => NODE_RAFT_COMPONENT,
+        StartupStage::SlotRaft => SLOT_RAFT_COMPONENT,
+        StartupStage::ChannelRaft => CHANNEL_RAFT_COMPONENT,
+        StartupStage::MessageIds => MESSAGE_IDS_COMPONENT,
+    };
+    wait_status.set_reason(String::new());
+    context.component(name).set_serving();
 }
 
 /// Waits until this node is found to have data that the other nodes have lost. Then discards this node's replicas of
@@ -156,7 +158,10 @@ async fn serve(
 
     let shutdown = context.shutdown_token();
     let node_table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
-    if let Some(reconciler) = engine.reconciler().filter(|_| !context.is_supervised() && !context.is_systemd_native()) {
+    if let Some(reconciler) = engine.reconciler()
+        && !context.is_supervised()
+        && !context.is_systemd_native()
+    {
         // This daemon was started alone, so nobody sends a table of processes.
         reconciler.links().processes().set_table(wk_proto::node::v1::Table::default());
     }
@@ -188,7 +193,7 @@ async fn serve(
     // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data
     // folder ensures that no other process hosts it.
     let table_host =
-        context.is_systemd_native().then(|| TableServer::open(context)).transpose().or_exit(Exit::Temporary)?;
+        if context.is_systemd_native() { Some(TableServer::open(context).or_exit(Exit::Temporary)?) } else { None };
     let serve_table = async {
         match table_host {
             Some(table_host) => table_host.serve(shutdown.clone()).await.or_exit(Exit::Failed),

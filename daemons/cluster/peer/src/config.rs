@@ -78,6 +78,7 @@ impl PeerConfig {
     /// Whether an entry of the configuration names this node, whose id is `node`.
     #[must_use]
     pub fn is_own_entry(&self, entry: &PeerNode, node: NodeId) -> bool {
-        entry.is_node((!self.auto_id).then_some(node.0), self.server_addr.as_ref())
+        let id = if self.auto_id { None } else { Some(node.0) };
+        entry.is_node(id, self.server_addr.as_ref())
     }
 }

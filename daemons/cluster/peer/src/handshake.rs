@@ -188,7 +188,10 @@ impl Handshake<'_> {
         hello_pair: HelloPair,
     ) -> Result<pb::Hello, HandshakeError> {
         let verdict = self.request_verdict(socket, &hello_pair).await?;
-        verdict.is_authentic.then_some(hello_pair.peer_hello).ok_or(HandshakeError::TokenMismatch)
+        if !verdict.is_authentic {
+            return Err(HandshakeError::TokenMismatch);
+        }
+        Ok(hello_pair.peer_hello)
     }
 
     async fn request_verdict<S: AsyncRead + AsyncWrite + Unpin>(

@@ -111,7 +111,8 @@ pub async fn find_cluster(
             return Ok(JoinOutcome::Create);
         }
         if reasons != last_reasons || Instant::now() >= next_report_at {
-            if let Some(file) = peers.config_file.clone().filter(|_| peers.server_addr.is_none())
+            if peers.server_addr.is_none()
+                && let Some(file) = peers.config_file.clone()
                 && let Ok(Some(address)) = spawn_blocking(move || file.cluster.own_addr()).await
             {
                 return Err(JoinError::OwnAddressFound(address));

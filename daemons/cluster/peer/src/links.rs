@@ -171,7 +171,7 @@ impl PeerLinks {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let incarnations = Incarnations::new()?;
         let shared = Arc::new(SharedLinkState {
-            tls: (!settings.insecure).then(TlsContext::new).transpose()?,
+            tls: if settings.insecure { None } else { Some(TlsContext::new()?) },
             address_book: watch::channel(dialer::load_address_book(settings.address_file.as_deref())).0,
             tracker: Mutex::new(PeerTracker::new(incarnations.local, settings.raft_lease)),
             settings,
@@ -323,14 +323,15 @@ impl PeerLinks {
 
     /// Configuration keys whose values differ between two nodes. Only keys that both nodes report are compared.
     pub fn differing_settings(&self, node: NodeId, other: NodeId) -> Vec<&'static str> {
-        let fingerprints = |node: NodeId| {
-            if node == self.shared.settings.node {
-                return self.shared.processes.settings_fingerprint();
-            }
-            let tracker = self.shared.tracker.lock();
-            tracker.last_state(node).and_then(|state| Some(state.table.as_ref()?.settings.clone())).unwrap_or_default()
-        };
-        wk_config::differing_settings(&fingerprints(node), &fingerprints(other))
+        wk_config::differing_settings(&self.settings_fingerprint(node), &self.settings_fingerprint(other))
+    }
+
+    fn settings_fingerprint(&self, node: NodeId) -> Vec<u8> {
+        if node == self.shared.settings.node {
+            return self.shared.processes.settings_fingerprint();
+        }
+        let tracker = self.shared.tracker.lock();
+        tracker.last_state(node).and_then(|state| Some(state.table.as_ref()?.settings.clone())).unwrap_or_default()
     }
 
     /// State of this node, to be sent to the others.

@@ -12,17 +12,15 @@ pub(crate) fn process_problems(table: &Table) -> Vec<(String, Reason)> {
     }
     let required =
         Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_node::dependencies::is_required(*daemon));
-    let is_running = |daemon: Daemon| {
-        table
-            .instances
-            .iter()
-            .filter_map(|instance| instance.name.parse::<InstanceName>().ok())
-            .any(|name| name.daemon == daemon)
-    };
     let stopped = required
-        .filter(|daemon| !is_running(*daemon))
+        .filter(|daemon| !is_running(table, *daemon))
         .map(|daemon| (daemon.to_string(), reasons::process_stopped(daemon.to_string())));
     table.instances.iter().filter_map(process_problem).chain(stopped).collect()
+}
+
+fn is_running(table: &Table, daemon: Daemon) -> bool {
+    let mut names = table.instances.iter().filter_map(|instance| instance.name.parse::<InstanceName>().ok());
+    names.any(|name| name.daemon == daemon)
 }
 
 fn process_problem(instance: &Instance) -> Option<(String, Reason)> {

@@ -85,7 +85,11 @@ impl LocalProcesses {
             self.epoch_reports.get(&instance.incarnation).map_or(!self.has_all_reports, is_working)
         };
         table.instances.retain(|instance| is_listed(instance) || !is_gateway(instance));
-        table.instances.iter_mut().filter(|instance| !is_listed(instance)).for_each(|row| row.link_socket.clear());
+        for instance in &mut table.instances {
+            if !is_listed(instance) {
+                instance.link_socket.clear();
+            }
+        }
         let working = self.running_reports().flatten().filter(|report| is_working(report));
         let applied_epochs = working.map(|report| report.tables.clone()).reduce(|mut lowest, tables| {
             lowest.iter_mut().for_each(|(node, epoch)| *epoch = tables.get(node).map_or(0, |other| *other.min(epoch)));
@@ -122,8 +126,10 @@ impl LocalProcesses {
             || is_serving
             || gateway_report.is_some_and(|report| report.session_losses == Some(session_losses));
         table.instances.retain(|instance| is_listed || !is_gateway(instance));
-        let applied_epochs =
-            gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
+        let applied_epochs = match gateway_report {
+            Some(report) if is_listed => report.tables.clone(),
+            _ => Default::default(),
+        };
         State { table: Some(table), session_losses, applied_epochs, starting, features, ..state }
     }
 }
@@ -135,13 +141,10 @@ impl ProcessDirectory {
         let rows = wk_rpc::Table::from(table.clone());
         let running = rows.instances().filter(|row| row.is_dialable() && row.name.daemon != Daemon::Cluster);
         local.running = running.map(|row| row.incarnation).collect();
-        let contains = |table: &Table, incarnation: Incarnation| {
-            table.instances.iter().any(|instance| instance.incarnation == incarnation)
-        };
         let LocalProcesses { table: previous, epoch_reports, .. } = &mut *local;
         epoch_reports.retain(|incarnation, _| {
-            contains(&table, *incarnation)
-                || !previous.as_ref().is_some_and(|previous| contains(previous, *incarnation))
+            has_incarnation(&table, *incarnation)
+                || !previous.as_ref().is_some_and(|previous| has_incarnation(previous, *incarnation))
         });
         *previous = Some(table);
         drop(local);
@@ -256,6 +259,10 @@ impl ProcessDirectory {
     pub fn subscribe_remote(&self) -> watch::Receiver<()> {
         self.remote_changed.subscribe()
     }
+}
+
+fn has_incarnation(table: &Table, incarnation: Incarnation) -> bool {
+    table.instances.iter().any(|instance| instance.incarnation == incarnation)
 }
 
 #[cfg(test)]

@@ -58,11 +58,17 @@ pub(crate) fn missing_states<'a>(
     let receiver = u32::from(receiver.0);
     let Some(State { responsive: reached, .. }) = state_of(receiver) else { return BTreeMap::new() };
     let relay_node = |state: &State| state.responsive.iter().copied().filter(|id| reached.contains(id)).min();
-    let relayed_state = |id: u32| {
-        let state = state_of(id).filter(|state| relay_node(state) == Some(local_id.0.into()))?;
-        Some((id, State { relayed_states: BTreeMap::new(), relayed_members: Vec::new(), ..state.clone() }))
-    };
-    responsive.iter().copied().filter(|id| *id != receiver && !reached.contains(id)).filter_map(relayed_state).collect()
+    let mut missing = BTreeMap::new();
+    for &id in responsive {
+        if id != receiver
+            && !reached.contains(&id)
+            && let Some(state) = state_of(id)
+            && relay_node(state) == Some(local_id.0.into())
+        {
+            missing.insert(id, State { relayed_states: BTreeMap::new(), relayed_members: Vec::new(), ..state.clone() });
+        }
+    }
+    missing
 }
 
 #[cfg(test)]

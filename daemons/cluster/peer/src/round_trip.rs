@@ -34,7 +34,8 @@ impl RoundTrip {
         // The lower threshold keeps a link near the limit from flapping.
         self.long_run = match self.long_run {
             Some((since, count)) if sample > limit * 7 / 8 => Some((since, count.saturating_add(1))),
-            _ => (sample > limit).then_some((sent_at, 1)),
+            _ if sample > limit => Some((sent_at, 1)),
+            _ => None,
         };
         self.is_high = self
             .long_run

@@ -13,7 +13,10 @@ impl ReportedMismatches {
     /// log. `None`: all these keys were reported before.
     pub fn record(&mut self, node: NodeId, keys: Vec<&'static str>) -> Option<String> {
         let previous = self.0.insert(node, keys.clone()).unwrap_or_default();
-        keys.iter().any(|key| !previous.contains(key)).then(|| keys.join(", "))
+        if keys.iter().all(|key| previous.contains(key)) {
+            return None;
+        }
+        Some(keys.join(", "))
     }
 }
 

@@ -87,12 +87,13 @@ impl PeerRecord {
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
     /// yet.
     fn detect_restart(&self, next: &pb::State) -> Option<Restart> {
-        let is_restarted = next.incarnation != self.last_state.incarnation;
-        let detect = || {
-            is_restarted
-                .then(|| Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms })
-        };
-        if next.starting { self.restart.or_else(detect) } else { None }
+        if !next.starting {
+            return None;
+        }
+        if self.restart.is_none() && next.incarnation != self.last_state.incarnation {
+            return Some(Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms });
+        }
+        self.restart
     }
 }
 
@@ -104,9 +105,9 @@ fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
         previous.table.iter().flat_map(|table| &table.instances).any(|instance| instance.incarnation == incarnation)
     };
     let mut table = message.table.or_else(|| previous.table.clone());
-    table
-        .iter_mut()
-        .for_each(|table| table.instances.retain(|instance| !is_gateway(instance) || was_listed(instance.incarnation)));
+    if let Some(table) = &mut table {
+        table.instances.retain(|instance| !is_gateway(instance) || was_listed(instance.incarnation));
+    }
     pb::State {
         table,
         session_losses: previous.session_losses,
@@ -177,9 +178,6 @@ impl PeerTracker {
 
     /// Adds the links of this node to its state, and what it knows about the members. `applied`: those of its log.
     pub fn add_links_to(&self, now: Instant, applied: Arc<Members>, state: pb::State) -> pb::State {
-        let peers_where = |condition: &dyn Fn(&PeerRecord) -> bool| {
-            self.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| node.0.into()).collect()
-        };
         let has_responded = |peer: &PeerRecord, limit| peer.silence(now) <= limit;
         let responsive_limit = SUSPECT_AFTER.min(self.raft_lease);
         let round_trip =
@@ -188,8 +186,8 @@ impl PeerTracker {
         let reachable = self.peers.iter().filter(|(_, peer)| has_responded(peer, UNREACHABLE_AFTER));
         pb::State {
             silent: self.silent_nodes(now),
-            responsive: peers_where(&|peer| has_responded(peer, responsive_limit)),
-            high_latency: peers_where(&|peer| peer.round_trip.is_high()),
+            responsive: self.peers_where(|peer| has_responded(peer, responsive_limit)),
+            high_latency: self.peers_where(|peer| peer.round_trip.is_high()),
             round_trips_ms: self.peers.iter().filter_map(round_trip).collect(),
             tunnel_faults: self.peers.iter().flat_map(|(node, peer)| peer.tunnels.report(now, *node)).collect(),
             cpu_delay_ms: millis(self.cpu_delay.estimate()),
@@ -201,9 +199,18 @@ impl PeerTracker {
         }
     }
 
+    fn peers_where(&self, condition: impl Fn(&PeerRecord) -> bool) -> Vec<u32> {
+        self.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| node.0.into()).collect()
+    }
+
     /// Adds the states that this node relays to `receiver` to its own, which must have its links.
     pub fn add_relayed_states(&self, local_id: NodeId, receiver: NodeId, state: &mut pb::State) {
-        let state_of = |id: u32| self.last_state(NodeId::try_from(id).ok()?).filter(|_| state.responsive.contains(&id));
+        let state_of = |id: u32| {
+            if !state.responsive.contains(&id) {
+                return None;
+            }
+            self.last_state(NodeId::try_from(id).ok()?)
+        };
         state.relayed_states = relay::missing_states(local_id, receiver, &state.responsive, state_of);
     }
 
@@ -297,7 +304,8 @@ impl PeerTracker {
         let restart = previous.and_then(|peer| peer.detect_restart(&message));
         let cpu_allowance = previous.map(|peer| peer.cpu_allowance).unwrap_or_default();
         let mut round_trip = previous.map(|peer| peer.round_trip.clone()).unwrap_or_default();
-        if let Some(sent_at) = acked_at.filter(|_| acked_at > previous.and_then(|peer| peer.acked_at))
+        if let Some(sent_at) = acked_at
+            && acked_at > previous.and_then(|peer| peer.acked_at)
             && let Some(ack_delay_ms) = message.ack_delays_ms.get(&local_id.0.into())
         {
             let sample = (now - sent_at).saturating_sub(Duration::from_millis(*ack_delay_ms));
@@ -314,18 +322,7 @@ impl PeerTracker {
             Some(PeerRecord { last_state: previous, .. }) if message.starting => merge_after_restart(previous, message),
             _ => message,
         };
-        let process_state = |message: &pb::State| {
-            (
-                message.session_losses,
-                message.oldest_session_losses,
-                message.epoch,
-                message.starting,
-                message.applied_epochs.clone(),
-            )
-        };
-        let changed = previous.is_none_or(|peer| {
-            peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message)
-        });
+        let changed = previous.is_none_or(|peer| !has_same_processes(&peer.last_state, &message));
         self.peers.insert(
             node,
             PeerRecord {
@@ -389,19 +386,19 @@ impl PeerTracker {
 
     /// Members that have been silent for too long.
     fn silent_nodes(&self, now: Instant) -> Vec<u32> {
+        let silent = self.known_since.iter().filter(|(node, since)| self.is_silent(now, **node, **since));
+        silent.map(|(node, _)| node.0.into()).collect()
+    }
+
+    fn is_silent(&self, now: Instant, node: NodeId, known_since: Instant) -> bool {
         let lease = self.raft_lease;
-        let is_silent = |node: NodeId, known_since: Instant| match self.peers.get(&node) {
+        match self.peers.get(&node) {
             Some(peer) => {
                 let absence = Duration::from_millis(peer.last_state.back_within_ms);
                 peer.silence(now) > silence_timeout(lease, absence)
             }
             None => now.duration_since(known_since) > silence_timeout(lease, FIRST_PEER_STATE_TIMEOUT),
-        };
-        self.known_since
-            .iter()
-            .filter(|(node, since)| is_silent(**node, **since))
-            .map(|(node, _)| node.0.into())
-            .collect()
+        }
     }
 
     /// Adds a member, unless it is known.
@@ -427,6 +424,15 @@ impl PeerTracker {
         self.known_since.remove(&node);
         self.connect_errors.remove(&node);
     }
+}
+
+fn has_same_processes(a: &pb::State, b: &pb::State) -> bool {
+    a.table == b.table
+        && a.session_losses == b.session_losses
+        && a.oldest_session_losses == b.oldest_session_losses
+        && a.epoch == b.epoch
+        && a.starting == b.starting
+        && a.applied_epochs == b.applied_epochs
 }
 
 #[cfg(test)]

@@ -263,8 +263,10 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let position = Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() };
         let context = self.apply_context(&position);
         // openraft's test suite installs snapshots without rows.
-        let Some(staged) = snapshot_rows.or_else(|| cfg!(test).then(StagedSnapshot::default)) else {
-            return Err(self.report_fatal(MachineError { what: "a snapshot without rows", source: None }));
+        let staged = match snapshot_rows {
+            Some(staged) => staged,
+            None if cfg!(test) => StagedSnapshot::default(),
+            None => return Err(self.report_fatal(MachineError { what: "a snapshot without rows", source: None })),
         };
         let rows = self.rows.clone();
         let applied_record = context.applied_record;
@@ -287,7 +289,10 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<TypeConfig, SnapshotRows>>, io::Error> {
         let position = self.progress.applied.lock().clone();
         let is_running = self.progress.running.load(Ordering::Relaxed);
-        Ok((is_running && position.log_id.is_some()).then(|| new_snapshot(position, None)))
+        if !is_running || position.log_id.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(new_snapshot(position, None)))
     }
 }
 

@@ -45,15 +45,19 @@ fn match_log(applied: &LogId, request: &AppendRequest) -> LogMatch {
     let AppendRequest { prev_log_id, entries, leader_commit: committed, .. } = request;
     let last = entries.last().map(|entry| entry.log_id).or(*prev_log_id);
     let at_applied = entries.iter().map(|entry| entry.log_id).find(|id| id.index == applied.index);
-    let contradicts = |id: LogId| match id.index.cmp(&applied.index) {
-        Ordering::Less => id.leader_id.term > applied.leader_id.term,
-        Ordering::Equal => id.leader_id.term != applied.leader_id.term,
-        Ordering::Greater => id.leader_id.term < applied.leader_id.term,
-    };
-    match [*prev_log_id, at_applied, last, *committed].into_iter().flatten().any(contradicts) {
+    match [*prev_log_id, at_applied, last, *committed].into_iter().flatten().any(|id| contradicts(id, applied)) {
         true => LogMatch::Diverged,
         false if last.is_some_and(|last| last.index >= applied.index) => LogMatch::Matches,
         false => LogMatch::Inconclusive,
+    }
+}
+
+/// Whether `id` and `applied` cannot be in the same log.
+fn contradicts(id: LogId, applied: &LogId) -> bool {
+    match id.index.cmp(&applied.index) {
+        Ordering::Less => id.leader_id.term > applied.leader_id.term,
+        Ordering::Equal => id.leader_id.term != applied.leader_id.term,
+        Ordering::Greater => id.leader_id.term < applied.leader_id.term,
     }
 }
 
@@ -91,7 +95,7 @@ pub(crate) fn serve(group: &Group, frames: Frames) -> Replies {
             first.get_or_init(|| FirstRequest::from_request(request));
             *log_match = inner.upgrade().map_or(LogMatch::Diverged, |inner| inner.compare_log(request));
         }
-        ready(request.filter(|_| *log_match != LogMatch::Diverged))
+        ready(if *log_match == LogMatch::Diverged { None } else { request })
     });
     let results = Box::pin(group.inner.raft.stream_append(requests));
     Box::pin(stream::unfold((results, Some(pending)), |(mut results, mut pending)| async move {

@@ -69,13 +69,16 @@ impl Reader {
     }
 
     pub(crate) fn check_version(&mut self) -> Option<()> {
-        (self.u8()? == VERSION).then_some(())
+        if self.u8()? == VERSION { Some(()) } else { None }
     }
 
     /// Reads a length, and then this number of bytes.
     pub(crate) fn bytes(&mut self) -> Option<Bytes> {
         let length = usize::try_from(self.u32()?).ok()?;
-        (length <= self.0.len()).then(|| self.0.split_to(length))
+        if length > self.0.len() {
+            return None;
+        }
+        Some(self.0.split_to(length))
     }
 
     pub(crate) fn rest(self) -> Bytes {

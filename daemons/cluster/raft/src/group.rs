@@ -30,8 +30,7 @@ use crate::options::RaftOptions;
 use crate::proposal::{AppliedProposal, ProposeCallback};
 use crate::purge::{PeerProgress, PurgeBounds};
 use crate::types::{
-    Command, InFlight, LogId, Membership, ProposalResponder, TypeConfig, from_raw_node_id, leader_hint_from,
-    to_raw_node_id,
+    Command, InFlight, Membership, ProposalResponder, TypeConfig, from_raw_node_id, leader_hint_from, to_raw_node_id,
 };
 
 pub use membership::CommittedMembers;
@@ -332,9 +331,9 @@ impl Group {
         let applied = self.inner.progress.applied.lock().log_id?;
         if self.stall().is_some() {
             // Another voter may have applied later entries, and answered a read with them.
-            return (has_lease && is_sole_voter()).then_some(applied.index);
+            return if has_lease && is_sole_voter() { Some(applied.index) } else { None };
         }
-        (has_lease && applied.leader_id.term == metrics.current_term).then_some(applied.index)
+        if has_lease && applied.leader_id.term == metrics.current_term { Some(applied.index) } else { None }
     }
 
     /// Like [`Group::lease_read_index`], for a read on a follower. The followers are told of that commit at once.
@@ -424,14 +423,16 @@ impl Group {
         let last_ack = |node: &u64| metrics.heartbeat.as_ref()?.get(node)?.as_ref();
         let replicas =
             metrics.replication.iter().flatten().filter(|(node, _)| **node != to_raw_node_id(self.inner.node));
-        let follower = |(node, matched_index): (&u64, &Option<LogId>)| {
-            Some(Follower {
-                node: from_raw_node_id(*node)?,
-                matched_index: matched_index.map(|id| id.index),
-                since_last_ack: last_ack(node).map(|at| at.elapsed()),
-            })
-        };
-        replicas.filter_map(follower).collect()
+        let mut followers = Vec::new();
+        for (raw_id, matched) in replicas {
+            let Some(node) = from_raw_node_id(*raw_id) else { continue };
+            followers.push(Follower {
+                node,
+                matched_index: matched.map(|id| id.index),
+                since_last_ack: last_ack(raw_id).map(|at| at.elapsed()),
+            });
+        }
+        followers
     }
 
     /// Why the group applies no more entries. `None`: it does.
@@ -443,7 +444,7 @@ impl Group {
     pub fn failure(&self) -> Option<String> {
         let metrics_rx = self.inner.raft.metrics();
         let failure = metrics_rx.borrow_watched().running_state.as_ref().err().map(|error| error_chain(error));
-        failure.filter(|_| !self.inner.closed.load(Ordering::Relaxed))
+        if self.inner.closed.load(Ordering::Relaxed) { None } else { failure }
     }
 
     /// Position that will be on disk after a flush that starts now.
@@ -492,11 +493,10 @@ impl Group {
         if (upto + 1).saturating_sub(start) < step_entries {
             return Ok(());
         }
-        let fatal = |_| GroupError::Fatal;
-        let has_snapshot = move |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|id| id.index >= upto);
-        self.inner.raft.trigger().snapshot().await.map_err(fatal)?;
-        self.wait_for_metrics(PURGE_TIMEOUT, has_snapshot).await?;
-        self.inner.raft.trigger().purge_log(upto).await.map_err(fatal)?;
+        self.inner.raft.trigger().snapshot().await.map_err(|_| GroupError::Fatal)?;
+        self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.snapshot.is_some_and(|id| id.index >= upto))
+            .await?;
+        self.inner.raft.trigger().purge_log(upto).await.map_err(|_| GroupError::Fatal)?;
         self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.purged.is_some_and(|id| id.index >= upto))
             .await
             .map(drop)

@@ -236,13 +236,12 @@ impl Groups {
         let shared = &self.shared;
         let state_error = |error: &dyn Error| unreadable_state(id, error);
         let rows = machine.rows();
-        let map_error = |error: StoreError| state_error(&error);
-        if rows.has_pending_install().map_err(map_error)? {
+        if rows.has_pending_install().map_err(|error| state_error(&error))? {
             let owned_rows = rows.clone();
             let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install())
                 .await
                 .map_err(|error| state_error(&error))?;
-            resumed.map_err(map_error)?;
+            resumed.map_err(|error| state_error(&error))?;
         }
         let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone())
             .map_err(|error| state_error(&error))?;
@@ -482,7 +481,10 @@ impl Groups {
         let rows = group.inner.rows.clone();
         let removed_by = Some(codec::log_id(members.term, members.index));
         // If the node was added again at the last moment, the entries that it has confirmed since then count as lost.
-        let required_log_id = log.last().filter(|_| group.membership_index() > members.index);
+        let required_log_id = match log.last() {
+            Some(last) if group.membership_index() > members.index => Some(last),
+            _ => None,
+        };
         let defects = ReplicaDefects { required_log_id, needs_reset: false, removed_by, ..log.defects() };
         log.clear(defects).await.map_err(|error| StoreError::Write(error.into()))?;
         tokio::task::spawn_blocking(move || rows.remove()).await.unwrap_or(Err(StoreError::Stopped))?;

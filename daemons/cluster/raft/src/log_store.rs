@@ -63,11 +63,14 @@ impl State {
 
     /// Entries of the range `from..to` that are in memory. Stops after `bytes_max`, but returns at least one entry.
     fn tail_range(&self, from: u64, to: u64, bytes_max: usize) -> Vec<(RawEntry, usize)> {
-        let offset = |index: u64| {
-            let offset = usize::try_from(index.saturating_sub(self.tail_start())).unwrap_or(usize::MAX);
-            offset.min(self.tail.len())
-        };
-        take_within_budget(self.tail.range(offset(from)..offset(to).max(offset(from))), bytes_max)
+        let start = self.tail_offset(from);
+        let end = self.tail_offset(to).max(start);
+        take_within_budget(self.tail.range(start..end), bytes_max)
+    }
+
+    fn tail_offset(&self, index: u64) -> usize {
+        let offset = usize::try_from(index.saturating_sub(self.tail_start())).unwrap_or(usize::MAX);
+        offset.min(self.tail.len())
     }
 
     fn push(&mut self, entry: RawEntry, bytes: usize) {
@@ -266,12 +269,15 @@ fn take_within_budget<'a>(
     bytes_max: usize,
 ) -> Vec<(RawEntry, usize)> {
     let mut bytes = 0;
-    let mut is_first = true;
-    let fits = |item: &&(RawEntry, usize)| {
+    let mut taken = Vec::new();
+    for item in entries {
         bytes = item.1.saturating_add(bytes);
-        std::mem::take(&mut is_first) || bytes <= bytes_max
-    };
-    entries.take_while(fits).cloned().collect()
+        if !taken.is_empty() && bytes > bytes_max {
+            break;
+        }
+        taken.push(item.clone());
+    }
+    taken
 }
 
 fn malformed_error(what: &str, index: u64) -> io::Error {

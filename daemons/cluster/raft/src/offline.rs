@@ -136,8 +136,8 @@ fn decode_entry(index: u64, value: Bytes) -> Result<RawEntry, StoreError> {
 }
 
 fn read_purged(log: &dyn LogBackend, group: GroupId) -> Result<Option<LogId>, StoreError> {
-    let decode = |value| codec::log_id_decode(value).ok_or(StoreError::Malformed { what: "purged id" });
-    log.meta(group, MetaTag::Purged)?.map(decode).transpose()
+    let Some(value) = log.meta(group, MetaTag::Purged)? else { return Ok(None) };
+    codec::log_id_decode(value).map(Some).ok_or(StoreError::Malformed { what: "purged id" })
 }
 
 fn read_defects(log: &dyn LogBackend, group: GroupId) -> Result<ReplicaDefects, StoreError> {

@@ -320,7 +320,6 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
     let raft = &group.inner.raft;
     let mut reader = Reader::new(frame);
     reader.check_version().ok_or(NetworkError::Refused)?;
-    let refused = |_| NetworkError::Refused;
     match kind {
         RpcKind::Vote => {
             let request = check_vote_request(reader, group)?;
@@ -344,7 +343,7 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
         RpcKind::TransferLeader if !group.is_replica_intact() => Err(NetworkError::Refused),
         RpcKind::TransferLeader => {
             let request = transfer_request_decode(reader).ok_or(NetworkError::Refused)?;
-            Ok(transfer_reply_encode(&raft.handle_transfer_leader(request).await.map_err(refused)?))
+            Ok(transfer_reply_encode(&raft.handle_transfer_leader(request).await.map_err(|_| NetworkError::Refused)?))
         }
     }
 }

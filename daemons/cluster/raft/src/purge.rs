@@ -65,12 +65,16 @@ impl PurgeBounds {
 pub(crate) fn plan_within_budget(mut all_bounds: Vec<PurgeBounds>, budget_bytes: u64) -> Vec<(GroupId, u64)> {
     let mut used_bytes: u64 = all_bounds.iter().map(|bounds| bounds.retained_bytes).sum();
     all_bounds.sort_by_key(|bounds| std::cmp::Reverse(bounds.retained_bytes));
-    let choose_index = |bounds: PurgeBounds| {
-        let is_over_budget = used_bytes > budget_bytes;
-        used_bytes -= if is_over_budget { bounds.retained_bytes } else { 0 };
-        (bounds.group, if is_over_budget { bounds.max_index } else { bounds.safe_index })
-    };
-    all_bounds.into_iter().map(choose_index).collect()
+    let mut plan = Vec::with_capacity(all_bounds.len());
+    for bounds in all_bounds {
+        if used_bytes > budget_bytes {
+            used_bytes -= bounds.retained_bytes;
+            plan.push((bounds.group, bounds.max_index));
+        } else {
+            plan.push((bounds.group, bounds.safe_index));
+        }
+    }
+    plan
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ impl InFlight {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let in_flight_bytes = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { owner: Arc::clone(self), bytes };
-        (count < count_max && (count == 0 || in_flight_bytes + bytes <= bytes_max)).then_some(permit)
+        if count < count_max && (count == 0 || in_flight_bytes + bytes <= bytes_max) { Some(permit) } else { None }
     }
 
     pub(crate) fn count(&self) -> usize {

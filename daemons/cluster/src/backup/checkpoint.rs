@@ -63,9 +63,12 @@ pub(super) fn create_for_rescue(db: &DataDb, copy: &Path, log_tail: &LogTail) ->
 
 /// Looks for the cause of a failed checkpoint: a missing table file, or damage of a file that is copied, not linked.
 fn find_uncopyable_file(db: &DataDb) -> Option<Damage> {
-    let is_linked = |file: &Path| file.extension().is_some_and(|extension| extension == "sst") && file.exists();
     let mut suspects = db.files().list().ok()?.into_iter().filter(|(file, _)| !is_linked(file));
     suspects.find_map(|(file, _)| db.files().verify(&file, &mut |_| Ok(())).ok()?)
+}
+
+fn is_linked(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "sst") && file.exists()
 }
 
 fn apply_log_tail(copy: &Path, log_tail: &LogTail) -> Result<(), BackupError> {

@@ -167,7 +167,7 @@ pub(super) async fn serve(
         // The other node closes the connection when it has all files that it needs.
         while let Ok(request) = conn.receive::<ChunkRequest>().await {
             let files = Arc::clone(&files);
-            let db = (!rescue).then(|| dispatcher.shards.db().clone());
+            let db = if rescue { None } else { Some(dispatcher.shards.db().clone()) };
             let reply = match workspace.run(move |_| read_chunk(&files, request, db.as_ref())).await {
                 Ok(data) => ChunkReply { data, refusal: String::new() },
                 Err(error) => ChunkReply { data: Vec::new(), refusal: error.to_text() },
@@ -209,7 +209,10 @@ fn read_chunk(
         false => File::open(path).and_then(|file| file.read_exact_at(&mut data, offset)),
     };
     read.map_err(file_error("read", path))?;
-    db.filter(|_| offset.saturating_add(CHUNK_BYTES) >= entry.bytes).map_or(Ok(()), |db| source.verify(db))?;
+    let is_last_chunk = offset.saturating_add(CHUNK_BYTES) >= entry.bytes;
+    if is_last_chunk && let Some(db) = db {
+        source.verify(db)?;
+    }
     Ok(data)
 }
 

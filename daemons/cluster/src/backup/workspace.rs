@@ -135,11 +135,11 @@ impl Workspace {
     /// Removes the files, and returns when they are gone.
     pub(super) async fn close(mut self) {
         let folder = self.folder.clone();
-        let remove = move || {
+        let removal = self.pool.read(move || {
             remove_folder(&folder);
             Ok(())
-        };
-        self.is_removed = self.pool.read(remove).await.is_ok();
+        });
+        self.is_removed = removal.await.is_ok();
     }
 }
 

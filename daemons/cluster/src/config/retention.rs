@@ -74,24 +74,16 @@ impl Default for RetentionSettings {
 impl RetentionSettings {
     /// Takes the settings from a configuration.
     pub fn from_config(config: &Retention) -> Self {
-        let limits = |age: Option<KeepZero<Duration>>,
-                      count: Option<KeepZero<u64>>,
-                      bytes: Option<KeepZero<ByteSize>>| RetentionLimits {
-            age_s: age.map(|age| age.0.as_secs()),
-            count: count.map(|count| count.0),
-            bytes: bytes.map(|bytes| bytes.0.0),
-        };
-        let type_limits = |(channel_type, overrides): (u8, &wk_config::RetentionOfType)| {
-            (channel_type, limits(overrides.max_age, overrides.max_count, overrides.max_bytes))
-        };
+        let mut by_type = BTreeMap::new();
+        for (channel_type, overrides) in config.types.iter() {
+            let limits = to_limits(overrides.max_age, overrides.max_count, overrides.max_bytes);
+            if limits != RetentionLimits::default() {
+                by_type.insert(channel_type, limits);
+            }
+        }
         Self {
-            global: limits(config.max_age, config.max_count, config.max_bytes),
-            by_type: config
-                .types
-                .iter()
-                .map(type_limits)
-                .filter(|(_, limits)| *limits != RetentionLimits::default())
-                .collect(),
+            global: to_limits(config.max_age, config.max_count, config.max_bytes),
+            by_type,
             total_bytes_max: config.total_bytes.map_or(0, |bytes| bytes.0.0),
             min_age: Duration::from_secs(3600),
             temp_channel_ttl: Duration::from_secs(30 * 86_400),
@@ -130,6 +122,18 @@ impl RetentionSettings {
                 .map(|(channel_type, _)| *channel_type)
                 .collect(),
         )
+    }
+}
+
+fn to_limits(
+    age: Option<KeepZero<Duration>>,
+    count: Option<KeepZero<u64>>,
+    bytes: Option<KeepZero<ByteSize>>,
+) -> RetentionLimits {
+    RetentionLimits {
+        age_s: age.map(|age| age.0.as_secs()),
+        count: count.map(|count| count.0),
+        bytes: bytes.map(|bytes| bytes.0.0),
     }
 }
 

@@ -23,11 +23,14 @@ pub(super) fn next_round_delay(is_urgent: bool) -> Duration {
 
 /// Returns when each action is done, has failed, or has reached its timeout.
 pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, raft_lease: Duration) {
-    let execute_one = |action: Action| async move {
-        let result = timeout(action.timeout(raft_lease), try_execute(groups, &action)).await;
-        tracing::debug!(?action, ?result, "action of a controller");
-    };
-    stream::iter(actions).for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, execute_one).await;
+    stream::iter(actions)
+        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |action| execute_one(groups, action, raft_lease))
+        .await;
+}
+
+async fn execute_one(groups: &Groups, action: Action, raft_lease: Duration) {
+    let result = timeout(action.timeout(raft_lease), try_execute(groups, &action)).await;
+    tracing::debug!(?action, ?result, "action of a controller");
 }
 
 async fn try_execute(groups: &Groups, action: &Action) -> Result<(), Box<dyn Error + Send + Sync>> {

@@ -53,7 +53,11 @@ impl Admission {
             return Ok(pb::JoinReply { removed: true, ..pb::JoinReply::default() });
         }
         let namesake = id.and_then(|id| members.get(id)).filter(|member| member.join_nonce != request.join_nonce);
-        self.emptied.lock().extend(namesake.filter(|_| !request.auto_id).map(|member| member.id));
+        if !request.auto_id
+            && let Some(namesake) = namesake
+        {
+            self.emptied.lock().insert(namesake.id);
+        }
         if !local.node_group.is_leader() {
             let serving_node = members.serving_node().filter(|serving_node| *serving_node != local.node);
             let ask = serving_node.and_then(|serving_node| links.address_of(serving_node)).unwrap_or_default();
@@ -61,10 +65,12 @@ impl Admission {
         }
         let accepted = pb::JoinReply { cluster: layout.cluster_id.to_string(), ..pb::JoinReply::default() };
         if request.repair {
-            let is_member = |id: &NodeId| members.get(*id).is_some() && *request.former_cluster == *layout.cluster_id;
-            let member =
-                parse_id(request.former_id).filter(is_member).ok_or("it is not a member of their cluster".into());
-            let blocker = member.and_then(|id| reconciler.permit_repair(id)).err();
+            let blocker = match parse_id(request.former_id) {
+                Some(id) if members.get(id).is_some() && *request.former_cluster == *layout.cluster_id => {
+                    reconciler.permit_repair(id).err()
+                }
+                _ => Some("it is not a member of their cluster".into()),
+            };
             return Ok(pb::JoinReply {
                 may_discard: blocker.is_none(),
                 repair_blocker: blocker.unwrap_or_default(),
@@ -177,16 +183,8 @@ async fn add_member(
     })?;
     // A host name is kept although DNS may not know it yet. It outlasts the IP address, and identifies a replacement.
     let address = if request.address.parse::<SocketAddr>().is_ok() { &reached_at } else { &request.address };
-    let member = |id, address: &str, join_nonce| Member {
-        id,
-        address: address.into(),
-        join_nonce,
-        is_synced: false,
-        drained: false,
-        session_losses: 0,
-    };
-    let founder = Member { is_synced: true, ..member(local.node, &local_address, 0) };
-    let change = MemberChange::Join { founder, joiner: member(id, address, request.join_nonce) };
+    let founder = Member { is_synced: true, ..new_member(local.node, &local_address, 0) };
+    let change = MemberChange::Join { founder, joiner: new_member(id, address, request.join_nonce) };
     if !local.node_group.propose(change.encode()).await.is_ok_and(|proposed| proposed.response == b"1"[..]) {
         return Ok(false);
     }
@@ -198,6 +196,10 @@ async fn add_member(
         abort_process(&error);
     }
     Ok(true)
+}
+
+fn new_member(id: NodeId, address: &str, join_nonce: u64) -> Member {
+    Member { id, address: address.into(), join_nonce, is_synced: false, drained: false, session_losses: 0 }
 }
 
 #[cfg(test)]

@@ -94,28 +94,31 @@ fn group_views(reconciler: &Reconciler) -> Vec<GroupView> {
     let links = reconciler.links();
     let members = local.cluster_state.members();
     let replicas = reconciler.replica_view(&members);
-    let applied_on = |id: NodeId| {
-        let peer = links.peer_status(id);
-        peer.silence.filter(|silence| *silence <= UNREACHABLE_AFTER)?;
-        Some((id, peer.last_state?.applied.clone()))
-    };
-    let others = members.list().iter().map(|member| member.id).filter(|id| *id != local.node);
-    let reports: Vec<(NodeId, Vec<u64>)> = others.filter_map(applied_on).collect();
-    let view = |(index, id): (usize, GroupId)| {
+    let mut reports: Vec<(NodeId, Vec<u64>)> = Vec::new();
+    for member in members.list().iter().filter(|member| member.id != local.node) {
+        let peer = links.peer_status(member.id);
+        if peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)
+            && let Some(state) = peer.last_state
+        {
+            reports.push((member.id, state.applied.clone()));
+        }
+    }
+    let mut views = Vec::new();
+    for (index, id) in all_groups(local.shards.shard_count()).enumerate() {
         let replica = local.shards.groups().get(id).filter(|group| group.is_replica_intact());
         let peers = reports.iter().filter_map(|(node, applied)| Some((*node, *applied.get(index)?)));
-        let local_members = replica.as_ref().filter(|_| members.keeps(local.node, id));
-        GroupView {
+        let local_members = match &replica {
+            Some(group) if members.keeps(local.node, id) => group.committed_members(),
+            _ => None,
+        };
+        views.push(GroupView {
             id,
-            members: local_members
-                .and_then(|group| group.committed_members())
-                .or_else(|| replicas.members_of(id))
-                .unwrap_or_default(),
+            members: local_members.or_else(|| replicas.members_of(id)).unwrap_or_default(),
             applied: replica.map_or(0, |group| group.applied_index()),
             peers: peers.filter(|(_, applied)| *applied > 0).collect(),
-        }
-    };
-    all_groups(local.shards.shard_count()).enumerate().map(view).collect()
+        });
+    }
+    views
 }
 
 #[cfg(test)]

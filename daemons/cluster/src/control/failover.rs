@@ -21,6 +21,7 @@ use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_raft::{Group, GroupId};
+use wk_types::NodeId;
 
 use super::actions::{execute, next_round_delay};
 use super::local_node::LocalNode;
@@ -197,7 +198,10 @@ impl Failover {
         let is_in_time = self.reconciler.leaving_since().get().is_some_and(|since| since.elapsed() < LEAVE_TIMEOUT);
         let can_move = is_in_time && self.has_successor(&members, true);
         let is_possible = can_move && self.reconciler.reaches_majority(UNREACHABLE_AFTER, Duration::MAX);
-        members.shard_map().filter(|_| is_possible).map_or(0, |map| map.home_count(links.node()))
+        match members.shard_map() {
+            Some(map) if is_possible => map.home_count(links.node()),
+            _ => 0,
+        }
     }
 
     /// Whether another voter is alive. `must_stay`: it must not be stopping either.
@@ -223,13 +227,7 @@ impl Failover {
         let acknowledged = async {
             if self.is_leaving() {
                 // Shards that have not left by now cannot be moved any more, because their workers have ended.
-                let is_handed_over = |group: &Group| {
-                    let members = cluster_state.members();
-                    !group.is_leader()
-                        || (!members.follows_serving_node(group.id())
-                            && members.preferred_leader(group.id()) == Some(*local_id))
-                };
-                while !groups.iter().all(is_handed_over) {
+                while !groups.iter().all(|group| is_handed_over(group, &cluster_state.members(), *local_id)) {
                     sleep(FAILOVER_POLL_INTERVAL).await;
                 }
             } else {
@@ -246,7 +244,15 @@ impl Failover {
     }
 }
 
+fn is_handed_over(group: &Group, members: &Members, local_id: NodeId) -> bool {
+    !group.is_leader()
+        || (!members.follows_serving_node(group.id()) && members.preferred_leader(group.id()) == Some(local_id))
+}
+
 /// Returns the id of the group if this node is confirmed to lead it.
 async fn confirm_leadership(group: Group) -> Option<GroupId> {
-    matches!(timeout(MEMBER_CHANGE_TIMEOUT, group.read_barrier()).await, Ok(Ok(()))).then(|| group.id())
+    match timeout(MEMBER_CHANGE_TIMEOUT, group.read_barrier()).await {
+        Ok(Ok(())) => Some(group.id()),
+        _ => None,
+    }
 }

@@ -34,7 +34,7 @@ impl<T: Clone> GroupSampler<T> {
         }
         let now = Instant::now();
         let samples = groups.list().iter().map(self.read).collect::<Vec<T>>();
-        *self.cache.lock() = (samples.len() > MANY_GROUPS).then(|| (now, samples.clone()));
+        *self.cache.lock() = if samples.len() > MANY_GROUPS { Some((now, samples.clone())) } else { None };
         samples
     }
 }

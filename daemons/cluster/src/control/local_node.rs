@@ -62,7 +62,7 @@ impl LocalNode {
             process_problems: Vec::new(),
         };
         let mut state = pb::State {
-            reasons: (reasons != NodeReasons::default()).then(|| reasons.into()),
+            reasons: if reasons == NodeReasons::default() { None } else { Some(reasons.into()) },
             backup_ms,
             backup_bytes,
             damaged: damaged.text,

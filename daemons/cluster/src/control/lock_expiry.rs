@@ -42,14 +42,16 @@ impl Deadlines {
 
     /// Running time of the locks whose stored one is at least [`PROGRESS_INTERVAL`] behind.
     fn progress(&self, locks: &[pb::Lock], now: Instant) -> pb::LockProgress {
-        let of_lock = |&pb::Lock { number, renewals, seconds, elapsed_ms, .. }: &pb::Lock| {
-            let remaining = self.0.get(&(number, renewals))?.saturating_duration_since(now);
-            let elapsed = Duration::from_secs(seconds).saturating_sub(remaining);
-            let is_behind = elapsed >= Duration::from_millis(elapsed_ms) + PROGRESS_INTERVAL;
-            is_behind.then(|| (pb::LockVersion { number, renewals }, millis(elapsed)))
-        };
-        let (versions, elapsed_ms) = locks.iter().filter_map(of_lock).unzip();
-        pb::LockProgress { versions, elapsed_ms }
+        let mut progress = pb::LockProgress::default();
+        for &pb::Lock { number, renewals, seconds, elapsed_ms, .. } in locks {
+            let Some(deadline) = self.0.get(&(number, renewals)) else { continue };
+            let elapsed = Duration::from_secs(seconds).saturating_sub(deadline.saturating_duration_since(now));
+            if elapsed >= Duration::from_millis(elapsed_ms) + PROGRESS_INTERVAL {
+                progress.versions.push(pb::LockVersion { number, renewals });
+                progress.elapsed_ms.push(millis(elapsed));
+            }
+        }
+        progress
     }
 
     fn overdue(&self, now: Instant) -> Vec<pb::LockVersion> {
@@ -75,11 +77,15 @@ pub async fn run(node_group: Group, cluster_state: ClusterState, stop: Cancellat
         let versions = deadlines.overdue(now);
         let progress = deadlines.progress(table.borrow().locks(), now);
         let stores_progress = !progress.versions.is_empty() && cluster_state.feature_level() >= LEVEL_RECOVERY;
-        let action = match versions.is_empty() {
-            true => stores_progress.then_some(Action::Progress(progress)),
-            false => Some(Action::Expire(pb::ExpireLocks { versions })),
+        let action = if !versions.is_empty() {
+            Some(Action::Expire(pb::ExpireLocks { versions }))
+        } else if stores_progress {
+            Some(Action::Progress(progress))
+        } else {
+            None
         };
-        if let Some(action) = action.filter(|_| node_group.is_leader())
+        if let Some(action) = action
+            && node_group.is_leader()
             && let Some(Err(err)) = stop.run_until_cancelled(node_group.propose(encode_command(action))).await
         {
             tracing::debug!(%err, "the time of locks cannot be stored yet");

@@ -20,8 +20,14 @@ pub(super) fn report(replicas: &[ReplicaSample], now_ms: i64) -> (u32, Reason) {
 fn describe(incomplete_groups: usize, lost_at_ms: Option<i64>, now_ms: i64) -> Reason {
     let recent_loss_ms = lost_at_ms.filter(|at_ms| now_ms.saturating_sub(*at_ms) < LOSS_REPORT_PERIOD_MS);
     let loss = recent_loss_ms.map(|at_ms| reasons::messages_lost(format_time(at_ms)));
-    let incomplete = (incomplete_groups > 0).then(|| reasons::entries_lost(incomplete_groups));
-    loss.into_iter().chain(incomplete).reduce(reasons::both).unwrap_or_default()
+    if incomplete_groups == 0 {
+        return loss.unwrap_or_default();
+    }
+    let incomplete = reasons::entries_lost(incomplete_groups);
+    match loss {
+        Some(loss) => reasons::both(loss, incomplete),
+        None => incomplete,
+    }
 }
 
 #[cfg(test)]

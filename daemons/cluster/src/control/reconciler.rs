@@ -66,13 +66,12 @@ pub fn peer_addresses(members: &Members, except: NodeId) -> Vec<PeerAddress> {
 pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl Fn(NodeId) -> PeerStatus) -> String {
     let voters = members.voters();
     let others = voters.iter().filter(|id| **id != local_id).filter_map(|id| members.get(*id));
-    let describe = |status: PeerStatus| match status.connect_error.is_empty() {
-        true => "is reached".to_owned(),
-        false => status.connect_error.text,
-    };
-    let details: String = others
-        .map(|member| format!(" node {} at {}: {};", member.id, member.address, describe(peer_status(member.id))))
-        .collect();
+    let mut details = String::new();
+    for member in others {
+        let error = peer_status(member.id).connect_error;
+        let state = if error.is_empty() { "is reached" } else { &error.text };
+        details += &format!(" node {} at {}: {state};", member.id, member.address);
+    }
     format!(
         "needs {} of the {} nodes that keep its data, itself included:{details}",
         voters.len() / 2 + 1,
@@ -153,16 +152,12 @@ impl Reconciler {
 
     /// Like [`Reconciler::observe`], without [`Observation::groups`].
     pub(super) fn observe_nodes(&self) -> Observation {
-        let Inner { local, links, first_seen, leaving_since, .. } = &*self.inner;
+        let Inner { local, links, leaving_since, .. } = &*self.inner;
         // The members are read after the state, so that they include all entries that it reports as applied.
         let local_state = links.local_state().into();
         let members = links.newest_members(local.cluster_state.members());
         let ids = members.list().iter().map(|member| member.id).chain(links.peers().into_iter().map(|peer| peer.node));
         let others: BTreeSet<NodeId> = ids.filter(|id| *id != local.node).collect();
-        let peer = |id: NodeId| {
-            let known_for = first_seen.lock().entry(id).or_insert_with(Instant::now).elapsed();
-            (id, Peer { status: links.peer_status(id), known_for })
-        };
         Observation {
             local_id: local.node,
             raft_lease: links.raft_lease(),
@@ -172,13 +167,18 @@ impl Reconciler {
             local_state,
             is_leaving: leaving_since.get().is_some(),
             has_storage_outage: local.write_gate.should_fail_over(),
-            peers: others.into_iter().map(peer).collect(),
+            peers: others.into_iter().map(|id| (id, self.observe_peer(id))).collect(),
             groups: Vec::new(),
             round_trip: links.calls().longest_round_trip(),
             health: self.health(),
             // The time is read last, so that the controllers notice a stall that has made the peers seem silent.
             now: Instant::now(),
         }
+    }
+
+    fn observe_peer(&self, id: NodeId) -> Peer {
+        let known_for = self.inner.first_seen.lock().entry(id).or_insert_with(Instant::now).elapsed();
+        Peer { status: self.inner.links.peer_status(id), known_for }
     }
 
     /// Allows a damaged member to discard its replicas, or says why not. Only the leader of the node group may decide.
@@ -222,7 +222,10 @@ impl Reconciler {
     /// has never reached them. A member that has only moved to another address does not count once it was reached.
     pub fn predecessors(&self, members: &Members) -> Vec<NodeId> {
         let Inner { local, links, peer_config, .. } = &*self.inner;
-        let Some(address) = peer_config.server_addr.as_ref().filter(|_| peer_config.auto_id) else { return Vec::new() };
+        if !peer_config.auto_id {
+            return Vec::new();
+        }
+        let Some(address) = &peer_config.server_addr else { return Vec::new() };
         let has_joined = members.get(local.node).is_some();
         let earlier = members.list().iter().take_while(|member| has_joined && member.id != local.node);
         let replaced = earlier.filter(|member| address.is_same(&member.address) && !links.was_ever_reached(member.id));
@@ -396,13 +399,15 @@ impl PeerHandler for RequestHandler {
     fn local_state(&self) -> pb::State {
         let Some(inner) = self.0.upgrade() else { return pb::State::default() };
         let members = inner.local.cluster_state.members();
-        let is_current = |node: NodeId, (at, losses): (Instant, u32)| {
-            at.elapsed() < SLOW_LINK_REPORT_TTL
+        let slow_links = inner.slow_links.lock().clone();
+        let mut slow = Vec::new();
+        for (node, (at, losses)) in slow_links {
+            if at.elapsed() < SLOW_LINK_REPORT_TTL
                 && members.get(node).is_some_and(|member| member.session_losses == losses)
-        };
-        let slow_links = inner.slow_links.lock().clone().into_iter();
-        let slow =
-            slow_links.filter(|(node, report)| is_current(*node, *report)).map(|(node, _)| node.0.into()).collect();
+            {
+                slow.push(node.0.into());
+            }
+        }
         let emptied = inner.admission.emptied_members(&members, &inner.links);
         let clients = inner.peer_config.client_addrs().tcp;
         let zone = Some(inner.peer_config.zone.clone());

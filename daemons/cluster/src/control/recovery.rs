@@ -25,8 +25,10 @@ impl Reconciler {
         let is_lost = |id| lost.contains(&id) || members.is_removed(id);
         let mut replicas = Vec::new();
         for group in self.local().shards.groups().list() {
-            let is_usable = group.id() != NODE_GROUP && group.is_replica_intact();
-            let Some((term, index)) = group.last_position().filter(|_| is_usable) else { continue };
+            if group.id() == NODE_GROUP || !group.is_replica_intact() {
+                continue;
+            }
+            let Some((term, index)) = group.last_position() else { continue };
             let id = group.id();
             let lacks_quorum = group.lacks_quorum(is_lost);
             let shard = shard_of_group(id).filter(|shard| lacks_quorum && channel_group_id(*shard) == id);
@@ -44,11 +46,13 @@ impl Reconciler {
             let newest_message_ms = newest_message_ms.unwrap_or(0);
             replicas.push(ReplicaPosition { group: id.0, term, index, is_voter, lacks_quorum, newest_message_ms });
         }
-        let is_reached = |id: &&NodeId| {
-            let peer = links.peer_status(**id);
-            peer.since_message.is_some_and(|time| time <= UNREACHABLE_AFTER + peer.cpu_allowance)
-        };
-        let reached_nodes = lost.iter().filter(is_reached).map(|id| id.0.into()).collect();
+        let mut reached_nodes = Vec::new();
+        for id in &lost {
+            let peer = links.peer_status(*id);
+            if peer.since_message.is_some_and(|time| time <= UNREACHABLE_AFTER + peer.cpu_allowance) {
+                reached_nodes.push(id.0.into());
+            }
+        }
         Some(RecoveryReply { replicas, reached_nodes, is_fenced })
     }
 

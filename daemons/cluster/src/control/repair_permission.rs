@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::group::all_groups;
 use wk_proto::peer::v1::State;
-use wk_store::GroupId;
 use wk_types::NodeId;
 
 use super::Reconciler;
@@ -53,21 +52,24 @@ impl RepairPermissions {
             }
             let peer = reconciler.links().peer_status(id);
             let silence_max = previous_request.elapsed().min(UNREACHABLE_AFTER + peer.cpu_allowance);
-            peer.last_state.filter(|_| peer.measured_silence.is_some_and(|silence| silence < silence_max))
+            if peer.measured_silence? < silence_max { peer.last_state } else { None }
         };
         let is_healthy = |state: &State| state.incomplete_groups == 0 && state.cannot_store.is_empty();
         let others = members.list().iter().map(|member| member.id);
         let others = others.filter(|id| !members.is_down(*id) && !requests.contains_key(id));
         let states: Vec<_> = others.filter_map(|id| Some((id, current_state(id).filter(|s| is_healthy(s))?))).collect();
         let replicas = reconciler.replica_view(&members);
-        let health = |(index, id): (usize, GroupId)| {
+        let mut groups = Vec::new();
+        for (index, id) in all_groups(local.shards.shard_count()).enumerate() {
             let voters = replicas.voters_of(id, || local.shards.local_voters(id));
-            let with_replica = states.iter().filter(|(_, state)| state.applied.get(index).is_some_and(|at| *at > 0));
-            let healthy = with_replica.map(|(node, _)| *node).collect();
-            (members.keeps(damaged, id) || voters.contains(&damaged)).then_some(GroupHealth { voters, healthy })
-        };
-        let groups = all_groups(local.shards.shard_count()).enumerate().filter_map(health);
-        check_quorums(damaged, &groups.collect::<Vec<_>>())?;
+            if members.keeps(damaged, id) || voters.contains(&damaged) {
+                let with_replica =
+                    states.iter().filter(|(_, state)| state.applied.get(index).is_some_and(|at| *at > 0));
+                let healthy = with_replica.map(|(node, _)| *node).collect();
+                groups.push(GroupHealth { voters, healthy });
+            }
+        }
+        check_quorums(damaged, &groups)?;
         if damaged == local.node {
             return Err("another node has to take over from it first".to_owned());
         }

@@ -1,6 +1,8 @@
 //! Follows the channel groups that this node lacks, and deletes a replica when both the shard map and the group itself
 //! leave it out (`docs/internals/replication.md` §17).
 
+use std::sync::Arc;
+
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::until_next_tick;
@@ -9,6 +11,7 @@ use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::channel_group_id;
+use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
 use super::reconciler::Reconciler;
@@ -16,14 +19,16 @@ use super::reconciler::Reconciler;
 impl Reconciler {
     /// The replicas of all nodes. The view is empty if the number of copies has never been limited.
     pub fn replica_view(&self, members: &Members) -> ReplicaView {
-        let state_of = |id: NodeId| {
-            if id == self.local().node {
-                return Some((self.local().local_state().into(), true));
-            }
-            let peer = self.links().peer_status(id);
-            Some((peer.last_state?, peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)))
-        };
-        ReplicaView::new(members, state_of)
+        ReplicaView::new(members, |id| self.last_state_of(id))
+    }
+
+    /// The last state that a node has reported, and whether the node is reachable.
+    fn last_state_of(&self, id: NodeId) -> Option<(Arc<State>, bool)> {
+        if id == self.local().node {
+            return Some((self.local().local_state().into(), true));
+        }
+        let peer = self.links().peer_status(id);
+        Some((peer.last_state?, peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER)))
     }
 
     /// Keeps this node informed about the groups that it lacks, and deletes its surplus replicas. Runs until `stop`.

@@ -98,7 +98,9 @@ impl Dispatcher {
 
     /// The read barrier. `None`: no other node has joined.
     pub fn barrier_if_needed(&self) -> Option<&Arc<Barrier>> {
-        self.barrier.as_ref().filter(|_| self.shards.cluster_state().members().serving_node().is_some())
+        let barrier = self.barrier.as_ref()?;
+        let is_multi_node = self.shards.cluster_state().members().serving_node().is_some();
+        if is_multi_node { Some(barrier) } else { None }
     }
 
     pub(super) fn new_responder(
@@ -154,11 +156,12 @@ impl Dispatcher {
             }
             Op::Read(request) => {
                 let is_inline = !is_backlogged && request.limit <= INLINE_ROWS_MAX;
-                match is_inline.then(|| channel_read::read_range(&self.shards.db().memory_only(), &request)) {
-                    Some(Ok(reply)) => responder.respond(ReplyResult::Read(reply)),
-                    _ => self.submit_read(&self.read_pool, responder, move |db| {
+                if is_inline && let Ok(reply) = channel_read::read_range(&self.shards.db().memory_only(), &request) {
+                    responder.respond(ReplyResult::Read(reply));
+                } else {
+                    self.submit_read(&self.read_pool, responder, move |db| {
                         channel_read::read_range(db, &request).map(ReplyResult::Read)
-                    }),
+                    });
                 }
             }
             Op::ConversationSync(request) => {
@@ -379,8 +382,7 @@ impl Dispatcher {
 
     async fn save_cursors(self: Arc<Self>, responder: PendingResponse, request: pb::SaveCursorsRequest) {
         let outcome = self.propose_cursors(&request.cursors, request.owner.as_ref()).await;
-        let reply = |applied| ReplyResult::SaveCursors(pb::SaveCursorsReply { applied });
-        responder.finish(outcome.map(reply));
+        responder.finish(outcome.map(|applied| ReplyResult::SaveCursors(pb::SaveCursorsReply { applied })));
     }
 
     /// Saves cursors in all groups in parallel. With an owner, the commands go through the queues of the groups, after

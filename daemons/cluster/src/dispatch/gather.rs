@@ -117,9 +117,11 @@ impl Dispatcher {
         let members = self.shards.cluster_state().members();
         let mut by_host = BTreeMap::<_, Vec<u16>>::new();
         for shard in shards {
-            let home = members.preferred_leader(channel_group_id(*shard));
-            let home = home.filter(|_| !self.shards.can_read(&members, *shard));
-            by_host.entry(home.unwrap_or(self.shards.groups().node())).or_default().push(*shard);
+            let host = match members.preferred_leader(channel_group_id(*shard)) {
+                Some(home) if !self.shards.can_read(&members, *shard) => home,
+                _ => self.shards.groups().node(),
+            };
+            by_host.entry(host).or_default().push(*shard);
         }
         by_host
     }
@@ -149,33 +151,41 @@ impl Dispatcher {
         mut request: pb::SearchRequest,
         deadline: Instant,
     ) -> Result<pb::SearchReply, Refusal> {
-        let search = |request| async move {
-            match self.read_everywhere(Op::Search(request), deadline).await? {
-                ReplyResult::Search(reply) => Ok(reply),
-                _ => Err(Refusal::mismatched_reply()),
-            }
-        };
         match (SearchMode::of(&request), request.cursor.clone()) {
             (SearchMode::Id, _) if request.channel.is_none() => {
                 // The slow second pass must not run on any node if another one has found the message.
                 let started = Instant::now();
-                let reply = search(pb::SearchRequest { assume_synced_clocks: Some(true), ..request.clone() }).await?;
+                let first_pass = pb::SearchRequest { assume_synced_clocks: Some(true), ..request.clone() };
+                let reply = self.search_everywhere(first_pass, deadline).await?;
                 if !reply.messages.is_empty() || reply.next.is_some() {
                     return Ok(reply);
                 }
                 let remaining = query::search_timeout(&request).saturating_sub(started.elapsed());
                 request.timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX).max(1);
-                let reply = search(pb::SearchRequest { assume_synced_clocks: Some(false), ..request }).await?;
+                let second_pass = pb::SearchRequest { assume_synced_clocks: Some(false), ..request };
+                let reply = self.search_everywhere(second_pass, deadline).await?;
                 return Ok(pb::SearchReply { next: None, ..reply });
             }
             (SearchMode::Scan, Some(from)) => {
                 let channel = from.channel.clone().or_else(|| request.channel.clone());
-                let found = search(pb::SearchRequest { channel, limit: 0, ..request.clone() }).await?.sort_keys.pop();
+                let lookup = pb::SearchRequest { channel, limit: 0, ..request.clone() };
+                let found = self.search_everywhere(lookup, deadline).await?.sort_keys.pop();
                 request.start = Some(found.unwrap_or_else(|| query::estimate_search_key(&from)));
             }
             (SearchMode::Locate, _) => return Err(Refusal::rejected("limit is out of range")),
             _ => request.cursor = None,
         }
-        search(request).await
+        self.search_everywhere(request, deadline).await
+    }
+
+    async fn search_everywhere(
+        self: &Arc<Self>,
+        request: pb::SearchRequest,
+        deadline: Instant,
+    ) -> Result<pb::SearchReply, Refusal> {
+        match self.read_everywhere(Op::Search(request), deadline).await? {
+            ReplyResult::Search(reply) => Ok(reply),
+            _ => Err(Refusal::mismatched_reply()),
+        }
     }
 }

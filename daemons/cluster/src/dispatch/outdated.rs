@@ -11,9 +11,8 @@ use crate::routing::Route;
 impl Dispatcher {
     /// Answers a read that needs such a group. Any other request is returned.
     pub(super) fn refuse_outdated(&self, op: Op, responder: PendingResponse) -> Option<(Op, PendingResponse)> {
-        let is_sole_voter = || self.shards.cluster_state().members().voters().len() <= 1;
         // Workers need the cursors of all shards to open any of them, and old ones only repeat deliveries.
-        if !self.damage.has_damage() || !is_sole_voter() || matches!(op, Op::LoadCursors(_)) {
+        if !self.damage.has_damage() || !self.is_sole_voter() || matches!(op, Op::LoadCursors(_)) {
             return Some((op, responder));
         }
         let Route::Read(read_set) = Route::of(&op, self.shards.shard_count()) else { return Some((op, responder)) };
@@ -23,5 +22,9 @@ impl Dispatcher {
         let shards = outdated.iter().filter_map(|group| shard_of_group(group.id())).collect();
         self.refuse_shards(op, shards, Refusal::damaged(&stall.damage), responder);
         None
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.shards.cluster_state().members().voters().len() <= 1
     }
 }

@@ -135,8 +135,10 @@ impl Dispatcher {
         let started = Instant::now();
         let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
             this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
-            let to_index = |proposal: AppliedProposal| decode_response(&proposal.response).map(|_| proposal.index);
-            on_done(outcome.map_err(Refusal::from).and_then(to_index));
+            on_done(match outcome {
+                Ok(proposal) => decode_response(&proposal.response).map(|_| proposal.index),
+                Err(error) => Err(Refusal::from(error)),
+            });
         });
         group.propose_with(command, callback);
     }

@@ -23,11 +23,14 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
     if request.queries.len() > QUERIES_PER_LOOKUP_MAX {
         return Err(Refusal::too_large("too many queries"));
     }
-    let respond = |query| {
-        run_query(db, query)
-            .unwrap_or_else(|refusal| pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() })
-    };
-    Ok(pb::LookupReply { results: request.queries.iter().map(respond).collect() })
+    let mut results = Vec::with_capacity(request.queries.len());
+    for query in &request.queries {
+        results.push(match run_query(db, query) {
+            Ok(result) => result,
+            Err(refusal) => pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() },
+        });
+    }
+    Ok(pb::LookupReply { results })
 }
 
 /// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not
@@ -80,7 +83,6 @@ pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: In
 
 fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, Refusal> {
     use pb::query::Kind;
-    let number_reply = |number| pb::QueryResult { number, ..pb::QueryResult::default() };
     match query.kind.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
         Kind::Row(key) => {
             Ok(pb::QueryResult { value: shard_read::row(db, key)?.map(Into::into), ..pb::QueryResult::default() })
@@ -103,6 +105,10 @@ fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, Refusal>
         }
         Kind::Stored(key) => query_stored(db, key),
     }
+}
+
+fn number_reply(number: u64) -> pb::QueryResult {
+    pb::QueryResult { number, ..pb::QueryResult::default() }
 }
 
 #[cfg(test)]

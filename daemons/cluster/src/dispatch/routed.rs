@@ -136,9 +136,11 @@ impl Dispatcher {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
                 Route::Read(read_set) => {
                     let responder = responder.with_pin(self.shards.pin_replicas());
-                    let scope = reads::is_list(&op).then(|| {
-                        self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count)))
-                    });
+                    let scope = if reads::is_list(&op) {
+                        Some(self.shards.db().with_scope(|bucket| shards.contains(&(bucket.index() % shard_count))))
+                    } else {
+                        None
+                    };
                     let read =
                         LocalRead { op, groups: barrier.unleased_groups(&read_set), scope, is_backlogged: false };
                     match self.can_read(&read_set.messages) {
@@ -249,8 +251,11 @@ impl Dispatcher {
             let group = self.shards.channel_group_at(cursor.group).ok_or_else(|| Refusal::rejected("no such group"))?;
             by_group.entry(group.placement().group).or_default().push(cursor);
         }
-        let to_op = |cursors| Op::SaveCursors(pb::SaveCursorsRequest { cursors, owner: None });
-        Ok(by_group.into_iter().map(|(group, cursors)| (group, to_op(cursors))).collect())
+        let mut ops = Vec::with_capacity(by_group.len());
+        for (group, cursors) in by_group {
+            ops.push((group, Op::SaveCursors(pb::SaveCursorsRequest { cursors, owner: None })));
+        }
+        Ok(ops)
     }
 
     /// Carries out a write of one shard, without forwarding it. Writes may read first, so that needs a barrier.

@@ -38,15 +38,16 @@ impl DataService {
 
     /// Returns the handler of the connections, for the socket on which this process also serves gRPC.
     pub fn into_raw_handler(self) -> RawHandler {
-        let on_conn = move |conn| {
-            let service = self.clone();
-            self.tasks.spawn(async move {
-                if let Err(err) = service.serve_conn(conn).await {
-                    tracing::debug!(%err, "data stream ended");
-                }
-            });
-        };
-        RawHandler { preface: &DATA_PREFACE, on_conn: Arc::new(on_conn) }
+        RawHandler { preface: &DATA_PREFACE, on_conn: Arc::new(move |conn| self.spawn_conn(conn)) }
+    }
+
+    fn spawn_conn(&self, conn: UnixStream) {
+        let service = self.clone();
+        self.tasks.spawn(async move {
+            if let Err(err) = service.serve_conn(conn).await {
+                tracing::debug!(%err, "data stream ended");
+            }
+        });
     }
 
     async fn serve_conn(self, conn: UnixStream) -> io::Result<()> {

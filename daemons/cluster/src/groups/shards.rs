@@ -116,11 +116,15 @@ impl Shards {
     /// Creates the groups of a layout. None of them is open yet.
     pub fn new(context: GroupContext, layout: ClusterLayout) -> Self {
         let shard_count = layout.shard_count;
-        let new_channel_group = |shard| {
+        let mut channel_groups = Vec::with_capacity(shard_count.into());
+        for shard in 0..shard_count {
             let placement = GroupPlacement { group: channel_group_id(shard), shard, shard_count };
-            Arc::new(ChannelGroup::new(placement, context.metrics.clone(), context.cluster_state.clone()))
-        };
-        let channel_groups = (0..shard_count).map(new_channel_group).collect();
+            channel_groups.push(Arc::new(ChannelGroup::new(
+                placement,
+                context.metrics.clone(),
+                context.cluster_state.clone(),
+            )));
+        }
         let slot_groups = (0..shard_count).map(|_| OnceLock::new()).collect();
         let newest_id = NewestIdTracker::default();
         let content_epoch = AtomicU64::new(0);
@@ -316,11 +320,12 @@ impl Shards {
     pub fn can_read(&self, members: &Members, shard: u16) -> bool {
         let local_id = self.groups().node();
         let id = channel_group_id(shard);
-        let is_usable = |channel_group: &Arc<ChannelGroup>| {
-            let is_current = channel_group.is_in_sync() && members.keeps(local_id, id);
-            channel_group.raft_group().is_some() && (is_current || members.preferred_leader(id) == Some(local_id))
-        };
-        members.replication().is_none() || self.channel_group_at(shard.into()).is_some_and(is_usable)
+        if members.replication().is_none() {
+            return true;
+        }
+        let Some(channel_group) = self.channel_group_at(shard.into()) else { return false };
+        let is_current = channel_group.is_in_sync() && members.keeps(local_id, id);
+        channel_group.raft_group().is_some() && (is_current || members.preferred_leader(id) == Some(local_id))
     }
 
     /// Keeps the rows of all replicas that are open now, until the result is dropped.
@@ -349,7 +354,9 @@ impl Shards {
         }
         let bytes: u64 = sizes.iter().map(|(_, bytes)| bytes).sum();
         tracing::info!(shard, bytes, "deleted the messages of a shard that other nodes keep");
-        sizes.into_iter().for_each(|(bucket, bytes)| self.reclaimer().add_garbage(bucket, bytes));
+        for (bucket, bytes) in sizes {
+            self.reclaimer().add_garbage(bucket, bytes);
+        }
         channel_group.reset(&Refusal::no_leader());
     }
 

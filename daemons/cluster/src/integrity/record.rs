@@ -60,8 +60,12 @@ impl DamageRecord {
     /// Reads the file. If that fails, the damage will be found again.
     pub(crate) fn load(config: &Config) -> Self {
         let path = config.folder.join(FILE_NAME);
-        let parse = |text: String| serde_json::from_str::<Stored>(&text).ok_or_report(Damaged::File, path.display());
-        let stored = read_text_or_report(&path).and_then(parse).unwrap_or_default();
+        let stored = match read_text_or_report(&path) {
+            Some(text) => {
+                serde_json::from_str::<Stored>(&text).ok_or_report(Damaged::File, path.display()).unwrap_or_default()
+            }
+            None => Stored::default(),
+        };
         Self {
             has_damage: AtomicBool::new(!stored.state.is_empty() || !stored.log.is_empty()),
             stored: Mutex::new(stored),
@@ -80,15 +84,15 @@ impl DamageRecord {
     /// All damaged files of the databases.
     pub fn list(&self) -> Vec<Damage> {
         let mut stored = self.stored.lock().clone();
-        let of_database = |database: Database| {
+        let mut damages = Vec::new();
+        for database in [Database::State, Database::Log] {
             let folder = self.folder(database);
-            std::mem::take(stored.files(database)).into_iter().map(move |(name, cause)| Damage {
-                database,
-                file: if name.is_empty() { folder.into() } else { folder.join(name) },
-                cause,
-            })
-        };
-        [Database::State, Database::Log].into_iter().flat_map(of_database).collect()
+            for (name, cause) in std::mem::take(stored.files(database)) {
+                let file = if name.is_empty() { folder.into() } else { folder.join(name) };
+                damages.push(Damage { database, file, cause });
+            }
+        }
+        damages
     }
 
     pub(crate) fn folder(&self, database: Database) -> &Path {
@@ -164,7 +168,7 @@ impl DamageRecord {
 
     /// The first damaged file of the databases and the remedy. `None`: they are intact.
     pub fn describe(&self) -> Option<Reason> {
-        self.has_damage().then(|| self.describe_all())?
+        if self.has_damage() { self.describe_all() } else { None }
     }
 
     /// The first damaged file and the remedy, for the operator. `None`: there is no damage.
@@ -190,7 +194,7 @@ impl DamageRecord {
     pub(crate) fn changed_stalls(&self, groups: &[Group]) -> Option<BTreeMap<u32, u64>> {
         let complete = groups.iter().filter(|group| !self.is_outdated(group));
         let stalls = complete.filter_map(|group| Some((group.id().0, group.stall()?.applied))).collect();
-        (stalls != self.stored.lock().stalled).then_some(stalls)
+        if stalls == self.stored.lock().stalled { None } else { Some(stalls) }
     }
 
     /// Stores the result of [`Self::changed_stalls`], after a flush of the state. Blocking.

@@ -136,11 +136,13 @@ impl Scrubber {
 
     fn result(&self, files: u64) -> VerifyResult {
         let (damaged, remedy) = self.damage.report();
-        let describe = |(path, cause): (PathBuf, String)| DamagedFile { path: path.display().to_string(), cause };
         VerifyResult {
             files,
             remedy: if damaged.is_empty() { String::new() } else { remedy.text },
-            damaged: damaged.into_iter().map(describe).collect(),
+            damaged: damaged
+                .into_iter()
+                .map(|(path, cause)| DamagedFile { path: path.display().to_string(), cause })
+                .collect(),
         }
     }
 
@@ -165,8 +167,10 @@ impl Scrubber {
     fn scrub(&self, mut schedule: Schedule, bytes_per_s: u64, on_progress: OnProgress<'_>) -> io::Result<u64> {
         let mut files = Vec::new();
         for (database, is_state) in [(self.state.files(), true), (self.log.files(), false)] {
-            let with_number = |(path, bytes): (PathBuf, u64)| (table_number(&path).filter(|_| is_state), path, bytes);
-            files.extend(database.list()?.into_iter().map(with_number).map(|file| (database, file)));
+            for (path, bytes) in database.list()? {
+                let number = if is_state { table_number(&path) } else { None };
+                files.push((database, (number, path, bytes)));
+            }
         }
         files.retain(|(_, (number, ..))| number.is_none_or(|number| number > schedule.last_table));
         files.sort_by_key(|(_, (number, ..))| number.unwrap_or(u64::MAX));
@@ -183,7 +187,9 @@ impl Scrubber {
             let checked = database.verify(path, &mut throttle);
             checked.map_err(|err| io::Error::new(err.kind(), format!("check {}: {err}", path.display())))?;
             done_bytes += file_bytes;
-            if let Some(number) = number.filter(|_| saved_at.elapsed() >= SCRUB_SAVE_INTERVAL) {
+            if let Some(number) = *number
+                && saved_at.elapsed() >= SCRUB_SAVE_INTERVAL
+            {
                 (schedule.last_table, saved_at) = (number, Instant::now());
                 self.save(schedule);
             }
@@ -195,8 +201,8 @@ impl Scrubber {
     }
 
     fn schedule(&self) -> Schedule {
-        let parse = |text: String| Schedule::parse(&text).ok_or_report(Damaged::File, self.schedule_file.display());
-        read_text_or_report(&self.schedule_file).and_then(parse).unwrap_or_default()
+        let Some(text) = read_text_or_report(&self.schedule_file) else { return Schedule::default() };
+        Schedule::parse(&text).ok_or_report(Damaged::File, self.schedule_file.display()).unwrap_or_default()
     }
 
     fn save(&self, schedule: Schedule) {

@@ -194,7 +194,9 @@ impl Expirer {
     }
 
     async fn delete_in_channel(&self, group: &ChannelGroup, due: DueMessages) -> Result<Vec<ExpiryEntry>, Refusal> {
-        if let Some(barrier) = self.barrier.as_ref().filter(|_| due.has_stream) {
+        if due.has_stream
+            && let Some(barrier) = &self.barrier
+        {
             // The state of streams is in groups that other nodes may lead.
             let shards = ReadSet::with_all_metadata(self.remover.shards.shard_count(), vec![group.placement().shard]);
             barrier.pass(&shards, BARRIER_TIMEOUT).await?;

@@ -95,11 +95,12 @@ impl TrimPlanner {
     /// Finds the messages over a limit in one bucket.
     pub fn plan_bucket(&self, db: &DataDb, bucket: Bucket) -> Result<Vec<PlannedTrim>, StoreError> {
         let overrides = load_overrides(db, bucket)?;
-        let bucket_prefix = vec![bucket.index().to_be_bytes().to_vec()];
-        let type_prefix = |channel_type: u8| store_keys::chan(bucket, channel_type, &[]);
         let covers_all = self.size_cutoff_s.is_some() || self.settings.enforce_expire;
         let types = if covers_all { None } else { self.settings.limited_types() };
-        let prefixes = types.as_ref().map_or(bucket_prefix, |types| types.iter().copied().map(type_prefix).collect());
+        let prefixes = match &types {
+            Some(types) => types.iter().map(|channel_type| store_keys::chan(bucket, *channel_type, &[])).collect(),
+            None => vec![bucket.index().to_be_bytes().to_vec()],
+        };
         let mut trims = Vec::new();
         let mut outcome = Ok(());
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -159,7 +160,6 @@ impl TrimPlanner {
     /// Sequence number of the first message that the limits keep.
     fn first_retained_seq(&self, message_log: &MessageLog<'_>, limits: RetentionLimits) -> Result<u64, StoreError> {
         let row = &message_log.row;
-        let non_zero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
         let mut first_seq = row.first_seq;
         if let Some(count) = non_zero(limits.count) {
             first_seq = first_seq.max(tombstones::first_seq_of_newest(message_log.db, message_log.bucket, row, count)?);
@@ -177,6 +177,10 @@ impl TrimPlanner {
     }
 }
 
+fn non_zero(limit: Option<u64>) -> Option<u64> {
+    limit.filter(|limit| *limit > 0)
+}
+
 /// Sequence number below which all messages were stored before `timestamp_s`.
 ///
 /// If the clock was set back, stored times are not sorted, and a binary search may skip younger messages. Ids always
@@ -187,11 +191,9 @@ pub(super) fn first_seq_not_before(message_log: &MessageLog<'_>, timestamp_s: i6
     let last = message_log
         .nearest(end.saturating_sub(1), Direction::Backward)?
         .filter(|(seq, _)| *seq >= message_log.row.first_seq);
-    let is_old = |row: &[u8]| {
-        decode_message(row)
-            .map(|(_, message)| time_ms(message.message_id).div_euclid(1000) < timestamp_s + ID_TIME_SKEW_MAX_S)
-    };
-    if last.map_or(Ok(true), |(_, row)| is_old(&row))? {
+    let Some((_, last_row)) = last else { return Ok(end) };
+    let (_, last_message) = decode_message(&last_row)?;
+    if time_ms(last_message.message_id).div_euclid(1000) < timestamp_s + ID_TIME_SKEW_MAX_S {
         return Ok(end);
     }
     let mut outcome = Ok(());

@@ -49,9 +49,9 @@ impl StreamCleanup {
     pub(super) fn commands(&self, can_mark_deleted: bool) -> [pb::Command; 2] {
         let channel = self.stream_ref.channel.clone().unwrap_or_default();
         let client_msg_no = &self.stream_ref.client_msg_no;
-        let row = match self.unfinished_row.clone().filter(|_| can_mark_deleted) {
-            Some(row) => pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no),
-            None => pb::Command {
+        let row = match self.unfinished_row.clone() {
+            Some(row) if can_mark_deleted => pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no),
+            _ => pb::Command {
                 routing_id: client_msg_no.clone(),
                 change: Some(Change::Delete(pb::StreamRow::key(client_msg_no))),
             },

@@ -257,27 +257,7 @@ impl Sweeper {
         }
         let garbage_bytes: u64 = buckets.iter().map(|bucket| shards.reclaimer().garbage_bytes_in(*bucket)).sum();
         let settings = self.settings.clone();
-        let measure = move |db: &DataDb| {
-            // The files may still have the rows of deleted replicas.
-            let file_bytes: u64 = match buckets.len() == usize::from(BUCKETS) {
-                true => [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum(),
-                false => buckets.iter().map(|bucket| stored_bytes(db, *bucket, *bucket)).sum(),
-            };
-            let mut used_bytes = file_bytes.saturating_sub(garbage_bytes);
-            if used_bytes > limit_bytes {
-                // The files also have exempt channels, and may have more garbage than was estimated.
-                used_bytes = used_bytes.min(plan::bytes_before(db, &settings, &buckets, i64::MAX)?);
-            }
-            if used_bytes <= limit_bytes {
-                return Ok(None);
-            }
-            Ok(Some(Excess {
-                buckets: Arc::new(buckets),
-                bytes: used_bytes - limit_bytes,
-                tolerance_bytes: limit_bytes / 10,
-            }))
-        };
-        self.remover.read(measure).await
+        self.remover.read(move |db| find_excess(db, &settings, buckets, garbage_bytes, limit_bytes)).await
     }
 
     /// Binary search for a time such that the older messages make up the excess. Messages that must be kept for now
@@ -344,6 +324,29 @@ impl Sweeper {
         self.clock_suspect_gauge.set(i64::from(!is_trusted));
         Ok(is_trusted)
     }
+}
+
+fn find_excess(
+    db: &DataDb,
+    settings: &RetentionSettings,
+    buckets: BTreeSet<Bucket>,
+    garbage_bytes: u64,
+    limit_bytes: u64,
+) -> Result<Option<Excess>, Refusal> {
+    // The files may still have the rows of deleted replicas.
+    let file_bytes: u64 = match buckets.len() == usize::from(BUCKETS) {
+        true => [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum(),
+        false => buckets.iter().map(|bucket| stored_bytes(db, *bucket, *bucket)).sum(),
+    };
+    let mut used_bytes = file_bytes.saturating_sub(garbage_bytes);
+    if used_bytes > limit_bytes {
+        // The files also have exempt channels, and may have more garbage than was estimated.
+        used_bytes = used_bytes.min(plan::bytes_before(db, settings, &buckets, i64::MAX)?);
+    }
+    if used_bytes <= limit_bytes {
+        return Ok(None);
+    }
+    Ok(Some(Excess { buckets: Arc::new(buckets), bytes: used_bytes - limit_bytes, tolerance_bytes: limit_bytes / 10 }))
 }
 
 fn clock_offset_ms() -> i64 {

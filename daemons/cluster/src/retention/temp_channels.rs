@@ -36,13 +36,7 @@ pub(super) fn find_unused(
     since_s: i64,
 ) -> Result<Vec<UnusedChannel>, StoreError> {
     let overrides = load_overrides(db, bucket)?;
-    let is_exempt = |id: &String| {
-        overrides
-            .get(&(ChannelType::TEMP.0, id.clone()))
-            .is_some_and(|overrides| settings.is_exempt(ChannelType::TEMP.0, Some(*overrides)))
-    };
     let mut ids = BTreeSet::new();
-    let malformed = || StoreError::Malformed { what: "key of a temporary channel" };
     // Keys of logs contain type and id. Keys of subscriber counts contain type, length of the id, and id.
     let channel_rows = (Cf::Chan, store_keys::chan(bucket, ChannelType::TEMP.0, &[]), 0);
     let subscriber_counts = (Cf::Meta, [keys::subscriber_counts_prefix(bucket), vec![ChannelType::TEMP.0]].concat(), 2);
@@ -51,14 +45,21 @@ pub(super) fn find_unused(
         db.scan(cf, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, _| {
             match key.get(prefix.len() + skip..).and_then(|id| std::str::from_utf8(id).ok()) {
                 Some(id) => drop(ids.insert(strip_cmd_suffix(id).to_owned())),
-                None => outcome = Err(malformed()),
+                None => outcome = Err(StoreError::Malformed { what: "key of a temporary channel" }),
             }
             outcome.is_ok()
         })?;
         outcome?;
     }
-    let candidates = ids.into_iter().filter(|id| !is_exempt(id)).map(|id| load_if_unused(db, bucket, id, since_s));
-    candidates.filter_map(Result::transpose).collect()
+    let mut unused = Vec::new();
+    for id in ids {
+        let limits = overrides.get(&(ChannelType::TEMP.0, id.clone()));
+        let is_exempt = limits.is_some_and(|limits| settings.is_exempt(ChannelType::TEMP.0, Some(*limits)));
+        if !is_exempt && let Some(channel) = load_if_unused(db, bucket, id, since_s)? {
+            unused.push(channel);
+        }
+    }
+    Ok(unused)
 }
 
 fn load_if_unused(db: &DataDb, bucket: Bucket, id: String, since_s: i64) -> Result<Option<UnusedChannel>, StoreError> {

@@ -188,7 +188,9 @@ impl Barrier {
             .filter(|(group, _)| group.is_replica_intact())
             .partition(|(group, index)| group.applied_index() >= *index);
         let mut waiters = self.waiters.lock();
-        current.into_iter().for_each(|(group, _)| waiters.confirm(group.id(), sent_at));
+        for (group, _) in current {
+            waiters.confirm(group.id(), sent_at);
+        }
         behind
     }
 

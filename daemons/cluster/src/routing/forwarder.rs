@@ -69,10 +69,11 @@ impl Forwarder {
     /// Leader of a group. Without a replica this node cannot know it, and assumes that it is the preferred one.
     fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let members = self.shards.cluster_state().members();
-        let replica = self.shards.shard_group(group).filter(|_| members.keeps(self.shards.groups().node(), group));
-        match replica.filter(|replica| replica.leader().is_some()) {
-            Some(replica) => usable_leader(&replica, &members),
-            None => members.replication().and(members.preferred_leader(group)).filter(|home| !members.is_down(*home)),
+        match self.shards.shard_group(group) {
+            Some(replica) if members.keeps(self.shards.groups().node(), group) && replica.leader().is_some() => {
+                usable_leader(&replica, &members)
+            }
+            _ => members.replication().and(members.preferred_leader(group)).filter(|home| !members.is_down(*home)),
         }
     }
 

@@ -104,8 +104,6 @@ fn reads_messages(query: &pb::Query) -> bool {
 /// Whether a read is about the few values that exist once in a cluster, such as the system accounts. All shards depend
 /// on them, so while their own shard has no quorum, the local replica answers.
 pub fn reads_global_settings(op: &Op) -> bool {
-    let is_system_row =
-        |query: &pb::Query| matches!(&query.kind, Some(Kind::Row(key)) if key.table() == pb::Table::System);
     match op {
         Op::Scan(pb::ScanRequest { list: Some(key), .. }) => {
             matches!(key.list(), pb::List::SystemUids | pb::List::Plugins)
@@ -114,6 +112,10 @@ pub fn reads_global_settings(op: &Op) -> bool {
         Op::Lookup(request) => matches!(request.queries.as_slice(), [query] if is_system_row(query)),
         _ => false,
     }
+}
+
+fn is_system_row(query: &pb::Query) -> bool {
+    matches!(&query.kind, Some(Kind::Row(key)) if key.table() == pb::Table::System)
 }
 
 pub(super) fn sorted(shards: impl Iterator<Item = u16>) -> Vec<u16> {
@@ -150,13 +152,10 @@ impl Route {
             | Op::Delete(pb::FindRequest { channel, .. })
             | Op::Clear(pb::ClearRequest { channel, .. })
             | Op::Import(pb::ImportRequest { channel, .. }) => Self::ChannelLeader(shard(channel)),
-            Op::Lookup(request) => {
-                let shards = |of_messages: bool| {
-                    let queries = request.queries.iter().filter(|query| reads_messages(query) == of_messages);
-                    sorted(queries.map(|query| shard_of_query(query, shard_count)))
-                };
-                Self::Read(ReadSet { metadata: shards(false), messages: shards(true) })
-            }
+            Op::Lookup(request) => Self::Read(ReadSet {
+                metadata: queried_shards(request.queries.iter().filter(|query| !reads_messages(query)), shard_count),
+                messages: queried_shards(request.queries.iter().filter(|query| reads_messages(query)), shard_count),
+            }),
             Op::Read(pb::ReadRequest { channel, .. })
             | Op::Edited(pb::EditedRequest { channel, .. })
             | Op::ReactionChanges(pb::ReactionChangesRequest { channel, .. })
@@ -203,6 +202,10 @@ impl Route {
             Op::Channels(_) | Op::Search(_) => Self::Read(ReadSet::both(all())),
         }
     }
+}
+
+fn queried_shards<'a>(queries: impl Iterator<Item = &'a pb::Query>, shard_count: u16) -> Vec<u16> {
+    sorted(queries.map(|query| shard_of_query(query, shard_count)))
 }
 
 #[cfg(test)]

@@ -147,19 +147,21 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
 
 /// State of each replica of a group, as far as node `local_id` knows it.
 fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::ReplicaState> {
-    let is_leader = status.leader == Some(local_id);
-    let replica = |node: NodeId, is_voter| {
-        let follower = status.followers.iter().find(|follower| follower.node == node);
-        let (matched_index, silence) = match follower {
-            None if is_leader && node == local_id => (status.last_index, Some(Duration::ZERO)),
-            None => (None, None),
-            Some(follower) => (follower.matched_index, follower.since_last_ack),
-        };
-        let silent_ms = silence.map(millis);
-        pb::ReplicaState { node: node.0.into(), is_voter, matched_index, silent_ms }
-    };
-    let voters = status.voters.iter().map(|node| replica(*node, true));
-    let mut replicas: Vec<_> = voters.chain(status.learners.iter().map(|node| replica(*node, false))).collect();
+    let voters = status.voters.iter().map(|node| replica_state(status, local_id, *node, true));
+    let learners = status.learners.iter().map(|node| replica_state(status, local_id, *node, false));
+    let mut replicas: Vec<_> = voters.chain(learners).collect();
     replicas.sort_by_key(|replica| replica.node);
     replicas
+}
+
+fn replica_state(status: &Status, local_id: NodeId, node: NodeId, is_voter: bool) -> pb::ReplicaState {
+    let is_leader = status.leader == Some(local_id);
+    let follower = status.followers.iter().find(|follower| follower.node == node);
+    let (matched_index, silence) = match follower {
+        None if is_leader && node == local_id => (status.last_index, Some(Duration::ZERO)),
+        None => (None, None),
+        Some(follower) => (follower.matched_index, follower.since_last_ack),
+    };
+    let silent_ms = silence.map(millis);
+    pb::ReplicaState { node: node.0.into(), is_voter, matched_index, silent_ms }
 }

@@ -54,7 +54,9 @@ pub(super) fn node_problems(
     };
     let lost_entries = Reason::or_text(coded.lost_entries.as_ref(), &node.lost_entries);
     for (kind, reason) in [(TroubleKind::Lacks, lost_entries), storage_problem] {
-        problems.extend((!reason.is_empty()).then(|| problem(kind, reason)));
+        if !reason.is_empty() {
+            problems.push(problem(kind, reason));
+        }
     }
     problems.extend(node.process_problems.iter().enumerate().map(|(index, text)| NodeProblem {
         process: node.problem_processes.get(index).cloned().unwrap_or_default(),
@@ -143,30 +145,40 @@ fn zone_blocker(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> Option<String> {
         let nodes = format_list("node", &without_zone);
         return Some(format!("It is not known whether a zone may fail: set cluster.zone on {nodes}."));
     }
-    let survives = |voters: &Vec<u32>, zone: &str| {
-        let others = voters.iter().filter_map(|id| find(reply, *id)).filter(|node| node.zone != zone);
-        others.filter(|node| is_reliable(node)).count() > voters.len() / 2
-    };
     let zones: BTreeSet<&str> = reply.nodes.iter().map(|node| node.zone.as_str()).collect();
-    let needed: Vec<&str> =
-        zones.iter().copied().filter(|zone| !voter_sets.iter().all(|voters| survives(voters, zone))).collect();
+    let needed: Vec<&str> = zones
+        .iter()
+        .copied()
+        .filter(|zone| !voter_sets.iter().all(|voters| survives_zone_loss(reply, voters, zone)))
+        .collect();
+    if needed.is_empty() {
+        return None;
+    }
     let advice = match zones.len() {
         ..=2 => " To survive the loss of a zone, a cluster needs three.",
         _ if reply.features < LEVEL_RECOVERY => " Zones are used after `wkctl nodes upgrade`.",
         _ => "",
     };
     let zones = format_list("Zone", &needed);
-    (!needed.is_empty()).then(|| format!("{zones} may not fail: shards would lose their majority.{advice}"))
+    Some(format!("{zones} may not fail: shards would lose their majority.{advice}"))
+}
+
+fn survives_zone_loss(reply: &NodesReply, voters: &[u32], zone: &str) -> bool {
+    let others = voters.iter().filter_map(|id| find(reply, *id)).filter(|node| node.zone != zone);
+    others.filter(|node| is_reliable(node)).count() > voters.len() / 2
 }
 
 /// Number of voters that the worst group has beyond its quorum, without those that a quorum cannot rely on.
 fn spare_voters(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> u32 {
-    let spare_count = |voters: &Vec<u32>| {
-        let reliable = voters.iter().filter(|id| find(reply, **id).is_some_and(is_reliable));
-        reliable.count().saturating_sub(voters.len() / 2 + 1)
-    };
-    let fewest = voter_sets.iter().filter(|voters| !voters.is_empty()).map(spare_count).min();
-    u32::try_from(fewest.unwrap_or_else(|| spare_count(&reply.voters))).unwrap_or(u32::MAX)
+    let known_sets = voter_sets.iter().filter(|voters| !voters.is_empty());
+    let fewest = known_sets.map(|voters| spare_count(reply, voters)).min();
+    u32::try_from(fewest.unwrap_or_else(|| spare_count(reply, &reply.voters))).unwrap_or(u32::MAX)
+}
+
+/// The number of reliable voters beyond a majority.
+fn spare_count(reply: &NodesReply, voters: &[u32]) -> usize {
+    let reliable = voters.iter().filter(|id| find(reply, **id).is_some_and(is_reliable));
+    reliable.count().saturating_sub(voters.len() / 2 + 1)
 }
 
 fn group_outages(reply: &NodesReply, health: &Health) -> Vec<ShardOutage> {
@@ -175,14 +187,17 @@ fn group_outages(reply: &NodesReply, health: &Health) -> Vec<ShardOutage> {
     let outages = health.outages.iter().chain(std::iter::repeat(&unchecked));
     let mut by_cause = BTreeMap::<&Outage, Vec<u32>>::new();
     for (shard, outage) in (0..reply.shards).zip(outages) {
-        outage.iter().for_each(|outage| by_cause.entry(outage).or_default().push(shard));
+        if let Some(outage) = outage {
+            by_cause.entry(outage).or_default().push(shard);
+        }
     }
-    let describe = |(Outage { cause, nodes }, shards): (&Outage, Vec<u32>)| {
-        let nodes: Vec<u32> = nodes.iter().map(|id| id.0.into()).collect();
-        let reason = describe_cause(reply, *cause, &nodes);
-        ShardOutage { shards, cause: (*cause).into(), reason: reason.to_field(), text: reason.text, nodes }
-    };
-    by_cause.into_iter().map(describe).collect()
+    by_cause.into_iter().map(|(outage, shards)| shard_outage(reply, outage, shards)).collect()
+}
+
+fn shard_outage(reply: &NodesReply, Outage { cause, nodes }: &Outage, shards: Vec<u32>) -> ShardOutage {
+    let nodes: Vec<u32> = nodes.iter().map(|id| id.0.into()).collect();
+    let reason = describe_cause(reply, *cause, &nodes);
+    ShardOutage { shards, cause: (*cause).into(), reason: reason.to_field(), text: reason.text, nodes }
 }
 
 fn describe_cause(reply: &NodesReply, cause: OutageCause, nodes: &[u32]) -> Reason {
@@ -238,22 +253,20 @@ pub(super) fn format_list(noun: &str, items: &[impl ToString]) -> String {
 
 fn summary_text(reply: &NodesReply) -> String {
     let prefix = if reply.problems.is_empty() { NodesReply::ALL_IS_WELL } else { NodesReply::STILL_STORING };
-    let describe = |ShardOutage { shards, text, .. }: &ShardOutage| {
-        format!(
-            "{} {} nothing: {text}.",
-            format_list("Shard", shards),
-            if shards.len() > 1 { "store" } else { "stores" }
-        )
-    };
     match reply.may_fail {
         _ if !reply.write_blocker.is_empty() => format!("Nothing is stored: {}.", reply.write_blocker),
-        _ if !reply.outages.is_empty() => reply.outages.iter().map(describe).collect::<Vec<_>>().join(" "),
+        _ if !reply.outages.is_empty() => reply.outages.iter().map(outage_text).collect::<Vec<_>>().join(" "),
         0 if reply.nodes.len() < 3 => format!("{prefix}. No fault tolerance: add a third node."),
         0 => format!("{}. No fault tolerance at the moment.", NodesReply::STILL_STORING),
         1 => format!("{prefix}. One node may fail."),
         2 => format!("{prefix}. Two nodes may fail."),
         count => format!("{prefix}. {count} nodes may fail."),
     }
+}
+
+fn outage_text(ShardOutage { shards, text, .. }: &ShardOutage) -> String {
+    let verb = if shards.len() > 1 { "store" } else { "stores" };
+    format!("{} {verb} nothing: {text}.", format_list("Shard", shards))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use wk_base::clock::until_next_tick;
 use wk_cluster_control::remote_processes::RemoteProcesses;
 use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
-use wk_cluster_peer::{PeerAddress, PeerConfig, PeerLinks, PeerStatus, TunnelFailure, TunnelStage};
+use wk_cluster_peer::{PeerConfig, PeerLinks, PeerStatus, TunnelFailure, TunnelStage};
 use wk_cluster_state::cluster::ClusterLayout;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members, removed_message};
 use wk_cluster_state::error::Refusal;
@@ -143,23 +143,16 @@ impl NodesService {
                 last_error = error;
                 // After a restart, wait until every node has sent its state. If a process were missing in the table for
                 // a moment, messages in flight to it would be lost.
-                let is_connecting =
-                    |peer: PeerAddress| reconciler.links().peer_status(peer.node).is_connecting(started.elapsed());
                 let has_waited = match remote.table.distributed {
                     // A node that stays silent is marked as down. Nodes that join later have no clients yet.
                     true => self.remote_table.borrow().is_some() || reconciler.is_down(),
                     false => {
-                        started.elapsed() > UNREACHABLE_AFTER
-                            && !reconciler.links().peers().into_iter().any(is_connecting)
+                        started.elapsed() > UNREACHABLE_AFTER && !is_any_peer_connecting(reconciler.links(), started)
                     }
                 };
                 // After a crash, the last entries of the node group are applied again. The daemons of this node may
                 // already have the newer shard map.
-                let is_ahead = |peer: PeerAddress| {
-                    let state = reconciler.links().peer_status(peer.node).last_state;
-                    state.is_some_and(|state| state.applied.first().is_some_and(|index| *index > applied_index))
-                };
-                let is_current = || !remote.table.distributed || !reconciler.links().peers().into_iter().any(is_ahead);
+                let is_current = || !remote.table.distributed || !is_any_peer_ahead(reconciler.links(), applied_index);
                 if has_waited || (remote.unreported_nodes == 0 && is_current()) {
                     processes.set_remote_gateways(remote.gateways());
                     self.remote_table
@@ -257,7 +250,8 @@ impl NodesService {
     async fn set_drained(&self, members: &Members, member: &Member, drained: bool) -> Result<(), tonic::Status> {
         let id = member.id;
         if let Some(reason) = failover_blocker(members, |id| self.is_reachable(id))
-            .filter(|_| drained && members.serving_node() == Some(id))
+            && drained
+            && members.serving_node() == Some(id)
         {
             return Err(tonic::Status::failed_precondition(format!(
                 "node {id} is the serving node, and no other node can serve now: {reason}"
@@ -289,6 +283,16 @@ impl NodesService {
             Err(error) => Err(refusal_status(Refusal::from(error))),
         }
     }
+}
+
+fn is_any_peer_connecting(links: &PeerLinks, started: Instant) -> bool {
+    links.peers().into_iter().any(|peer| links.peer_status(peer.node).is_connecting(started.elapsed()))
+}
+
+/// Whether another node has applied more entries of the node group than `applied_index`.
+fn is_any_peer_ahead(links: &PeerLinks, applied_index: u64) -> bool {
+    let mut states = links.peers().into_iter().filter_map(|peer| links.peer_status(peer.node).last_state);
+    states.any(|state| state.applied.first().is_some_and(|index| *index > applied_index))
 }
 
 /// Finds a member by the number that an operator has entered.
@@ -384,9 +388,11 @@ impl Nodes for NodesService {
         let pb::BacklogRequest { instance, node: id, backlog_ms: behind_ms } = request.into_inner();
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
-        let is_reported = match self.reconciler.as_ref().filter(|_| members.shard_map().is_some()) {
-            Some(reconciler) => member.id != self.local.node && reconciler.report_slow_link(member),
-            None => self.drop_sessions_of_slow_node(&members, member).await?,
+        let is_reported = match &self.reconciler {
+            Some(reconciler) if members.shard_map().is_some() => {
+                member.id != self.local.node && reconciler.report_slow_link(member)
+            }
+            _ => self.drop_sessions_of_slow_node(&members, member).await?,
         };
         if is_reported {
             tracing::warn!(

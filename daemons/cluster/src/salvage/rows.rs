@@ -75,7 +75,9 @@ fn reconcile_channel(
             Some(last) if last.end == seq => last.end += 1,
             _ => present.push(seq..seq + 1),
         }
-        if let Some((time_s, message)) = decode_row(value).ok().filter(|_| seq > row.last_seq) {
+        if seq > row.last_seq
+            && let Ok((time_s, message)) = decode_row(value)
+        {
             let message = Message::read(&mut Reader::new(message));
             (row.last_seq, row.last_time_ms) = (seq, time_s.saturating_mul(1000));
             row.last_message_id = message.map_or(row.last_message_id, |message| message.message_id);
@@ -121,8 +123,12 @@ fn gaps(all: Range<u64>, mut covered: Vec<Range<u64>>) -> Vec<Range<u64>> {
 fn read_channels(db: &DataDb, bucket: Bucket) -> Result<BTreeMap<u64, (Vec<u8>, ChannelRow)>, StoreError> {
     let prefix = bucket.index().to_be_bytes();
     let rows = db.range(Cf::Chan, prefix, keys::prefix_end(&prefix), Direction::Forward, usize::MAX)?;
-    let decode = |key: Vec<u8>, value: &[u8]| ChannelRow::decode(value).map(|row| (row.channel_number, (key, row)));
-    rows.into_iter().map(|(key, value)| decode(key.into(), &value)).collect()
+    let mut channels = BTreeMap::new();
+    for (key, value) in rows {
+        let row = ChannelRow::decode(&value)?;
+        channels.insert(row.channel_number, (key.into(), row));
+    }
+    Ok(channels)
 }
 
 fn channels_with_messages(db: &DataDb, bucket: Bucket) -> Result<Vec<u64>, StoreError> {

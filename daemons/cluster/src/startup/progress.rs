@@ -65,8 +65,7 @@ where
     F: Future<Output = Result<T, OpenError>>,
 {
     let stop = context.shutdown_token();
-    let report = |reason: &str| context.extend_start_timeout(reason);
-    let mut opening = pin!(open_with_clock_retry(try_open, &stop, report));
+    let mut opening = pin!(open_with_clock_retry(try_open, &stop, |reason| context.extend_start_timeout(reason)));
     let mut cancelled = pin!(wait_status.wait_cancelled());
     loop {
         // Cancel-safe: the first two futures are kept and polled again, the third only sleeps.

@@ -164,13 +164,7 @@ pub(crate) async fn remove_old_files_when_repaired(reconciler: Reconciler, disk_
     if !old_files.iter().any(|folder| folder.exists()) {
         return;
     }
-    let has_space_for_copy = |folder: &PathBuf| {
-        let files = fs::read_dir(folder).into_iter().flatten().flatten();
-        let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
-        let needed = bytes.saturating_add(disk_reserve_bytes.saturating_mul(2));
-        !holds_data(folder) || DiskSpace::for_folder(folder).is_ok_and(|disk| disk.free_bytes > needed)
-    };
-    if old_files.iter().all(has_space_for_copy) {
+    if old_files.iter().all(|folder| has_space_for_copy(folder, disk_reserve_bytes)) {
         let mut catch_up = CatchUp::default();
         while !catch_up.poll(&reconciler) {
             sleep(RECONCILE_INTERVAL).await;
@@ -180,4 +174,11 @@ pub(crate) async fn remove_old_files_when_repaired(reconciler: Reconciler, disk_
     if let Err(err) = spawn_blocking(move || remove_old_files(&record)).await.unwrap_or(Ok(())) {
         tracing::warn!(%err, "the files from before the repair were not removed, and use disk space");
     }
+}
+
+fn has_space_for_copy(folder: &Path, disk_reserve_bytes: u64) -> bool {
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+    let needed = bytes.saturating_add(disk_reserve_bytes.saturating_mul(2));
+    !holds_data(folder) || DiskSpace::for_folder(folder).is_ok_and(|disk| disk.free_bytes > needed)
 }

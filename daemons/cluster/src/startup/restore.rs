@@ -161,9 +161,11 @@ fn adopt_database(
     let folder = config.state_folder();
     let db = open_restored(&folder, marker, options)?;
     let is_salvaged = marker.salvage || marker.from_data_folder;
-    let layout = ClusterLayout::load(&db).map_err(OpenError::from_read)?;
-    let layout = layout.or_else(|| is_salvaged.then(|| ClusterLayout::new(&identity.cluster_id, config.slot_groups)));
-    let layout = layout.ok_or(RestoreError::MissingLayout { folder })?;
+    let layout = match ClusterLayout::load(&db).map_err(OpenError::from_read)? {
+        Some(layout) => layout,
+        None if is_salvaged => ClusterLayout::new(&identity.cluster_id, config.slot_groups),
+        None => return Err(RestoreError::MissingLayout { folder }.into()),
+    };
     if layout.features > FEATURE_LEVEL_MAX {
         return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_LEVEL_MAX });
     }

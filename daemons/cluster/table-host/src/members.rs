@@ -195,12 +195,9 @@ impl LocalMembers {
             }
         }
         self.accepts_clients = table.admitted && !self.members.is_empty();
-        let sorted = |slots: Vec<u32>| {
-            slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect::<BTreeSet<u16>>().into_iter().collect()
-        };
         for pool in table.pools {
-            let slots: Vec<u16> = sorted(pool.slots);
-            let next: Vec<u16> = sorted(pool.next);
+            let slots = sorted_slots(pool.slots);
+            let next = sorted_slots(pool.next);
             let Some(daemon) =
                 pool.daemon.parse().ok().filter(|d| self.configured_slots.contains_key(d) && !slots.is_empty())
             else {
@@ -318,22 +315,29 @@ impl LocalMembers {
 
     /// Next time at which [`Self::tick`] must run.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let deadline_of = |m: &Member| match m.presence {
+        self.members
+            .values()
+            .filter_map(|m| self.deadline_of(m))
+            .chain(self.assignments.deadline(self.is_epoch_applied()))
+            .min()
+    }
+
+    fn deadline_of(&self, member: &Member) -> Option<Duration> {
+        match member.presence {
             Presence::AwaitingRejoin(deadline) => Some(deadline),
-            Presence::Exited(deadline) if self.extra_slots.contains(&m.id.name) => Some(deadline),
+            Presence::Exited(deadline) if self.extra_slots.contains(&member.id.name) => Some(deadline),
             _ => None,
-        };
-        self.members.values().filter_map(deadline_of).chain(self.assignments.deadline(self.is_epoch_applied())).min()
+        }
     }
 
     /// Begins a health probe, and returns the process id and the health socket. `None`: a probe is already running, or
     /// the process is no longer connected.
     pub fn begin_probe(&mut self, name: InstanceName, incarnation: Incarnation) -> Option<(u32, std::path::PathBuf)> {
         let is_host = name.daemon == Daemon::Cluster;
-        let can_probe = |m: &&mut Member| {
-            !is_host && m.id.incarnation == incarnation && m.presence == Presence::Connected && !m.probing
-        };
-        let member = self.members.get_mut(&name).filter(can_probe)?;
+        let member = self.members.get_mut(&name)?;
+        if is_host || member.id.incarnation != incarnation || member.presence != Presence::Connected || member.probing {
+            return None;
+        }
         member.probing = true;
         Some((member.pid, member.health_socket.clone().into()))
     }
@@ -366,11 +370,10 @@ impl LocalMembers {
     /// Configured instances that are not running. Clients are allowed only after all required instances have been
     /// ready.
     pub fn missing_instances(&self) -> Vec<InstanceName> {
-        let is_running = |name: &InstanceName| self.members.get(name).is_some_and(Member::is_alive);
         self.configured_slots
             .iter()
             .flat_map(|(daemon, slots)| (0..*slots).map(|slot| InstanceName { daemon: *daemon, slot }))
-            .filter(|n| !is_running(n))
+            .filter(|n| !self.members.get(n).is_some_and(Member::is_alive))
             .collect()
     }
 
@@ -476,30 +479,30 @@ impl LocalMembers {
 
     /// Tells a leaving daemon to drain when it owns no buckets, or when no other daemon can take them over.
     fn drain_leaving(&mut self) {
-        let owns_buckets = |name: InstanceName| {
-            let next = self.assignments.next_slots(name.daemon).map(|(slots, _)| slots);
-            self.assignments.get(name.daemon).into_iter().chain(next).any(|slots| slots.contains(&name.slot))
-        };
-        // A configured slot keeps its buckets, because its next process continues with them.
-        let can_hand_off =
-            |name: InstanceName| self.is_extra(name) && self.all_ready(name.daemon, &self.desired_slots(name.daemon));
         let leaving = self.members.values().filter(|m| m.leaving && !m.draining);
-        let releasable = leaving.filter(|m| !m.is_ready() || !owns_buckets(m.id.name) || !can_hand_off(m.id.name));
+        let releasable =
+            leaving.filter(|m| !m.is_ready() || !self.owns_buckets(m.id.name) || !self.can_hand_off(m.id.name));
         let released: Vec<InstanceName> = releasable.map(|m| m.id.name).collect();
         for name in released {
             self.members.entry(name).and_modify(|m| m.draining = true);
         }
     }
 
+    fn can_hand_off(&self, name: InstanceName) -> bool {
+        // A configured slot keeps its buckets, because its next process continues with them.
+        self.is_extra(name) && self.all_ready(name.daemon, &self.desired_slots(name.daemon))
+    }
+
+    fn owns_buckets(&self, name: InstanceName) -> bool {
+        let next = self.assignments.next_slots(name.daemon).map(|(slots, _)| slots);
+        self.assignments.get(name.daemon).into_iter().chain(next).any(|slots| slots.contains(&name.slot))
+    }
+
     /// Activates daemons that may work, and allows clients. Repeats this until nothing changes.
     fn activate_daemons(&mut self) {
         loop {
-            let can_start = |m: &Member| {
-                let dependencies = dependencies::dependencies(m.id.name.daemon).iter().copied();
-                !m.activated && activation::can_activate(dependencies, |d| self.readiness(d), self.accepts_clients)
-            };
             let activatable: Vec<InstanceName> =
-                self.members.values().filter(|m| m.is_alive() && can_start(m)).map(|m| m.id.name).collect();
+                self.members.values().filter(|m| m.is_alive() && self.can_start(m)).map(|m| m.id.name).collect();
             let can_allow_clients =
                 activation::can_allow_clients(Daemon::ALL.into_iter().filter(|d| dependencies::is_required(*d)), |d| {
                     self.readiness(d)
@@ -517,6 +520,16 @@ impl LocalMembers {
             member.was_ready |= member.is_ready();
         }
     }
+
+    fn can_start(&self, member: &Member) -> bool {
+        let dependencies = dependencies::dependencies(member.id.name.daemon).iter().copied();
+        !member.activated && activation::can_activate(dependencies, |d| self.readiness(d), self.accepts_clients)
+    }
+}
+
+fn sorted_slots(slots: Vec<u32>) -> Vec<u16> {
+    let unique: BTreeSet<u16> = slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect();
+    unique.into_iter().collect()
 }
 
 #[cfg(test)]

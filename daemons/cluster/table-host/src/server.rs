@@ -110,13 +110,17 @@ impl TableServer {
 /// Configured number of slots of each daemon.
 fn configured_slots(config: &wk_config::Config) -> Vec<(Daemon, u16)> {
     let workers = &config.workers;
-    let slot_count = |daemon| match daemon {
-        Daemon::Worker(Pool::User) => workers.user.0,
-        Daemon::Worker(Pool::Channel) => workers.channel.0,
-        Daemon::Worker(Pool::Push) => workers.push.0,
-        _ => 1,
-    };
-    Daemon::ALL.into_iter().map(|daemon| (daemon, slot_count(daemon))).collect()
+    let mut slots = Vec::new();
+    for daemon in Daemon::ALL {
+        let count = match daemon {
+            Daemon::Worker(Pool::User) => workers.user.0,
+            Daemon::Worker(Pool::Channel) => workers.channel.0,
+            Daemon::Worker(Pool::Push) => workers.push.0,
+            _ => 1,
+        };
+        slots.push((daemon, count));
+    }
+    slots
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {

@@ -35,12 +35,13 @@ pub(super) struct AddressBook {
 impl AddressBook {
     /// Reads the file of an earlier process. Invalid lines are ignored.
     pub(super) fn parse(text: &str) -> Self {
-        let parse_line = |line: &str| {
-            let (node, address) = line.split_once(' ').unwrap_or_default();
-            let node = node.parse::<u16>().ok_or_report(Damaged::File, "saved addresses of other nodes")?;
-            Some((NodeId(node), address.to_owned()))
-        };
-        Self { last_good: text.lines().filter_map(parse_line).collect(), reported: BTreeMap::new() }
+        Self { last_good: text.lines().filter_map(Self::parse_line).collect(), reported: BTreeMap::new() }
+    }
+
+    fn parse_line(line: &str) -> Option<(NodeId, String)> {
+        let (node, address) = line.split_once(' ').unwrap_or_default();
+        let node = node.parse::<u16>().ok_or_report(Damaged::File, "saved addresses of other nodes")?;
+        Some((NodeId(node), address.to_owned()))
     }
 
     /// Content of the file for the next process, which needs it to find nodes that have changed their addresses.

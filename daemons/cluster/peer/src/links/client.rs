@@ -286,12 +286,13 @@ impl AppendStream {
     /// Returns the next answer, and sends frames while it waits.
     async fn next(mut self) -> Option<(CallResult, Self)> {
         loop {
-            let Some(frames) = self.frames.as_mut().filter(|_| self.in_flight < APPENDS_IN_FLIGHT_MAX) else {
-                if self.in_flight == 0 {
-                    return None;
+            let frames = match &mut self.frames {
+                Some(frames) if self.in_flight < APPENDS_IN_FLIGHT_MAX => frames,
+                _ if self.in_flight == 0 => return None,
+                _ => {
+                    let response = self.call.next_response().await;
+                    return Some(self.on_response(response));
                 }
-                let response = self.call.next_response().await;
-                return Some(self.on_response(response));
             };
             // Cancel-safe: a frame or an answer is either received or still in its queue.
             tokio::select! {

@@ -56,15 +56,18 @@ impl Incarnations {
     /// Address of a second machine with the id of this node, while it keeps being refused.
     pub(super) fn duplicate_ip(&self, node: NodeId, now: Instant) -> Option<IpAddr> {
         let RefusalRecord { ip, first_at, last_at } = *self.refusals.lock().get(&node)?;
-        (last_at - first_at >= DUPLICATE_NODE_REPORT_DELAY && now - last_at < DUPLICATE_NODE_REPORT_DELAY).then_some(ip)
+        let is_persistent = last_at - first_at >= DUPLICATE_NODE_REPORT_DELAY;
+        if is_persistent && now - last_at < DUPLICATE_NODE_REPORT_DELAY { Some(ip) } else { None }
     }
 }
 
 impl SharedLinkState {
     /// Refuses a second machine while the accepted one is connected.
     pub(super) fn refuse_duplicate(&self, node: NodeId, hello: &Hello, ip: IpAddr) -> Result<(), String> {
-        let accepted =
-            self.incarnations.accepted.lock().get(&node).copied().filter(|_| self.clients.lock().contains_key(&node));
+        let accepted = match self.incarnations.accepted.lock().get(&node) {
+            Some(incarnation) if self.clients.lock().contains_key(&node) => Some(*incarnation),
+            _ => None,
+        };
         if is_duplicate(accepted, hello.incarnation) {
             self.incarnations.record_refusal(node, ip.to_canonical(), Instant::now());
             let address = self.address_of(node).unwrap_or_default();

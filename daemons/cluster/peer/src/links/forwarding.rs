@@ -60,8 +60,12 @@ pub(super) async fn serve_forwarded(
     // The write is counted before the check. So it is either refused, or completed before this node confirms the map in
     // which the sender is down.
     let _in_flight = Arc::clone(shared.forward_server.in_flight.lock().entry(node).or_default());
-    let handler = shared.forward_server.handler.get().and_then(Weak::upgrade).filter(|_| !shared.is_down(node));
-    let Some(handler) = handler else { return Err(NetworkError::Refused) };
+    let Some(handler) = shared.forward_server.handler.get().and_then(Weak::upgrade) else {
+        return Err(NetworkError::Refused);
+    };
+    if shared.is_down(node) {
+        return Err(NetworkError::Refused);
+    }
     let Ok(request) = Request::decode(body) else { return Err(NetworkError::Refused) };
     Ok(handler.serve_forwarded(request).await.encode_to_vec().into())
 }

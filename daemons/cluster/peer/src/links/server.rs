@@ -89,9 +89,10 @@ impl ServerConn<'_> {
 
     /// Whether the other node may not lead the group of a frame.
     fn is_fenced(&self, frame: &Frame) -> bool {
-        let Some(cluster_state) = self.shared.cluster_state.get().filter(|_| frame.group != NODE_GROUP) else {
+        if frame.group == NODE_GROUP {
             return false;
-        };
+        }
+        let Some(cluster_state) = self.shared.cluster_state.get() else { return false };
         let members = cluster_state.members();
         // The first check spares the appends of healthy nodes the lock.
         members.is_down(self.node) && is_fenced(&members, self.node, self.shared.tracker.lock().last_state(self.node))

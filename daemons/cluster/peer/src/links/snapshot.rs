@@ -129,8 +129,8 @@ pub(super) async fn receive(shared: &Arc<SharedLinkState>, conn: Box<dyn PeerStr
     let (mut reader, mut writer) = tokio::io::split(conn);
     let first = frame::read(&mut reader, PEER_FRAME_BYTES_MAX).await?;
     let request = Frame { body: Bytes::new(), ..first.clone() };
-    let response = match shared.groups().filter(|_| first.kind == KIND_SNAPSHOT) {
-        Some(groups) => {
+    let response = match shared.groups() {
+        Some(groups) if first.kind == KIND_SNAPSHOT => {
             let frames = stream::unfold((reader, Some(first)), |(mut reader, first)| async move {
                 let frame = match first {
                     Some(first) => first,
@@ -139,11 +139,11 @@ pub(super) async fn receive(shared: &Arc<SharedLinkState>, conn: Box<dyn PeerStr
                         .ok()?
                         .ok()?,
                 };
-                (!frame.body.is_empty()).then_some((frame.body, (reader, None)))
+                if frame.body.is_empty() { None } else { Some((frame.body, (reader, None))) }
             });
             groups.serve_snapshot(request.group, Box::pin(frames)).await
         }
-        None => Err(NetworkError::Refused),
+        _ => Err(NetworkError::Refused),
     };
     frame::write(&mut writer, &response_frame(&request, response)).await?;
     writer.flush().await

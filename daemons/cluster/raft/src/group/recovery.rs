@@ -45,8 +45,10 @@ impl Group {
         let Inner { raft, log, node, .. } = &*self.inner;
         let old = self.newest_membership();
         let remains = |id: &u64| from_raw_node_id(*id).is_some_and(|id| !is_lost(id));
-        let lost_voter = old.voter_ids().find(|id| !remains(id)).filter(|_| self.lacks_quorum(&is_lost));
-        let Some(lost_voter) = lost_voter else { return Ok(()) };
+        let Some(lost_voter) = old.voter_ids().find(|id| !remains(id)) else { return Ok(()) };
+        if !self.lacks_quorum(&is_lost) {
+            return Ok(());
+        }
         let Some(last) = log.last() else { return Ok(()) };
         let Some(vote) = log.vote() else { return Ok(()) };
         let local_id = to_raw_node_id(*node);

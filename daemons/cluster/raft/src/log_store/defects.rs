@@ -104,7 +104,7 @@ impl GroupLog {
         let Some(required) = defects.required_log_id else { return Ok(()) };
         let required = if required == unknown_log_id() { committed } else { Some(required) };
         let Some(required) = required else { return Ok(()) };
-        let required = (self.shared.state.lock().last < Some(required)).then_some(required);
+        let required = if self.shared.state.lock().last < Some(required) { Some(required) } else { None };
         if required == defects.required_log_id {
             Ok(())
         } else {

@@ -89,7 +89,10 @@ impl Queue {
         let items: Vec<Item> = self.items.drain(..count).collect();
         self.bytes -= bytes;
         self.message_count -= message_count;
-        (!items.is_empty()).then_some(EntryItems { items, bytes, message_count })
+        if items.is_empty() {
+            return None;
+        }
+        Some(EntryItems { items, bytes, message_count })
     }
 }
 

@@ -76,9 +76,8 @@ impl WriteGate {
 
     /// Sets the refusal that writers get. `None`: writes are accepted. Returns whether the kind of refusal has changed.
     pub fn set_refusal(&self, refusal: Option<Refusal>) -> bool {
-        let code = |refusal: &Option<Refusal>| refusal.as_ref().map(|refusal| refusal.code);
-        let previous = code(&self.refusal.borrow());
-        let changed = previous != code(&refusal);
+        let previous = self.refusal.borrow().as_ref().map(|refusal| refusal.code);
+        let changed = previous != refusal.as_ref().map(|refusal| refusal.code);
         if changed || refusal.is_some() {
             self.refusal.send_replace(refusal);
         }

@@ -44,10 +44,8 @@ impl Expirer {
     async fn backfill_group(&self, group: &Arc<ChannelGroup>) -> Result<(), Refusal> {
         let buckets: Vec<Bucket> = group.placement().buckets().collect();
         let all = buckets.clone();
-        let is_done =
-            |db: &DataDb, bucket| db.get(Cf::Idx, keys::idx_expiry_backfilled(bucket)).map(|row| row.is_some());
         let done: Vec<bool> =
-            self.remover.read(move |db| all.into_iter().map(|bucket| Ok(is_done(db, bucket)?)).collect()).await?;
+            self.remover.read(move |db| all.into_iter().map(|bucket| is_backfilled(db, bucket)).collect()).await?;
         if done.iter().all(|is_done| *is_done) {
             return Ok(());
         }
@@ -81,6 +79,10 @@ impl Expirer {
         }
         Ok(())
     }
+}
+
+fn is_backfilled(db: &DataDb, bucket: Bucket) -> Result<bool, Refusal> {
+    Ok(db.get(Cf::Idx, keys::idx_expiry_backfilled(bucket))?.is_some())
 }
 
 /// Reads a part of the bucket's messages. Returns the entries of those that expire, and the start of the next part.

@@ -83,7 +83,9 @@ impl ExpiryClock {
         self.last = now;
         if jump_ms > EXPIRY_CLOCK_TOLERANCE_MS {
             self.add_gap(jump_ms, if is_same_boot { GapCause::Jump } else { GapCause::Downtime });
-        } else if let Some(newest) = self.gaps.last_mut().filter(|_| jump_ms < -EXPIRY_CLOCK_TOLERANCE_MS) {
+        } else if jump_ms < -EXPIRY_CLOCK_TOLERANCE_MS
+            && let Some(newest) = self.gaps.last_mut()
+        {
             // The clock was set back, which undoes that much of the last jump.
             newest.to_ms += jump_ms;
         }
@@ -97,8 +99,9 @@ impl ExpiryClock {
             gap.to_ms = gap.to_ms.min(now_ms);
             gap.from_ms < gap.to_ms
         });
-        let is_new = |gap: &&Gap| gap.to_ms == now_ms && previous_gaps.is_none_or(|from_ms| from_ms < gap.from_ms);
-        self.gaps.last().filter(is_new).map(|gap| gap.to_ms - gap.from_ms)
+        let gap = self.gaps.last()?;
+        let is_new = gap.to_ms == now_ms && previous_gaps.is_none_or(|from_ms| from_ms < gap.from_ms);
+        if is_new { Some(gap.to_ms - gap.from_ms) } else { None }
     }
 
     /// Adds a gap that ends now, and merges it with those that it overlaps.

@@ -24,8 +24,9 @@ impl ClockFile {
     /// Reads the clock. Without a valid file, the time is confirmed up to the newest message that was stored before
     /// this process `started`. Blocking.
     pub(super) fn load(&self, db: &DataDb, started: ClockReading) -> Result<ExpiryClock, StoreError> {
-        let parse = |text: String| serde_json::from_str(&text).ok_or_report(Damaged::File, self.0.display());
-        if let Some(clock) = read_text_or_report(&self.0).and_then(parse) {
+        if let Some(text) = read_text_or_report(&self.0)
+            && let Some(clock) = serde_json::from_str(&text).ok_or_report(Damaged::File, self.0.display())
+        {
             return Ok(clock);
         }
         let mut newest_ms = None;

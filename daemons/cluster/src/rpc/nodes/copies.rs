@@ -20,10 +20,9 @@ fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8,
             _ => "the cluster does not use the newest features: run `wkctl nodes upgrade` first",
         }));
     }
-    let limit = |copies: u8| if copies == 0 { usize::MAX } else { copies.into() };
-    let may_fail = voter_count(members.list().len().min(limit(copies))) / 2;
+    let may_fail = voter_count(members.list().len().min(node_limit(copies))) / 2;
     let old_copies = members.replication().map_or(0, |replication| replication.copies);
-    if limit(copies) < limit(old_copies) && !request.confirmed {
+    if node_limit(copies) < node_limit(old_copies) && !request.confirmed {
         let failures = ["no node", "one node", "two nodes"].get(may_fail).copied().unwrap_or_default();
         return Err(Status::failed_precondition(format!(
             "only {copies} nodes will keep each message, and the others will delete it. Then {failures} may fail. \
@@ -31,6 +30,11 @@ fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8,
         )));
     }
     Ok((copies, u32::try_from(may_fail).unwrap_or(0)))
+}
+
+/// The most nodes that keep a message. A setting of 0 means all nodes.
+fn node_limit(copies: u8) -> usize {
+    if copies == 0 { usize::MAX } else { copies.into() }
 }
 
 impl NodesService {

@@ -28,25 +28,45 @@ fn snapshot_percent(peer_state: &State, local_state: &State) -> u64 {
 
 /// Missing connections between a member and node `local_id`.
 pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: NodeId) -> Vec<Reason> {
-    let outbound = (!peer.connect_error.is_empty())
-        .then(|| reasons::connect_failed(member.address.to_string(), peer.connect_error.clone()));
-    let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreachable.get(&u32::from(local_id.0)));
-    outbound.into_iter().chain(inbound.map(|reason| reasons::cannot_reach(local_id.0, reason))).collect()
+    let mut problems = Vec::new();
+    if !peer.connect_error.is_empty() {
+        problems.push(reasons::connect_failed(member.address.to_string(), peer.connect_error.clone()));
+    }
+    if let Some(reported) = &peer.last_state
+        && let Some(reason) = reported.unreachable.get(&u32::from(local_id.0))
+    {
+        problems.push(reasons::cannot_reach(local_id.0, reason));
+    }
+    problems
 }
 
 /// Reports the faulty tunnels of a member. Each is the problem of one end: of its target, unless its source is marked
 /// as down. `states`: those of the reachable nodes, because a silent one is reported as such.
 pub(super) fn tunnel_problems(id: NodeId, members: &Members, states: &BTreeMap<NodeId, &State>) -> Vec<Reason> {
-    let error = |from: NodeId, to: NodeId| {
-        states.get(&from)?.tunnel_faults.iter().find(|fault| fault.node == u32::from(to.0))?.error.clone()
-    };
-    let others = || states.keys().copied().filter(|_| states.contains_key(&id));
-    let inbound =
-        others().filter(|other| !members.is_down(*other)).filter_map(|other| Some((other, error(other, id)?)));
-    let outbound = others().filter(|_| members.is_down(id)).filter_map(|other| Some((other, error(id, other)?)));
-    let inbound = merge_errors(inbound).map(|(ids, error)| reasons::inbound_tunnel_failed(ids, error));
-    let outbound = merge_errors(outbound).map(|(ids, error)| reasons::outbound_tunnel_failed(ids, error));
+    if !states.contains_key(&id) {
+        return Vec::new();
+    }
+    let mut inbound = Vec::new();
+    let mut outbound = Vec::new();
+    for &other in states.keys() {
+        if !members.is_down(other)
+            && let Some(error) = tunnel_error(states, other, id)
+        {
+            inbound.push((other, error));
+        }
+        if members.is_down(id)
+            && let Some(error) = tunnel_error(states, id, other)
+        {
+            outbound.push((other, error));
+        }
+    }
+    let inbound = merge_errors(inbound.into_iter()).map(|(ids, error)| reasons::inbound_tunnel_failed(ids, error));
+    let outbound = merge_errors(outbound.into_iter()).map(|(ids, error)| reasons::outbound_tunnel_failed(ids, error));
     inbound.into_iter().chain(outbound).collect()
+}
+
+fn tunnel_error(states: &BTreeMap<NodeId, &State>, from: NodeId, to: NodeId) -> Option<Reason> {
+    states.get(&from)?.tunnel_faults.iter().find(|fault| fault.node == u32::from(to.0))?.error.clone()
 }
 
 /// The ids of all these nodes, with the first error.
@@ -59,35 +79,45 @@ fn merge_errors(errors: impl Iterator<Item = (NodeId, Reason)>) -> Option<(Strin
 pub(super) fn emptied_problem<'a>(member: &Member, peers: impl Iterator<Item = &'a PeerStatus>) -> Option<Reason> {
     let id = member.id;
     let current = peers.filter(|peer| peer.silence.is_some_and(|silence| silence <= UNREACHABLE_AFTER));
-    current
-        .filter_map(|peer| peer.last_state.as_ref())
-        .any(|state| state.emptied.contains(&id.0.into()))
-        .then(|| reasons::emptied(id.0))
+    let is_emptied =
+        current.filter_map(|peer| peer.last_state.as_ref()).any(|state| state.emptied.contains(&id.0.into()));
+    is_emptied.then(|| reasons::emptied(id.0))
 }
 
 /// Other problems of a member that do not go away by themselves.
 pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<Reason> {
-    let clock_problem = (peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX).then(reasons::clock_skew);
-    let snapshot_refusal =
-        peer.last_state.as_ref().map(|reported| reported.snapshot_refusal.clone()).filter(|reason| !reason.is_empty());
-    clock_problem.into_iter().chain(snapshot_refusal.map(Reason::from)).collect()
+    let mut problems = Vec::new();
+    if peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX {
+        problems.push(reasons::clock_skew());
+    }
+    if let Some(reported) = &peer.last_state
+        && !reported.snapshot_refusal.is_empty()
+    {
+        problems.push(Reason::from(reported.snapshot_refusal.clone()));
+    }
+    problems
 }
 
 /// Reports the CPU shortage, the slow disk, the slowest link and the backlogs of a member. `raft_lease`:
 /// `raft.electionMax`.
 pub(super) fn delay_problems(peer: &PeerStatus, members: &Members, raft_lease: Duration) -> Vec<Reason> {
     let Some(state) = &peer.last_state else { return Vec::new() };
+    let mut problems = Vec::new();
+    if let Some(delay) = shortage_delay(state) {
+        problems.push(reasons::cpu_shortage(format!("{:.1}", delay.as_secs_f64())));
+    }
     let latencies = members.list().iter().filter_map(|other| Some((high_latency(state, other.id)?, other.id)));
-    let link = latencies
-        .max()
-        .map(|(time, other)| reasons::slow_round_trip(millis(time), other.0, millis(round_trip_limit(raft_lease))));
+    if let Some((time, other)) = latencies.max() {
+        problems.push(reasons::slow_round_trip(millis(time), other.0, millis(round_trip_limit(raft_lease))));
+    }
     // A disk that is even slower is already reported as unable to store.
-    let disk = slow_sync_time(state)
-        .filter(|_| state.cannot_store.is_empty())
-        .map(|time| reasons::slow_disk(format!("{:.1}", time.as_secs_f64())));
-    let backlogs = state.slow.iter().copied().map(reasons::link_backlog);
-    let cpu = shortage_delay(state).map(|delay| reasons::cpu_shortage(format!("{:.1}", delay.as_secs_f64())));
-    cpu.into_iter().chain(link).chain(disk).chain(backlogs).collect()
+    if state.cannot_store.is_empty()
+        && let Some(time) = slow_sync_time(state)
+    {
+        problems.push(reasons::slow_disk(format!("{:.1}", time.as_secs_f64())));
+    }
+    problems.extend(state.slow.iter().copied().map(reasons::link_backlog));
+    problems
 }
 
 /// Reports a member that gives clients the address of another node. This happens when that node's configuration file
@@ -97,12 +127,6 @@ pub(super) fn foreign_address_problem(
     last_state_of: impl Fn(NodeId) -> Option<State>,
     members: &[Member],
 ) -> Option<Reason> {
-    let parse_host = |address: &str| {
-        address
-            .rsplit_once(':')
-            .map(|(parse_host, _)| parse_host.to_owned())
-            .filter(|parse_host| !parse_host.is_empty())
-    };
     let host_of = |candidate: &Member| {
         last_state_of(candidate.id)
             .and_then(|reported| parse_host(&reported.address))
@@ -110,11 +134,16 @@ pub(super) fn foreign_address_problem(
     };
     let client_host = parse_host(&last_state_of(member.id)?.clients)?;
     // Several nodes may run on one machine.
-    let other = members
-        .iter()
-        .find(|other| host_of(other).as_ref() == Some(&client_host))
-        .filter(|_| host_of(member).as_ref() != Some(&client_host))?;
+    let other = members.iter().find(|other| host_of(other).as_ref() == Some(&client_host))?;
+    if host_of(member).as_ref() == Some(&client_host) {
+        return None;
+    }
     Some(reasons::foreign_address(other.id.0))
+}
+
+fn parse_host(address: &str) -> Option<String> {
+    let (host, _port) = address.rsplit_once(':')?;
+    if host.is_empty() { None } else { Some(host.to_owned()) }
 }
 
 /// Reports a second machine with the id of a member.
@@ -141,17 +170,25 @@ pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, sender: &PeerSt
 /// Nodes that count as joining until they vote in each group. A node that only gets a further replica does not.
 pub(super) fn wanted_voters(members: &Members, actual_voters: &[Vec<NodeId>]) -> Vec<Vec<NodeId>> {
     let is_limited = members.replication().is_some_and(|replication| !replication.nodes.is_empty());
-    let wanted = |(id, actual): (u32, &Vec<NodeId>)| match actual.is_empty() || (is_limited && id > 0) {
-        true => Vec::new(),
-        false => members.group_voters(GroupId(id)),
-    };
-    (0..).zip(actual_voters).map(wanted).collect()
+    let mut wanted = Vec::with_capacity(actual_voters.len());
+    for (id, actual) in (0..).zip(actual_voters) {
+        if actual.is_empty() || (is_limited && id > 0) {
+            wanted.push(Vec::new());
+        } else {
+            wanted.push(members.group_voters(GroupId(id)));
+        }
+    }
+    wanted
 }
 
 /// The state of this node, without the groups that the node `id` does not keep.
 pub(super) fn expected_state(local_state: &State, members: &Members, id: NodeId) -> State {
-    let kept = |(group, index): (u32, &u64)| if members.keeps(id, GroupId(group)) { *index } else { 0 };
-    let applied = (0..).zip(&local_state.applied).map(kept).collect();
+    let mut applied = local_state.applied.clone();
+    for (group, index) in (0..).zip(&mut applied) {
+        if !members.keeps(id, GroupId(group)) {
+            *index = 0;
+        }
+    }
     State { applied, state_bytes: local_state.state_bytes, ..State::default() }
 }
 

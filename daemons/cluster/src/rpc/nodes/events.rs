@@ -66,7 +66,10 @@ impl NodesService {
         if self.local.cluster_state.members().list().is_empty() {
             return Some(reasons::events_single_node());
         }
-        (self.local.cluster_state.feature_level() < LEVEL_CHAT_STATE).then(reasons::events_need_upgrade)
+        if self.local.cluster_state.feature_level() < LEVEL_CHAT_STATE {
+            return Some(reasons::events_need_upgrade());
+        }
+        None
     }
 }
 

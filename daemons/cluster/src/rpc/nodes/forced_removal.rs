@@ -15,7 +15,7 @@ use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_cluster_state::cluster::state_machine::ClusterLayout;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::peer::v1::{RecoveryReply, RecoveryRequest};
+use wk_proto::peer::v1::{RecoveryReply, RecoveryRequest, State};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_RECOVERY;
 
@@ -42,13 +42,17 @@ impl NodesService {
         request: pb::ForceRemoveRequest,
     ) -> Result<pb::ForceRemoveReply, Status> {
         let members = self.local.cluster_state.members();
-        let resolve = |id: &u32| match NodeId::try_from(*id) {
-            Ok(removed) if members.is_removed(removed) => Ok(removed),
-            _ => find_member(&members, *id).map(|member| member.id),
+        let mut lost = Vec::new();
+        for &id in &request.nodes {
+            lost.push(match NodeId::try_from(id) {
+                Ok(removed) if members.is_removed(removed) => removed,
+                _ => find_member(&members, id)?.id,
+            });
+        }
+        let reconciler = match &self.reconciler {
+            Some(reconciler) if !lost.is_empty() => reconciler,
+            _ => return Err(Status::invalid_argument("name the nodes that are lost")),
         };
-        let lost: Vec<NodeId> = request.nodes.iter().map(resolve).collect::<Result<_, _>>()?;
-        let reconciler = self.reconciler.as_ref().filter(|_| !lost.is_empty());
-        let reconciler = reconciler.ok_or_else(|| Status::invalid_argument("name the nodes that are lost"))?;
         let others = members.list().iter().map(|member| member.id).filter(|id| !lost.contains(id));
         let (remaining, unreachable): (Vec<_>, Vec<_>) = others.partition(|id| self.is_reachable(*id));
         let removal = ForcedRemoval { service: self, reconciler, lost, remaining };
@@ -81,11 +85,13 @@ impl ForcedRemoval<'_> {
         if let Some(reason) = quorum_blocker(&[local.node_group.voters()], |id| self.service.is_reachable(id)) {
             return Err(Status::failed_precondition(reason));
         }
-        let level_of = |id| self.service.peer_status(id).last_state.map_or(0, |state| state.features);
-        match self.remaining.iter().find(|id| level_of(**id) < LEVEL_RECOVERY) {
-            Some(id) => Err(Status::failed_precondition(format!("node {id} runs an older version: upgrade it first"))),
-            None => Ok(()),
+        for id in &self.remaining {
+            let level = self.service.peer_status(*id).last_state.map_or(0, |state| state.features);
+            if level < LEVEL_RECOVERY {
+                return Err(Status::failed_precondition(format!("node {id} runs an older version: upgrade it first")));
+            }
         }
+        Ok(())
     }
 
     async fn ask(&self, node: NodeId, restart_groups: Vec<u32>) -> Result<(NodeId, RecoveryReply), Status> {
@@ -96,9 +102,10 @@ impl ForcedRemoval<'_> {
                 false => self.reconciler.links().recover(node, &request).await,
             }
         };
-        let reply = timeout(STEP_TIMEOUT, reply).await.ok().flatten();
-        let failed = || Status::unavailable(format!("node {node} has failed, or does not answer: see its log"));
-        Ok((node, reply.ok_or_else(failed)?))
+        match timeout(STEP_TIMEOUT, reply).await {
+            Ok(Some(reply)) => Ok((node, reply)),
+            _ => Err(Status::unavailable(format!("node {node} has failed, or does not answer: see its log"))),
+        }
     }
 
     /// Asks all remaining members. Returns the replicas to restart, and whether the lost nodes can no longer connect.
@@ -120,26 +127,27 @@ impl ForcedRemoval<'_> {
 
     fn describe(&self, survivors: &[Survivor]) -> Vec<pb::RestartedShard> {
         let states: Vec<_> = self.lost.iter().filter_map(|id| self.service.peer_status(*id).last_state).collect();
-        let missing_entries = |Survivor { replica, .. }: &Survivor| {
-            let applied = states.iter().filter_map(|state| state.applied.get(usize::try_from(replica.group).ok()?));
-            applied.max().map_or(0, |applied| applied.saturating_sub(replica.index))
-        };
         let voters = self.service.group_voters();
-        let last_contact_ms = |Survivor { replica, .. }: &Survivor| {
-            let voters = voters.get(usize::try_from(replica.group).ok()?)?;
-            let silence = quorum_silence(voters.iter().map(|id| self.service.peer_status(*id).silence))?;
-            Some(unix_ms() - millis_i64(silence))
-        };
-        let describe_shard = |groups: &[Survivor]| {
-            groups.first().map(|first| pb::RestartedShard {
+        let mut shards = Vec::new();
+        for groups in survivors.chunk_by(|a, b| a.shard == b.shard) {
+            let Some(first) = groups.first() else { continue };
+            let last_contact_ms = groups.iter().map(|survivor| self.last_contact_ms(survivor, &voters)).min();
+            shards.push(pb::RestartedShard {
                 shard: first.shard.into(),
                 node: first.node.0.into(),
                 newest_message_ms: first.replica.newest_message_ms,
-                missing_entries: groups.iter().map(missing_entries).sum(),
-                last_contact_ms: groups.iter().map(last_contact_ms).min().flatten().unwrap_or(0),
-            })
-        };
-        survivors.chunk_by(|a, b| a.shard == b.shard).filter_map(describe_shard).collect()
+                missing_entries: groups.iter().map(|survivor| missing_entries(survivor, &states)).sum(),
+                last_contact_ms: last_contact_ms.flatten().unwrap_or(0),
+            });
+        }
+        shards
+    }
+
+    /// When this node last had contact with a quorum of the survivor's group.
+    fn last_contact_ms(&self, Survivor { replica, .. }: &Survivor, voters: &[Vec<NodeId>]) -> Option<i64> {
+        let voters = voters.get(usize::try_from(replica.group).ok()?)?;
+        let silence = quorum_silence(voters.iter().map(|id| self.service.peer_status(*id).silence))?;
+        Some(unix_ms() - millis_i64(silence))
     }
 
     async fn carry_out(&self, restarts_groups: bool) -> Result<(), Status> {
@@ -154,14 +162,18 @@ impl ForcedRemoval<'_> {
         if !restarts_groups {
             return Ok(());
         }
-        let fenced = || async {
-            let is_fenced = self.inspect().await?.1;
-            is_fenced.then_some(()).ok_or_else(|| Status::unavailable("a member has not applied the removal"))
-        };
-        retry(fenced).await?;
+        retry(|| self.check_fenced()).await?;
         // If the lost nodes are only cut off, their leaders and daemons work until their leases have ended.
         sleep(self.reconciler.links().raft_lease() * (NO_QUORUM_GRACE_LEASES + 1) + CPU_ALLOWANCE_MAX).await;
         retry(|| self.restart_groups()).await
+    }
+
+    async fn check_fenced(&self) -> Result<(), Status> {
+        let (_, is_fenced) = self.inspect().await?;
+        if !is_fenced {
+            return Err(Status::unavailable("a member has not applied the removal"));
+        }
+        Ok(())
     }
 
     /// The readers of the journal run on the serving node. They may have read entries that are about to be lost, and
@@ -206,6 +218,12 @@ impl ForcedRemoval<'_> {
         }
         Err(Status::unavailable("some shards have not restarted"))
     }
+}
+
+/// How many more entries than the survivor one of the lost nodes had applied.
+fn missing_entries(Survivor { replica, .. }: &Survivor, lost_states: &[Arc<State>]) -> u64 {
+    let applied = lost_states.iter().filter_map(|state| state.applied.get(usize::try_from(replica.group).ok()?));
+    applied.max().map_or(0, |applied| applied.saturating_sub(replica.index))
 }
 
 fn not_lost(witness: NodeId, id: NodeId) -> Status {

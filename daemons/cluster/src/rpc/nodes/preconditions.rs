@@ -25,7 +25,7 @@ pub(super) fn slow_node_reconnect(
     let is_allowed = members.serving_node() == Some(local_id)
         && member.id != local_id
         && since_last.is_none_or(|since_last| since_last > FORCED_RECONNECT_COOLDOWN);
-    is_allowed.then(|| session_loss_change(member, peer)).flatten()
+    if is_allowed { session_loss_change(member, peer) } else { None }
 }
 
 /// Voters of a group that would have no majority if only the nodes in `remains` remained.
@@ -39,26 +39,27 @@ fn voters_without_quorum(group_voters: &[Vec<NodeId>], remains: impl Fn(NodeId) 
 /// is reachable.
 pub(super) fn quorum_blocker(group_voters: &[Vec<NodeId>], is_reachable: impl Fn(NodeId) -> bool) -> Option<String> {
     let (node_group, shard_groups) = group_voters.split_at_checked(1)?;
-    let unreachable = |voters: &[NodeId]| {
-        let ids: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !is_reachable(*id)).collect();
-        ids.iter().map(NodeId::to_string).collect::<Vec<_>>()
-    };
     if let Some(voters) = voters_without_quorum(node_group, &is_reachable) {
         return Some(format!(
             "no majority to change anything: of the {} voters, these are unreachable: {}. Bring them back. If they are \
              lost for good: `wkctl backup --rescue` on a node that is left, then `wkctl restore` on a new machine",
             voters.len(),
-            unreachable(voters).join(", ")
+            unreachable_ids(voters, &is_reachable).join(", ")
         ));
     }
     voters_without_quorum(shard_groups, &is_reachable)?;
-    let nodes = unreachable(&shard_groups.concat());
+    let nodes = unreachable_ids(&shard_groups.concat(), &is_reachable);
     Some(format!(
         "some shards have no majority, because these nodes are unreachable: {}. Bring them back. If they are lost for \
          good, `wkctl nodes remove {} --force` shows how the shards can continue without them",
         nodes.join(", "),
         nodes.join(" ")
     ))
+}
+
+fn unreachable_ids(voters: &[NodeId], is_reachable: impl Fn(NodeId) -> bool) -> Vec<String> {
+    let ids: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !is_reachable(*id)).collect();
+    ids.iter().map(NodeId::to_string).collect()
 }
 
 /// Explains why a node cannot be removed now: without it, a group would have no majority. Voters that were removed but
@@ -99,7 +100,10 @@ pub(super) fn incomplete_replicas(status: &pb::NodesReply, leaving: Option<NodeI
     if let Some(node) = status.nodes.iter().find(|node| !node.has_all_replicas && !is_leaving(node)) {
         return Some(format!("the replicas of node {} are not complete yet", node.id));
     }
-    (status.shards_moving > 0).then(|| format!("the replicas of {} shards are still moving", status.shards_moving))
+    if status.shards_moving > 0 {
+        return Some(format!("the replicas of {} shards are still moving", status.shards_moving));
+    }
+    None
 }
 
 /// Explains why no other node can serve now. `is_reachable`: whether a node is reachable.

@@ -21,13 +21,14 @@ impl NodesService {
         let member = find_member(&members, id)?;
         let group_voters = self.group_voters();
         let is_reachable = |id| self.is_reachable(id);
-        let serving_refusal =
-            || format!("node {id} is the serving node: run `wkctl nodes drain {id}` first, then remove it");
-        let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
-        if let Some(reason) = quorum_blocker(&group_voters, is_reachable)
-            .or_else(serving_refusal)
-            .or_else(|| removal_blocker(&members, member.id, &group_voters, is_reachable))
-        {
+        if let Some(reason) = quorum_blocker(&group_voters, is_reachable) {
+            return Err(Status::failed_precondition(reason));
+        }
+        if members.serving_node() == Some(member.id) {
+            let reason = format!("node {id} is the serving node: run `wkctl nodes drain {id}` first, then remove it");
+            return Err(Status::failed_precondition(reason));
+        }
+        if let Some(reason) = removal_blocker(&members, member.id, &group_voters, is_reachable) {
             return Err(Status::failed_precondition(reason));
         }
         self.move_replicas_away(member.id).await?;
@@ -104,8 +105,10 @@ impl NodesService {
         }
         let mut members_rx = self.local.cluster_state.subscribe();
         let moved = async { drop(members_rx.wait_for(|members| !members.has_shards(id)).await) };
-        let still_moving = |_| Status::unavailable(format!("the shards of node {id} are still moving: try again"));
-        tokio::time::timeout(UNREACHABLE_AFTER, moved).await.map_err(still_moving)
+        if tokio::time::timeout(UNREACHABLE_AFTER, moved).await.is_err() {
+            return Err(Status::unavailable(format!("the shards of node {id} are still moving: try again")));
+        }
+        Ok(())
     }
 
     /// Removes the members that this node replaces ([`crate::control::Reconciler::predecessors`]). It first waits for
@@ -128,10 +131,12 @@ impl NodesService {
 
     /// Whether no node that reports to this one is connected to the node `id`.
     fn is_silent_for_all(&self, members: &Members, id: NodeId) -> bool {
-        let reaches = |state: &wk_proto::peer::v1::State| state.peer_addresses.contains_key(&id.0.into());
         let mut witnesses = members.list().iter().filter(|member| self.is_reachable(member.id));
         members.serving_node().is_some_and(|serving_node| self.is_reachable(serving_node))
-            && !witnesses
-                .any(|member| member.id == id || self.peer_status(member.id).last_state.as_deref().is_some_and(reaches))
+            && !witnesses.any(|member| member.id == id || self.is_connected(member.id, id))
+    }
+
+    fn is_connected(&self, from: NodeId, to: NodeId) -> bool {
+        self.peer_status(from).last_state.is_some_and(|state| state.peer_addresses.contains_key(&to.0.into()))
     }
 }

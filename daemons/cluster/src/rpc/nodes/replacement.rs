@@ -42,13 +42,13 @@ impl ReplicaStatus<'_> {
         }
         let shards = (0..).zip(plan).map(|(shard, planned)| self.shard_nodes(shard, planned));
         let remaining: Vec<ShardNodes<'_>> = shards.filter(|shard| shard.voters.contains(&id)).collect();
-        let unmoved = || remaining.iter().filter(|shard| shard.planned.contains(&id));
+        let has_unmoved = remaining.iter().any(|shard| shard.planned.contains(&id));
         let note = match self.replace_after {
             _ if remaining.is_empty() => reasons::replacement_done(),
             _ if !remaining.iter().all(|shard| self.has_quorum(shard)) => reasons::replacement_lacks_quorum(),
-            None if unmoved().next().is_some() => reasons::replacement_off(),
+            None if has_unmoved => reasons::replacement_off(),
             _ if !remaining.iter().all(|shard| self.has_receiver(shard, id)) => reasons::replacement_lacks_node(),
-            Some(delay) if unmoved().next().is_some() => reasons::replacement_pending(delay.as_secs()),
+            Some(delay) if has_unmoved => reasons::replacement_pending(delay.as_secs()),
             _ => reasons::replacement_running(),
         };
         Some(Replacement { remaining_shards: u32::try_from(remaining.len()).unwrap_or(u32::MAX), note })
@@ -66,16 +66,22 @@ impl ReplicaStatus<'_> {
 
     /// Whether any node can take the replica of the node `from`.
     fn has_receiver(&self, shard: &ShardNodes<'_>, from: NodeId) -> bool {
-        let is_suitable = |to: NodeId, state: &State| match shard.planned.contains(&to) {
+        self.states.iter().any(|(to, state)| self.can_receive(shard, from, *to, state))
+    }
+
+    fn can_receive(&self, shard: &ShardNodes<'_>, from: NodeId, to: NodeId, state: &State) -> bool {
+        let can_store = state.cannot_store.is_empty() && state.snapshot_refusal.is_empty();
+        if self.members.is_down(to) || !can_store {
+            return false;
+        }
+        match shard.planned.contains(&to) {
             // During a change, the old and the new node both vote.
             true => !shard.voters.contains(&to) || shard.voters.len() > shard.planned.len(),
             false => {
                 self.members.zones().spread_gain(shard.voters, from, to).is_ge()
                     && replica_capacity(state, self.states.values().copied()) > 0
             }
-        };
-        let can_store = |state: &State| state.cannot_store.is_empty() && state.snapshot_refusal.is_empty();
-        self.states.iter().any(|(to, state)| !self.members.is_down(*to) && can_store(state) && is_suitable(*to, state))
+        }
     }
 }
 

@@ -80,8 +80,9 @@ impl NodesService {
             shards_moving: self.moving_shard_count(members),
             ..pb::NodesReply::default()
         };
-        let ids = |voters: &Vec<NodeId>| voters.iter().map(|id| u32::from(id.0)).collect();
-        health::assess_availability(reply, &voter_sets.iter().map(ids).collect::<Vec<_>>(), &health)
+        let voter_sets: Vec<Vec<u32>> =
+            voter_sets.iter().map(|voters| voters.iter().map(|id| u32::from(id.0)).collect()).collect();
+        health::assess_availability(reply, &voter_sets, &health)
     }
 
     /// Why this node cannot store, or recently could not.

@@ -1,5 +1,6 @@
 //! Opens both databases for writing, after [`super::inspection`] has checked them, or creates those of a new node.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use wk_base::clock::unix_ms;
@@ -106,10 +107,7 @@ fn prepare_new_node(
     cluster_id: Option<&str>,
 ) -> Result<Option<Identity>, OpenError> {
     let folders = [config.state_folder(), config.raft_folder.clone()];
-    // A new state has one row with its format.
-    let is_unused = |state: DataDb| state.applied_groups().is_ok_and(|groups| groups.is_empty());
-    let has_state = || holds_data(&folders[0]) && !DataDb::open_read_only(&folders[0], options).is_ok_and(is_unused);
-    if Identity::is_created(&config.folder) || holds_data(&folders[1]) || has_state() {
+    if Identity::is_created(&config.folder) || holds_data(&folders[1]) || has_state(&folders[0], options) {
         return Ok(None);
     }
     Identity::begin_creation(&config.folder)?;
@@ -119,4 +117,13 @@ fn prepare_new_node(
     };
     folders.iter().try_for_each(|folder| remove_database(folder)).map_err(OpenError::Repair)?;
     Ok(Some(identity))
+}
+
+fn has_state(folder: &Path, options: &Options) -> bool {
+    if !holds_data(folder) {
+        return false;
+    }
+    let Ok(state) = DataDb::open_read_only(folder, options) else { return true };
+    // A new state has one row with its format.
+    !state.applied_groups().is_ok_and(|groups| groups.is_empty())
 }

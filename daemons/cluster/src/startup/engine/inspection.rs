@@ -36,8 +36,10 @@ pub(super) fn inspect(config: &Config, options: &Options) -> Result<(Identity, L
         }
         identity => identity?,
     };
-    let open_log = || RaftDb::open_read_only(&config.raft_folder, options);
-    let (state, log) = in_parallel(|| DataDb::open_read_only(&config.state_folder(), options), open_log)?;
+    let (state, log) = in_parallel(
+        || DataDb::open_read_only(&config.state_folder(), options),
+        || RaftDb::open_read_only(&config.raft_folder, options),
+    )?;
     let state = state.map_err(OpenError::from_store)?;
     state.scan(Cf::Sys, &[], &[u8::MAX], Direction::Forward, |_, _| true).map_err(OpenError::from_read)?;
     let members = Members::load(&state).map_err(OpenError::from_read)?;
@@ -160,8 +162,7 @@ pub(super) fn check_layout(config: &Config, layout: &ClusterLayout, identity: &I
 
 /// Adds the contents that the identity file needs to its error, if the state shows them.
 fn explain_lost_identity(config: &Config, options: &Options, source: IdentityError) -> OpenError {
-    let read_state = |state: DataDb| Ok::<_, StoreError>((ClusterLayout::load(&state)?, Members::load(&state)?));
-    match DataDb::open_read_only(&config.state_folder(), options).map(read_state) {
+    match DataDb::open_read_only(&config.state_folder(), options).map(|state| load_layout_and_members(&state)) {
         Ok(Ok((Some(layout), members))) => {
             let joined = members.serving_node().is_some();
             let identity = Identity { cluster_id: layout.cluster_id.into(), node: config.node, incarnation: 1, joined };
@@ -176,4 +177,8 @@ fn explain_lost_identity(config: &Config, options: &Options, source: IdentityErr
         }
         _ => source.into(),
     }
+}
+
+fn load_layout_and_members(state: &DataDb) -> Result<(Option<ClusterLayout>, Members), StoreError> {
+    Ok((ClusterLayout::load(state)?, Members::load(state)?))
 }

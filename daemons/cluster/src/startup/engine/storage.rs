@@ -34,8 +34,13 @@ pub(super) async fn open_storage_and_links(
     on_stage: &impl Fn(StartupStage),
 ) -> Result<(OpenedStorage, Option<PeerLinks>), OpenError> {
     let (links, cluster_id) = find_cluster(config, on_stage).await?;
-    let stored_id = || Some(Identity::read(&config.folder).filter(|_| config.peers.auto_id)?.node);
-    let node = links.as_ref().map(PeerLinks::node).or_else(stored_id).unwrap_or(config.node);
+    let node = match &links {
+        Some(links) => links.node(),
+        None => match Identity::read(&config.folder) {
+            Some(identity) if config.peers.auto_id => identity.node,
+            _ => config.node,
+        },
+    };
     let config = &Config { node, ..config.clone() };
     let storage = open_or_repair(config, cluster_id, on_stage).await?;
     let members = Members::load(&storage.db).map_err(OpenError::Read)?;
@@ -70,7 +75,8 @@ pub(super) async fn open_storage_and_links(
 /// about to serve alone refuses to start if a seed belongs to another cluster.
 async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: &str) -> Result<(), OpenError> {
     let peers = &config.peers;
-    let seeds = peers.seeds.iter().chain(peers.init_nodes.iter().filter(|_| peers.auto_id));
+    let init_nodes = if peers.auto_id { peers.init_nodes.as_slice() } else { &[] };
+    let seeds = peers.seeds.iter().chain(init_nodes);
     let seeds = seeds.filter(|seed| !peers.is_own_entry(seed, config.node)).map(|seed| seed.addr.to_string());
     let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
     for (response, seed) in join_all(queries).await {
@@ -92,7 +98,9 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
 /// Completes if a node with `cluster.nodeId: auto` was removed from its cluster before this start, and returns its id.
 /// Its own replicas may never show that, because the other nodes no longer send it anything.
 pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
-    if let Some(identity) = Identity::read(&config.folder).filter(|_| config.peers.auto_id) {
+    if let Some(identity) = Identity::read(&config.folder)
+        && config.peers.auto_id
+    {
         match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, UNASSIGNED) }) {
             Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
             Ok(_) => {}
@@ -154,7 +162,8 @@ async fn find_cluster(
         let on_wait = |reason| on_stage(StartupStage::Waiting(reason));
         match join::find_cluster(&links, &config.peers, &config.folder, config.slot_groups, on_wait).await? {
             JoinOutcome::Joined(cluster_id) => return Ok((Some(links), Some(cluster_id))),
-            JoinOutcome::Create => return Ok((Some(links).filter(|_| node == config.node), None)),
+            JoinOutcome::Create if node == config.node => return Ok((Some(links), None)),
+            JoinOutcome::Create => return Ok((None, None)),
             JoinOutcome::Assigned(assigned) => node = assigned,
         }
     }
@@ -172,9 +181,9 @@ async fn open_or_repair(
             Err(OpenError::Damaged(damage)) => damage,
             result => return result,
         };
-        let identity = Identity::read(&config.folder).filter(|_| config.peers.is_multi_node(config.node));
-        let Some(identity) = identity.filter(|_| !restore::is_pending(config)) else {
-            return Err(OpenError::Damaged(damage));
+        let identity = match Identity::read(&config.folder) {
+            Some(identity) if config.peers.is_multi_node(config.node) && !restore::is_pending(config) => identity,
+            _ => return Err(OpenError::Damaged(damage)),
         };
         let links = open_dial_only_links(link_settings(config, config.node))?;
         let mut addresses = links.known_addresses();

@@ -33,23 +33,22 @@ impl Finding {
 /// `has_asked_for_repair`: a node that cannot open its database reports no state, so only its request shows the damage.
 pub(super) fn of_node(status: &NodesReply, node: &NodeState, has_asked_for_repair: bool) -> Vec<Finding> {
     let id = node.id;
-    let problem = |kinds: &[TroubleKind]| {
-        let problems = status.problems.iter().filter(|problem| problem.node == id && kinds.contains(&problem.kind()));
-        let mut causes = problems.map(|problem| Reason::or_text(problem.reason.as_ref(), &problem.text));
-        causes.find(|cause| *cause != reasons::marked_down())
-    };
     let drain = node.drained.then(|| reasons::event_node_drained(id));
     let mut findings = vec![Finding::new(Kind::NodeDrained, id, drain, Duration::ZERO)];
     if is_reachable(node) {
         for (kind, trouble) in
             [(Kind::ProcessFailed, TroubleKind::Process), (Kind::DiskFailed, TroubleKind::CannotStore)]
         {
-            let description = problem(&[trouble]).map(|problem| reasons::event_node_problem(id, problem));
+            let description =
+                find_problem(status, id, &[trouble]).map(|problem| reasons::event_node_problem(id, problem));
             findings.push(Finding::new(kind, id, description, DEBOUNCE));
         }
     }
-    let damage = problem(&[TroubleKind::Damaged, TroubleKind::Lacks]);
-    if let Some(cause) = damage.or_else(|| has_asked_for_repair.then(reasons::event_database_damaged)) {
+    let mut damage = find_problem(status, id, &[TroubleKind::Damaged, TroubleKind::Lacks]);
+    if damage.is_none() && has_asked_for_repair {
+        damage = Some(reasons::event_database_damaged());
+    }
+    if let Some(cause) = damage {
         findings.push(Finding::new(
             Kind::RepairNeeded,
             id,
@@ -59,17 +58,26 @@ pub(super) fn of_node(status: &NodesReply, node: &NodeState, has_asked_for_repai
     } else if is_reachable(node) && node.has_all_replicas && node.groups_missing == 0 {
         findings.push(Finding::new(Kind::RepairNeeded, id, None, DEBOUNCE));
     }
-    let loss = (node.down || !is_reachable(node)).then(|| {
-        match problem(&[TroubleKind::Away, TroubleKind::Cut, TroubleKind::Slow]) {
+    let loss = if node.down || !is_reachable(node) {
+        Some(match find_problem(status, id, &[TroubleKind::Away, TroubleKind::Cut, TroubleKind::Slow]) {
             Some(cause) if cause.code == reasons::CONNECT_FAILED => {
                 reasons::event_node_lost_because(id, reasons::unreachable())
             }
             Some(cause) => reasons::event_node_lost_because(id, cause),
             None => reasons::event_node_lost(id),
-        }
-    });
+        })
+    } else {
+        None
+    };
     findings.push(Finding::new(Kind::NodeLost, id, loss, if node.down { Duration::ZERO } else { DEBOUNCE }));
     findings
+}
+
+/// The first problem of one of these kinds that the node has, apart from being marked as down.
+fn find_problem(status: &NodesReply, id: u32, kinds: &[TroubleKind]) -> Option<Reason> {
+    let problems = status.problems.iter().filter(|problem| problem.node == id && kinds.contains(&problem.kind()));
+    let mut causes = problems.map(|problem| Reason::or_text(problem.reason.as_ref(), &problem.text));
+    causes.find(|cause| *cause != reasons::marked_down())
 }
 
 /// `replica_moves`: description of a plan that is new in this status.

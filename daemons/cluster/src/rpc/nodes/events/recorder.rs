@@ -81,11 +81,14 @@ impl EventRecorder {
             Role::Follower => has_seen_outage,
             Role::WithoutQuorum => false,
         };
-        (may_propose && !self.pending.events.is_empty()).then(|| {
-            let mut update = self.pending.clone();
-            update.events.iter_mut().zip(self.next_seq..).for_each(|(event, seq)| event.seq = seq);
-            update
-        })
+        if !may_propose || self.pending.events.is_empty() {
+            return None;
+        }
+        let mut update = self.pending.clone();
+        for (event, seq) in update.events.iter_mut().zip(self.next_seq..) {
+            event.seq = seq;
+        }
+        Some(update)
     }
 
     /// Events that cannot be stored, because this node has no quorum.
@@ -120,12 +123,8 @@ impl EventRecorder {
     /// nodes have worked without this one.
     fn follow(&mut self, log: &EventLog, local_id: u32) {
         let stored: Vec<_> = log.content().events.iter().filter(|event| event.seq >= self.next_seq).collect();
-        let settles_outage = |event: &&ClusterEvent| match event.kind() {
-            Kind::NodeLost | Kind::NodeReturned => event.node == local_id,
-            kind => kind == Kind::QuorumLost,
-        };
         let is_complete = stored.first().is_some_and(|event| event.seq == self.next_seq);
-        if !self.has_pending_outage() || !is_complete || stored.iter().any(settles_outage) {
+        if !self.has_pending_outage() || !is_complete || stored.iter().any(|event| settles_outage(event, local_id)) {
             return self.reset(log);
         }
         self.pending.events.retain(|own| !stored.iter().any(|event| event.kind == own.kind && event.node == own.node));
@@ -180,6 +179,13 @@ impl EventRecorder {
             }
         }
         events
+    }
+}
+
+fn settles_outage(event: &ClusterEvent, local_id: u32) -> bool {
+    match event.kind() {
+        Kind::NodeLost | Kind::NodeReturned => event.node == local_id,
+        kind => kind == Kind::QuorumLost,
     }
 }
 

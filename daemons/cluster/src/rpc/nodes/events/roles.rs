@@ -12,7 +12,6 @@ use crate::rpc::health::format_list;
 
 /// `voters`: those of the node group.
 pub(super) fn collect(members: &Members, voters: &[NodeId], shard_count: u32) -> ClusterRoles {
-    let to_numbers = |ids: &[NodeId]| ids.iter().map(|id| u32::from(id.0)).collect();
     let serving_node = members.serving_node().map_or(0, |id| id.0.into());
     let map = members.shard_map();
     let plan = members.replication().map(|replication| &replication.nodes).filter(|plan| !plan.is_empty());
@@ -26,6 +25,10 @@ pub(super) fn collect(members: &Members, voters: &[NodeId], shard_count: u32) ->
             .map_or_else(|| vec![serving_node; shard_count as usize], |map| to_numbers(&map.channel_pool().nodes)),
         replica_counts: members.list().iter().map(|member| replica_count(member.id)).collect(),
     }
+}
+
+fn to_numbers(ids: &[NodeId]) -> Vec<u32> {
+    ids.iter().map(|id| u32::from(id.0)).collect()
 }
 
 /// Returns the kind, the node and the description of each event.
@@ -49,14 +52,14 @@ pub(super) fn changes(before: Option<&ClusterRoles>, after: &ClusterRoles) -> Ve
 }
 
 fn shard_moves(before: &[u32], after: &[u32]) -> Option<Reason> {
-    let moves = || before.iter().zip(after).filter(|(from, to)| from != to);
-    let count = moves().count();
+    let moves = before.iter().zip(after).filter(|(from, to)| from != to);
+    let count = moves.clone().count();
     let subject = match count {
         0 => return None,
         1 => "1 shard has".to_owned(),
         _ => format!("{count} shards have"),
     };
-    let (sources, targets): (BTreeSet<u32>, BTreeSet<u32>) = moves().unzip();
+    let (sources, targets): (BTreeSet<u32>, BTreeSet<u32>) = moves.unzip();
     let sources = Vec::from_iter(sources);
     let targets = Vec::from_iter(targets);
     let english =
@@ -66,20 +69,27 @@ fn shard_moves(before: &[u32], after: &[u32]) -> Option<Reason> {
 
 /// Describes a new plan for the replicas. `None`: each node keeps its number.
 pub(super) fn replica_moves(before: &ClusterRoles, after: &ClusterRoles) -> Option<Reason> {
-    let previous = |id: &u32| before.replica_counts.get(before.members.iter().position(|member| member == id)?);
-    let nodes_with = |change: Ordering| {
-        let counts = after.members.iter().zip(&after.replica_counts);
-        let changed =
-            counts.filter(|(id, count)| previous(id).is_some_and(|previous| (*count).cmp(previous) == change));
-        Some(changed.map(|(id, _)| *id).collect::<Vec<u32>>()).filter(|ids| !ids.is_empty())
-    };
-    if let Some(ids) = nodes_with(Ordering::Less) {
+    if let Some(ids) = nodes_with_change(before, after, Ordering::Less) {
         let english = format!("Replicas begin to move away from {}", format_list("node", &ids));
         return Some(reasons::event_replicas_leaving(english, join(&ids)));
     }
-    let ids = nodes_with(Ordering::Greater)?;
+    let ids = nodes_with_change(before, after, Ordering::Greater)?;
     let english = format!("Replicas begin to be copied to {}", format_list("node", &ids));
     Some(reasons::event_replicas_arriving(english, join(&ids)))
+}
+
+/// The nodes whose number of replicas has changed in this direction, if there are any.
+fn nodes_with_change(before: &ClusterRoles, after: &ClusterRoles, change: Ordering) -> Option<Vec<u32>> {
+    let mut ids = Vec::new();
+    for (id, count) in after.members.iter().zip(&after.replica_counts) {
+        if let Some(index) = before.members.iter().position(|member| member == id)
+            && let Some(previous) = before.replica_counts.get(index)
+            && count.cmp(previous) == change
+        {
+            ids.push(*id);
+        }
+    }
+    if ids.is_empty() { None } else { Some(ids) }
 }
 
 fn join(ids: &[u32]) -> String {

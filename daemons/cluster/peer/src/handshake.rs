@@ -117,7 +117,7 @@ pub struct HelloPair {
 }
 
 /// Response to the proof of the dialling side.
-struct Verdict {
+struct HandshakeOutcome {
     /// Empty: the connection is accepted.
     refusal: String,
     /// The other side has proved the token.
@@ -174,10 +174,10 @@ impl Handshake<'_> {
         socket: &mut S,
         hello_pair: HelloPair,
     ) -> Result<pb::Hello, HandshakeError> {
-        match self.request_verdict(socket, &hello_pair).await? {
-            Verdict { refusal, .. } if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
-            Verdict { is_authentic: true, .. } => Ok(hello_pair.peer_hello),
-            Verdict { .. } => Err(HandshakeError::TokenMismatch),
+        match self.request_outcome(socket, &hello_pair).await? {
+            HandshakeOutcome { refusal, .. } if !refusal.is_empty() => Err(HandshakeError::Refused(refusal)),
+            HandshakeOutcome { is_authentic: true, .. } => Ok(hello_pair.peer_hello),
+            HandshakeOutcome { .. } => Err(HandshakeError::TokenMismatch),
         }
     }
 
@@ -187,22 +187,22 @@ impl Handshake<'_> {
         socket: &mut S,
         hello_pair: HelloPair,
     ) -> Result<pb::Hello, HandshakeError> {
-        let verdict = self.request_verdict(socket, &hello_pair).await?;
-        if !verdict.is_authentic {
+        let outcome = self.request_outcome(socket, &hello_pair).await?;
+        if !outcome.is_authentic {
             return Err(HandshakeError::TokenMismatch);
         }
         Ok(hello_pair.peer_hello)
     }
 
-    async fn request_verdict<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn request_outcome<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         socket: &mut S,
         HelloPair { ours, theirs, .. }: &HelloPair,
-    ) -> Result<Verdict, HandshakeError> {
+    ) -> Result<HandshakeOutcome, HandshakeError> {
         send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [ours, theirs])).await?;
         let (result, _): (pb::HandshakeResult, _) = receive(socket).await?;
         let is_authentic = self.verify(ACCEPTOR_LABEL, [ours, theirs], &result.proof.unwrap_or_default()).is_some();
-        Ok(Verdict { refusal: result.refusal, is_authentic })
+        Ok(HandshakeOutcome { refusal: result.refusal, is_authentic })
     }
 
     /// Handshake of the side that was dialled. Returns the id and the description of the other side after it has proved

@@ -228,10 +228,13 @@ impl Planner {
             {
                 return Some(MapChange::Down { node: node.id, successors: vec![node.id; map.targets.len()] });
             }
-            if is_applied && pool.draining {
+            if !is_applied {
+                return None;
+            }
+            if pool.draining {
                 self.cancelled_moves = 0;
             }
-            return is_applied.then_some(if pool.draining { MapChange::Switch } else { MapChange::Drain });
+            return Some(if pool.draining { MapChange::Switch } else { MapChange::Drain });
         }
         if !is_applied {
             return None;
@@ -262,10 +265,16 @@ impl Planner {
         for node in up.iter().filter(|node| node.is_stalled) {
             self.record_stall(node.id, view.now);
         }
-        let since = |node: &&NodeReport| (node.id, self.unapplied_since.get(&node.id).copied().unwrap_or(view.now));
-        self.unapplied_since = up.iter().filter(|node| !node.has_applied_map).map(since).collect();
+        let previous = std::mem::take(&mut self.unapplied_since);
+        for node in up.iter().filter(|node| !node.has_applied_map) {
+            self.unapplied_since.insert(node.id, previous.get(&node.id).copied().unwrap_or(view.now));
+        }
         self.down_since = map.down.iter().map(|id| (*id, *self.down_since.get(id).unwrap_or(&view.now))).collect();
-        self.usable_since = up.iter().any(|node| is_usable(map, node)).then(|| self.usable_since.unwrap_or(view.now));
+        if up.iter().any(|node| is_usable(map, node)) {
+            self.usable_since.get_or_insert(view.now);
+        } else {
+            self.usable_since = None;
+        }
         up
     }
 
@@ -340,8 +349,11 @@ impl Planner {
         }
         let isolated = others().find(|node| !mesh.contains(&node.id));
         self.link_fault_since = isolated.map(|_| self.link_fault_since.unwrap_or(view.now));
-        let isolated = isolated.filter(|_| self.link_fault_since.is_some_and(|at| at + LINK_FAULT_AFTER <= view.now));
-        others().find(|node| self.must_evict(map, view, node)).or(isolated).map(|node| node.id)
+        if let Some(node) = others().find(|node| self.must_evict(map, view, node)) {
+            return Some(node.id);
+        }
+        let has_lasted = self.link_fault_since.is_some_and(|at| at + LINK_FAULT_AFTER <= view.now);
+        if has_lasted { isolated.map(|node| node.id) } else { None }
     }
 
     /// Whether a node that is reachable holds up shards or moves.
@@ -353,18 +365,12 @@ impl Planner {
         let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
         let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
             && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
-        let has_successor = |voters: &[NodeId]| {
-            view.nodes.iter().any(|other| other.id != node.id && is_usable(map, other) && voters.contains(&other.id))
-        };
-        let blocks_shards = || {
-            view.voters.iter().enumerate().any(|(shard, voters)| map.is_home(node.id, shard) && has_successor(voters))
-        };
         let cannot_drain = self.cancelled_moves >= CANCELLED_MOVES_MAX
             && node.fitness != Fitness::Fit
             && map.targets.iter().enumerate().any(|(shard, target)| *target != node.id && map.is_home(node.id, shard));
         // A node that is only late may be waiting for another one, so every shard keeps a majority of its voters up.
-        (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards()))
-            || ((node.is_stalled || cannot_drain) && blocks_shards())
+        (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards(map, view, node.id)))
+            || ((node.is_stalled || cannot_drain) && blocks_shards(map, view, node.id))
             || (is_overdue(APPLY_TIMEOUT) && keeps_majorities(map, view, node.id))
     }
 
@@ -372,34 +378,21 @@ impl Planner {
     fn rebalance(&mut self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> Option<MapChange> {
         let best_fitness = up.iter().map(|node| node.fitness).min().filter(|best| *best < Fitness::Unavailable)?;
         let fittest: Vec<&NodeReport> = up.iter().copied().filter(|node| node.fitness == best_fitness).collect();
-        // A node with other settings or too little CPU, or one that has only just become fit or has stalled, gets
-        // shards only if there is no better one.
-        let drawbacks = |node: &NodeReport| {
-            let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
-            let is_new = map.home_count(node.id) == 0
-                && (has_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
-            (node.has_other_settings, node.lacks_cpu, is_new)
-        };
-        let least = fittest.iter().map(|node| drawbacks(node)).min()?;
+        let least = fittest.iter().map(|node| self.drawbacks(map, view, node)).min()?;
         let receivers: Vec<NodeId> =
-            fittest.iter().filter(|node| drawbacks(node) == least).map(|node| node.id).collect();
+            fittest.iter().filter(|node| self.drawbacks(map, view, node) == least).map(|node| node.id).collect();
         let pinned: Vec<NodeId> = fittest.iter().map(|node| node.id).filter(|id| !receivers.contains(id)).collect();
-        let may_host = |shard: usize, id: NodeId| {
-            // The move of a shard without a quorum could not finish, and would be cancelled together with all others.
-            if view.voters.get(shard).is_some_and(|voters| lacks_quorum(view, voters)) {
-                return map.targets.get(shard) == Some(&id);
-            }
-            let has_data = || {
-                map.targets.get(shard) == Some(&id) || view.voters.get(shard).is_some_and(|voters| voters.contains(&id))
-            };
-            map.planned_replicas(shard).is_none_or(|nodes| nodes.contains(&id) && has_data())
+        let balancer = Balancer {
+            receivers: &receivers,
+            serving_node: view.serving_node,
+            pinned: &pinned,
+            may_host: &|shard, id| may_host(map, view, shard, id),
         };
-        let balancer =
-            Balancer { receivers: &receivers, serving_node: view.serving_node, pinned: &pinned, may_host: &may_host };
         let mut targets = balancer.balance(&map.targets);
         // If none of the receivers has the data of a shard, it goes to the fittest node that has them.
         for (shard, target) in targets.iter_mut().enumerate() {
-            let hosts = up.iter().filter(|node| node.fitness < Fitness::Unavailable && may_host(shard, node.id));
+            let hosts =
+                up.iter().filter(|node| node.fitness < Fitness::Unavailable && may_host(map, view, shard, node.id));
             *target = hosts.min_by_key(|node| (node.fitness, node.id != *target)).map_or(*target, |node| node.id);
         }
         if targets != map.targets {
@@ -417,6 +410,34 @@ impl Planner {
         self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT + view.round_trip * MOVE_ROUND_TRIPS));
         Some(MapChange::Hold(pool))
     }
+
+    /// A node with other settings or too little CPU, or one that has only just become fit or has stalled, gets shards
+    /// only if there is no better one.
+    fn drawbacks(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> (bool, bool, bool) {
+        let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
+        let is_new = map.home_count(node.id) == 0
+            && (has_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
+        (node.has_other_settings, node.lacks_cpu, is_new)
+    }
+}
+
+/// Whether a node is the home of a shard that another node could take over.
+fn blocks_shards(map: &ShardMap, view: &ClusterView<'_>, id: NodeId) -> bool {
+    view.voters.iter().enumerate().any(|(shard, voters)| {
+        map.is_home(id, shard)
+            && view.nodes.iter().any(|other| other.id != id && is_usable(map, other) && voters.contains(&other.id))
+    })
+}
+
+/// Whether a node can be the home of a shard.
+fn may_host(map: &ShardMap, view: &ClusterView<'_>, shard: usize, id: NodeId) -> bool {
+    let is_target = map.targets.get(shard) == Some(&id);
+    // The move of a shard without a quorum could not finish, and would be cancelled together with all others.
+    if view.voters.get(shard).is_some_and(|voters| lacks_quorum(view, voters)) {
+        return is_target;
+    }
+    let has_data = is_target || view.voters.get(shard).is_some_and(|voters| voters.contains(&id));
+    map.planned_replicas(shard).is_none_or(|nodes| nodes.contains(&id) && has_data)
 }
 
 /// Whether a node could take over shards.

@@ -50,7 +50,10 @@ impl MissCounter {
         if self.misses >= MISSES_TO_HANG {
             return Some(Verdict::Hung);
         }
-        (self.checks >= CHECKS_MAX).then_some(Verdict::Unknown)
+        if self.checks >= CHECKS_MAX {
+            return Some(Verdict::Unknown);
+        }
+        None
     }
 }
 

@@ -84,9 +84,9 @@ pub enum MapChange {
 impl ShardMap {
     /// Creates a map in which `node` is the home of all shards.
     pub fn new(node: NodeId, shard_count: usize) -> Self {
-        let pool = || PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
+        let homes = PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
         let targets = vec![node; shard_count];
-        let pools = [pool(), pool(), pool()];
+        let pools = [homes.clone(), homes.clone(), homes];
         Self { epoch: 1, down: BTreeSet::new(), targets, pools, replication: None }
     }
 
@@ -111,7 +111,12 @@ impl ShardMap {
     pub fn preferred_leader(&self, shard: usize) -> Option<NodeId> {
         let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
         let home = *nodes.get(shard)?;
-        Some(next_nodes.get(shard).copied().filter(|_| self.is_down(home)).unwrap_or(home))
+        if self.is_down(home)
+            && let Some(next) = next_nodes.get(shard)
+        {
+            return Some(*next);
+        }
+        Some(home)
     }
 
     /// Nodes that have to be able to lead the groups of a shard: its home, and its next homes.
@@ -149,11 +154,10 @@ impl ShardMap {
 
     /// Homes of the pools, for the table of the processes.
     pub fn to_proto(&self) -> impl Iterator<Item = pb::PoolHomes> {
-        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| u32::from(node.0)).collect();
-        self.pools().map(move |(pool, homes)| pb::PoolHomes {
+        self.pools().map(|(pool, homes)| pb::PoolHomes {
             daemon: Daemon::Worker(pool).to_string(),
-            nodes: ids(&homes.nodes),
-            next: ids(&homes.next_nodes),
+            nodes: encode_ids(&homes.nodes),
+            next: encode_ids(&homes.next_nodes),
             draining: homes.draining,
         })
     }
@@ -208,4 +212,8 @@ impl ShardMap {
         }
         self.targets = self.preferred_leaders();
     }
+}
+
+fn encode_ids(nodes: &[NodeId]) -> Vec<u32> {
+    nodes.iter().map(|node| u32::from(node.0)).collect()
 }

@@ -28,15 +28,18 @@ impl Shortage {
     pub fn detect(folder: &Path, bytes: u64) -> Option<Self> {
         let disk = match rustix::fs::open(folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
             Ok(handle) => rustix::fs::fstatvfs(handle).ok()?,
-            Err(errno) => return matches!(errno, Errno::MFILE | Errno::NFILE).then_some(Self::Descriptors),
+            Err(Errno::MFILE | Errno::NFILE) => return Some(Self::Descriptors),
+            Err(_) => return None,
         };
         // A file system without a limit reports a total of 0.
         if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
             Some(Self::ReadOnlyMount)
         } else if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes + FREE_BYTES_MIN {
             Some(Self::Space)
+        } else if disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN {
+            Some(Self::Inodes)
         } else {
-            (disk.f_files > 0 && disk.f_favail < FREE_INODES_MIN).then_some(Self::Inodes)
+            None
         }
     }
 
@@ -48,7 +51,7 @@ impl Shortage {
             ("Too many open files", Self::Descriptors),
             ("Read-only file system", Self::ReadOnlyMount),
         ];
-        causes.into_iter().find_map(|(cause, shortage)| text.contains(cause).then_some(shortage))
+        causes.into_iter().find(|(cause, _)| text.contains(cause)).map(|(_, shortage)| shortage)
     }
 
     /// The cause and the remedy, for the operator.

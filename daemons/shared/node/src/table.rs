@@ -44,10 +44,6 @@ pub fn build(
 ) -> pb::Table {
     let mut instances: Vec<pb::Instance> = rows.into_iter().collect();
     instances.sort_by(|a, b| a.name.cmp(&b.name));
-    let sorted_u32 = |mut slots: Vec<u16>| {
-        slots.sort_unstable();
-        slots.into_iter().map(u32::from).collect()
-    };
     let pools = pools.into_iter().map(|pool| pb::PoolSlots {
         daemon: pool.daemon.name().into(),
         slots: sorted_u32(pool.slots),
@@ -64,4 +60,9 @@ pub fn build(
         client_addrs: None,
         settings: Vec::new(),
     }
+}
+
+fn sorted_u32(mut slots: Vec<u16>) -> Vec<u32> {
+    slots.sort_unstable();
+    slots.into_iter().map(u32::from).collect()
 }

@@ -54,7 +54,8 @@ impl Balancer<'_> {
             let (target, moves) = routes.min_by_key(|(target, _)| self.weight(homes, *target))?;
             let high = self.weight(homes, source);
             let low = self.weight(homes, target);
-            (if is_moving { high > low + 2 } else { high / 2 > low / 2 + 1 }).then_some(moves)
+            let is_uneven = if is_moving { high > low + 2 } else { high / 2 > low / 2 + 1 };
+            is_uneven.then_some(moves)
         })
     }
 
@@ -80,6 +81,8 @@ impl Balancer<'_> {
 
 fn apply(homes: &mut [NodeId], moves: impl IntoIterator<Item = (usize, NodeId)>) {
     for (shard, node) in moves {
-        homes.get_mut(shard).into_iter().for_each(|home| *home = node);
+        if let Some(home) = homes.get_mut(shard) {
+            *home = node;
+        }
     }
 }

@@ -44,6 +44,12 @@ fn replica_count(table: &Table, node: NodeId) -> usize {
     table.iter().filter(|row| row.contains(&node)).count()
 }
 
+/// Number of replicas that the `partners` have of the shards of `node`.
+fn shared_count(table: &Table, node: NodeId, partners: &[NodeId]) -> usize {
+    let own_rows = table.iter().filter(|row| row.contains(&node));
+    own_rows.flatten().filter(|id| partners.contains(id)).count()
+}
+
 fn replace(row: &mut Vec<NodeId>, from: NodeId, to: NodeId) {
     row.retain(|id| *id != from);
     row.push(to);
@@ -66,7 +72,9 @@ impl ReplicaPlanner<'_> {
             if !self.dead.is_empty() && (self.has_quorum)(shard) {
                 self.replace_unusable(&table, shard, *home, &mut row);
             }
-            table.get_mut(shard).into_iter().for_each(|old_row| old_row.clone_from(&row));
+            if let Some(old_row) = table.get_mut(shard) {
+                *old_row = row;
+            }
         }
         if is_first {
             // Every node has all data, so these moves cost nothing.
@@ -123,14 +131,12 @@ impl ReplicaPlanner<'_> {
         row: &[NodeId],
         stays: impl Fn(&NodeId) -> bool,
     ) -> Option<NodeId> {
-        // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
-        let shared = |id: NodeId| {
-            let own_rows = table.iter().filter(|other| other.contains(&id));
-            own_rows.flatten().filter(|partner| row.contains(partner)).count()
-        };
         let neighbours = |id: NodeId| self.zones.neighbours(id, row.iter().filter(|other| stays(other)));
         let candidates = self.receivers.iter().copied().filter(|id| !row.contains(id) && self.has_capacity(table, *id));
-        candidates.min_by_key(|&id| (neighbours(id), self.lacks_data(shard, id), replica_count(table, id), shared(id)))
+        // Nodes that share few shards are preferred, so that the work of a failed node goes to many others.
+        candidates.min_by_key(|&id| {
+            (neighbours(id), self.lacks_data(shard, id), replica_count(table, id), shared_count(table, id, row))
+        })
     }
 
     /// Whether a node should have space for one more replica than it is still copying. Without a dead node, a move

@@ -90,10 +90,17 @@ impl ChangeCounters {
 
     /// Called after the write, like [`ChangeCounters::bump_list`]. `None`: every channel may have changed.
     pub(crate) fn bump_channel(&self, channel: Option<&[u8]>) {
-        let bump = |version: &AtomicU32| _ = version.fetch_add(1, Ordering::Release);
         match channel {
-            Some(key) => self.channel_counter(key).into_iter().for_each(bump),
-            None => self.channel_versions.iter().filter_map(OnceLock::get).flatten().for_each(bump),
+            Some(key) => {
+                if let Some(version) = self.channel_counter(key) {
+                    version.fetch_add(1, Ordering::Release);
+                }
+            }
+            None => {
+                for version in self.channel_versions.iter().filter_map(OnceLock::get).flatten() {
+                    version.fetch_add(1, Ordering::Release);
+                }
+            }
         }
     }
 

@@ -99,8 +99,11 @@ impl DamageMonitor {
 
     fn inspect(&self, db: &Db, error: &rocksdb::Error) -> Option<Damage> {
         let table = folder::table_named_in(error.as_ref(), &self.folder);
-        (error.kind() == ErrorKind::Corruption || (table.is_some() && folder::is_failed_read(error)))
-            .then(|| self.record(db, table.as_deref().unwrap_or(&self.folder), error.to_string()))
+        let is_damage = error.kind() == ErrorKind::Corruption || (table.is_some() && folder::is_failed_read(error));
+        if !is_damage {
+            return None;
+        }
+        Some(self.record(db, table.as_deref().unwrap_or(&self.folder), error.to_string()))
     }
 
     pub(crate) fn record(&self, db: &Db, file: &Path, cause: String) -> Damage {

@@ -155,12 +155,14 @@ impl DataDb {
     fn check_format(&self) -> Result<bool, OpenError> {
         let value = self.get(Cf::Sys, keys::format_version()).map_err(|error| engine_error(self.path(), error))?;
         let version = value.map(|value| value.as_ref().try_into().map(u32::from_be_bytes)).transpose();
-        let malformed = |_| Damage {
-            database: Database::State,
-            file: self.path().into(),
-            cause: "the format version is malformed".into(),
+        let Ok(version) = version else {
+            return Err(OpenError::Damaged(Damage {
+                database: Database::State,
+                file: self.path().into(),
+                cause: "the format version is malformed".into(),
+            }));
         };
-        match version.map_err(malformed).map_err(OpenError::Damaged)? {
+        match version {
             None => Ok(false),
             Some(keys::FORMAT_VERSION) => Ok(true),
             Some(found) => {
@@ -333,17 +335,18 @@ impl DataDb {
     pub fn link_tables(&self, path: &Path) -> Result<(), StoreError> {
         let _guard = self.inner.install_lock.write();
         let db = &self.inner.db;
-        let link_all = || -> Result<(), EngineError> {
-            std::fs::create_dir_all(path)?;
-            for table in db.live_files()? {
-                let [from, to] = [self.path(), path].map(|folder| folder::table_path(folder, &table));
-                wk_base::file::ignore_not_found(std::fs::hard_link(from, to))?;
-            }
-            Ok(())
-        };
         db.disable_file_deletions().map_err(|error| StoreError::Flush(error.into()))?;
-        let linked = link_all();
+        let linked = self.link_live_tables(path);
         db.enable_file_deletions().map_err(EngineError::from).and(linked).map_err(StoreError::Flush)
+    }
+
+    fn link_live_tables(&self, path: &Path) -> Result<(), EngineError> {
+        std::fs::create_dir_all(path)?;
+        for table in self.inner.db.live_files()? {
+            let [from, to] = [self.path(), path].map(|folder| folder::table_path(folder, &table));
+            wk_base::file::ignore_not_found(std::fs::hard_link(from, to))?;
+        }
+        Ok(())
     }
 
     /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch
@@ -378,19 +381,23 @@ impl DataDb {
     /// Sizes, for metrics. Properties without a value count as 0.
     #[must_use]
     pub fn stats(&self) -> DataStats {
-        let sum = |name: &str| {
-            let per_family =
-                |cf| self.inner.db.property_int_value_cf(self.cf_handle(cf), name).ok().flatten().unwrap_or(0);
-            Cf::ALL.into_iter().map(per_family).sum()
-        };
-        let files_bytes = sum("rocksdb.live-sst-files-size");
+        let files_bytes = self.property_sum("rocksdb.live-sst-files-size");
         self.inner.files_bytes.store(files_bytes, Ordering::Relaxed);
         DataStats {
             files_bytes,
-            memtables_bytes: sum("rocksdb.cur-size-all-mem-tables"),
-            keys: sum("rocksdb.estimate-num-keys"),
+            memtables_bytes: self.property_sum("rocksdb.cur-size-all-mem-tables"),
+            keys: self.property_sum("rocksdb.estimate-num-keys"),
             unflushed_bytes: self.unflushed_bytes(),
         }
+    }
+
+    /// A numeric property of a column family, or 0 if RocksDB does not report it.
+    fn property(&self, cf: Cf, name: &str) -> u64 {
+        self.inner.db.property_int_value_cf(self.cf_handle(cf), name).ok().flatten().unwrap_or(0)
+    }
+
+    fn property_sum(&self, name: &str) -> u64 {
+        Cf::ALL.into_iter().map(|cf| self.property(cf, name)).sum()
     }
 
     /// Size of the files at the last call of [`DataDb::stats`], plus the size of received snapshots that are not

@@ -46,15 +46,17 @@ pub(crate) fn table_path(folder: &Path, table: &LiveFile) -> PathBuf {
 pub(crate) fn table_named_in(message: &str, folder: &Path) -> Option<PathBuf> {
     message.match_indices(TABLE_SUFFIX).find_map(|(end, _)| {
         let number = message.get(..end)?.rsplit(|c: char| !c.is_ascii_digit()).next()?;
-        (!number.is_empty()).then(|| folder.join(format!("{number}{TABLE_SUFFIX}")))
+        if number.is_empty() { None } else { Some(folder.join(format!("{number}{TABLE_SUFFIX}"))) }
     })
 }
 
 /// Whether a folder has files with rows. If it cannot be read, it may have some.
 pub fn holds_data(folder: &Path) -> bool {
-    let has_rows =
-        |path: &PathBuf| is_table(path) || (wal::is_wal(path) && path.metadata().is_ok_and(|file| file.len() > 0));
-    list(folder).map_or(true, |files| files.iter().any(has_rows))
+    list(folder).map_or(true, |files| files.iter().any(|path| has_rows(path)))
+}
+
+fn has_rows(path: &Path) -> bool {
+    is_table(path) || (wal::is_wal(path) && path.metadata().is_ok_and(|file| file.len() > 0))
 }
 
 /// Removes the files that make a folder a database. Other files stay, because the folder may be the root of a disk.
@@ -155,24 +157,47 @@ pub(crate) fn diagnose(database: Database, folder: &Path, error: rocksdb::Error)
     if error.as_ref().contains("IO error") && !is_failed_read(&error) {
         return OpenError::Engine { path: folder.into(), source: error.into() };
     }
-    let damage = |file: PathBuf, cause: String| OpenError::Damaged(Damage { database, file, cause });
-    let check = |file: PathBuf| Some(damage(file.clone(), check_file(&file, &mut |_| Ok(())).ok()??));
+    match find_damaged_file(folder, &error) {
+        Some((file, cause)) => OpenError::Damaged(Damage { database, file, cause }),
+        None => OpenError::Engine { path: folder.into(), source: error.into() },
+    }
+}
+
+/// Returns the file that explains why a database does not open, and what is wrong with it.
+fn find_damaged_file(folder: &Path, error: &rocksdb::Error) -> Option<(PathBuf, String)> {
     let manifest = manifest(folder);
-    let truncated = || Some(damage(manifest.clone().filter(|_| has_torn_manifest(folder))?, error.to_string()));
-    // A column family that the manifest does not know is an invalid argument.
-    let is_corrupt = matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument);
-    let unnamed = || {
-        let tables = list(folder).ok().filter(|_| is_corrupt)?.into_iter().filter(|path| is_table(path));
-        tables.into_iter().find_map(check).or_else(|| Some(damage(manifest.clone()?, error.to_string())))
-    };
     let is_creation = !holds_data(folder) && manifest.is_none() && !error.as_ref().contains(CURRENT);
-    check(folder.join(CURRENT))
-        .filter(|_| !is_creation)
-        .or_else(|| check(manifest.clone()?))
-        .or_else(truncated)
-        .or_else(|| check(table_named_in(error.as_ref(), folder)?))
-        .or_else(unnamed)
-        .unwrap_or_else(|| OpenError::Engine { path: folder.into(), source: error.into() })
+    if !is_creation && let Some(damage) = damage_in(&folder.join(CURRENT)) {
+        return Some(damage);
+    }
+    if let Some(manifest) = &manifest {
+        if let Some(damage) = damage_in(manifest) {
+            return Some(damage);
+        }
+        if has_torn_manifest(folder) {
+            return Some((manifest.clone(), error.to_string()));
+        }
+    }
+    if let Some(table) = table_named_in(error.as_ref(), folder)
+        && let Some(damage) = damage_in(&table)
+    {
+        return Some(damage);
+    }
+    // A column family that the manifest does not know is an invalid argument.
+    if !matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument) {
+        return None;
+    }
+    let files = list(folder).ok()?;
+    if let Some(damage) = files.iter().filter(|path| is_table(path)).find_map(|table| damage_in(table)) {
+        return Some(damage);
+    }
+    Some((manifest?, error.to_string()))
+}
+
+/// Returns the file and what is wrong with it. `None`: it is intact, or cannot be checked.
+fn damage_in(file: &Path) -> Option<(PathBuf, String)> {
+    let cause = check_file(file, &mut |_| Ok(())).ok()??;
+    Some((file.into(), cause))
 }
 
 #[cfg(test)]

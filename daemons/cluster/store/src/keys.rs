@@ -498,12 +498,18 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 /// keys on disk, so it must never change. Collisions are possible, so callers must check the row.
 pub fn hash64(parts: &[&[u8]]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let mut absorb = |byte: u8| hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     for part in parts {
-        (part.len() as u64).to_be_bytes().into_iter().for_each(&mut absorb);
-        part.iter().copied().for_each(&mut absorb);
+        hash = fnv1a(hash, &(part.len() as u64).to_be_bytes());
+        hash = fnv1a(hash, part);
     }
     mix(hash)
+}
+
+fn fnv1a(mut hash: u64, bytes: &[u8]) -> u64 {
+    for &byte in bytes {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    }
+    hash
 }
 
 /// Stable 64-bit hash of a uid, fast enough for every message. It is part of keys and rows on disk, so it must never

@@ -110,14 +110,19 @@ impl RaftDb {
     }
 
     pub fn stats(&self) -> LogStats {
-        let property = |family: &str, name: &str| {
-            self.inner.db.property_int_value_cf(self.cf_handle(family), name).ok().flatten().unwrap_or(0)
-        };
-        let sum = |name: &str| property(rocksdb_options::LOG_CF, name) + property(rocksdb_options::RAFT_META_CF, name);
         LogStats {
-            files_bytes: sum("rocksdb.live-sst-files-size"),
-            memtables_bytes: sum("rocksdb.cur-size-all-mem-tables"),
+            files_bytes: self.property_sum("rocksdb.live-sst-files-size"),
+            memtables_bytes: self.property_sum("rocksdb.cur-size-all-mem-tables"),
         }
+    }
+
+    /// Sum of a numeric property over both column families.
+    fn property_sum(&self, name: &str) -> u64 {
+        let mut sum = 0;
+        for family in [rocksdb_options::LOG_CF, rocksdb_options::RAFT_META_CF] {
+            sum += self.inner.db.property_int_value_cf(self.cf_handle(family), name).ok().flatten().unwrap_or(0);
+        }
+        sum
     }
 
     fn cf_handle(&self, name: &str) -> &rocksdb::ColumnFamily {

@@ -54,18 +54,15 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
         let what = "there is no log (*.log), although the state was written with one (is its disk mounted?)";
         return Err(missing_log_error(path, what.into()));
     }
-    let open = |mode| {
-        let mut db_options = rocksdb_options::raft_options(options, path);
-        db_options.set_wal_recovery_mode(mode);
-        db_options.set_track_and_verify_wals_in_manifest(true);
-        Db::open_cf_descriptors_read_only(&db_options, path, rocksdb_options::raft_families(options), false)
-    };
     let files = wal::files(path).map_err(|error| io_error(path, error))?;
     let check = |depth| wal::check(&files, depth).map_err(|error| io_error(path, error));
     if let Some(position) = find_lost_end(path).map_err(|error| io_error(path, error))? {
         return Err(loss_error(path, &position, NEWEST_LOG_MISSING));
     }
-    let strict = check(CheckDepth::Framing)?.fault.is_none().then(|| open(DBRecoveryMode::AbsoluteConsistency));
+    let strict = match check(CheckDepth::Framing)?.fault {
+        None => Some(open_in_mode(path, options, DBRecoveryMode::AbsoluteConsistency)),
+        Some(_) => None,
+    };
     let opened = match strict {
         Some(Ok(db)) => Ok(db),
         strict => match (check(CheckDepth::Checksums)?.fault, strict) {
@@ -73,7 +70,7 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
                 return Err(loss_error(path, &position, &damaged(&what)));
             }
             (None, Some(failed)) => failed,
-            _ => open(DBRecoveryMode::PointInTime),
+            _ => open_in_mode(path, options, DBRecoveryMode::PointInTime),
         },
     };
     let db = opened.map_err(|error| match find_missing_wal(path, &error) {
@@ -89,6 +86,13 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
             cause: format!("it is truncated, and lacks {}", folder::file_name(&table)),
         })),
     }
+}
+
+fn open_in_mode(path: &Path, options: &Options, mode: DBRecoveryMode) -> Result<Db, rocksdb::Error> {
+    let mut db_options = rocksdb_options::raft_options(options, path);
+    db_options.set_wal_recovery_mode(mode);
+    db_options.set_track_and_verify_wals_in_manifest(true);
+    Db::open_cf_descriptors_read_only(&db_options, path, rocksdb_options::raft_families(options), false)
 }
 
 /// If the newest log file is missing, returns the position up to which the others can be read.
@@ -111,13 +115,17 @@ fn find_forgotten_table(
     if unlisted.is_empty() {
         return Ok(None);
     }
-    let newest_in = |table: &PathBuf| wk_sst::largest_sequence(File::open(table).ok()?).ok();
     let listed = db.live_files().unwrap_or_default().into_iter().map(|table| folder::table_path(db.path(), &table));
-    let gap = listed.filter_map(|table| newest_in(&table)).max().unwrap_or(0) + 1..first_in_wal()?.unwrap_or(u64::MAX);
+    let gap =
+        listed.filter_map(|table| newest_sequence(&table)).max().unwrap_or(0) + 1..first_in_wal()?.unwrap_or(u64::MAX);
     // The inputs of a compaction that has dropped all their rows are in this gap too.
     let is_torn = folder::has_torn_manifest(db.path());
     let is_forgotten = |newest: u64| newest > db.latest_sequence_number() || (is_torn && gap.contains(&newest));
-    Ok(unlisted.into_iter().find(|table| newest_in(table).is_some_and(is_forgotten)))
+    Ok(unlisted.into_iter().find(|table| newest_sequence(table).is_some_and(is_forgotten)))
+}
+
+fn newest_sequence(table: &Path) -> Option<u64> {
+    wk_sst::largest_sequence(File::open(table).ok()?).ok()
 }
 
 /// Changes that were made to the files before opening them.

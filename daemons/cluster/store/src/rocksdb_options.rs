@@ -132,15 +132,16 @@ pub(crate) fn data_options(options: &Options, path: &Path) -> DbOptions {
 }
 
 pub(crate) fn data_families(options: &Options, index_gc: &IndexGc) -> Vec<ColumnFamilyDescriptor> {
-    let descriptor = |cf: Cf| {
+    let mut families = Vec::new();
+    for cf in Cf::ALL {
         let mut cf_options = data_family_options(cf, options);
         cf_options.set_disable_auto_compactions(is_damaged(Database::State, options));
         if cf == Cf::Idx {
             cf_options.set_compaction_filter_factory(index_gc.clone());
         }
-        ColumnFamilyDescriptor::new(cf.name(), cf_options)
-    };
-    Cf::ALL.into_iter().map(descriptor).collect()
+        families.push(ColumnFamilyDescriptor::new(cf.name(), cf_options));
+    }
+    families
 }
 
 /// Options for writing table files outside of the database, in the order of [`Cf::ALL`].

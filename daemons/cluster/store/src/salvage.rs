@@ -50,23 +50,11 @@ pub fn salvage(
 ) -> Result<Vec<LostFile>, OpenError> {
     let scratch = target.join(SCRATCH_FOLDER);
     let mut salvage = Salvage { database, source, scratch: &scratch, lost: Vec::new(), on_progress };
-    let mut run = || -> Result<(), EngineError> {
-        if scratch.exists() {
-            fs::remove_dir_all(&scratch)?;
-        }
-        fs::create_dir_all(&scratch)?;
-        folder::remove_database(target)?;
-        folder::database_files(source)?.iter().try_for_each(|file| salvage.stage(file))?;
-        let readable = salvage.open_scratch()?;
-        let (mut db_options, families) = rocksdb_options::for_database(database, options, target);
-        db_options.create_if_missing(true);
-        let new = Db::open_cf_descriptors(&db_options, target, families)?;
-        if let Some(readable) = readable {
-            salvage.copy_rows(&readable, &new)?;
-        }
-        Ok(fs::remove_dir_all(&scratch)?)
-    };
-    run().map_err(|cause| OpenError::Salvage { from: source.into(), to: target.into(), source: cause })?;
+    salvage.run(target, options).map_err(|cause| OpenError::Salvage {
+        from: source.into(),
+        to: target.into(),
+        source: cause,
+    })?;
     Ok(salvage.lost)
 }
 
@@ -79,6 +67,25 @@ struct Salvage<'a> {
 }
 
 impl Salvage<'_> {
+    fn run(&mut self, target: &Path, options: &Options) -> Result<(), EngineError> {
+        if self.scratch.exists() {
+            fs::remove_dir_all(self.scratch)?;
+        }
+        fs::create_dir_all(self.scratch)?;
+        folder::remove_database(target)?;
+        for file in folder::database_files(self.source)? {
+            self.stage(&file)?;
+        }
+        let readable = self.open_scratch()?;
+        let (mut db_options, families) = rocksdb_options::for_database(self.database, options, target);
+        db_options.create_if_missing(true);
+        let new = Db::open_cf_descriptors(&db_options, target, families)?;
+        if let Some(readable) = readable {
+            self.copy_rows(&readable, &new)?;
+        }
+        Ok(fs::remove_dir_all(self.scratch)?)
+    }
+
     /// Puts the readable part of a file into the scratch folder.
     fn stage(&mut self, file: &Path) -> io::Result<()> {
         let staged = self.scratch.join(folder::file_name(file));
@@ -136,8 +143,9 @@ impl Salvage<'_> {
             if !file.exists() && !folder::has_torn_manifest(scratch) {
                 self.add_lost(file.clone(), "it is missing".into(), None);
             }
-            let lost = self.lost.iter_mut().filter(|lost| lost.damage.file == file);
-            lost.for_each(|lost| lost.family = Some(table.column_family_name.clone()));
+            for lost in self.lost.iter_mut().filter(|lost| lost.damage.file == file) {
+                lost.family = Some(table.column_family_name.clone());
+            }
         }
         let mut opened = open(&db_options);
         if is_manifest_intact && opened.as_ref().is_err_and(|error| recovery::lacks_closed_log(scratch, error)) {
@@ -155,7 +163,9 @@ impl Salvage<'_> {
             Err(OpenError::Engine { source, .. }) if folder::holds_data(scratch) => return Err(source),
             Err(_) => None,
         };
-        failure.into_iter().for_each(|(file, cause)| self.add_lost(file, cause, None));
+        if let Some((file, cause)) = failure {
+            self.add_lost(file, cause, None);
+        }
         if !folder::holds_data(scratch) {
             return Ok(None);
         }

@@ -38,8 +38,11 @@ impl DatabaseFiles<'_> {
         let tables = self.db.live_files().map_err(io::Error::other)?;
         let tables = tables.iter().map(|table| (folder::table_path(folder, table), table.size as u64));
         let others = wal::files(folder)?.into_iter().chain([folder.join(CURRENT)]).chain(folder::manifest(folder));
-        let with_size = |path: PathBuf| (path.clone(), path.metadata().map_or(0, |file| file.len()));
-        let mut files: Vec<_> = tables.chain(others.map(with_size)).collect();
+        let mut files: Vec<_> = tables.collect();
+        for path in others {
+            let size = path.metadata().map_or(0, |file| file.len());
+            files.push((path, size));
+        }
         files.sort();
         Ok(files)
     }
@@ -55,15 +58,20 @@ impl DatabaseFiles<'_> {
         }
         let Some(cause) = check_file(file, throttle)? else { return Ok(None) };
         let is_needed = self.list()?.iter().any(|(path, _)| path == file);
-        Ok(is_needed.then(|| self.monitor.record(self.db, file, cause)))
+        if !is_needed {
+            return Ok(None);
+        }
+        Ok(Some(self.monitor.record(self.db, file, cause)))
     }
 
     /// Damage of a manifest that ends within a record while there are table files that it does not list. A power
     /// failure during a flush leaves the same, so this is damage only if no log has the rows of these files.
     pub fn truncated_manifest(self) -> Option<Damage> {
         let unlisted = folder::unlisted_tables(self.db).pop()?;
-        folder::has_torn_manifest(&self.monitor.folder)
-            .then(|| self.manifest_damage(format!("it is truncated, and lacks {}", folder::file_name(&unlisted))))
+        if !folder::has_torn_manifest(&self.monitor.folder) {
+            return None;
+        }
+        Some(self.manifest_damage(format!("it is truncated, and lacks {}", folder::file_name(&unlisted))))
     }
 
     /// Damage of the manifest, which has gone back to an older state.

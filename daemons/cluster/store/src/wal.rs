@@ -226,10 +226,9 @@ impl WalFile {
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     fn read_at(&mut self, offset: u64, len: usize) -> io::Result<&[u8]> {
-        let is_buffered = |buffer: &[u8], buffer_offset: u64| {
-            offset >= buffer_offset && offset + len as u64 <= buffer_offset + buffer.len() as u64
-        };
-        if !is_buffered(&self.buffer, self.buffer_offset) {
+        let is_buffered =
+            offset >= self.buffer_offset && offset + len as u64 <= self.buffer_offset + self.buffer.len() as u64;
+        if !is_buffered {
             let read_len =
                 usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len.max(READ_CHUNK_BYTES));
             let mut buffer = std::mem::take(&mut self.buffer);

@@ -40,8 +40,10 @@ impl DataDb {
     /// Reason why snapshots of groups are refused at the moment, for the operator. `None`: they are accepted.
     pub fn snapshot_refusal(&self) -> Option<String> {
         // A snapshot would not remove the damaged file, and its installation might have to read it.
-        let damage = self.has_damage().then(|| "takes no snapshots while its database is damaged".to_owned());
-        damage.or_else(|| self.inner.disk_guard.active_refusal(Instant::now()))
+        if self.has_damage() {
+            return Some("takes no snapshots while its database is damaged".to_owned());
+        }
+        self.inner.disk_guard.active_refusal(Instant::now())
     }
 
     /// Checks that the disk has space for `bytes` more bytes of a snapshot. If not, further snapshots are refused for a

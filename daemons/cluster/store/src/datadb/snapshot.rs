@@ -155,7 +155,10 @@ fn read_field<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
 /// Decodes all rows of a frame.
 fn decode_rows(mut frame: &[u8]) -> impl Iterator<Item = Result<Row<'_>, StoreError>> {
     std::iter::from_fn(move || {
-        (!frame.is_empty()).then(|| Row::decode(&mut frame).ok_or_else(malformed_error).inspect_err(|_| frame = &[]))
+        if frame.is_empty() {
+            return None;
+        }
+        Some(Row::decode(&mut frame).ok_or_else(malformed_error).inspect_err(|_| frame = &[]))
     })
 }
 
@@ -233,7 +236,7 @@ impl GroupRows {
             iter.status().map_err(read_error)?;
         }
         let is_complete = out.is_empty() || emit(out.freeze());
-        Ok(record.filter(|_| is_complete).map(Bytes::from))
+        Ok(if is_complete { record.map(Bytes::from) } else { None })
     }
 
     /// Receives frames of [`Self::export_frames`] from another node until there are no more. The group itself does not
@@ -405,16 +408,8 @@ impl DataDb {
     /// snapshot stay in level 0 until a compaction merges them, because their key ranges overlap those of other groups.
     #[expect(clippy::disallowed_methods, reason = "RocksDB gives no notification when a compaction ends")]
     fn wait_for_level0_drain(&self, cf: Cf) {
-        let level0_files = || {
-            self.inner
-                .db
-                .property_int_value_cf(self.cf_handle(cf), "rocksdb.num-files-at-level0")
-                .ok()
-                .flatten()
-                .unwrap_or(0)
-        };
         let deadline = Instant::now() + INGEST_WAIT_TIMEOUT;
-        while level0_files() > INGEST_LEVEL0_FILES_MAX && Instant::now() < deadline {
+        while self.property(cf, "rocksdb.num-files-at-level0") > INGEST_LEVEL0_FILES_MAX && Instant::now() < deadline {
             thread::sleep(INGEST_POLL_INTERVAL);
         }
     }
@@ -450,7 +445,9 @@ impl<'a> InstallMarker<'a> {
     }
 
     fn decode(mut input: &'a [u8]) -> Option<Self> {
-        (input.split_off_first()? == &VERSION).then_some(())?;
+        if *input.split_off_first()? != VERSION {
+            return None;
+        }
         let marker = Self {
             folder: read_field(&mut input)?,
             applied_record: read_field(&mut input)?,

@@ -78,6 +78,11 @@ impl Refusal {
         Self::not_ready("the reply of another node does not fit the request")
     }
 
+    /// The response of a state machine cannot be decoded.
+    pub(crate) fn malformed_response() -> Self {
+        Self::unknown_outcome("answer of the state machine is broken")
+    }
+
     /// The sender does not own the bucket any more.
     pub fn fenced(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Fenced, detail: detail.into(), retry_after_ms: 0 }

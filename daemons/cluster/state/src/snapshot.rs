@@ -56,10 +56,11 @@ impl GroupKind {
 
 /// Returns all rows of the node group: layout, members, locks and events.
 pub fn node_group_rows(db: &DataDb) -> GroupRows {
-    let key_range = |kind| {
-        let key = keys::sys(kind, NODE_GROUP);
-        (Cf::Sys, key.to_vec(), keys::prefix_end(&key))
-    };
     let kinds = [SysKind::Identity, SysKind::Members, SysKind::Locks, SysKind::Events];
-    GroupRows::new(db, NODE_GROUP, kinds.map(key_range), Vec::new())
+    GroupRows::new(db, NODE_GROUP, kinds.map(node_group_key_range), Vec::new())
+}
+
+fn node_group_key_range(kind: SysKind) -> (Cf, Vec<u8>, Vec<u8>) {
+    let key = keys::sys(kind, NODE_GROUP);
+    (Cf::Sys, key.to_vec(), keys::prefix_end(&key))
 }

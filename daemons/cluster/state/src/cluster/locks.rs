@@ -106,13 +106,11 @@ impl LockTable {
             }
             Action::Progress(progress) => {
                 for (version, elapsed_ms) in progress.versions.iter().zip(progress.elapsed_ms) {
-                    let is_same =
-                        |lock: &&mut pb::Lock| (lock.number, lock.renewals) == (version.number, version.renewals);
-                    self.0
-                        .locks
-                        .iter_mut()
-                        .filter(is_same)
-                        .for_each(|lock| lock.elapsed_ms = lock.elapsed_ms.max(elapsed_ms));
+                    for lock in &mut self.0.locks {
+                        if lock.number == version.number && lock.renewals == version.renewals {
+                            lock.elapsed_ms = lock.elapsed_ms.max(elapsed_ms);
+                        }
+                    }
                 }
                 (true, Vec::new())
             }

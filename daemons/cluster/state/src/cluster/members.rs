@@ -292,9 +292,11 @@ impl Members {
                 if is_valid {
                     // Clients of the previous node may have missed messages. With a shard map, that node is marked as
                     // down instead.
-                    let lost_node = self.serving_node.filter(|_| !graceful && self.shard_map.is_none());
-                    let previous = self.list.iter_mut().filter(|member| Some(member.id) == lost_node);
-                    previous.for_each(|member| member.session_losses += 1);
+                    if !graceful && self.shard_map.is_none() {
+                        for member in self.list.iter_mut().filter(|member| Some(member.id) == self.serving_node) {
+                            member.session_losses += 1;
+                        }
+                    }
                     (self.serving_node, self.serving_term) = (Some(node), serving_term);
                 }
                 is_valid
@@ -307,7 +309,7 @@ impl Members {
                 member.map(|member| member.session_losses = session_losses).is_some()
             }
             MemberChange::Drain { node, drained } => {
-                if let Some(replication) = self.replication_mut().filter(|_| !drained) {
+                if !drained && let Some(replication) = self.replication_mut() {
                     replication.retiring.remove(&node);
                 }
                 let member = self.list.iter_mut().find(|member| member.id == node && member.drained != drained);
@@ -321,7 +323,9 @@ impl Members {
                     self.zones.set(id, "");
                     if let Some(map) = &mut self.shard_map {
                         map.down.remove(&id);
-                        map.replication.iter_mut().for_each(|replication| _ = replication.retiring.remove(&id));
+                        if let Some(replication) = &mut map.replication {
+                            replication.retiring.remove(&id);
+                        }
                         if map.targets.contains(&id) {
                             let targets = map.channel_pool().nodes.clone();
                             map.apply(map.epoch, &MapChange::Plan(targets));
@@ -330,9 +334,11 @@ impl Members {
                 }
                 can_leave
             }
+            MemberChange::Distribute { .. } if self.shard_map.is_some() => false,
             MemberChange::Distribute { shard_count } => {
-                let serving_node = self.serving_node.filter(|_| self.shard_map.is_none());
-                serving_node.map(|node| self.shard_map = Some(ShardMap::new(node, shard_count.into()))).is_some()
+                let Some(node) = self.serving_node else { return false };
+                self.shard_map = Some(ShardMap::new(node, shard_count.into()));
+                true
             }
             MemberChange::ShardMap { epoch, change } => self.change_shard_map(epoch, &change),
             MemberChange::SetCopies(copies) => {
@@ -351,10 +357,11 @@ impl Members {
             MemberChange::Retire(id) => {
                 let is_applied =
                     self.get(id).is_some() && self.replication_mut().is_some_and(|current| current.retiring.insert(id));
-                self.list
-                    .iter_mut()
-                    .filter(|member| is_applied && member.id == id)
-                    .for_each(|member| member.drained = true);
+                if is_applied {
+                    for member in self.list.iter_mut().filter(|member| member.id == id) {
+                        member.drained = true;
+                    }
+                }
                 is_applied
             }
         }

@@ -53,15 +53,16 @@ pub(super) fn read_map(r: &mut Reader<'_>, has_replication: bool) -> Result<Shar
     let epoch = r.u64("epoch")?;
     let down = read_nodes(r)?;
     let targets = read_nodes(r)?;
-    let mut read_pool = || -> Result<PoolHomes, DecodeError> {
-        Ok(PoolHomes { nodes: read_nodes(r)?, next_nodes: read_nodes(r)?, draining: r.u8("draining")? != 0 })
-    };
-    let pools = [read_pool()?, read_pool()?, read_pool()?];
+    let pools = [read_pool(r)?, read_pool(r)?, read_pool(r)?];
     let replication = match has_replication {
         true => Some(Replication { copies: r.u8("copies")?, nodes: read_replicas(r)?, retiring: read_nodes(r)? }),
         false => None,
     };
     Ok(ShardMap { epoch, down, targets, pools, replication })
+}
+
+fn read_pool(r: &mut Reader<'_>) -> Result<PoolHomes, DecodeError> {
+    Ok(PoolHomes { nodes: read_nodes(r)?, next_nodes: read_nodes(r)?, draining: r.u8("draining")? != 0 })
 }
 
 pub(super) fn put_change(out: &mut BytesMut, change: &MapChange) {
@@ -111,10 +112,7 @@ pub(super) fn read_change(r: &mut Reader<'_>) -> Option<MapChange> {
 /// Describes a change for operators.
 pub fn describe_change(change: &MapChange) -> String {
     match change {
-        MapChange::Plan(targets) => {
-            let targets: Vec<String> = targets.iter().map(NodeId::to_string).collect();
-            format!("the shards will move to the nodes {}", targets.join(" "))
-        }
+        MapChange::Plan(targets) => format!("the shards will move to the nodes {}", join_ids(targets, " ")),
         MapChange::Hold(pool) => format!("shards move in the {} pool: hold", pool.name()),
         MapChange::Drain => "shards move: drain".to_owned(),
         MapChange::Switch => "shards have moved".to_owned(),
@@ -123,10 +121,14 @@ pub fn describe_change(change: &MapChange) -> String {
         MapChange::Up(node) => format!("node {node} is up"),
         MapChange::Replicas(replicas) if replicas.is_empty() => "every node gets the messages of all shards".to_owned(),
         MapChange::Replicas(replicas) => {
-            let join = |nodes: &Vec<NodeId>| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
-            format!("the replicas will be on the nodes {}", replicas.iter().map(join).collect::<Vec<_>>().join(" "))
+            let shards: Vec<String> = replicas.iter().map(|nodes| join_ids(nodes, ",")).collect();
+            format!("the replicas will be on the nodes {}", shards.join(" "))
         }
     }
+}
+
+fn join_ids(nodes: &[NodeId], separator: &str) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(separator)
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
         missing_count: seq_u32(missing_count),
         first_ms,
         newest_start_seq: seq_u32(newest_start_seq),
-        remaining_ms: (u64::from(activity.last_seq) < row.last_seq).then_some(activity.last_ms),
+        remaining_ms: if u64::from(activity.last_seq) < row.last_seq { Some(activity.last_ms) } else { None },
         mention_seq: if query.find_mention { mentions::find_first(&log, uid_hash, count_after_seq)? } else { None },
         has_reactions: row.last_reaction_seq != 0,
     })
@@ -149,16 +149,20 @@ pub(crate) const READ_BATCH_ROWS: usize = 256;
 
 /// Bucket and row of each channel. `None`: the channel has no messages.
 fn read_channel_rows(db: &DataDb, queries: &[pb::HeadQuery]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
-    let locate = |query: &pb::HeadQuery| {
-        row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?)
-    };
-    let locations = queries.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
+    let mut locations = Vec::with_capacity(queries.len());
+    for query in queries {
+        let channel = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+        locations.push(row_key(channel)?);
+    }
     let keys: Vec<&[u8]> = locations.iter().map(|(_, key)| &key[..]).collect();
-    let rows = locations.iter().zip(db.multi_get(Cf::Chan, &keys)?);
-    let decode_row = |((bucket, _), value): (&(Bucket, Vec<u8>), Option<bytes::Bytes>)| {
-        value.map(|value| Ok((*bucket, ChannelRow::decode(&value)?))).transpose()
-    };
-    Ok(rows.map(decode_row).collect::<Result<_, StoreError>>()?)
+    let mut rows = Vec::with_capacity(queries.len());
+    for ((bucket, _), value) in locations.iter().zip(db.multi_get(Cf::Chan, &keys)?) {
+        rows.push(match value {
+            Some(value) => Some((*bucket, ChannelRow::decode(&value)?)),
+            None => None,
+        });
+    }
+    Ok(rows)
 }
 
 /// State of a channel, with its newest messages.

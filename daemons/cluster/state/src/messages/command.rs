@@ -312,7 +312,7 @@ pub fn with_chat_state(command: &[u8], now_ms: i64) -> Bytes {
 /// The leader's time in a command of [`CHAT_STATE_VERSION`] or later. `None`: the command has an earlier version.
 pub(super) fn chat_state_time_ms(command: &[u8]) -> Option<i64> {
     let [version, _, time @ ..] = *command.first_chunk::<HEADER_BYTES>()?;
-    (version >= CHAT_STATE_VERSION).then(|| i64::from_le_bytes(time))
+    if version >= CHAT_STATE_VERSION { Some(i64::from_le_bytes(time)) } else { None }
 }
 
 /// Encodes a command that records the end of a stream.
@@ -418,7 +418,7 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
         KIND_TRIM if version >= RETENTION_VERSION => Body::read(reader, "trims").map(Command::Trim),
         KIND_DELETE if version >= RETENTION_VERSION => Ok(Command::Delete(
             Body::read(reader, "delete")?,
-            (version >= JOURNALED_CHANGE_VERSION).then(|| Body::read(reader, "remains")).transpose()?,
+            if version >= JOURNALED_CHANGE_VERSION { Some(Body::read(reader, "remains")?) } else { None },
         )),
         KIND_REMOVE_CHANNEL if version >= RETENTION_VERSION => Body::read(reader, "forget").map(Command::RemoveChannel),
         KIND_IMPORT if version >= IMPORT_VERSION => Body::read(reader, "import").map(Command::Import),

@@ -49,7 +49,9 @@ impl Cursors {
         let summary = read_sys_row(SysKind::JournalHeads)?
             .map_or(Ok(JournalSummaryRow::default()), |value| JournalSummaryRow::decode(&value))?;
         cursors.summary_upto = summary.upto;
-        summary.newest.into_iter().for_each(|(bucket, index)| cursors.record_row(bucket, index));
+        for (bucket, index) in summary.newest {
+            cursors.record_row(bucket, index);
+        }
         let from = keys::jrnl(group, cursors.truncated_upto.max(summary.upto) + 1);
         let mut result = Ok(());
         db.scan(Cf::Jrnl, &from, &keys::jrnl(group, u64::MAX), Direction::Forward, |key, value| {
@@ -125,17 +127,20 @@ impl Cursors {
 
     /// Journal index up to which every consumer has read all rows of its buckets.
     pub fn consumed_upto(&self) -> u64 {
-        let blocking_position = |(bucket, position): (&u16, &u64)| {
-            let newest = if *bucket == WHOLE_GROUP {
-                self.newest_index
-            } else {
-                self.newest_by_bucket.get(bucket).copied().unwrap_or(0)
-            };
-            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart they are
-            // missing from `newest_by_bucket`.
-            (newest > self.truncated_upto.max(*position)).then_some(*position)
+        let blocking =
+            self.positions.values().flatten().filter(|(bucket, position)| self.has_rows_after(**bucket, **position));
+        blocking.map(|(_, position)| *position).min().unwrap_or(self.newest_index)
+    }
+
+    fn has_rows_after(&self, bucket: u16, position: u64) -> bool {
+        let newest = if bucket == WHOLE_GROUP {
+            self.newest_index
+        } else {
+            self.newest_by_bucket.get(&bucket).copied().unwrap_or(0)
         };
-        self.positions.values().flatten().filter_map(blocking_position).min().unwrap_or(self.newest_index)
+        // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart they are missing
+        // from `newest_by_bucket`.
+        newest > self.truncated_upto.max(position)
     }
 
     /// Newest journal row.
@@ -170,17 +175,18 @@ impl Cursors {
 
     /// Cursors to be stored, if something has changed since the last call.
     pub fn take_dirty_row(&mut self) -> Option<CursorsRow> {
-        std::mem::take(&mut self.dirty).then(|| {
-            let mut cursors = Vec::new();
-            for (consumer, buckets) in &self.positions {
-                cursors.extend(buckets.iter().map(|(bucket, index)| CursorRow {
-                    consumer: consumer.clone(),
-                    bucket: *bucket,
-                    index: *index,
-                }));
-            }
-            CursorsRow { truncated_upto: self.truncated_upto, cursors }
-        })
+        if !std::mem::take(&mut self.dirty) {
+            return None;
+        }
+        let mut cursors = Vec::new();
+        for (consumer, buckets) in &self.positions {
+            cursors.extend(buckets.iter().map(|(bucket, index)| CursorRow {
+                consumer: consumer.clone(),
+                bucket: *bucket,
+                index: *index,
+            }));
+        }
+        Some(CursorsRow { truncated_upto: self.truncated_upto, cursors })
     }
 
     /// Journal rows up to this index were removed.

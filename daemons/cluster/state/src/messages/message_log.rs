@@ -53,8 +53,7 @@ impl MessageLog<'_> {
         if first > last {
             return Ok(());
         }
-        let key = |seq| keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq);
-        self.db.scan(Cf::Msg, &key(first), &key(last + 1), direction, |key, row| {
+        self.db.scan(Cf::Msg, &self.row_key(first), &self.row_key(last + 1), direction, |key, row| {
             keys::msg_decode(key).is_none_or(|(_, _, seq)| on_row(seq, row))
         })
     }
@@ -157,8 +156,11 @@ impl MessageLog<'_> {
     /// Estimated size of messages in files. Messages that are not flushed yet do not count. `to` is exclusive. Unit:
     /// bytes.
     pub fn estimate_bytes(&self, from: u64, to: u64) -> u64 {
-        let key = |seq| keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq);
-        self.db.range_bytes(Cf::Msg, &key(from), &key(to))
+        self.db.range_bytes(Cf::Msg, &self.row_key(from), &self.row_key(to))
+    }
+
+    fn row_key(&self, seq: u64) -> [u8; 18] {
+        keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq)
     }
 
     /// Newest message with this sender and `client_msg_no`.

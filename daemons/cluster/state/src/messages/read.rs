@@ -204,23 +204,15 @@ pub fn read_journal(
             .and_then(|(_, index)| Ok((index, decode_journal(value)?)))
         {
             Ok((index, row_items)) => {
-                let find_bucket = |bucket| {
-                    query
-                        .buckets
-                        .binary_search_by_key(&bucket, |(bucket, _)| *bucket)
-                        .ok()
-                        .and_then(|position| query.buckets.get(position))
-                };
-                let is_requested = |item: &JournalItem| {
-                    query.buckets.is_empty() || find_bucket(item.bucket).is_some_and(|(_, after)| index > *after)
-                };
                 let previous_len = parts.len();
                 if query.include_changes && row_items.is_empty() {
                     parts.push((index, JournalPart::Change(Bytes::copy_from_slice(value))));
                 }
-                parts.extend(
-                    row_items.into_iter().filter(is_requested).map(|item| (index, JournalPart::Messages(item))),
-                );
+                for item in row_items {
+                    if is_requested(query, item.bucket, index) {
+                        parts.push((index, JournalPart::Messages(item)));
+                    }
+                }
                 scanned_upto = index;
                 remaining -= u32::from(parts.len() > previous_len);
                 true
@@ -237,6 +229,15 @@ pub fn read_journal(
     let restored_upto = RestoreHistory::load(db, query.group)?.applied_index();
     entries.iter_mut().for_each(|entry| entry.delivered = entry.index <= restored_upto);
     Ok((entries, upto))
+}
+
+/// Whether a query asks for the items of a bucket in the journal row `index`.
+fn is_requested(query: &JournalQuery, bucket: u16, index: u64) -> bool {
+    if query.buckets.is_empty() {
+        return true;
+    }
+    let Ok(position) = query.buckets.binary_search_by_key(&bucket, |(bucket, _)| *bucket) else { return false };
+    query.buckets.get(position).is_some_and(|(_, after)| index > *after)
 }
 
 /// Journal entry without its messages. Its time is that of the first message, or of the last one if the first is
@@ -353,13 +354,15 @@ fn filter_to_remaining(item: &JournalItem, records: &[u8]) -> Result<(Vec<u64>, 
 pub fn read_cursors(db: &DataDb, group: GroupId, shard: u16, consumer: &str) -> Result<Vec<pb::Cursor>, Refusal> {
     let Some(value) = db.get(Cf::Sys, keys::sys(SysKind::Cursors, group))? else { return Ok(Vec::new()) };
     let row = CursorsRow::decode(&value)?;
-    let matching = row.cursors.into_iter().filter(|cursor| &*cursor.consumer == consumer);
-    let to_proto = |cursor: super::rows::CursorRow| pb::Cursor {
-        consumer: cursor.consumer.into(),
-        group: u32::from(shard),
-        bucket: u32::from(cursor.bucket),
-        index: cursor.index,
-        remove: false,
-    };
-    Ok(matching.map(to_proto).collect())
+    let mut cursors = Vec::new();
+    for cursor in row.cursors.into_iter().filter(|cursor| &*cursor.consumer == consumer) {
+        cursors.push(pb::Cursor {
+            consumer: cursor.consumer.into(),
+            group: u32::from(shard),
+            bucket: u32::from(cursor.bucket),
+            index: cursor.index,
+            remove: false,
+        });
+    }
+    Ok(cursors)
 }

@@ -199,7 +199,10 @@ impl MessageRemover<'_> {
         };
         let key = keys::chan(bucket, channel_type, id.as_bytes());
         let row = load_channel(self.db, self.cache, &key)?;
-        Ok((row.channel_number != 0).then_some((bucket, key, row)))
+        if row.channel_number == 0 {
+            return Ok(None);
+        }
+        Ok(Some((bucket, key, row)))
     }
 
     /// Removes the channel's index rows whose keys begin with `prefix`.

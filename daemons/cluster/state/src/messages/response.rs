@@ -54,7 +54,12 @@ pub fn reacted_response(reaction: Option<&ReactionRow>) -> Bytes {
 
 /// Decodes the response of [`reacted_response`].
 pub fn decode_reacted(response: &[u8]) -> Result<Option<ReactionRow>, Refusal> {
-    decode_response(response, |reader| (!reader.is_empty()).then(|| Body::read(reader, "reaction")).transpose())
+    decode_response(response, |reader| {
+        if reader.is_empty() {
+            return Ok(None);
+        }
+        Body::read(reader, "reaction").map(Some)
+    })
 }
 
 /// Result of an edit.
@@ -106,12 +111,11 @@ fn decode_response<'a, T>(
     read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<T, Refusal> {
     let mut reader = Reader::new(response);
-    let malformed = || Refusal::unknown_outcome("answer of the state machine is broken");
     match i32::from_le_bytes(reader.array("code").unwrap_or([0xff; 4])) {
-        0 => read_fields(&mut reader).map_err(|_| malformed()),
+        0 => read_fields(&mut reader).map_err(|_| Refusal::malformed_response()),
         _ => match ChannelResult::read(&mut Reader::new(response)) {
             Ok(ChannelResult::Refused(refusal)) => Err(refusal),
-            _ => Err(malformed()),
+            _ => Err(Refusal::malformed_response()),
         },
     }
 }

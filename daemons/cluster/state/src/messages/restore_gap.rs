@@ -69,6 +69,15 @@ impl Restore {
         u64::try_from(self.restored_at_ms - self.backup_ms).unwrap_or(0)
     }
 
+    /// Number of sequences that a channel skips because of this restore.
+    fn gap(&self, row: &ChannelRow, message_count: u64) -> u64 {
+        let age_ms = match i64::from(row.first_time_s) * 1000 {
+            0 => AGE_DEFAULT_MS,
+            first_ms => u64::try_from(self.backup_ms - first_ms).unwrap_or(0).max(AGE_MIN_MS),
+        };
+        gap_size(self.lost_ms(), message_count.saturating_mul(self.lost_ms()) / age_ms)
+    }
+
     /// Whether the newest message of a channel is from before this restore. Its stored time is too late if the clock
     /// was ahead, so the time in its id is checked too. Imported messages keep their original time, so they may also
     /// count as older than the restore. This is intended, because clients of the old server may know newer messages.
@@ -148,14 +157,7 @@ impl RestoreHistory {
 
     /// Gap before the next message of a channel. `message_count`: number of messages in the channel.
     pub fn gap_for_channel(&self, row: &ChannelRow, message_count: u64) -> u64 {
-        let gap_for_restore = |restore: &Restore| {
-            let age_ms = match i64::from(row.first_time_s) * 1000 {
-                0 => AGE_DEFAULT_MS,
-                first_ms => u64::try_from(restore.backup_ms - first_ms).unwrap_or(0).max(AGE_MIN_MS),
-            };
-            gap_size(restore.lost_ms(), message_count.saturating_mul(restore.lost_ms()) / age_ms)
-        };
-        self.0.iter().filter(|restore| restore.affects(row)).map(gap_for_restore).sum()
+        self.0.iter().filter(|restore| restore.affects(row)).map(|restore| restore.gap(row, message_count)).sum()
     }
 
     /// Gap before the first message of a new channel.

@@ -122,10 +122,7 @@ impl ChannelStateMachine {
             return Ok(state);
         }
         let group = self.placement.group;
-        let read_number = |kind, default| {
-            self.db.get(Cf::Sys, keys::sys(kind, group))?.map_or(Ok(default), |value| decode_number(&value))
-        };
-        let next_channel_number = read_number(SysKind::NextChannelNumber, FIRST_CHANNEL_NUMBER)?;
+        let next_channel_number = self.read_number(SysKind::NextChannelNumber, FIRST_CHANNEL_NUMBER)?;
         let restores = RestoreHistory::load(&self.db, group)?;
         let cursors = Cursors::load(&self.db, group)?;
         self.journal_head.send_replace(cursors.newest_index());
@@ -134,17 +131,23 @@ impl ChannelStateMachine {
         Ok(State {
             next_channel_number,
             stored_channel_number: next_channel_number,
-            removed_seq_max: read_number(SysKind::RemovedSeqMax, 0)?,
-            refused_id_max: read_number(SysKind::RefusedIdMax, 0)?.cast_signed(),
+            removed_seq_max: self.read_number(SysKind::RemovedSeqMax, 0)?,
+            refused_id_max: self.read_number(SysKind::RefusedIdMax, 0)?.cast_signed(),
             restores,
             cursors,
             newest_id: 0,
         })
     }
 
+    fn read_number(&self, kind: SysKind, default: u64) -> Result<u64, StoreError> {
+        match self.db.get(Cf::Sys, keys::sys(kind, self.placement.group))? {
+            Some(value) => decode_number(&value),
+            None => Ok(default),
+        }
+    }
+
     fn apply_batch(&mut self, context: &ApplyContext, entries: &[Entry]) -> Result<Vec<Bytes>, MachineError> {
-        let to_error = |what| move |error: StoreError| MachineError::new(what, error);
-        let mut state = self.take_state().map_err(to_error("load the state of a channel group"))?;
+        let mut state = self.take_state().map_err(failed_to("load the state of a channel group"))?;
         self.batch.clear();
         self.overlay.clear();
         let mut responses = Vec::with_capacity(entries.len());
@@ -173,7 +176,7 @@ impl ChannelStateMachine {
             }
         }
         self.put_sys_rows(&mut state, context);
-        self.db.write(&self.batch).map_err(to_error("write the batch of a channel group"))?;
+        self.db.write(&self.batch).map_err(failed_to("write the batch of a channel group"))?;
         self.metrics.record(entries.len(), self.batch.bytes());
         self.newest_id.record(state.newest_id);
         self.overlay.expiry.publish(&self.expiry_schedule);
@@ -184,7 +187,9 @@ impl ChannelStateMachine {
             self.db.record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
         }
         for (bucket, bytes) in self.freed_bytes.drain(..) {
-            self.reclaimer.iter().for_each(|reclaimer| reclaimer.add_garbage(bucket, bytes));
+            if let Some(reclaimer) = &self.reclaimer {
+                reclaimer.add_garbage(bucket, bytes);
+            }
         }
         let head = state.cursors.newest_index();
         self.state = Some(state);
@@ -197,28 +202,27 @@ impl ChannelStateMachine {
 
     /// Adds the effects of one command to the batch, and returns its response.
     fn execute(&mut self, state: &mut State, entry: &Entry, command: Command<'_>) -> Result<Bytes, MachineError> {
-        let to_error = |what| move |error: StoreError| MachineError::new(what, error);
         let group = self.placement.group;
         match command {
             Command::Append { now_ms, track_senders, frames } => self
                 .append(state, entry, now_ms, track_senders, frames)
-                .map_err(to_error("read rows while applying an append")),
+                .map_err(failed_to("read rows while applying an append")),
             Command::SaveCursors { changes, save_summary } => {
                 let response = self.save_cursors(state, entry.index, &changes);
-                if let Some(row) = save_summary.then(|| state.cursors.take_summary(entry.index)).flatten() {
+                if save_summary && let Some(row) = state.cursors.take_summary(entry.index) {
                     self.batch.put(Cf::Sys, keys::sys(SysKind::JournalHeads, group), row.encode());
                 }
                 Ok(response)
             }
             Command::Trim(trims) => {
-                self.remover(entry).trim(&trims).map_err(to_error("read rows while trimming channels"))
+                self.remover(entry).trim(&trims).map_err(failed_to("read rows while trimming channels"))
             }
             Command::RemoveChannel(removal) => {
                 let previous = state.removed_seq_max;
                 let removed = self
                     .remover(entry)
                     .remove_channel(&removal, &mut state.removed_seq_max)
-                    .map_err(to_error("read rows while removing a channel"))?;
+                    .map_err(failed_to("read rows while removing a channel"))?;
                 if state.removed_seq_max > previous {
                     self.batch.put(
                         Cf::Sys,
@@ -231,27 +235,27 @@ impl ChannelStateMachine {
             Command::Delete(delete, deleted) => self
                 .remover(entry)
                 .delete(&delete, deleted.as_ref())
-                .map_err(to_error("read rows while deleting messages")),
+                .map_err(failed_to("read rows while deleting messages")),
             Command::Import(import) => self
                 .writer(state, entry, 0, true)
                 .import(&import)
-                .map_err(to_error("read rows while importing messages")),
+                .map_err(failed_to("read rows while importing messages")),
             Command::Edit(edit) => self
                 .writer(state, entry, edit.now_ms, true)
                 .edit(&edit)
-                .map_err(to_error("read rows while editing a message")),
+                .map_err(failed_to("read rows while editing a message")),
             Command::StreamEnd(end) => self
                 .writer(state, entry, end.now_ms, true)
                 .end_stream(&end)
-                .map_err(to_error("read rows while ending a stream")),
+                .map_err(failed_to("read rows while ending a stream")),
             Command::React(react) => self
                 .writer(state, entry, react.now_ms, true)
                 .react(&react)
-                .map_err(to_error("read rows while storing a reaction")),
+                .map_err(failed_to("read rows while storing a reaction")),
             Command::EraseReactions(erase) => self
                 .writer(state, entry, 0, true)
                 .erase_reactions(&erase)
-                .map_err(to_error("read rows while erasing reactions")),
+                .map_err(failed_to("read rows while erasing reactions")),
             Command::ChangeExpiryIndex(change) => Ok(self.change_expiry_index(&change)),
             Command::RecordRecovery { newest_message_ms, at_ms } => {
                 state.restores.record_recovery(newest_message_ms, at_ms);
@@ -380,6 +384,11 @@ impl ChannelStateMachine {
         }
         self.batch.put(Cf::Sys, keys::sys(SysKind::Applied, group), &context.applied_record);
     }
+}
+
+/// Converts the error of a step, which `what` describes.
+fn failed_to(what: &'static str) -> impl Fn(StoreError) -> MachineError {
+    move |error| MachineError::new(what, error)
 }
 
 impl StateMachine for ChannelStateMachine {

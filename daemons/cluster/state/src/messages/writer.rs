@@ -37,14 +37,16 @@ pub use import::check_import;
 
 /// Key by which a duplicate is recognized. `None`: it has no `client_msg_no`, so its id is used.
 fn dedup_key((message, bytes): &DecodedMessage<'_>) -> Option<ClientMsgHash> {
-    let hash = || match original_payload_hash(message, bytes) {
+    if message.client_msg_no.is_empty() {
+        return None;
+    }
+    Some(match original_payload_hash(message, bytes) {
         Some(payload_hash) => ClientMsgHash {
             msg_no_hash: ClientMsgHash::hash_msg_no(message.from_uid, message.client_msg_no),
             payload_hash,
         },
         None => ClientMsgHash::for_message(message.from_uid, message.client_msg_no, message.payload),
-    };
-    (!message.client_msg_no.is_empty()).then(hash)
+    })
 }
 
 /// Whether two messages were sent with the same payload. If a hook has changed the payload, only the hash of the
@@ -527,18 +529,13 @@ impl MessageWriter<'_> {
         if let Some(message_id) = self.deleted_id(bucket, row, seq)? {
             return Ok(Some(StoredAt { message_id, seq, duplicate: true }));
         }
-        let match_duplicate = |bytes: &[u8]| {
-            let stored = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
-            let same_msg_no = stored.from_uid == message.from_uid && stored.client_msg_no == message.client_msg_no;
-            let equal = same_msg_no && is_same_payload(&(stored, bytes), candidate);
-            Ok(equal.then_some(StoredAt { message_id: stored.message_id, seq, duplicate: true }))
-        };
         if let Some(bytes) = self.overlay.messages.get(&(channel_number, seq)) {
-            return match_duplicate(bytes);
+            return match_duplicate(bytes, seq, candidate);
         }
         match self.db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(channel_number), seq))? {
             Some(value) => {
-                match_duplicate(decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?.1)
+                let (_, bytes) = decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?;
+                match_duplicate(bytes, seq, candidate)
             }
             None => Ok(None),
         }
@@ -559,6 +556,15 @@ impl MessageWriter<'_> {
         let value = self.db.get(Cf::Idx, keys::idx_message_id(bucket, message_id))?;
         value.map(|value| decode_location(&value)).transpose()
     }
+}
+
+/// Returns the place of the message that is stored as `bytes` at `seq`, if `candidate` repeats it.
+fn match_duplicate(bytes: &[u8], seq: u64, candidate: &DecodedMessage<'_>) -> Result<Option<StoredAt>, StoreError> {
+    let message = &candidate.0;
+    let stored = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
+    let same_msg_no = stored.from_uid == message.from_uid && stored.client_msg_no == message.client_msg_no;
+    let equal = same_msg_no && is_same_payload(&(stored, bytes), candidate);
+    Ok(equal.then_some(StoredAt { message_id: stored.message_id, seq, duplicate: true }))
 }
 
 /// Checks a channel id, and returns its bucket.

@@ -98,7 +98,6 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
 /// # Errors
 /// The request needs a newer feature.
 pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], level: u32) -> Result<(), Refusal> {
-    let retention_feature = || request.commands.iter().find_map(retention_level_feature);
     if level < LEVEL_MESSAGE_CHANGES && request.commands.iter().any(needs_message_changes_level) {
         return Err(Refusal::not_ready(level_required("this change", LEVEL_MESSAGE_CHANGES)));
     }
@@ -108,8 +107,10 @@ pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], lev
     match level {
         ..=LEVEL_INITIAL => check_initial_level(request, buckets),
         LEVEL_RETENTION.. => Ok(()),
-        _ => retention_feature()
-            .map_or(Ok(()), |feature| Err(Refusal::not_ready(level_required(feature, LEVEL_RETENTION)))),
+        _ => match request.commands.iter().find_map(retention_level_feature) {
+            Some(feature) => Err(Refusal::not_ready(level_required(feature, LEVEL_RETENTION))),
+            None => Ok(()),
+        },
     }
 }
 
@@ -149,7 +150,10 @@ fn needs_message_changes_level(command: &pb::Command) -> bool {
 /// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
 /// A hidden part of a stream stays hidden.
 pub fn downgrade_to_level(request: &mut pb::ProposeRequest, level: u32) {
-    for command in request.commands.iter_mut().filter(|_| level < LEVEL_MESSAGE_CHANGES) {
+    if level >= LEVEL_MESSAGE_CHANGES {
+        return;
+    }
+    for command in &mut request.commands {
         if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {
             for key in &mut events.keys {
                 if std::mem::take(&mut key.private) && !key.is_private() {
@@ -177,26 +181,30 @@ fn retention_level_feature(command: &pb::Command) -> Option<&'static str> {
 }
 
 fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), Refusal> {
-    use pb::command::Change;
-    let is_known_table = |key: Option<&pb::RowKey>| {
-        key.is_some_and(|key| !matches!(key.table(), pb::Table::Stream | pb::Table::Retention))
-    };
-    let is_supported = |command: &pb::Command| match &command.change {
-        Some(Change::Put(put)) => is_known_table(put.key.as_ref()),
-        Some(Change::Delete(key)) => is_known_table(Some(key)),
-        change => {
-            matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_)))
-                && retention_level_feature(command).is_none()
-        }
-    };
     if request.commands.len() > LEGACY_COMMANDS_MAX {
         return Err(Refusal::too_large("too many commands"));
     }
     if buckets.windows(2).any(|pair| pair.first() != pair.last()) {
         return Err(Refusal::rejected("commands of several routing ids, which the features do not allow yet"));
     }
-    let all_supported = request.commands.iter().all(is_supported);
+    let all_supported = request.commands.iter().all(is_initial_level_command);
     if all_supported { Ok(()) } else { Err(Refusal::rejected("a change that the features do not allow yet")) }
+}
+
+fn is_initial_level_command(command: &pb::Command) -> bool {
+    use pb::command::Change;
+    match &command.change {
+        Some(Change::Put(put)) => is_known_table(put.key.as_ref()),
+        Some(Change::Delete(key)) => is_known_table(Some(key)),
+        change => {
+            matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_)))
+                && retention_level_feature(command).is_none()
+        }
+    }
+}
+
+fn is_known_table(key: Option<&pb::RowKey>) -> bool {
+    key.is_some_and(|key| !matches!(key.table(), pb::Table::Stream | pb::Table::Retention))
 }
 
 /// Whether the command removes expired rows, or events that wait for a backend. Such commands are accepted even when a
@@ -253,15 +261,6 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             Err(Refusal::rejected("row does not belong to the routing id"))
         }
     };
-    let check_list = |key: Option<&pb::ListKey>| {
-        let key = key.ok_or_else(|| Refusal::rejected("change has no list"))?;
-        let list_keys = keys::ListKeys::new(key)?;
-        if list_keys.bucket() == bucket {
-            Ok(list_keys)
-        } else {
-            Err(Refusal::rejected("list does not belong to the routing id"))
-        }
-    };
     match command.change.as_ref().ok_or_else(|| Refusal::rejected("command has no change"))? {
         Change::Put(put) => {
             let key = put.key.as_ref().ok_or_else(|| Refusal::rejected("row has no key"))?;
@@ -274,11 +273,11 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         }
         Change::Delete(key) => keys::row(key).and_then(|_| check_bucket(&key.id)).map(|()| 0),
         Change::Add(change) | Change::Remove(change) => {
-            let list_keys = check_list(change.list.as_ref())?;
+            let list_keys = check_list(change.list.as_ref(), bucket)?;
             change.members.iter().try_for_each(|uid| list_keys.member_key(uid).map(drop))?;
             Ok(change.members.len())
         }
-        Change::Clear(key) => check_list(Some(key)).map(|_| 0),
+        Change::Clear(key) => check_list(Some(key), bucket).map(|_| 0),
         Change::Conversation(change) => {
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
@@ -340,6 +339,16 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
     }
 }
 
+fn check_list(key: Option<&pb::ListKey>, bucket: Bucket) -> Result<keys::ListKeys, Refusal> {
+    let key = key.ok_or_else(|| Refusal::rejected("change has no list"))?;
+    let list_keys = keys::ListKeys::new(key)?;
+    if list_keys.bucket() == bucket {
+        Ok(list_keys)
+    } else {
+        Err(Refusal::rejected("list does not belong to the routing id"))
+    }
+}
+
 /// Whether a mode is for changes within a conversation, which need not name its kinds.
 fn keeps_kinds(mode: pb::MergeMode) -> bool {
     use pb::MergeMode::{AckCommands, IfPresent, MarkUnread, Settings};
@@ -380,14 +389,13 @@ pub fn encode_refusal(refusal: &Refusal) -> Bytes {
 /// # Errors
 /// The refusal.
 pub fn decode_response(response: &Bytes) -> Result<Bytes, Refusal> {
-    let malformed = || Refusal::unknown_outcome("answer of the state machine is broken");
     let mut r = Reader::new(response);
-    let code = i32::from_le_bytes(r.array("code").map_err(|_| malformed())?);
+    let code = i32::from_le_bytes(r.array("code").map_err(|_| Refusal::malformed_response())?);
     if code == 0 {
         return Ok(response.slice_ref(r.rest()));
     }
-    let code = pb::Code::try_from(code).map_err(|_| malformed())?;
-    let detail = r.text("detail").map_err(|_| malformed())?.to_owned().into();
+    let code = pb::Code::try_from(code).map_err(|_| Refusal::malformed_response())?;
+    let detail = r.text("detail").map_err(|_| Refusal::malformed_response())?.to_owned().into();
     Err(Refusal { code, detail, retry_after_ms: 0 })
 }
 

@@ -33,7 +33,6 @@ impl UnackedCommandSyncs {
 
     /// Decodes the row.
     pub fn decode(value: &[u8]) -> Result<Self, StoreError> {
-        let malformed = || StoreError::Malformed { what: "offers row" };
         let (header, mut rest) = value.split_first_chunk::<5>().ok_or_else(malformed)?;
         let [VERSION, last_acked_seq @ ..] = *header else { return Err(malformed()) };
         let mut entries = Vec::new();
@@ -74,11 +73,7 @@ impl UnackedCommandSyncs {
     /// If several syncs match, it is unknown which one the client has received. Then only their common part is
     /// acknowledged: acknowledging too little repeats commands, acknowledging too much would lose them.
     pub fn acknowledge(&mut self, seq: u32) -> Vec<pb::Position> {
-        let matches_ack = |sync: &pb::RecordCommandSync| {
-            let largest = sync.channels.iter().map(|position| position.seq).max();
-            sync.channels.last().map(|position| position.seq) == Some(seq) || largest == Some(seq)
-        };
-        let newest = self.entries.iter().rposition(matches_ack);
+        let newest = self.entries.iter().rposition(|sync| matches_ack(sync, seq));
         if newest.is_none() && (self.entries.is_empty() || seq == self.last_acked_seq) {
             return Vec::new();
         }
@@ -86,19 +81,30 @@ impl UnackedCommandSyncs {
         let acked = self
             .entries
             .drain(..=newest.unwrap_or(0))
-            .filter(|sync| newest.is_none() || matches_ack(sync))
+            .filter(|sync| newest.is_none() || matches_ack(sync, seq))
             .map(|sync| sync.channels);
         acked.reduce(intersect).unwrap_or_default()
     }
 }
 
+fn malformed() -> StoreError {
+    StoreError::Malformed { what: "offers row" }
+}
+
+fn matches_ack(sync: &pb::RecordCommandSync, seq: u32) -> bool {
+    let largest = sync.channels.iter().map(|position| position.seq).max();
+    sync.channels.last().map(|position| position.seq) == Some(seq) || largest == Some(seq)
+}
+
 /// Channels that are in both syncs, each with the smaller sequence number.
 fn intersect(left: Vec<pb::Position>, right: Vec<pb::Position>) -> Vec<pb::Position> {
-    let in_both = |position: pb::Position| {
-        let seq = right.iter().find(|right| right.channel == position.channel)?.seq.min(position.seq);
-        Some(pb::Position { seq, ..position })
-    };
-    left.into_iter().filter_map(in_both).collect()
+    let mut common = Vec::new();
+    for position in left {
+        if let Some(other) = right.iter().find(|other| other.channel == position.channel) {
+            common.push(pb::Position { seq: other.seq.min(position.seq), ..position });
+        }
+    }
+    common
 }
 
 #[cfg(test)]

@@ -154,8 +154,11 @@ impl<'a> SyncQuery<'a> {
             if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_CHANNEL_READ) {
                 return Err(Refusal::too_large("too many conversations"));
             }
-            page.next = (row_count == ROWS_PER_READ_MAX)
-                .then(|| pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() });
+            page.next = if row_count == ROWS_PER_READ_MAX {
+                Some(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() })
+            } else {
+                None
+            };
             Ok(page.next.is_none())
         })
     }
@@ -246,7 +249,10 @@ impl<'a> SyncQuery<'a> {
         let mut bytes = 0;
         let mut message_count = 0;
         for (mut entry, log) in selected {
-            if let Some(row) = entry.conversation.as_ref().filter(|_| with_messages && entry.last_seq > 0) {
+            if with_messages
+                && entry.last_seq > 0
+                && let Some(row) = &entry.conversation
+            {
                 head_query.after_seq = entry.after_seq();
                 head_query.count_after_seq = Some(row.read.max(row.deleted));
                 head_query.marked_seq = row.marked;

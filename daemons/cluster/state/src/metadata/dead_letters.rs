@@ -96,13 +96,16 @@ fn encode(dead_letter: &pb::DeadLetter) -> Vec<u8> {
 }
 
 fn decode(endpoint: &str, key: &[u8], value: &[u8]) -> Result<pb::DeadLetter, StoreError> {
-    let malformed = || StoreError::Malformed { what: "dead letter" };
     let (&VERSION, body) = value.split_first().ok_or_else(malformed)? else { return Err(malformed()) };
     let (rest, number) = key.split_last_chunk::<8>().ok_or_else(malformed)?;
     let time_ms = u64::from_be_bytes(*rest.last_chunk::<8>().ok_or_else(malformed)?);
     let key = pb::DeadLetterKey { endpoint: endpoint.to_owned(), time_ms, number: u64::from_be_bytes(*number) };
     let dead_letter = pb::DeadLetter::decode(body).map_err(|_| malformed())?;
     Ok(pb::DeadLetter { key: Some(key), ..dead_letter })
+}
+
+fn malformed() -> StoreError {
+    StoreError::Malformed { what: "dead letter" }
 }
 
 /// Checks a dead letter, and returns its endpoint.

@@ -18,7 +18,10 @@ use crate::limits::EXPIRED_ROWS_MAX;
 pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, Refusal> {
     scan(db, bucket, TABLE_MEMBER_CHANGES, |key, value| {
         let (time_ms, change) = member_changes::decode(value)?;
-        Ok((time_ms < before_ms).then(|| expire_command(&change.channel.unwrap_or_default().id, key, None)))
+        if time_ms >= before_ms {
+            return Ok(None);
+        }
+        Ok(Some(expire_command(&change.channel.unwrap_or_default().id, key, None)))
     })
 }
 

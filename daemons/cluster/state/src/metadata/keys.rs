@@ -65,11 +65,12 @@ pub fn table_of_list(list: ListKind) -> Option<pb::Table> {
 /// never [`ListKind::Restricted`], because a row belongs to that list only while it has a ban or mute.
 pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
     let (bucket, table, _) = meta_decode(key)?;
-    let contains_table = |list: &ListKind| {
-        *list != ListKind::Restricted
-            && table_of_list(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
-    };
-    Some((ListKind::ALL.into_iter().find(contains_table)?, bucket))
+    for list in ListKind::ALL {
+        if list != ListKind::Restricted && table_of_list(list).map(i32::from) == Some(i32::from(table)) {
+            return Some((list, bucket));
+        }
+    }
+    None
 }
 
 /// Decodes the id and the sub number in a row's key. `key`: the key without the prefix of its table.

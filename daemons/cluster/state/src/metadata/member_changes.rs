@@ -46,7 +46,9 @@ pub(super) fn read_after(db: &DataDb, message: &pb::Position) -> Result<Vec<pb::
         let change = decode(value).map(|(_, change)| change);
         bytes += value.len();
         let is_wanted = bytes <= MEMBER_CHANGES_BYTES_MAX && change.as_ref().map_or(true, is_later);
-        changes.extend(is_wanted.then_some(change));
+        if is_wanted {
+            changes.push(change);
+        }
         is_wanted
     })?;
     Ok(changes.into_iter().rev().collect::<Result<_, _>>()?)

@@ -52,7 +52,9 @@ pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanRe
         outcome.is_ok()
     })?;
     outcome?;
-    if let Some(message) = request.changes_after.as_ref().filter(|_| !reply.more) {
+    if !reply.more
+        && let Some(message) = &request.changes_after
+    {
         reply.changes = member_changes::read_after(db, message)?;
     }
     Ok(reply)
@@ -66,9 +68,9 @@ fn decode_member(uid: &[u8], value: &[u8]) -> Result<pb::Member, StoreError> {
 
 pub fn conversation(db: &DataDb, key: &pb::ConversationKey) -> Result<Option<pb::Conversation>, Refusal> {
     let channel = key.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
-    let value = db.get(Cf::Meta, keys::conversation(&key.uid, channel)?)?;
-    let base_channel = || pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
-    Ok(value.map(|value| ConversationRow::decode(&value).map(|row| row.to_proto(base_channel()))).transpose()?)
+    let Some(value) = db.get(Cf::Meta, keys::conversation(&key.uid, channel)?)? else { return Ok(None) };
+    let base_channel = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
+    Ok(Some(ConversationRow::decode(&value)?.to_proto(base_channel)))
 }
 
 /// Conversations of a user, sorted by key.

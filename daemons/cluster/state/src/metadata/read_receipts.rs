@@ -121,9 +121,8 @@ impl ReadPositionCache {
         cache.retain(|entry| entry.channel != *channel && now < entry.expires_at);
         cache.push_back(CacheEntry { channel: channel.clone(), expires_at, members: Arc::clone(&members) });
         // The cost of reading a channel again grows with its members.
-        if let Some(smallest) = (0..cache.len())
-            .min_by_key(|index| cache[*index].members.len())
-            .filter(|_| cache.len() > READ_POSITIONS_CHANNELS_MAX)
+        if cache.len() > READ_POSITIONS_CHANNELS_MAX
+            && let Some(smallest) = (0..cache.len()).min_by_key(|index| cache[*index].members.len())
         {
             cache.remove(smallest);
         }
@@ -210,14 +209,10 @@ fn advance_to_own_messages(
     channel_row: &ChannelRow,
     members: &mut [MemberPosition],
 ) -> Result<(), StoreError> {
-    let mut advance = |uid_hash: u64, seq: u32| {
-        let index = members.binary_search_by_key(&uid_hash, |member| member.uid_hash).ok();
-        if let Some(member) = index.and_then(|index| members.get_mut(index)) {
-            member.read_seq = member.read_seq.max(seq);
-        }
-    };
     let Some(senders) = &channel_row.senders else { return Ok(()) };
-    senders.iter().for_each(|sender| advance(sender.uid_hash, sender.seq));
+    for sender in senders.iter() {
+        advance_member(members, sender.uid_hash, sender.seq);
+    }
     if !senders.is_full() {
         return Ok(());
     }
@@ -230,11 +225,20 @@ fn advance_to_own_messages(
         Direction::Forward,
         |key, value| {
             match (store_keys::idx_decode(key), decode_seq(value)) {
-                (Some(IdxKey::SenderSeq { sender_hash, .. }), Ok(seq)) => advance(sender_hash, seq_u32(seq)),
+                (Some(IdxKey::SenderSeq { sender_hash, .. }), Ok(seq)) => {
+                    advance_member(members, sender_hash, seq_u32(seq))
+                }
                 (_, seq) => outcome = seq.and(Err(StoreError::Malformed { what: "key of a sender's newest message" })),
             }
             outcome.is_ok()
         },
     )?;
     outcome
+}
+
+fn advance_member(members: &mut [MemberPosition], uid_hash: u64, seq: u32) {
+    let index = members.binary_search_by_key(&uid_hash, |member| member.uid_hash).ok();
+    if let Some(member) = index.and_then(|index| members.get_mut(index)) {
+        member.read_seq = member.read_seq.max(seq);
+    }
 }

@@ -27,13 +27,19 @@ pub fn append_pending_update(old: Option<&[u8]>, update: &pb::AddPendingUpdate) 
 
 /// Decodes a row with pending conversation changes, the oldest first.
 pub fn decode_pending_updates(value: &[u8]) -> Result<Vec<pb::AddPendingUpdate>, StoreError> {
-    let malformed = || StoreError::Malformed { what: "owed row" };
-    let (&VERSION, mut rest) = value.split_first().ok_or_else(malformed)? else { return Err(malformed()) };
+    let (&VERSION, mut rest) = value.split_first().ok_or_else(malformed_pending_updates)? else {
+        return Err(malformed_pending_updates());
+    };
     let mut updates = Vec::new();
     while !rest.is_empty() {
-        updates.push(pb::AddPendingUpdate::decode_length_delimited(&mut rest).map_err(|_| malformed())?);
+        let update = pb::AddPendingUpdate::decode_length_delimited(&mut rest);
+        updates.push(update.map_err(|_| malformed_pending_updates())?);
     }
     Ok(updates)
+}
+
+fn malformed_pending_updates() -> StoreError {
+    StoreError::Malformed { what: "owed row" }
 }
 
 #[cfg(test)]

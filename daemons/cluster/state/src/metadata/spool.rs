@@ -118,11 +118,15 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
     }
     reply.rows.sort_by_key(|row| row.key.as_ref().map(|key| (key.time_ms, key.number)));
     let mut bytes = 0;
-    let fits = |row: &&pb::SpoolRow| {
+    let mut count = 0;
+    for row in reply.rows.iter().take(limit) {
         bytes += row.value.len();
-        bytes <= RESPONSE_BYTES_MAX
-    };
-    let count = reply.rows.iter().take(limit).take_while(fits).count().max(1);
+        if bytes > RESPONSE_BYTES_MAX {
+            break;
+        }
+        count += 1;
+    }
+    let count = count.max(1);
     reply.more = reply.rows.len() > count;
     reply.rows.truncate(count);
     Ok(reply)
@@ -132,9 +136,9 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
 /// to a node that was removed, or to the cluster from which a backup was made.
 fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
     queue_prefix(&request.queue)?;
-    let mut names: Vec<String> = match request.queue.rsplit_once('/').filter(|_| request.all_nodes) {
-        Some((base_name, _)) => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
-        None => vec![request.queue.clone()],
+    let mut names: Vec<String> = match request.queue.rsplit_once('/') {
+        Some((base_name, _)) if request.all_nodes => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
+        _ => vec![request.queue.clone()],
     };
     names.retain(|name| db.covers(bucket(name)));
     let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter_key(name)).collect::<Vec<_>>())?;

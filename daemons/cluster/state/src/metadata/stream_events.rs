@@ -93,10 +93,11 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
     if text.is_empty() {
         return Err(Refusal::rejected("name of a stream or of its key is empty"));
     }
-    let len = u16::try_from(text.len()).ok().filter(|_| text.len() <= ID_BYTES_MAX);
-    out.extend_from_slice(
-        &len.ok_or_else(|| Refusal::too_large("name of a stream or of its key is too long"))?.to_be_bytes(),
-    );
+    let len = match u16::try_from(text.len()) {
+        Ok(len) if text.len() <= ID_BYTES_MAX => len,
+        _ => return Err(Refusal::too_large("name of a stream or of its key is too long")),
+    };
+    out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(text.as_bytes());
     Ok(())
 }

@@ -155,6 +155,9 @@ fn summarize_row<'a>(list_kind: ListKind, key: &'a [u8], value: &[u8]) -> Result
             .and_then(|(sub_id, id)| Some((*sub_id, std::str::from_utf8(id).ok()?)))
             .ok_or_else(malformed)?;
         let row = ChannelRow::decode(value)?;
+        if id.ends_with(CMD_SUFFIX) {
+            return Ok(None);
+        }
         let summary = RowSummary {
             id,
             sub_id,
@@ -162,7 +165,7 @@ fn summarize_row<'a>(list_kind: ListKind, key: &'a [u8], value: &[u8]) -> Result
             last_message_ms: row.last_time_ms,
             ..RowSummary::default()
         };
-        return Ok((!id.ends_with(CMD_SUFFIX)).then_some(summary));
+        return Ok(Some(summary));
     }
     let (id, sub_id) = keys::decode_row_key(key).ok_or_else(malformed)?;
     let with_time = |time_ms| RowSummary { time_ms, ..RowSummary::default() };
@@ -243,10 +246,13 @@ impl AgeCache {
         let table = keys::table_of_list(list_kind);
         let KeyPage { keys: page_keys, mut sort_keys, total, has_more } = self.select_page(db, list_kind, request)?;
         let next_cursor = sort_keys.last().copied().unwrap_or(0);
-        sort_keys.retain(|_| db.has_scope());
-        let to_row_key =
-            |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
-        let row_keys: Vec<pb::RowKey> = page_keys.into_iter().map(to_row_key).collect();
+        if !db.has_scope() {
+            sort_keys.clear();
+        }
+        let mut row_keys = Vec::with_capacity(page_keys.len());
+        for (id, sub_id) in page_keys {
+            row_keys.push(pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() });
+        }
         let stored = match table {
             Some(_) => db.multi_get(Cf::Meta, &row_keys.iter().map(keys::row).collect::<Result<Vec<_>, _>>()?)?,
             None => vec![Some(Bytes::new()); row_keys.len()],
@@ -254,10 +260,13 @@ impl AgeCache {
         if stored.iter().flatten().map(Bytes::len).sum::<usize>() > RESPONSE_BYTES_MAX {
             return Err(Refusal::too_large("the rows of the page are too large"));
         }
-        // A row may have been removed since its id was cached.
-        let to_row =
-            |(key, value): (pb::RowKey, Option<Bytes>)| Some(pb::PutRow { key: Some(key), value: value?.into() });
-        let mut rows: Vec<pb::PutRow> = row_keys.into_iter().zip(stored).filter_map(to_row).collect();
+        let mut rows = Vec::new();
+        for (key, value) in row_keys.into_iter().zip(stored) {
+            // A row may have been removed since its id was cached.
+            if let Some(value) = value {
+                rows.push(pb::PutRow { key: Some(key), value: value.into() });
+            }
+        }
         if request.page.is_some_and(|page| page.newer) {
             rows.reverse();
             sort_keys.reverse();
@@ -287,17 +296,15 @@ impl AgeCache {
     }
 
     fn select_page(&self, db: &DataDb, list_kind: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
-        let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_PER_READ_MAX).contains(&request.limit));
+        let limit = match usize::try_from(request.limit) {
+            Ok(limit) if (1..=ROWS_PER_READ_MAX).contains(&request.limit) => limit,
+            _ => return Err(Refusal::rejected("limit is out of range")),
+        };
         let page = request.page.unwrap_or_default();
-        let limit = limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?;
         let mut lists = self.lists.lock();
         refresh(&mut lists, db, list_kind, Instant::now() + SEARCH_TIMEOUT)?;
         let cached = lists.get(&list_kind).map_or(&[][..], Vec::as_slice);
         let now_ms = unix_ms();
-        let matches = |entry: &CachedEntry| {
-            let flags = (u8::from(request.ban) * FLAG_BAN) | (u8::from(request.disband) * FLAG_DISBAND);
-            request.sub.is_none_or(|sub_id| sub_id == u32::from(entry.sub_id)) && entry.flags & flags == flags
-        };
         // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the
         // limit shows that a next page exists.
         let mut selected = BTreeSet::new();
@@ -307,7 +314,7 @@ impl AgeCache {
                 .entries
                 .iter()
                 .enumerate()
-                .filter(|(index, entry)| matches(entry) && cached.is_active(*index, now_ms))
+                .filter(|(index, entry)| matches_request(entry, request) && cached.is_active(*index, now_ms))
             {
                 total += 1;
                 let distance = |sort_key: i64| if page.newer { sort_key } else { sort_key.saturating_neg() };
@@ -323,18 +330,23 @@ impl AgeCache {
                 }
             }
         }
-        let to_key = |(_, bucket, index): &(i64, usize, usize)| {
-            let cached = cached.get(*bucket)?;
-            cached.entries.get(*index).map(|entry| (cached.id(entry).to_owned(), entry.sub_id))
-        };
-        let sort_key = |(distance, ..): &(i64, usize, usize)| if page.newer { *distance } else { -distance };
-        Ok(KeyPage {
-            keys: selected.iter().take(limit).filter_map(to_key).collect(),
-            sort_keys: selected.iter().take(limit).map(sort_key).collect(),
-            total,
-            has_more: selected.len() > limit,
-        })
+        let mut keys = Vec::new();
+        let mut sort_keys = Vec::new();
+        for &(distance, bucket, index) in selected.iter().take(limit) {
+            if let Some(cached) = cached.get(bucket)
+                && let Some(entry) = cached.entries.get(index)
+            {
+                keys.push((cached.id(entry).to_owned(), entry.sub_id));
+            }
+            sort_keys.push(if page.newer { distance } else { -distance });
+        }
+        Ok(KeyPage { keys, sort_keys, total, has_more: selected.len() > limit })
     }
+}
+
+fn matches_request(entry: &CachedEntry, request: &pb::NewestRequest) -> bool {
+    let flags = (u8::from(request.ban) * FLAG_BAN) | (u8::from(request.disband) * FLAG_DISBAND);
+    request.sub.is_none_or(|sub_id| sub_id == u32::from(entry.sub_id)) && entry.flags & flags == flags
 }
 
 /// Reloads the buckets that have changed, and returns their number. If the deadline passes, fails but keeps the buckets

@@ -15,7 +15,7 @@ use wk_types::channel::{CMD_SUFFIX, split_person_id};
 use wk_types::{BUCKETS, Bucket, demo};
 
 use super::age_cache::{AgeCache, BucketEntries};
-use super::list::{ROW_KIND_LOG, ROW_KIND_SETTINGS, check_bucket_and_limit, row_kind_prefix};
+use super::list::{ROW_KIND_LOG, ROW_KIND_SETTINGS, check_bucket_and_limit, malformed_channel_key, row_kind_prefix};
 use super::merge::Page;
 use super::sorted_scan::{BucketRange, KeyLayout, SUB_ID_BYTES};
 use crate::error::Refusal;
@@ -61,10 +61,10 @@ impl PageBuilder {
 
     /// Time of the oldest entry on a full page. Older channels do not belong on it.
     fn cutoff_ms(&self) -> i64 {
-        self.selected
-            .last_key_value()
-            .filter(|_| self.selected.len() == self.limit)
-            .map_or(i64::MIN, |((Reverse(time_ms), ..), ())| *time_ms)
+        match self.selected.last_key_value() {
+            Some(((Reverse(time_ms), ..), ())) if self.selected.len() == self.limit => *time_ms,
+            _ => i64::MIN,
+        }
     }
 
     fn consider(
@@ -74,15 +74,12 @@ impl PageBuilder {
         channel_type: u32,
         is_unique: impl Fn() -> Result<bool, StoreError>,
     ) -> Result<(), Refusal> {
-        let sorts_before =
-            |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) < (sort_key.0, sort_key.1.as_str(), sort_key.2);
-        let is_on_earlier_page =
-            |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) <= (sort_key.0, sort_key.1.as_str(), sort_key.2);
-        if self.after.as_ref().is_some_and(is_on_earlier_page) {
+        let sort_key = (Reverse(time_ms), id, channel_type);
+        if self.after.as_ref().is_some_and(|after| sort_key <= borrowed(after)) {
             return Ok(());
         }
         if self.selected.len() == self.limit
-            && !self.selected.last_key_value().is_some_and(|(last, ())| sorts_before(last))
+            && self.selected.last_key_value().is_none_or(|(last, ())| sort_key >= borrowed(last))
         {
             // A channel with messages is already counted, so its settings row does not count again.
             self.has_more = self.has_more || is_unique()?;
@@ -99,13 +96,11 @@ impl PageBuilder {
 
     /// `with_keys`: the page will be merged with others.
     fn build(self, demo_count: u64, with_keys: bool) -> pb::ChannelsReply {
-        let sort_keys = self.selected.keys().filter(|_| with_keys).map(encode_cursor).collect();
-        let next = self
-            .selected
-            .last_key_value()
-            .filter(|_| self.has_more)
-            .map(|(sort_key, ())| encode_cursor(sort_key))
-            .unwrap_or_default();
+        let sort_keys = if with_keys { self.selected.keys().map(encode_cursor).collect() } else { Vec::new() };
+        let next = match self.selected.last_key_value() {
+            Some((sort_key, ())) if self.has_more => encode_cursor(sort_key),
+            _ => Vec::new(),
+        };
         let channels = self
             .selected
             .into_keys()
@@ -115,14 +110,19 @@ impl PageBuilder {
     }
 }
 
+fn borrowed((time_ms, id, channel_type): &SortKey) -> (Reverse<i64>, &str, u32) {
+    (*time_ms, id, *channel_type)
+}
+
 /// Merges the pages of several nodes.
 pub(super) fn merge(request: &pb::ChannelsRequest, replies: Vec<pb::ChannelsReply>) -> pb::ChannelsReply {
-    let to_page = |reply: &pb::ChannelsReply| {
-        Page::new(reply.sort_keys.iter().filter_map(|key| Some((decode_cursor(key)?, ()))), !reply.next.is_empty())
-    };
     let Page { entries, end } = Page::merge(replies.iter().map(to_page), request.limit);
     let page = PageBuilder { after: None, limit: 0, selected: entries.into_iter().collect(), has_more: end.is_some() };
     page.build(replies.iter().map(|reply| reply.demo_count).sum(), true)
+}
+
+fn to_page(reply: &pb::ChannelsReply) -> Page<SortKey, ()> {
+    Page::new(reply.sort_keys.iter().filter_map(|key| Some((decode_cursor(key)?, ()))), !reply.next.is_empty())
 }
 
 /// Passes the channels with messages in these buckets to `on_channel`: time of the newest message ([`i64::MIN`] for a
@@ -144,7 +144,7 @@ fn scan_channel_rows(
         let type_and_id = key
             .split_first()
             .and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
-        let (channel_type, id) = type_and_id.ok_or_else(malformed_key)?;
+        let (channel_type, id) = type_and_id.ok_or_else(malformed_channel_key)?;
         if ![0, channel_type].contains(&request.r#type) {
             return Ok(false);
         }
@@ -186,7 +186,7 @@ fn list_with_prefix(
         timeout: LIST_PAGE_TIMEOUT,
     };
     layout.scan(db, buckets, &request.prefix, &request.prefix, |bucket, key, value| {
-        let (id, channel_type) = keys::decode_row_key(key).ok_or_else(malformed_key)?;
+        let (id, channel_type) = keys::decode_row_key(key).ok_or_else(malformed_channel_key)?;
         count_scanned()?;
         if [0, channel_type].contains(&request.r#type) {
             let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", id).unwrap_or_default();
@@ -224,9 +224,9 @@ fn list_all(
             if is_excluded(id) { excluded += 1 } else { has_match = true }
         }
         demo_count += excluded;
-        buckets_by_time.extend(
-            has_match.then(|| (Reverse(with_messages.newest_ms().max(db.last_message_ms(*bucket))), bucket.index())),
-        );
+        if has_match {
+            buckets_by_time.push((Reverse(with_messages.newest_ms().max(db.last_message_ms(*bucket))), bucket.index()));
+        }
     }
     buckets_by_time.sort_unstable();
     for (Reverse(newest_ms), bucket) in buckets_by_time {
@@ -263,10 +263,6 @@ fn list_all(
 fn is_demo_channel(id: &str) -> bool {
     // The prefix check rejects most channels quickly. The names of demo users have the same prefix.
     id.starts_with("demo-") && demo::parse_session(split_person_id(id).map_or(id, |(uid, _)| uid)).is_some()
-}
-
-fn malformed_key() -> StoreError {
-    StoreError::Malformed { what: "key of a channel" }
 }
 
 fn encode_cursor((Reverse(time_ms), id, channel_type): &SortKey) -> Vec<u8> {

@@ -66,8 +66,11 @@ pub(super) fn list_channels(
         }
         Ok(true)
     })?;
-    let sort_keys =
-        selected.keys().rev().filter(|_| db.has_scope()).map(|(key, ..)| key.to_be_bytes().to_vec()).collect();
+    let sort_keys = if db.has_scope() {
+        selected.keys().rev().map(|(key, ..)| key.to_be_bytes().to_vec()).collect()
+    } else {
+        Vec::new()
+    };
     let channels =
         selected.into_keys().rev().map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect();
     Ok(pb::ChannelsReply {

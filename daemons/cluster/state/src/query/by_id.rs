@@ -10,7 +10,9 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, StoreError};
 use wk_types::Bucket;
 
-use super::list::{ROW_KIND_SETTINGS, ROW_KINDS, decode_unique_channel, parse_bucket, row_kind_prefix};
+use super::list::{
+    ROW_KIND_SETTINGS, ROW_KINDS, decode_unique_channel, malformed_channel_key, parse_bucket, row_kind_prefix,
+};
 use super::merge::Page;
 use super::sorted_scan::{BucketRange, IdKey, KeyLayout, PageCollector, SUB_ID_BYTES};
 use crate::error::Refusal;
@@ -52,7 +54,7 @@ fn list_with_timeout(
             break;
         }
     }
-    let end = page.selected.keys().next_back().filter(|_| page.first_excluded.is_some()).cloned();
+    let end = if page.first_excluded.is_some() { page.selected.keys().next_back().cloned() } else { None };
     let page = Page { entries: page.selected.into_iter().collect(), end };
     build_reply(page, &BucketRange(bucket_range), all_buckets, db.has_scope())
 }
@@ -71,12 +73,12 @@ fn build_reply(
         None if searched.end() < all_buckets.end() => encode_range_cursor(searched.end() + 1, *all_buckets.end(), &[]),
         None => Vec::new(),
     };
-    let sort_keys = page
-        .entries
-        .iter()
-        .filter(|_| with_keys)
-        .map(|(sort_key, _)| encode_cursor(sort_key))
-        .collect::<Result<_, _>>()?;
+    let mut sort_keys = Vec::new();
+    if with_keys {
+        for (sort_key, _) in &page.entries {
+            sort_keys.push(encode_cursor(sort_key)?);
+        }
+    }
     let channels =
         page.entries.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
     Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, demo_count: 0, sort_keys })
@@ -129,13 +131,12 @@ fn scan_buckets(
             timeout: LIST_PAGE_TIMEOUT,
         };
         layout.scan(db, buckets, &request.prefix, &page.start_id.clone(), |bucket, key, _| {
-            let malformed = || StoreError::Malformed { what: "key of a channel" };
             let (id, channel_type) = match row_kind {
-                ROW_KIND_SETTINGS => keys::decode_row_key(key).ok_or_else(malformed)?,
+                ROW_KIND_SETTINGS => keys::decode_row_key(key).ok_or_else(malformed_channel_key)?,
                 _ => key
                     .split_at_checked(header_bytes)
                     .and_then(|(header, id)| Some((std::str::from_utf8(id).ok()?, u32::from(*header.first()?))))
-                    .ok_or_else(malformed)?,
+                    .ok_or_else(malformed_channel_key)?,
             };
             if request.r#type != 0 && request.r#type != channel_type {
                 // In all kinds of rows except settings, the key begins with the channel type, so the other rows of
@@ -157,8 +158,9 @@ fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRang
     };
     let (&[a, b, c, d], after) =
         range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("the cursor is malformed"))?;
-    let decode_bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
-    Ok((BucketRange(decode_bucket(a, b)?..=decode_bucket(c, d)?), decode_key(after)))
+    let first = parse_bucket(u16::from_be_bytes([a, b]).into())?;
+    let last = parse_bucket(u16::from_be_bytes([c, d]).into())?;
+    Ok((BucketRange(first.index()..=last.index()), decode_key(after)))
 }
 
 fn decode_key(bytes: &[u8]) -> Option<IdKey> {

@@ -104,6 +104,11 @@ impl IdRanges {
             self.found.push((id, seq));
         }
     }
+
+    /// Whether a row with this id is within the reorder window of the next wanted id, or after it.
+    fn is_near(&self, id: i64) -> bool {
+        self.next_id().is_some_and(|next| next.saturating_sub(REORDER_WINDOW) <= id)
+    }
 }
 
 /// Reads the message id in a row.
@@ -222,7 +227,7 @@ impl MessageLog<'_> {
             let mut earlier_seq = None;
             self.scan_ids(from, budget, |row_id, seq| {
                 let is_same_node = node_of(row_id) == node;
-                earlier_seq = (is_same_node && row_id < id).then_some(seq);
+                earlier_seq = if is_same_node && row_id < id { Some(seq) } else { None };
                 !is_same_node && seq + 1 < high
             })?;
             match earlier_seq {
@@ -271,10 +276,7 @@ impl MessageLog<'_> {
                 || self.expected_seq(earliest),
                 |node| self.expected_seq_for_node(earliest, node, budget),
             )?);
-            let is_near = |targets: &IdRanges, id| {
-                targets.next_id().is_some_and(|next| next.saturating_sub(REORDER_WINDOW) <= id)
-            };
-            let Some(last) = self.match_while(targets, from, budget, is_near)? else { break };
+            let Some(last) = self.match_while(targets, from, budget, IdRanges::is_near)? else { break };
             from = last + 1;
         }
         if include_delayed && let Some(first) = targets.first_missing_id() {

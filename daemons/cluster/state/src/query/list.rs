@@ -84,7 +84,6 @@ pub(super) fn decode_unique_channel(
     row_kind: u8,
     key: &[u8],
 ) -> Result<Option<TypeAndId>, Refusal> {
-    let malformed = || StoreError::Malformed { what: "key of a channel" };
     let found = match row_kind {
         ROW_KIND_LOG => key.split_first().map(|(channel_type, id)| (*channel_type, id)),
         ROW_KIND_SUBSCRIBER_COUNT => {
@@ -94,7 +93,7 @@ pub(super) fn decode_unique_channel(
     };
     let (channel_type, id) = found
         .and_then(|(channel_type, id)| Some((channel_type, std::str::from_utf8(id).ok()?)))
-        .ok_or_else(malformed)?;
+        .ok_or_else(malformed_channel_key)?;
     let has_channel_row =
         |id: &str| db.get(Cf::Chan, store_keys::chan(bucket, channel_type, id.as_bytes())).map(|row| row.is_some());
     let base = strip_cmd_suffix(id);
@@ -106,7 +105,14 @@ pub(super) fn decode_unique_channel(
                 || row_kind == ROW_KIND_SETTINGS && has_subscribers(db, channel_type, base)?
         }
     };
-    Ok((!is_duplicate && !base.is_empty()).then(|| (channel_type, base.to_owned())))
+    if is_duplicate || base.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some((channel_type, base.to_owned())))
+}
+
+pub(super) fn malformed_channel_key() -> StoreError {
+    StoreError::Malformed { what: "key of a channel" }
 }
 
 fn has_subscribers(db: &DataDb, channel_type: u8, id: &str) -> Result<bool, Refusal> {

@@ -23,7 +23,8 @@ impl<K: Ord + Clone, T> Page<K, T> {
     /// Creates a page that ends with its last entry.
     pub(super) fn new(entries: impl Iterator<Item = (K, T)>, has_more: bool) -> Self {
         let entries: Vec<(K, T)> = entries.collect();
-        Self { end: entries.iter().map(|(key, _)| key).max().filter(|_| has_more).cloned(), entries }
+        let end = if has_more { entries.iter().map(|(key, _)| key).max().cloned() } else { None };
+        Self { entries, end }
     }
 
     /// The first `limit` entries of all pages, in ascending order. Entries after the end of any page are left out,
@@ -49,10 +50,10 @@ impl<K: Ord + Clone, T> Page<K, T> {
 /// follow.
 fn merge_by_age<T>(pages: Vec<(Vec<(i64, T)>, bool)>, newer: bool, limit: u32) -> (Vec<(i64, T)>, bool) {
     let distance = move |key: i64| if newer { key } else { !key };
-    let to_page = |(entries, has_more): (Vec<(i64, T)>, bool)| {
+    let pages = pages.into_iter().map(|(entries, has_more)| {
         Page::new(entries.into_iter().map(|(key, entry)| (distance(key), (key, entry))), has_more)
-    };
-    let page = Page::merge(pages.into_iter().map(to_page), limit);
+    });
+    let page = Page::merge(pages, limit);
     let mut entries: Vec<(i64, T)> = page.entries.into_iter().map(|(_, entry)| entry).collect();
     entries.sort_by_key(|(key, _)| Reverse(*key));
     (entries, page.end.is_some())
@@ -78,29 +79,30 @@ pub fn merge_channels(
         return Ok(by_activity::merge(request, replies));
     }
     if request.claimed {
-        let to_page = |reply: pb::ChannelsReply| {
-            let entries = reply.channels.into_iter().map(|channel| Ok((row_key(&channel)?.1, channel)));
-            Ok(Page {
-                entries: entries.collect::<Result<_, Refusal>>()?,
-                end: Some(reply.next).filter(|next| !next.is_empty()),
-            })
-        };
-        let page = Page::merge(replies.into_iter().map(to_page).collect::<Result<Vec<_>, Refusal>>()?, request.limit);
+        let page = Page::merge(replies.into_iter().map(claimed_page).collect::<Result<Vec<_>, _>>()?, request.limit);
         let channels = page.entries.into_iter().map(|(_, channel)| channel).collect();
         return Ok(pb::ChannelsReply { channels, next: page.end.unwrap_or_default(), ..pb::ChannelsReply::default() });
     }
     let Some(age_page) = request.by_age else { return by_id::merge(request, replies) };
     let total = replies.iter().map(|reply| reply.total).sum();
-    let to_page = |reply: pb::ChannelsReply| {
+    let mut pages = Vec::new();
+    for reply in replies {
         let keys = reply.sort_keys.into_iter().map(|key| key.try_into().map(i64::from_be_bytes));
         let keys: Vec<i64> = keys.collect::<Result<_, _>>().map_err(|_| Refusal::mismatched_reply())?;
-        Ok((keys.into_iter().zip(reply.channels).collect(), !reply.next.is_empty()))
-    };
-    let pages = replies.into_iter().map(to_page).collect::<Result<_, Refusal>>()?;
+        pages.push((keys.into_iter().zip(reply.channels).collect(), !reply.next.is_empty()));
+    }
     let (entries, has_more) = merge_by_age(pages, age_page.newer, request.limit);
     let (sort_keys, channels) = entries.into_iter().map(|(key, channel)| (key.to_be_bytes().to_vec(), channel)).unzip();
     let next = vec![1; usize::from(has_more)];
     Ok(pb::ChannelsReply { channels, next, sorted: true, total, sort_keys, ..pb::ChannelsReply::default() })
+}
+
+fn claimed_page(reply: pb::ChannelsReply) -> Result<Page<Vec<u8>, pb::ChannelRef>, Refusal> {
+    let entries = reply.channels.into_iter().map(|channel| Ok((row_key(&channel)?.1, channel)));
+    Ok(Page {
+        entries: entries.collect::<Result<_, Refusal>>()?,
+        end: Some(reply.next).filter(|next| !next.is_empty()),
+    })
 }
 
 /// # Errors
@@ -160,16 +162,22 @@ fn align_id_search(
     if is_single_id && replies.iter().any(|reply| !reply.messages.is_empty()) {
         return Ok(None);
     }
-    let key_of = |channel: &Option<pb::ChannelRef>| row_key(&channel.clone().unwrap_or_default()).map(|(_, key)| key);
-    let ends = replies.iter().filter_map(|reply| reply.next.clone()).map(|next| Ok((key_of(&next.channel)?, next)));
+    let ends = replies
+        .iter()
+        .filter_map(|reply| reply.next.clone())
+        .map(|next| Ok((channel_key(next.channel.as_ref())?, next)));
     let ends = ends.collect::<Result<Vec<_>, Refusal>>()?;
     let Some((end_key, end)) = ends.into_iter().min_by(|(a, _), (b, _)| a.cmp(b)) else { return Ok(None) };
     for reply in replies {
         let hits = std::mem::take(&mut reply.sort_keys).into_iter().zip(std::mem::take(&mut reply.messages));
         (reply.sort_keys, reply.messages) =
-            hits.filter(|(_, hit)| key_of(&hit.channel).is_ok_and(|key| key <= end_key)).unzip();
+            hits.filter(|(_, hit)| channel_key(hit.channel.as_ref()).is_ok_and(|key| key <= end_key)).unzip();
     }
     Ok(Some(end))
+}
+
+fn channel_key(channel: Option<&pb::ChannelRef>) -> Result<Vec<u8>, Refusal> {
+    row_key(&channel.cloned().unwrap_or_default()).map(|(_, key)| key)
 }
 
 #[cfg(test)]

@@ -15,7 +15,9 @@ use wk_store::{Cf, DataDb, Direction, StoreError, keys};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::Bucket;
 
+use super::list::malformed_channel_key;
 use super::msg_no_lookup::find_by_client_msg_nos;
+use super::text_filter::is_unset_or_equal;
 use crate::error::Refusal;
 use crate::limits::{LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, SEARCH_TIMEOUT};
 use crate::messages::message_log::{MessageLog, SeqRow, decode_message, id_time_s};
@@ -113,7 +115,9 @@ pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::S
             ..pb::SearchReply::default()
         }),
     }?;
-    reply.sort_keys.retain(|_| db.has_scope());
+    if !db.has_scope() {
+        reply.sort_keys.clear();
+    }
     Ok(reply)
 }
 
@@ -279,7 +283,9 @@ impl<'a> Search<'a> {
             reply.messages.reverse();
             reply.sort_keys.reverse();
         }
-        reply.sort_keys.extend(next_key.filter(|_| reply.next.is_some()));
+        if reply.next.is_some() {
+            reply.sort_keys.extend(next_key);
+        }
         Ok(reply)
     }
 
@@ -332,25 +338,16 @@ impl<'a> Search<'a> {
     /// Position of the message that the request names in `from`. `None`: it was removed, or is on another node.
     fn locate_cursor(&self) -> Result<Option<SortKey>, Refusal> {
         let Some(cursor) = &self.request.cursor else { return Ok(None) };
-        let find_key = |log: MessageLog<'_>| {
-            let row = log.get(u64::from(cursor.seq))?;
-            let row = row.filter(|(_, row)| {
-                decode_message(row)
-                    .ok_or_report(Damaged::Row, "message row")
-                    .is_some_and(|(_, message)| message.message_id == cursor.message_id)
-            });
-            row.map(|row| sort_key(&log, &row)).transpose()
-        };
         let mut found = None;
         match &cursor.channel {
             Some(channel_ref) => {
                 if let (bucket, Some(row)) = read_channel(self.db, channel_ref)? {
-                    found = find_key(MessageLog { db: self.db, bucket, row })?;
+                    found = cursor_key(MessageLog { db: self.db, bucket, row }, cursor)?;
                 }
             }
             None => {
                 self.for_each_channel_after(None, |log, _| {
-                    found = if log.may_contain(cursor.message_id) { find_key(log)? } else { None };
+                    found = if log.may_contain(cursor.message_id) { cursor_key(log, cursor)? } else { None };
                     Ok(found.is_none())
                 })?;
             }
@@ -360,14 +357,24 @@ impl<'a> Search<'a> {
 
     fn matches_filter(&self, row: &[u8]) -> bool {
         let request = self.request;
-        let matches = |filter: &str, value: &str| filter.is_empty() || filter == value;
         decode_message(row).ok_or_report(Damaged::Row, "message row").is_some_and(|(_, message)| {
-            matches(&request.from_uid, message.from_uid)
-                && matches(&request.client_msg_no, message.client_msg_no)
+            is_unset_or_equal(&request.from_uid, message.from_uid)
+                && is_unset_or_equal(&request.client_msg_no, message.client_msg_no)
                 && (request.payload.is_empty()
                     || message.payload.windows(request.payload.len()).any(|window| window == request.payload))
         })
     }
+}
+
+/// Sort key of the message that a cursor names, if this channel has it.
+fn cursor_key(log: MessageLog<'_>, cursor: &pb::SearchCursor) -> Result<Option<SortKey>, StoreError> {
+    let row = log.get(u64::from(cursor.seq))?;
+    let row = row.filter(|(_, row)| {
+        decode_message(row)
+            .ok_or_report(Damaged::Row, "message row")
+            .is_some_and(|(_, message)| message.message_id == cursor.message_id)
+    });
+    row.map(|row| sort_key(&log, &row)).transpose()
 }
 
 impl MergeSource<'_> {
@@ -452,8 +459,7 @@ pub(super) fn to_search_hit(channel: pb::ChannelRef, seq: u64, row: &[u8]) -> pb
 
 /// Bucket, row and name of a channel.
 pub fn decode_channel(key: &[u8], value: &[u8]) -> Result<(Bucket, ChannelRow, pb::ChannelRef), StoreError> {
-    let malformed = || StoreError::Malformed { what: "key of a channel" };
-    let (bucket, channel_type, id) = keys::chan_decode(key).ok_or_else(malformed)?;
-    let id = std::str::from_utf8(id).map_err(|_| malformed())?.to_owned();
+    let (bucket, channel_type, id) = keys::chan_decode(key).ok_or_else(malformed_channel_key)?;
+    let id = std::str::from_utf8(id).map_err(|_| malformed_channel_key())?.to_owned();
     Ok((bucket, ChannelRow::decode(value)?, pb::ChannelRef { id, r#type: u32::from(channel_type) }))
 }

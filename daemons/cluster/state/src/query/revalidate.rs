@@ -10,6 +10,7 @@ use wk_types::channel::CMD_SUFFIX;
 use crate::error::Refusal;
 use crate::limits::{QUERIES_PER_LOOKUP_MAX, RESPONSE_BYTES_MAX};
 use crate::messages::channel_heads::last_seq_of_sender;
+use crate::messages::message_log::malformed_row;
 use crate::messages::read::row_key;
 use crate::messages::rows::ChannelRow;
 use crate::metadata::conversation::ConversationRow;
@@ -49,8 +50,11 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result
             state.record = record.freeze();
         }
     }
-    let row_for_readers = row.filter(|_| !message.skip_readers && !channel_ref.id.ends_with(CMD_SUFFIX));
-    for uid in message.receivers.iter().filter(|_| row_for_readers.is_some() || message.find_muted) {
+    let row_for_readers = if message.skip_readers || channel_ref.id.ends_with(CMD_SUFFIX) { None } else { row };
+    if row_for_readers.is_none() && !message.find_muted {
+        return Ok(state);
+    }
+    for uid in &message.receivers {
         let Ok(key) = crate::metadata::keys::conversation(uid, channel_ref) else { continue };
         let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
         let ConversationRow { receipt_seq, settings, .. } = conversation.unwrap_or_default();
@@ -66,8 +70,7 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result
 }
 
 fn edit_version(row: &[u8]) -> Result<u32, StoreError> {
-    let malformed = |_| StoreError::Malformed { what: "message row" };
-    let (_, bytes) = decode_row(row).map_err(malformed)?;
-    let trailer = bytes.get(Message::decode(bytes).map_err(malformed)?.encoded_len()..).unwrap_or_default();
+    let (_, bytes) = decode_row(row).map_err(malformed_row)?;
+    let trailer = bytes.get(Message::decode(bytes).map_err(malformed_row)?.encoded_len()..).unwrap_or_default();
     Ok(EditInfo::read(trailer).map_or(0, |edit_info| edit_info.version))
 }

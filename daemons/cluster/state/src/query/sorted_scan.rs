@@ -51,13 +51,11 @@ pub(super) fn list_rows(
         let (id, sub_id) = keys::decode_row_key(key).ok_or(StoreError::Malformed { what: "row key" })?;
         page.consider(id, sub_id, value.len(), || Ok(Some(value.to_vec())))
     })?;
-    let to_row =
-        |((id, sub_id), value)| pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub: sub_id }), value };
-    Ok(pb::RowsReply {
-        more: page.first_excluded.is_some(),
-        rows: page.selected.into_iter().map(to_row).collect(),
-        sorted: true,
-    })
+    let mut rows = Vec::with_capacity(page.selected.len());
+    for ((id, sub_id), value) in page.selected {
+        rows.push(pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub: sub_id }), value });
+    }
+    Ok(pb::RowsReply { more: page.first_excluded.is_some(), rows, sorted: true })
 }
 
 /// Collects the first `limit` entries that are sorted after the name `after`.
@@ -162,9 +160,8 @@ impl KeyLayout<'_> {
             if id < start.as_bytes() {
                 // Because of the bytes after the id, this key may already be sorted after the seek target. Seek only
                 // forwards, to avoid an endless loop.
-                return Some(seek_key(header))
-                    .filter(|target| key < &target[..])
-                    .map_or(ScanStep::Next, ScanStep::Seek);
+                let target = seek_key(header);
+                return if key < &target[..] { ScanStep::Seek(target) } else { ScanStep::Next };
             }
             let should_continue =
                 if id.starts_with(prefix.as_bytes()) { on_row(current.0, rest, value) } else { Ok(false) };

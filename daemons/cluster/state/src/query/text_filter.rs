@@ -48,7 +48,6 @@ impl TextFilter {
 
     pub(super) fn matches(&mut self, time_s: i64, message: &Message<'_>) -> bool {
         let request = &self.request;
-        let is_unset_or_equal = |wanted: &str, value: &str| wanted.is_empty() || wanted == value;
         if !self.time_range_s().contains(&time_s)
             || !is_unset_or_equal(&request.from_uid, message.from_uid)
             || !is_unset_or_equal(&request.topic, message.topic)
@@ -83,4 +82,8 @@ impl TextFilter {
         self.text.all_occur_in(&self.folded)
             && (named_fields.peek().is_none() || named_fields.any(|(words, text)| words.all_occur_in(text)))
     }
+}
+
+pub(super) fn is_unset_or_equal(wanted: &str, value: &str) -> bool {
+    wanted.is_empty() || wanted == value
 }

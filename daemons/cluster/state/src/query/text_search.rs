@@ -203,8 +203,10 @@ impl TextSearch {
 
     /// Position below which no message can be on this page.
     fn cutoff(&self) -> Option<SortKey> {
-        let last_of_full_page = self.hits.first_key_value().filter(|_| self.hits.len() == self.request.limit as usize);
-        self.dropped.max(last_of_full_page.map(|(position, _)| *position))
+        if self.hits.len() != self.request.limit as usize {
+            return self.dropped;
+        }
+        self.dropped.max(self.hits.first_key_value().map(|(position, _)| *position))
     }
 
     /// Whether all earlier messages of the log are before the requested time.

@@ -198,7 +198,6 @@ impl MemberChange {
 
     /// Decodes a command without its version byte. `None`: it comes from a newer program.
     pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let read_id = |r: &mut Reader<'_>| r.u16("node").ok().map(NodeId);
         match r.u8("kind").ok()? {
             KIND_JOIN => Some(Self::Join { founder: decode_member(r).ok()?, joiner: decode_member(r).ok()? }),
             KIND_SYNCED => read_id(r).map(Self::Synced),
@@ -243,4 +242,8 @@ impl MemberChange {
             Self::Retire(id) => format!("the replicas of node {id} move to other nodes"),
         }
     }
+}
+
+fn read_id(r: &mut Reader<'_>) -> Option<NodeId> {
+    r.u16("node").ok().map(NodeId)
 }

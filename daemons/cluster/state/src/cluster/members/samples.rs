@@ -10,14 +10,6 @@ use super::{Member, MemberChange, Members};
 impl Members {
     /// Nodes 1 to `count`. Node 1 serves.
     pub fn for_test(count: u16) -> Self {
-        let member = |id| Member {
-            id: NodeId(id),
-            address: "a:1".into(),
-            join_nonce: 5,
-            is_synced: false,
-            drained: false,
-            session_losses: 0,
-        };
         let mut members = Self::default();
         for id in 2..=count {
             assert!(members.apply(MemberChange::Join { founder: member(1), joiner: member(id) }));
@@ -42,4 +34,8 @@ impl Members {
         let epoch = self.shard_map.as_ref().unwrap().epoch;
         self.apply(MemberChange::ShardMap { epoch, change })
     }
+}
+
+fn member(id: u16) -> Member {
+    Member { id: NodeId(id), address: "a:1".into(), join_nonce: 5, is_synced: false, drained: false, session_losses: 0 }
 }

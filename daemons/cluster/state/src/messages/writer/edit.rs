@@ -146,17 +146,21 @@ impl MessageWriter<'_> {
         {
             return Ok(None);
         }
-        let read_edit = |bytes: &[u8]| {
-            let message = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
-            Ok(Some(EditInfo::read(bytes.get(message.encoded_len()..).unwrap_or_default())))
-        };
         if let Some(bytes) = self.overlay.messages.get(&(row.channel_number, seq)) {
-            return read_edit(bytes);
+            return read_edit(bytes).map(Some);
         }
         match self.db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), seq))? {
-            Some(value) => read_edit(decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?.1),
+            Some(value) => {
+                let (_, bytes) = decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?;
+                read_edit(bytes).map(Some)
+            }
             // The message is in the same batch, and has neither a `client_msg_no` nor an edit.
             None => Ok(Some(None)),
         }
     }
+}
+
+fn read_edit(bytes: &[u8]) -> Result<Option<EditInfo>, StoreError> {
+    let message = Message::decode(bytes).map_err(|_| StoreError::Malformed { what: "message row" })?;
+    Ok(EditInfo::read(bytes.get(message.encoded_len()..).unwrap_or_default()))
 }

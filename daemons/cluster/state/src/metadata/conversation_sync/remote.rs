@@ -51,56 +51,64 @@ impl SyncCandidates {
     /// As there.
     pub fn find(db: &DataDb, request: &pb::ConversationSyncRequest, rows_max: u32) -> Result<Self, Refusal> {
         let query = SyncQuery::new(db, None, request, rows_max)?;
-        let candidates = |page, listing| {
-            let request = pb::ConversationSyncRequest {
-                uid: request.uid.clone(),
-                after: None,
-                channels: Vec::new(),
-                last_msg_seqs: String::new(),
-                excluded_types: Default::default(),
-                ..*request
-            };
-            Ok(Self { page, request, listing })
-        };
         if request.kinds() == Kinds::Commands {
-            return candidates(query.find_candidates(Selection::Changed)?, Listing::Unsorted);
+            return Ok(Self::new(request, query.find_candidates(Selection::Changed)?, Listing::Unsorted));
         }
         if !request.channels.is_empty() {
-            return candidates(query.find_candidates(Selection::Changed)?, Listing::Requested);
+            return Ok(Self::new(request, query.find_candidates(Selection::Changed)?, Listing::Requested));
         }
         let mut listing = Listing::Unsorted;
         if request.since_ms > 0 || request.after.is_none() {
             let page = query.find_candidates(Selection::Changed)?;
             let is_complete = request.after.is_none() && page.next.is_none();
             if is_complete && page.conversation_count <= request.page_size {
-                return candidates(page, Listing::OnePage);
+                return Ok(Self::new(request, page, Listing::OnePage));
             } else if request.since_ms > 0 {
-                return candidates(page, Listing::Changed);
+                return Ok(Self::new(request, page, Listing::Changed));
             } else if is_complete {
                 listing = Listing::AllIfChanged;
             }
         }
-        candidates(query.find_candidates(Selection::Visible)?, listing)
+        Ok(Self::new(request, query.find_candidates(Selection::Visible)?, listing))
+    }
+
+    fn new(request: &pb::ConversationSyncRequest, page: CandidatePage, listing: Listing) -> Self {
+        let request = pb::ConversationSyncRequest {
+            uid: request.uid.clone(),
+            after: None,
+            channels: Vec::new(),
+            last_msg_seqs: String::new(),
+            excluded_types: Default::default(),
+            ..*request
+        };
+        Self { page, request, listing }
     }
 
     pub fn to_request(&self) -> pb::ChangedRequest {
         let candidates = &self.page.candidates;
-        let head_query = |candidate: &Candidate| pb::HeadQuery {
+        let wants_messages = matches!(self.listing, Listing::Requested | Listing::OnePage);
+        pb::ChangedRequest {
+            keys: candidates.iter().map(|candidate| candidate.channel_key.clone()).collect(),
+            after_seqs: candidates.iter().map(|candidate| candidate.threshold_seq).collect(),
+            since_ms: self.request.since_ms,
+            heads: if wants_messages {
+                candidates.iter().map(|candidate| self.head_query(candidate)).collect()
+            } else {
+                Vec::new()
+            },
+            uid: self.request.uid.clone(),
+            message_limit: self.request.message_limit,
+        }
+    }
+
+    fn head_query(&self, candidate: &Candidate) -> pb::HeadQuery {
+        pb::HeadQuery {
             after_seq: candidate.after_seq.unwrap_or(0),
             count_after_seq: Some(candidate.row.read_position().max(candidate.row.deleted_seq)),
             marked_seq: candidate.row.marked_seq,
             red_dot_only: self.request.red_dot_only,
             find_mention: true,
             ..pb::HeadQuery::default()
-        };
-        let wants_messages = matches!(self.listing, Listing::Requested | Listing::OnePage);
-        pb::ChangedRequest {
-            keys: candidates.iter().map(|candidate| candidate.channel_key.clone()).collect(),
-            after_seqs: candidates.iter().map(|candidate| candidate.threshold_seq).collect(),
-            since_ms: self.request.since_ms,
-            heads: if wants_messages { candidates.iter().map(head_query).collect() } else { Vec::new() },
-            uid: self.request.uid.clone(),
-            message_limit: self.request.message_limit,
         }
     }
 
@@ -116,7 +124,8 @@ impl SyncCandidates {
         for (candidate, ChannelChange { activity, recent }) in self.page.candidates.iter().zip(decode_changes(changed))
         {
             if let Some(entry) = candidate.to_entry(&self.request, activity)? {
-                entries.push(pb::SyncEntry { recent: recent.filter(|_| entry.last_seq > 0), ..entry });
+                let recent = if entry.last_seq > 0 { recent } else { None };
+                entries.push(pb::SyncEntry { recent, ..entry });
             }
         }
         let is_changed = |entry: &pb::SyncEntry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq);
@@ -129,7 +138,9 @@ impl SyncCandidates {
         let mut bytes = 0;
         for entry in &mut entries {
             bytes += entry.recent.as_ref().map_or(0, |recent| recent.records.len());
-            entry.recent.take_if(|_| bytes > RESPONSE_BYTES_MAX);
+            if bytes > RESPONSE_BYTES_MAX {
+                entry.recent = None;
+            }
         }
         Ok(pb::ConversationSyncReply { entries, next: self.page.next.clone() })
     }
@@ -162,7 +173,10 @@ pub fn find_changed(
             continue;
         }
         changes[*index].activity = activity;
-        if let Some(head) = request.heads.get(*index).filter(|_| activity.last_seq > 0 && bytes <= RESPONSE_BYTES_MAX) {
+        if activity.last_seq > 0
+            && bytes <= RESPONSE_BYTES_MAX
+            && let Some(head) = request.heads.get(*index)
+        {
             let after_seq = head.after_seq.min(activity.last_seq - 1);
             let query = pb::HeadQuery { uid: request.uid.clone(), after_seq, ..head.clone() };
             let recent = recent_for_channel(db, &query, Some((log.bucket, log.row)), request.message_limit)?;
@@ -171,7 +185,9 @@ pub fn find_changed(
                 return Err(Refusal::too_large("too many messages"));
             }
             bytes += recent.records.len();
-            changes[*index].recent = (bytes <= RESPONSE_BYTES_MAX).then_some(recent);
+            if bytes <= RESPONSE_BYTES_MAX {
+                changes[*index].recent = Some(recent);
+            }
         }
     }
     Ok(encode_changes(changes))
@@ -190,9 +206,12 @@ pub fn decode_changes(reply: pb::ChangedReply) -> Vec<ChannelChange> {
     // UNTIL 0.7: a node of 0.5 reports only that there are new messages.
     let changed_ms = if reply.changed_ms.is_empty() { &reply.last_ms } else { &reply.changed_ms };
     let mut recents = reply.recents.into_iter();
-    let to_change = |((&last_seq, &last_ms), &changed_ms)| ChannelChange {
-        activity: ChannelActivity { last_seq, last_ms, changed_ms },
-        recent: recents.next().filter(|recent| recent.head.is_some()),
-    };
-    reply.last_seqs.iter().zip(&reply.last_ms).zip(changed_ms).map(to_change).collect()
+    let mut changes = Vec::with_capacity(reply.last_seqs.len());
+    for ((&last_seq, &last_ms), &changed_ms) in reply.last_seqs.iter().zip(&reply.last_ms).zip(changed_ms) {
+        changes.push(ChannelChange {
+            activity: ChannelActivity { last_seq, last_ms, changed_ms },
+            recent: recents.next().filter(|recent| recent.head.is_some()),
+        });
+    }
+    changes
 }

@@ -10,7 +10,6 @@ use wk_cluster_state::group::NODE_GROUP;
 use wk_types::NodeId;
 
 use crate::defects::Defects;
-use crate::latency::slow_sync_time;
 use crate::limits::LEADERLESS_TIMEOUT;
 use crate::membership::{can_lead_now, is_caught_up};
 use crate::observation::Observation;
@@ -53,16 +52,20 @@ pub(crate) fn can_serve_instead(seen: &Observation, defects: &BTreeMap<NodeId, D
 
 /// A slow disk is no defect while a quorum needs it, but better links do not make up for it.
 pub(crate) fn has_slower_disk(seen: &Observation, id: NodeId) -> bool {
-    let has_slow_syncs = |id| seen.state(id).is_some_and(|state| slow_sync_time(state).is_some());
-    has_slow_syncs(id) && !has_slow_syncs(seen.local_id)
+    seen.has_slow_syncs(id) && !seen.has_slow_syncs(seen.local_id)
 }
 
 /// Whether a node has working links to this node, and to every node that this node reaches.
 pub(crate) fn has_all_our_links(seen: &Observation, id: NodeId) -> bool {
-    let reports_fault = |from, to| seen.reports_link_fault(from, to) || seen.reports_tunnel_fault(from, to);
-    let has_fault = |one, other| reports_fault(one, other) || reports_fault(other, one);
     let mut reached = seen.responsive_peers(seen.local_id).into_iter().chain([seen.local_id]);
-    reached.all(|other| !has_fault(id, other) || has_fault(seen.local_id, other))
+    reached.all(|other| !has_fault_between(seen, id, other) || has_fault_between(seen, seen.local_id, other))
+}
+
+fn has_fault_between(seen: &Observation, one: NodeId, other: NodeId) -> bool {
+    seen.reports_link_fault(one, other)
+        || seen.reports_tunnel_fault(one, other)
+        || seen.reports_link_fault(other, one)
+        || seen.reports_tunnel_fault(other, one)
 }
 
 /// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether

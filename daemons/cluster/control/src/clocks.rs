@@ -24,21 +24,25 @@ impl ClockOffsets {
 
     /// Whether the clock of a node differs from all others, while at least two of those agree.
     pub fn is_outlier(&self, node: NodeId) -> bool {
-        let agrees_with_any = |node: NodeId, offset_ms: i64| {
-            self.0
-                .iter()
-                .any(|(id, other_ms)| *id != node && offset_ms.abs_diff(*other_ms) <= CLOCK_SKEW_MS_MAX.unsigned_abs())
-        };
-        self.0.iter().any(|(id, offset_ms)| *id == node && !agrees_with_any(*id, *offset_ms))
-            && self.0.iter().any(|(id, offset_ms)| agrees_with_any(*id, *offset_ms))
+        self.0.iter().any(|(id, offset_ms)| *id == node && !self.agrees_with_any(*id, *offset_ms))
+            && self.0.iter().any(|(id, offset_ms)| self.agrees_with_any(*id, *offset_ms))
+    }
+
+    fn agrees_with_any(&self, node: NodeId, offset_ms: i64) -> bool {
+        self.0
+            .iter()
+            .any(|(id, other_ms)| *id != node && offset_ms.abs_diff(*other_ms) <= CLOCK_SKEW_MS_MAX.unsigned_abs())
     }
 
     /// Offset of the time on which the other nodes agree, if the clock of node `local_id` is an outlier. Otherwise 0.
     pub fn correction_ms(&self, local_id: NodeId) -> i64 {
+        if !self.is_outlier(local_id) {
+            return 0;
+        }
         let agreed = self.0.iter().filter(|(id, _)| !self.is_outlier(*id));
         let mut offsets: Vec<i64> = agreed.map(|(_, offset_ms)| *offset_ms).collect();
         offsets.sort_unstable();
-        offsets.get(offsets.len() / 2).copied().filter(|_| self.is_outlier(local_id)).unwrap_or(0)
+        offsets.get(offsets.len() / 2).copied().unwrap_or(0)
     }
 
     /// Offset of the slowest clock of another node. `None`: no such clock is known.

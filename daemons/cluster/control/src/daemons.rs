@@ -37,8 +37,11 @@ fn runs(state: &State, daemon: Daemon) -> bool {
 
 /// A cluster daemon that runs alone needs no other daemons.
 fn has(table: &Table, daemon: Daemon, counts: impl Fn(&Instance) -> bool) -> bool {
-    let is_of_daemon = |row: &Instance| row.name.strip_prefix(daemon.name()).is_some_and(|slot| slot.starts_with('@'));
-    table.instances.is_empty() || table.instances.iter().any(|row| counts(row) && is_of_daemon(row))
+    table.instances.is_empty() || table.instances.iter().any(|row| counts(row) && is_instance_of(row, daemon))
+}
+
+fn is_instance_of(row: &Instance, daemon: Daemon) -> bool {
+    row.name.strip_prefix(daemon.name()).is_some_and(|slot| slot.starts_with('@'))
 }
 
 #[cfg(test)]

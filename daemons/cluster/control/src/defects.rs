@@ -37,10 +37,11 @@ impl Defects {
 pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
     let clocks = seen.clock_offsets();
     let voters = seen.members.voters();
-    let defects_of = |Member { id, drained, .. }: &Member| {
+    let mut by_node = BTreeMap::new();
+    for Member { id, drained, .. } in seen.members.list() {
         let is_leaving = if *id == seen.local_id { seen.is_leaving } else { is_stopping(seen.peer(*id)) };
         let has_work = seen.members.has_shards(*id) || seen.members.serving_node() == Some(*id);
-        Defects {
+        let defects = Defects {
             lacks_majority: seen.lacks_majority(*id, &voters),
             is_down: seen.members.is_down(*id),
             cannot_store: is_leaving || seen.state(*id).is_some_and(|state| !state.cannot_store.is_empty()),
@@ -49,7 +50,8 @@ pub(crate) fn defects(seen: &Observation) -> BTreeMap<NodeId, Defects> {
             has_slow_disk: seen.has_slow_disk(*id) && (!has_work || seen.health.slow_disk_nodes.contains(id)),
             is_drained: *drained || is_leaving,
             has_wrong_clock: clocks.is_outlier(*id),
-        }
-    };
-    seen.members.list().iter().map(|member| (member.id, defects_of(member))).collect()
+        };
+        by_node.insert(*id, defects);
+    }
+    by_node
 }

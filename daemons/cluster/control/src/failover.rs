@@ -79,11 +79,8 @@ impl FailoverController {
         let cannot_lead = seen.now - self.leading_since? > CANNOT_LEAD_TIMEOUT;
         let next = best_successor(seen, &round.defects, |id| !round.is_lost(id))?;
         // With these defects it may not win the election, so the node group is not handed back for it to step down.
-        let obstacles = |id| {
-            let Defects { lacks_majority, cannot_store, is_stalled, has_slow_disk, .. } = round.defects_of(id);
-            [lacks_majority, cannot_store, is_stalled, has_slow_disk]
-        };
-        (round.is_lost(serving_node) || cannot_lead || obstacles(next) < obstacles(serving_node)).then_some(next)
+        let has_more_obstacles = round.election_obstacles(serving_node) > round.election_obstacles(next);
+        if round.is_lost(serving_node) || cannot_lead || has_more_obstacles { Some(next) } else { None }
     }
 
     /// Lets another node with all data serve, if this node stops or has a defect that is known to last.
@@ -112,7 +109,10 @@ impl FailoverController {
         // A missing daemon may be restarting, so here it only cancels the same defect of the successor.
         let theirs = round.defects_of(next);
         let ours = Defects { lacks_daemons: current.lacks_daemons && theirs.lacks_daemons, ..local_defects };
-        (theirs < ours).then(|| Action::StepDown(set_serving(&seen.members, next, true), reason))
+        if theirs >= ours {
+            return None;
+        }
+        Some(Action::StepDown(set_serving(&seen.members, next, true), reason))
     }
 }
 
@@ -134,6 +134,12 @@ impl<'a> Round<'a> {
 
     fn defects_of(&self, id: NodeId) -> Defects {
         self.defects.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Defects that may keep a node from winning an election, the worst first.
+    fn election_obstacles(&self, id: NodeId) -> [bool; 4] {
+        let Defects { lacks_majority, cannot_store, is_stalled, has_slow_disk, .. } = self.defects_of(id);
+        [lacks_majority, cannot_store, is_stalled, has_slow_disk]
     }
 }
 

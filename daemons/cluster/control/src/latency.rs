@@ -29,7 +29,7 @@ pub(crate) fn is_disk_outlier<'a>(state: &State, all: impl Iterator<Item = &'a S
 
 /// Round-trip time from a node to `other`, if it has been too long for a while.
 pub fn high_latency(state: &State, other: NodeId) -> Option<Duration> {
-    round_trip(state, other).filter(|_| state.high_latency.contains(&other.0.into()))
+    if state.high_latency.contains(&other.0.into()) { round_trip(state, other) } else { None }
 }
 
 /// Whether `other` answers a node late or not at all. Unlike a fault, this need not have lasted.
@@ -40,7 +40,10 @@ pub(crate) fn is_suspect_link(state: &State, other: NodeId, raft_lease: Duration
 
 fn round_trip(state: &State, other: NodeId) -> Option<Duration> {
     let id = other.0.into();
-    state.round_trips_ms.get(&id).filter(|_| !state.silent.contains(&id)).copied().map(Duration::from_millis)
+    if state.silent.contains(&id) {
+        return None;
+    }
+    state.round_trips_ms.get(&id).copied().map(Duration::from_millis)
 }
 
 /// Whether the link from a node to `other` has a high latency, while one of the `voters` of the node group reaches a
@@ -50,15 +53,17 @@ pub(crate) fn is_link_outlier<'a>(
     voters: &[NodeId],
     state_of: impl Fn(NodeId) -> Option<&'a State>,
 ) -> bool {
-    let majority_round_trip = |state: &State| {
-        let mut times: Vec<Duration> = voters.iter().filter_map(|id| round_trip(state, *id)).collect();
-        times.sort_unstable();
-        times.get((voters.len() / 2).checked_sub(1)?).copied()
-    };
     high_latency(state, other).is_some_and(|time| {
-        let fastest = voters.iter().filter_map(|id| majority_round_trip(state_of(*id)?)).min();
+        let fastest = voters.iter().filter_map(|id| majority_round_trip(state_of(*id)?, voters)).min();
         fastest.is_some_and(|fastest| time > fastest * SLOW_LINK_FACTOR)
     })
+}
+
+/// Time in which a node gets responses from enough other voters for a majority.
+fn majority_round_trip(state: &State, voters: &[NodeId]) -> Option<Duration> {
+    let mut times: Vec<Duration> = voters.iter().filter_map(|id| round_trip(state, *id)).collect();
+    times.sort_unstable();
+    times.get((voters.len() / 2).checked_sub(1)?).copied()
 }
 
 #[cfg(test)]

@@ -98,13 +98,14 @@ pub fn reaches_majority(
     timeout: Duration,
     uptime: Duration,
 ) -> bool {
-    let is_alive = |id: NodeId| {
-        let PeerStatus { last_state: state, silence, .. } = peer_status(id);
-        let announced_absence = Duration::from_millis(state.map_or(0, |state| state.back_within_ms));
-        silence.unwrap_or(uptime) <= timeout.max(announced_absence)
-    };
     let voters = members.voters();
-    voters.iter().filter(|id| **id == local_id || is_alive(**id)).count() > voters.len() / 2
+    let alive = voters.iter().filter(|id| **id == local_id || is_alive(&peer_status(**id), timeout, uptime));
+    alive.count() > voters.len() / 2
+}
+
+fn is_alive(peer: &PeerStatus, timeout: Duration, uptime: Duration) -> bool {
+    let announced_absence = Duration::from_millis(peer.last_state.as_ref().map_or(0, |state| state.back_within_ms));
+    peer.silence.unwrap_or(uptime) <= timeout.max(announced_absence)
 }
 
 /// Whether the serving node has begun its work, and this node has applied all entries of the node group that the

@@ -29,32 +29,52 @@ pub struct MembershipController {
 impl MembershipController {
     /// Returns the next step of each group, and the changes of the members: zones, complete replicas, and voters.
     pub fn step(&mut self, seen: &Observation) -> Vec<Action> {
-        let step_of = |GroupState { status, .. }: &GroupState| {
-            let step = next_step(status, &seen.members, seen.local_id)?;
-            (!hides_removal(seen, status, &step)).then_some(Action::ChangeMembership(status.group, step))
-        };
+        let mut actions = Vec::new();
+        for GroupState { status, .. } in seen.groups.iter().filter(|group| group.is_leader()) {
+            if let Some(step) = next_step(status, &seen.members, seen.local_id)
+                && !hides_removal(seen, status, &step)
+            {
+                actions.push(Action::ChangeMembership(status.group, step));
+            }
+        }
+        actions.extend(zone_changes(seen).into_iter().map(Action::Propose));
         // The state of another node is a little old, so it is compared with indexes that are old too.
         let reference = std::mem::replace(&mut self.earlier_applied, seen.local_state.applied.clone());
-        let joining = seen.members.list().iter().filter(|member| !member.is_synced && seen.leads_node_group());
-        let synced = joining.filter(|member| has_reached(seen, member.id, &reference));
-        let steps = seen.groups.iter().filter(|group| group.is_leader()).filter_map(step_of);
-        let changes = zone_changes(seen).chain(synced.map(|member| MemberChange::Synced(member.id)));
-        steps.chain(changes.chain(self.voter_selector.next_change(seen)).map(Action::Propose)).collect()
+        if seen.leads_node_group() {
+            for member in seen.members.list() {
+                if !member.is_synced && has_reached(seen, member.id, &reference) {
+                    actions.push(Action::Propose(MemberChange::Synced(member.id)));
+                }
+            }
+        }
+        actions.extend(self.voter_selector.next_change(seen).map(Action::Propose));
+        actions
     }
 }
 
 /// Stores the zones that the nodes report, so that all nodes choose the same voters, also while some are down.
-fn zone_changes(seen: &Observation) -> impl Iterator<Item = MemberChange> {
-    let may_propose = seen.leads_node_group() && seen.feature_level >= LEVEL_RECOVERY;
-    seen.members.list().iter().filter(move |_| may_propose).filter_map(|member| {
-        let zone = seen.state(member.id)?.zone.as_deref()?;
-        (zone != seen.members.zones().get(member.id)).then(|| MemberChange::SetZone(member.id, zone.into()))
-    })
+fn zone_changes(seen: &Observation) -> Vec<MemberChange> {
+    if !seen.leads_node_group() || seen.feature_level < LEVEL_RECOVERY {
+        return Vec::new();
+    }
+    let mut changes = Vec::new();
+    for member in seen.members.list() {
+        if let Some(state) = seen.state(member.id)
+            && let Some(zone) = state.zone.as_deref()
+            && zone != seen.members.zones().get(member.id)
+        {
+            changes.push(MemberChange::SetZone(member.id, zone.into()));
+        }
+    }
+    changes
 }
 
 /// Whether a node has all its replicas, and these are close to the applied indexes in `reference`.
 fn has_reached(seen: &Observation, id: NodeId, reference: &[u64]) -> bool {
-    let Some(state) = seen.peer(id).last_state.as_ref().filter(|_| !reference.is_empty()) else { return false };
+    if reference.is_empty() {
+        return false;
+    }
+    let Some(state) = &seen.peer(id).last_state else { return false };
     let groups = all_groups(seen.shard_count).enumerate();
     groups.filter(|(_, group)| seen.members.keeps(id, *group)).all(|(index, _)| {
         let [theirs, ours] = [&state.applied, reference].map(|applied| applied.get(index).copied().unwrap_or(0));

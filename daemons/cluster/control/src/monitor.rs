@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
 use wk_proto::cluster::v1::OutageCause;
-use wk_proto::peer::v1::State;
 use wk_raft::GroupId;
 use wk_types::{NodeId, Pool};
 
@@ -70,11 +69,14 @@ impl HealthMonitor {
         let since_previous = self.previous_round.replace(seen.now).map_or(Duration::ZERO, |at| seen.now - at);
         let elapsed = since_previous.min(PROCESS_STALL_THRESHOLD);
         let voters = seen.group_voters();
-        let stopped_group = |(id, voters): (&GroupId, &Vec<NodeId>)| {
-            let leader = seen.members.preferred_leader(*id)?;
-            (!self.commits(seen, *id, voters, leader)).then_some((*id, leader))
-        };
-        let stopped_groups = voters.iter().filter_map(stopped_group).collect();
+        let mut stopped_groups = BTreeMap::new();
+        for (&group, voters) in &voters {
+            if let Some(leader) = seen.members.preferred_leader(group)
+                && !self.commits(seen, group, voters, leader)
+            {
+                stopped_groups.insert(group, leader);
+            }
+        }
         let has_workers = |id: &NodeId| seen.state(*id).is_some_and(|state| has_working_workers(state));
         let nodes_with_workers = seen.peers.keys().copied().chain([seen.local_id]).filter(has_workers).collect();
         let round = Round { seen, voters, nodes_with_workers, link_outages: link_outages(seen), stopped_groups };
@@ -91,7 +93,7 @@ impl HealthMonitor {
             self.node_group_pause.advance(round.stopped_groups.contains_key(&NODE_GROUP), elapsed, OUTAGE_AFTER);
         let common = round.node_group_outage();
         let has_lasted = self.node_group_outage.advance(common.is_some(), elapsed, NODE_GROUP_TIMEOUT);
-        let common = common.filter(|_| has_lasted);
+        let common = if has_lasted { common } else { None };
         let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard).or(common.clone())).collect();
         let stopped_shards = self.stopped_shards(&round, &outages, elapsed);
         let outages = (0..).zip(outages).map(|(shard, outage)| self.debounce(shard, outage, elapsed));
@@ -101,12 +103,13 @@ impl HealthMonitor {
     /// Without a quorum in the node group, this node may be the one that is cut off, and all shards wait together.
     fn stopped_shards(&mut self, round: &Round<'_>, outages: &[Option<Outage>], elapsed: Duration) -> BTreeSet<u16> {
         let has_majority = round.missing_quorum(NODE_GROUP).is_none();
-        let lacks_quorum = |outage: &Option<Outage>| {
-            has_majority && outage.as_ref().is_some_and(|outage| outage.cause == OutageCause::NoQuorum)
-        };
-        let duration = |shard| self.quorum_losses.get(&shard).map_or(Duration::ZERO, |duration| *duration + elapsed);
-        let shards = (0..).zip(outages).filter(|(_, outage)| lacks_quorum(outage));
-        self.quorum_losses = shards.map(|(shard, _)| (shard, duration(shard))).collect();
+        let previous_losses = std::mem::take(&mut self.quorum_losses);
+        for (shard, outage) in (0..).zip(outages) {
+            if has_majority && outage.as_ref().is_some_and(|outage| outage.cause == OutageCause::NoQuorum) {
+                let duration = previous_losses.get(&shard).map_or(Duration::ZERO, |duration| *duration + elapsed);
+                self.quorum_losses.insert(shard, duration);
+            }
+        }
         let overdue = self.quorum_losses.iter().filter(|(_, duration)| **duration >= NO_QUORUM_TIMEOUT);
         overdue.map(|(shard, _)| *shard).collect()
     }
@@ -114,11 +117,12 @@ impl HealthMonitor {
     /// Whether a group commits under its `preferred` leader. Any leader will do for a slot group, because its reads and
     /// writes are forwarded.
     fn commits(&mut self, seen: &Observation, group: GroupId, voters: &[NodeId], preferred: NodeId) -> bool {
-        let report_of = |id: NodeId| seen.state(id).filter(|_| seen.is_reachable(id) && !seen.members.is_down(id));
-        let indexes_at = |id: NodeId| leader_indexes(report_of(id)?, group);
         let is_slot_group = group.0 % 2 == 1;
-        let mut others = seen.members.list().iter().map(|member| member.id).filter(|_| is_slot_group);
-        let Some((applied, last)) = indexes_at(preferred).or_else(|| others.find_map(indexes_at)) else { return false };
+        let mut indexes = reported_leader_indexes(seen, preferred, group);
+        if indexes.is_none() && is_slot_group {
+            indexes = seen.members.list().iter().find_map(|member| reported_leader_indexes(seen, member.id, group));
+        }
+        let Some((applied, last)) = indexes else { return false };
         let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied));
         let is_in_time = progress.update(seen.now, applied, last);
         // An idle moment is no recovery while the next message would wait for the same disk. The node group is exempt:
@@ -136,7 +140,7 @@ impl HealthMonitor {
         let is_certain = outage.as_ref().is_some_and(|outage| certain_causes.contains(&outage.cause));
         let has_lasted = pause.advance(outage.is_some(), elapsed, OUTAGE_AFTER);
         *last_outage = outage.or(last_outage.take());
-        last_outage.clone().filter(|_| has_lasted || is_certain)
+        if has_lasted || is_certain { last_outage.clone() } else { None }
     }
 }
 
@@ -147,38 +151,49 @@ fn stalls_for_cpu(seen: &Observation, id: NodeId) -> Option<bool> {
     if seen.cpu_supply(id) != CpuSupply::OwnShortage || !has_work || seen.members.is_down(id) {
         return Some(false);
     }
-    (seen.cpu_allowance(id) >= seen.raft_lease * CPU_STALL_LEASES).then_some(true)
+    if seen.cpu_allowance(id) >= seen.raft_lease * CPU_STALL_LEASES { Some(true) } else { None }
 }
 
 /// Whether a leader has no quorum without a follower whose disk is slow or stuck.
 fn needs_slow_follower(seen: &Observation, voters: &[NodeId], leader: NodeId) -> bool {
-    let has_fast_disk = |state: &State| slow_sync_time(state).is_none() && state.cannot_store.is_empty();
-    let is_fast = |id: NodeId| id == leader || seen.current_state(id).is_some_and(has_fast_disk);
-    voters.iter().filter(|id| is_fast(**id)).count() <= voters.len() / 2
+    voters.iter().filter(|id| **id == leader || has_fast_disk(seen, **id)).count() <= voters.len() / 2
+}
+
+fn has_fast_disk(seen: &Observation, id: NodeId) -> bool {
+    seen.current_state(id).is_some_and(|state| slow_sync_time(state).is_none() && state.cannot_store.is_empty())
 }
 
 /// Links that do not open between nodes that are up, by the end that is probably at fault: the one with more such
 /// links, or else the receiver.
 fn link_outages(seen: &Observation) -> BTreeMap<NodeId, Outage> {
-    let links_from = |id: NodeId| {
-        let faults = seen.tunnel_faults(id).filter(|(_, fault)| fault.stops_messages);
-        faults.map(move |(receiver, _)| [id, receiver])
-    };
-    let mut links: Vec<[NodeId; 2]> = seen.members.list().iter().flat_map(|member| links_from(member.id)).collect();
-    links.retain(|ends| ends.iter().all(|id| !seen.members.is_down(*id)));
+    let mut links: Vec<[NodeId; 2]> = Vec::new();
+    for sender in seen.members.list().iter().map(|member| member.id) {
+        for (receiver, fault) in seen.tunnel_faults(sender) {
+            if fault.stops_messages && !seen.members.is_down(sender) && !seen.members.is_down(receiver) {
+                links.push([sender, receiver]);
+            }
+        }
+    }
     let count = |id| links.iter().filter(|ends| ends.contains(&id)).count();
-    let outage = |&[sender, receiver]: &[NodeId; 2]| {
+    let mut outages = BTreeMap::new();
+    for &[sender, receiver] in &links {
         let suspect = if count(sender) > count(receiver) { sender } else { receiver };
-        (suspect, Outage { cause: OutageCause::NoConnection, nodes: vec![sender.min(receiver), sender.max(receiver)] })
-    };
-    links.iter().map(outage).collect()
+        let nodes = vec![sender.min(receiver), sender.max(receiver)];
+        outages.insert(suspect, Outage { cause: OutageCause::NoConnection, nodes });
+    }
+    outages
 }
 
-/// The applied and the last index of a group, if a node leads it with a valid lease.
-fn leader_indexes(state: &State, group: GroupId) -> Option<(u64, u64)> {
-    let at_group = |indexes: &[u64]| indexes.get(usize::try_from(group.0).ok()?).copied();
-    let applied = at_group(&state.applied).unwrap_or(0);
-    at_group(&state.progress.as_ref()?.leader_indexes).filter(|last| *last > 0).map(|last| (applied, last))
+/// The applied and the last index of a group, if a node is up and reachable, and leads it with a valid lease.
+fn reported_leader_indexes(seen: &Observation, id: NodeId, group: GroupId) -> Option<(u64, u64)> {
+    if !seen.is_reachable(id) || seen.members.is_down(id) {
+        return None;
+    }
+    let state = seen.state(id)?;
+    let position = usize::try_from(group.0).ok()?;
+    let applied = state.applied.get(position).copied().unwrap_or(0);
+    let last = *state.progress.as_ref()?.leader_indexes.get(position)?;
+    if last > 0 { Some((applied, last)) } else { None }
 }
 
 impl Round<'_> {
@@ -192,33 +207,47 @@ impl Round<'_> {
         let groups = [channel_group_id(shard), slot_group_id(shard)];
         let leader = seen.members.preferred_leader(channel_group_id(shard))?;
         let homes = self.homes(shard);
-        let at_home = |cause, has_fault: &dyn Fn(NodeId) -> bool| {
-            homes.iter().find(|(home, _)| has_fault(*home)).map(|(home, _)| Outage::at(cause, *home))
-        };
         let stopped_group = groups.into_iter().find(|group| self.stopped_groups.contains_key(group));
-        let lacks_workers = |id| !self.nodes_with_workers.contains(&id);
-        let moving = homes.iter().find(|(_, is_moving)| *is_moving);
-        stopped_group
-            .and_then(|_| groups.into_iter().find_map(|group| self.missing_quorum(group)))
-            .or_else(|| at_home(OutageCause::HomeDown, &|id| !seen.is_reachable(id) || seen.members.is_down(id)))
-            .or_else(|| self.refuses_writes(leader).then(|| Outage::at(OutageCause::CannotStore, leader)))
-            .or_else(|| stopped_group.map(|group| self.explain_stopped_group(group, leader)))
-            .or_else(|| at_home(OutageCause::NoWorkers, &lacks_workers))
-            .or_else(|| homes.iter().find_map(|(home, _)| self.link_outages.get(home).cloned()))
-            .or_else(|| moving.map(|(home, _)| Outage::at(OutageCause::Moving, *home)))
+        if stopped_group.is_some()
+            && let Some(outage) = groups.into_iter().find_map(|group| self.missing_quorum(group))
+        {
+            return Some(outage);
+        }
+        if let Some((home, _)) = homes.iter().find(|(id, _)| !seen.is_reachable(*id) || seen.members.is_down(*id)) {
+            return Some(Outage::at(OutageCause::HomeDown, *home));
+        }
+        if self.refuses_writes(leader) {
+            return Some(Outage::at(OutageCause::CannotStore, leader));
+        }
+        if let Some(group) = stopped_group {
+            return Some(self.explain_stopped_group(group, leader));
+        }
+        if let Some((home, _)) = homes.iter().find(|(id, _)| !self.nodes_with_workers.contains(id)) {
+            return Some(Outage::at(OutageCause::NoWorkers, *home));
+        }
+        if let Some(outage) = homes.iter().find_map(|(home, _)| self.link_outages.get(home)) {
+            return Some(outage.clone());
+        }
+        let (home, _) = homes.iter().find(|(_, is_moving)| *is_moving)?;
+        Some(Outage::at(OutageCause::Moving, *home))
     }
 
     /// Why the node group commits nothing, unless the serving node keeps its lease or has announced a restart.
     fn node_group_outage(&self) -> Option<Outage> {
         let serving_node = *self.stopped_groups.get(&NODE_GROUP)?;
         let is_restarting = self.seen.state(serving_node).is_some_and(|state| state.back_within_ms > 0);
+        if is_restarting {
+            return None;
+        }
+        if let Some(outage) = self.missing_quorum(NODE_GROUP) {
+            return Some(outage);
+        }
         // Without a lease its workers stand by.
         let keeps_lease = self.seen.current_state(serving_node).is_some_and(|state| !state.starting)
             && self.seen.peer(serving_node).restart.is_none()
             && self.nodes_with_workers.contains(&serving_node)
             && !self.seen.lacks_majority(serving_node, self.voters(NODE_GROUP));
-        let lost_lease = || (!keeps_lease).then(|| self.explain_stopped_group(NODE_GROUP, serving_node));
-        self.missing_quorum(NODE_GROUP).or_else(lost_lease).filter(|_| !is_restarting)
+        if keeps_lease { None } else { Some(self.explain_stopped_group(NODE_GROUP, serving_node)) }
     }
 
     /// The home of a shard in each pool, and whether new messages wait for a move in that pool.
@@ -244,18 +273,20 @@ impl Round<'_> {
         let voters = self.voters(group);
         let is_intact = |id| seen.is_reachable(id) && seen.state(id).is_some_and(|state| state.incomplete_groups == 0);
         let nodes: Vec<NodeId> = voters.iter().copied().filter(|id| !is_intact(*id)).collect();
-        (!nodes.is_empty() && 2 * nodes.len() >= voters.len()).then_some(Outage { cause: OutageCause::NoQuorum, nodes })
+        if nodes.is_empty() || 2 * nodes.len() < voters.len() {
+            return None;
+        }
+        Some(Outage { cause: OutageCause::NoQuorum, nodes })
     }
 
     fn explain_stopped_group(&self, group: GroupId, leader: NodeId) -> Outage {
         let voters = self.voters(group).iter().copied();
-        let has_high_latency = |id: NodeId| self.seen.reports_high_latency(leader, id);
-        let slow_disks: Vec<NodeId> = voters.clone().filter(|id| self.has_slow_syncs(*id)).collect();
+        let slow_disks: Vec<NodeId> = voters.clone().filter(|id| self.seen.has_slow_syncs(*id)).collect();
         let starved: Vec<NodeId> = voters.clone().filter(|id| self.lacks_cpu(*id)).collect();
         // A CPU shortage also makes links and disks seem slow.
         if starved.contains(&leader) || starved.len() > self.voters(group).len() / 2 {
             Outage { cause: OutageCause::CpuShortage, nodes: starved }
-        } else if voters.clone().any(has_high_latency) {
+        } else if voters.clone().any(|id| self.seen.reports_high_latency(leader, id)) {
             Outage::at(OutageCause::SlowNetwork, leader)
         } else if slow_disks.is_empty() {
             Outage::at(OutageCause::NoCommits, leader)
@@ -268,40 +299,47 @@ impl Round<'_> {
         self.seen.cpu_supply(id) != CpuSupply::Enough
     }
 
-    fn has_slow_syncs(&self, id: NodeId) -> bool {
-        self.seen.state(id).is_some_and(|state| slow_sync_time(state).is_some())
-    }
-
     /// Nodes that should lead a stopped group whose other voters form a healthy, connected majority. A voter that has
     /// stopped groups itself is not healthy, so a fault that all nodes share is blamed on none.
     fn blamed_leaders(&self) -> BTreeSet<NodeId> {
         let seen = self.seen;
-        let is_running = |id: NodeId| {
-            let is_settled = |state: &State| !state.starting && state.back_within_ms == 0;
-            seen.is_reachable(id) && seen.state(id).is_some_and(|state| is_settled(state))
-        };
         // A group without a quorum says nothing about the node that should lead it.
-        let candidates = || self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none());
+        let candidates: Vec<(&GroupId, &NodeId)> =
+            self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none()).collect();
         // Neither does one that waits for the disk of a follower.
-        let unexplained =
-            candidates().filter(|(group, leader)| !needs_slow_follower(seen, self.voters(**group), **leader));
+        let unexplained = candidates
+            .iter()
+            .copied()
+            .filter(|(group, leader)| !needs_slow_follower(seen, self.voters(**group), **leader));
         let suspects: BTreeSet<NodeId> = unexplained.map(|(_, leader)| *leader).collect();
-        let is_healthy = |id: &NodeId| {
-            is_running(*id) && !suspects.contains(id) && !self.has_slow_syncs(*id) && !self.lacks_cpu(*id)
-        };
-        let has_healthy_majority = |voters: &[NodeId]| {
-            let healthy: Vec<NodeId> = voters.iter().copied().filter(is_healthy).collect();
-            let link_count = |id| healthy.iter().filter(|other| !seen.reports_link_fault(id, **other)).count();
-            healthy.iter().any(|id| !seen.members.is_down(*id) && link_count(*id) > voters.len() / 2)
-        };
-        let is_blamed = |(group, leader): &(GroupId, NodeId)| {
-            is_running(*leader)
-                && suspects.contains(leader)
-                && seen.cpu_supply(*leader) != CpuSupply::SharedShortage
-                && (*group == NODE_GROUP || !seen.members.is_down(*leader))
-                && has_healthy_majority(self.voters(*group))
-        };
-        candidates().map(|(group, leader)| (*group, *leader)).filter(is_blamed).map(|(_, leader)| leader).collect()
+        let mut blamed = BTreeSet::new();
+        for (&group, &leader) in candidates {
+            if self.is_running(leader)
+                && suspects.contains(&leader)
+                && seen.cpu_supply(leader) != CpuSupply::SharedShortage
+                && (group == NODE_GROUP || !seen.members.is_down(leader))
+                && self.has_healthy_majority(self.voters(group), &suspects)
+            {
+                blamed.insert(leader);
+            }
+        }
+        blamed
+    }
+
+    fn is_running(&self, id: NodeId) -> bool {
+        self.seen.is_reachable(id)
+            && self.seen.state(id).is_some_and(|state| !state.starting && state.back_within_ms == 0)
+    }
+
+    /// Whether a node that is up has working links to a majority of `voters`, all of them healthy.
+    fn has_healthy_majority(&self, voters: &[NodeId], suspects: &BTreeSet<NodeId>) -> bool {
+        let seen = self.seen;
+        let mut healthy = voters.to_vec();
+        healthy.retain(|&id| {
+            self.is_running(id) && !suspects.contains(&id) && !seen.has_slow_syncs(id) && !self.lacks_cpu(id)
+        });
+        let link_count = |id| healthy.iter().filter(|other| !seen.reports_link_fault(id, **other)).count();
+        healthy.iter().any(|id| !seen.members.is_down(*id) && link_count(*id) > voters.len() / 2)
     }
 }
 

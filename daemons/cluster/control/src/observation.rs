@@ -16,7 +16,7 @@ use wk_types::NodeId;
 
 use crate::clocks::ClockOffsets;
 use crate::health::Health;
-use crate::latency::{high_latency, is_disk_outlier, is_link_outlier};
+use crate::latency::{high_latency, is_disk_outlier, is_link_outlier, slow_sync_time};
 use crate::liveness::{is_lost, is_restart_overdue};
 use crate::replicas::ReplicaView;
 
@@ -112,7 +112,7 @@ impl Observation {
 
     /// Last state of a node that is reachable.
     pub(crate) fn current_state(&self, id: NodeId) -> Option<&State> {
-        self.state(id).filter(|_| self.is_reachable(id)).map(Arc::as_ref)
+        if self.is_reachable(id) { self.state(id).map(Arc::as_ref) } else { None }
     }
 
     /// State of a node as another one has just relayed it.
@@ -162,14 +162,19 @@ impl Observation {
     /// needs its vote: the vote might be too late for any successor, so it is better if it keeps leading.
     pub(crate) fn has_slow_disk(&self, id: NodeId) -> bool {
         let all = self.members.list().iter().filter_map(|member| self.current_state(member.id));
-        let can_elect_without_it = |group: GroupId| {
-            let voters = self.members.group_voters(group);
-            voters.iter().filter(|voter| **voter != id && self.is_reachable(**voter)).count() > voters.len() / 2
-        };
         let mut led_groups = self.group_ids().filter(|group| self.members.preferred_leader(*group) == Some(id));
         self.state(id).is_some_and(|state| is_disk_outlier(state, all))
             && self.cpu_supply(id) != CpuSupply::SharedShortage
-            && led_groups.all(can_elect_without_it)
+            && led_groups.all(|group| self.can_elect_without(id, group))
+    }
+
+    fn can_elect_without(&self, id: NodeId, group: GroupId) -> bool {
+        let voters = self.members.group_voters(group);
+        voters.iter().filter(|voter| **voter != id && self.is_reachable(**voter)).count() > voters.len() / 2
+    }
+
+    pub(crate) fn has_slow_syncs(&self, id: NodeId) -> bool {
+        self.state(id).is_some_and(|state| slow_sync_time(state).is_some())
     }
 
     pub(crate) fn reports_high_latency(&self, id: NodeId, other: NodeId) -> bool {
@@ -202,8 +207,11 @@ impl Observation {
     /// Voters of each group. They are empty if they are not known.
     pub(crate) fn group_voters(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
         let replicas = self.replica_view();
-        let voters_of = |id| (id, replicas.voters_of(id, || Some(self.group(id)?.status.voters.clone())));
-        self.group_ids().map(voters_of).collect()
+        let mut voters = BTreeMap::new();
+        for id in self.group_ids() {
+            voters.insert(id, replicas.voters_of(id, || Some(self.group(id)?.status.voters.clone())));
+        }
+        voters
     }
 
     fn group_ids(&self) -> impl Iterator<Item = GroupId> {

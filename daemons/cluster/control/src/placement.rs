@@ -74,8 +74,10 @@ impl PlacementController {
         let Some(map) = members.shard_map() else {
             let is_supported = seen.feature_level >= LEVEL_DISTRIBUTED
                 && states.iter().all(|member| member.state.features >= LEVEL_DISTRIBUTED && !member.state.starting);
-            let change = MemberChange::Distribute { shard_count: seen.shard_count };
-            return (is_supported && seen.leads_node_group()).then_some(Action::Propose(change));
+            if !is_supported || !seen.leads_node_group() {
+                return None;
+            }
+            return Some(Action::Propose(MemberChange::Distribute { shard_count: seen.shard_count }));
         };
         let report = |(member, state)| self.reporter.report(seen.now, members, member, state);
         let nodes: Vec<NodeReport> = members.list().iter().zip(&states).map(report).collect();
@@ -106,14 +108,16 @@ impl PlacementController {
 /// node group commits nothing although the serving node is not at fault.
 fn is_node_group_unavailable(seen: &Observation) -> bool {
     let Some(serving_node) = seen.members.serving_node() else { return false };
-    let lacks_majority = |id| seen.lacks_majority(id, &seen.members.voters());
-    let is_at_fault = |id| {
-        seen.is_lost(id)
-            || seen.health.stalled_nodes.contains(&id)
-            || lacks_majority(id)
-            || seen.cpu_supply(id) == CpuSupply::OwnShortage
-    };
-    lacks_majority(seen.local_id) || (seen.health.is_node_group_stopped && !is_at_fault(serving_node))
+    seen.lacks_majority(seen.local_id, &seen.members.voters())
+        || (seen.health.is_node_group_stopped && !is_at_fault(seen, serving_node))
+}
+
+/// Whether a node has a fault of its own that would explain why its groups commit nothing.
+fn is_at_fault(seen: &Observation, id: NodeId) -> bool {
+    seen.is_lost(id)
+        || seen.health.stalled_nodes.contains(&id)
+        || seen.lacks_majority(id, &seen.members.voters())
+        || seen.cpu_supply(id) == CpuSupply::OwnShortage
 }
 
 /// State of each member, in the order of their list.
@@ -122,7 +126,8 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
     let defects = defects(seen);
     let settings = |id| seen.state(id).and_then(|state| state.table.as_ref()).map_or(&[][..], |table| &table.settings);
     let replicas = seen.replica_view();
-    let state_of = |Member { id, is_synced, .. }: &Member| {
+    let mut states = Vec::new();
+    for Member { id, is_synced, .. } in seen.members.list() {
         let state = seen.state(*id).cloned().unwrap_or_default();
         let is_start_overdue =
             state.starting && *is_synced && seen.peers.get(id).is_some_and(|peer| peer.known_for > RESTART_GRACE);
@@ -131,7 +136,7 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
         let others = || members.iter().map(|other| other.id).filter(|other| other != id);
         let is_faulty =
             |other: &NodeId| seen.reports_link_fault(*id, *other) || (*id == seen.local_id && direct.is_lost(*other));
-        MemberState {
+        states.push(MemberState {
             is_lost: direct.is_lost(*id) || direct.is_restart_overdue(*id) || is_start_overdue,
             is_relayed: direct.is_lost(*id) && !seen.is_lost(*id),
             can_serve: can_serve_instead(direct, &defects, *id),
@@ -144,19 +149,20 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
             is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,
-        }
-    };
-    seen.members.list().iter().map(state_of).collect()
+        });
+    }
+    states
 }
 
 /// For each shard, the nodes that vote in both of its groups.
 fn shard_voters(seen: &Observation) -> Vec<Vec<NodeId>> {
     let group_voters = seen.group_voters();
-    let voters_of = |id| group_voters.get(&id).cloned().unwrap_or_default();
-    let in_both_groups = |shard| {
-        let [slot_voters, mut voters] = [slot_group_id(shard), channel_group_id(shard)].map(voters_of);
+    let mut by_shard = Vec::new();
+    for shard in 0..seen.shard_count {
+        let slot_voters = group_voters.get(&slot_group_id(shard)).cloned().unwrap_or_default();
+        let mut voters = group_voters.get(&channel_group_id(shard)).cloned().unwrap_or_default();
         voters.retain(|id| slot_voters.contains(id));
-        voters
-    };
-    (0..seen.shard_count).map(in_both_groups).collect()
+        by_shard.push(voters);
+    }
+    by_shard
 }

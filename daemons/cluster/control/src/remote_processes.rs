@@ -28,7 +28,7 @@ pub struct RemoteProcesses {
 
 /// Name of a process that other nodes can connect to.
 fn connectable_name(instance: &Instance) -> Option<InstanceName> {
-    instance.name.parse().ok().filter(|_| !instance.link_socket.is_empty())
+    if instance.link_socket.is_empty() { None } else { instance.name.parse().ok() }
 }
 
 impl RemoteProcesses {
@@ -42,19 +42,16 @@ impl RemoteProcesses {
         peer_status: impl Fn(NodeId) -> PeerStatus,
     ) -> Self {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
-        let on_serving_node = |daemon: Daemon| PoolHomes {
-            daemon: daemon.to_string(),
-            nodes: vec![serving_node.0.into()],
-            ..PoolHomes::default()
-        };
-        let pools: Vec<PoolHomes> = match members.shard_map() {
+        let mut pools: Vec<PoolHomes> = match members.shard_map() {
             Some(map) => map.to_proto().collect(),
-            None => Pool::ALL.map(Daemon::Worker).map(on_serving_node).into(),
+            None => Pool::ALL.map(|pool| single_home(Daemon::Worker(pool), serving_node)).into(),
         };
+        pools.push(single_home(Daemon::Api, serving_node));
+        pools.push(single_home(Daemon::PluginHost, serving_node));
         let distributed = members.shard_map().is_some();
         let table = ClusterTable {
             epoch: members.table_epoch(),
-            pools: pools.into_iter().chain([Daemon::Api, Daemon::PluginHost].map(on_serving_node)).collect(),
+            pools,
             nodes: Vec::new(),
             applied_epoch: u64::MAX,
             distributed,
@@ -128,6 +125,11 @@ impl RemoteProcesses {
         }
         self.table.nodes.push(table);
     }
+}
+
+/// The homes of a daemon that works on one node only.
+fn single_home(daemon: Daemon, node: NodeId) -> PoolHomes {
+    PoolHomes { daemon: daemon.to_string(), nodes: vec![node.0.into()], ..PoolHomes::default() }
 }
 
 #[cfg(test)]

@@ -21,8 +21,11 @@ pub fn replica_capacity<'a>(state: &State, all: impl Iterator<Item = &'a State> 
 /// Members of a group, for the state that is sent to other nodes.
 pub fn report_members(group: GroupId, members: CommittedMembers) -> GroupMembers {
     let CommittedMembers { term, index, voters, learners } = members;
-    let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| node.0.into()).collect();
-    GroupMembers { group: group.0, term, index, voters: ids(voters), learners: ids(learners) }
+    GroupMembers { group: group.0, term, index, voters: encode_ids(voters), learners: encode_ids(learners) }
+}
+
+fn encode_ids(nodes: Vec<NodeId>) -> Vec<u32> {
+    nodes.into_iter().map(|node| node.0.into()).collect()
 }
 
 /// The replicas of all nodes, as their last states show them.
@@ -36,7 +39,10 @@ impl ReplicaView {
     /// `state_of`: the last state of a member, and whether it is reachable. The view is empty if the number of copies
     /// has never been limited.
     pub fn new(members: &Members, state_of: impl Fn(NodeId) -> Option<(Arc<State>, bool)>) -> Self {
-        let reporting = members.list().iter().map(|member| member.id).filter(|_| members.replication().is_some());
+        if members.replication().is_none() {
+            return Self { states: Vec::new() };
+        }
+        let reporting = members.list().iter().map(|member| member.id);
         Self {
             states: reporting.filter_map(|id| state_of(id).map(|(state, reachable)| (id, state, reachable))).collect(),
         }
@@ -51,9 +57,8 @@ impl ReplicaView {
         let reports = self.states.iter().flat_map(|(_, state, _)| &state.channel_groups);
         let newest =
             reports.filter(|report| report.group == group.0).max_by_key(|report| (report.term, report.index))?;
-        let ids = |nodes: &[u32]| nodes.iter().filter_map(|id| u16::try_from(*id).ok()).map(NodeId).collect();
-        let voters = ids(&newest.voters);
-        let learners = ids(&newest.learners);
+        let voters = decode_ids(&newest.voters);
+        let learners = decode_ids(&newest.learners);
         Some(CommittedMembers { term: newest.term, index: newest.index, voters, learners })
     }
 
@@ -91,6 +96,10 @@ impl ReplicaView {
             && actual.voters == members.group_voters(group)
             && self.applied(group).all(|(node, index)| (index > 0) == planned.contains(&node))
     }
+}
+
+fn decode_ids(nodes: &[u32]) -> Vec<NodeId> {
+    nodes.iter().filter_map(|id| u16::try_from(*id).ok()).map(NodeId).collect()
 }
 
 #[cfg(test)]

@@ -28,8 +28,10 @@ impl SyncTimes {
             self.checks.pop_front();
             sync_count -= count;
         }
-        let fastest = self.checks.iter().map(|(.., average)| *average).min();
-        fastest.filter(|_| sync_count >= SYNC_WINDOW_SYNCS_MIN).unwrap_or_default()
+        if sync_count < SYNC_WINDOW_SYNCS_MIN {
+            return Duration::ZERO;
+        }
+        self.checks.iter().map(|(.., average)| *average).min().unwrap_or_default()
     }
 }
 

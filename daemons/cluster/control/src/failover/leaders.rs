@@ -80,15 +80,6 @@ impl Round<'_> {
         }
         // A transfer stops the heartbeats, so the states of the nodes then show which of them are alive.
         let responsive = seen.responsive_peers(seen.local_id);
-        let is_ready = |id: &NodeId| {
-            let is_alive = group.is_transferring && responsive.contains(id);
-            *id != seen.local_id
-                && self.may_lead(*id, group.id())
-                && (can_lead_now(status, *id, seen.local_id) || (is_alive && is_caught_up(status, *id, seen.local_id)))
-        };
-        let reaches = |id: NodeId, other: NodeId| id == other || seen.responsive_peers(id).contains(&other);
-        let has_majority =
-            |id| status.voters.iter().filter(|voter| reaches(id, **voter)).count() > status.voters.len() / 2;
         let has_faulty_link = |id| seen.is_lost(id) || seen.reports_link_fault(seen.local_id, id);
         let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && has_faulty_link(*id));
         let replaces_down_leader =
@@ -97,25 +88,43 @@ impl Round<'_> {
         let is_better = |id: &NodeId| match Some(*id) == preferred {
             true => !seen.lacks_majority(*id, &status.voters),
             false => {
-                has_majority(*id)
+                self.reaches_majority(*id, &status.voters)
                     && (lacks_majority
                         || replaces_down_leader(*id)
-                        || unreachable_home.is_some_and(|home| reaches(*id, home)))
+                        || unreachable_home.is_some_and(|home| self.reaches(*id, home)))
             }
         };
-        let ready: Vec<NodeId> = self.candidates(group).into_iter().filter(is_ready).collect();
+        let mut ready = self.candidates(group);
+        ready.retain(|id| self.is_ready_to_lead(*id, group, &responsive));
         // On very slow links all followers seem lost, but they still get the heartbeats. Their states are too old to
         // tell whether they are fenced.
         let is_last_resort = |id: &NodeId| {
             lacks_majority
                 && seen.peer(*id).since_message.is_some_and(|time| time <= SUSPECT_AFTER)
-                && has_majority(*id)
+                && self.reaches_majority(*id, &status.voters)
                 && is_caught_up(status, *id, seen.local_id)
         };
         let better =
             ready.iter().copied().find(is_better).or_else(|| status.voters.iter().copied().find(is_last_resort));
         // A transfer that has begun must be completed, because the group accepts no writes here.
-        better.or(ready.first().copied().filter(|_| group.is_transferring))
+        if better.is_none() && group.is_transferring { ready.first().copied() } else { better }
+    }
+
+    /// Whether another node could take over a group now. `responsive`: the nodes that respond to this one.
+    fn is_ready_to_lead(&self, id: NodeId, group: &GroupState, responsive: &[NodeId]) -> bool {
+        let local_id = self.seen.local_id;
+        let is_alive = group.is_transferring && responsive.contains(&id);
+        id != local_id
+            && self.may_lead(id, group.id())
+            && (can_lead_now(&group.status, id, local_id) || (is_alive && is_caught_up(&group.status, id, local_id)))
+    }
+
+    fn reaches(&self, id: NodeId, other: NodeId) -> bool {
+        id == other || self.seen.responsive_peers(id).contains(&other)
+    }
+
+    fn reaches_majority(&self, id: NodeId, voters: &[NodeId]) -> bool {
+        voters.iter().filter(|voter| self.reaches(id, **voter)).count() > voters.len() / 2
     }
 }
 
@@ -128,12 +137,17 @@ impl Leaders {
         if checks_all {
             self.contact_checked_at = Some(seen.now);
         }
-        let is_due = |group: &&GroupState| {
-            group.status.leader.filter(|leader| *leader != seen.local_id && !seen.is_lost(*leader)).is_some_and(
-                |leader| checks_all || seen.is_restart_overdue(leader) || self.leaderless.contains_key(&group.id()),
-            )
-        };
-        seen.groups.iter().filter(is_due).map(GroupState::id).collect()
+        let mut due = Vec::new();
+        for group in &seen.groups {
+            if let Some(leader) = group.status.leader
+                && leader != seen.local_id
+                && !seen.is_lost(leader)
+                && (checks_all || seen.is_restart_overdue(leader) || self.leaderless.contains_key(&group.id()))
+            {
+                due.push(group.id());
+            }
+        }
+        due
     }
 
     /// Makes one step in each group.

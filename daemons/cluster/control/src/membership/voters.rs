@@ -48,7 +48,7 @@ impl VoterSelector {
         voters.extend(current.iter().copied().filter(is_dead));
         voters.truncate(current.len());
         voters.sort_unstable();
-        (voters != current).then_some(MemberChange::SetVoters(voters))
+        if voters == current { None } else { Some(MemberChange::SetVoters(voters)) }
     }
 
     fn update_timers(&mut self, seen: &Observation) {
@@ -68,10 +68,13 @@ impl VoterSelector {
     /// Members that could vote at once, the best first.
     fn candidates(&self, seen: &Observation) -> Vec<NodeId> {
         let defects = defects(seen);
-        let can_store = |id| defects.get(&id).is_some_and(|node| !node.cannot_store && !node.has_slow_disk);
-        let is_ready =
-            |id: &NodeId| self.has_stayed(*id, Presence::Up, seen.now) && can_store(*id) && has_data(seen, *id);
-        let mut candidates: Vec<NodeId> = self.presence.keys().copied().filter(is_ready).collect();
+        let mut candidates = Vec::new();
+        for &id in self.presence.keys() {
+            let can_store = defects.get(&id).is_some_and(|node| !node.cannot_store && !node.has_slow_disk);
+            if self.has_stayed(id, Presence::Up, seen.now) && can_store && has_data(seen, id) {
+                candidates.push(id);
+            }
+        }
         candidates.sort_by_key(|id| defects.get(id));
         candidates
     }

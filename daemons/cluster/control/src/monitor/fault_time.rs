@@ -40,11 +40,17 @@ impl NodeFaults {
         timeout: Duration,
         has_fault: impl Fn(NodeId) -> Option<bool>,
     ) -> BTreeSet<NodeId> {
-        let members = seen.members.list().iter().map(|member| member.id);
-        let has_lasted = |id: &NodeId| {
-            let time = self.0.entry(*id).or_default();
-            has_fault(*id).map_or(time.0 >= timeout, |has_fault| time.advance(has_fault, elapsed, timeout))
-        };
-        members.filter(has_lasted).collect()
+        let mut faulty = BTreeSet::new();
+        for id in seen.members.list().iter().map(|member| member.id) {
+            let time = self.0.entry(id).or_default();
+            let has_lasted = match has_fault(id) {
+                Some(has_fault) => time.advance(has_fault, elapsed, timeout),
+                None => time.0 >= timeout,
+            };
+            if has_lasted {
+                faulty.insert(id);
+            }
+        }
+        faulty
     }
 }

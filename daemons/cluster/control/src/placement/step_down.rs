@@ -70,8 +70,11 @@ impl StepDown {
             // A node that returns may connect to this one last.
             silence_timeout(seen.raft_lease, FEWER_LINKS_TIMEOUT)
         };
+        if seen.now < since + delay {
+            return None;
+        }
         let can_serve = |id| mesh.contains(&id) && nodes.iter().any(|node| node.id == id && node.can_serve);
-        let next = best_successor(seen, &defects(seen), can_serve).filter(|_| since + delay <= seen.now)?;
+        let next = best_successor(seen, &defects(seen), can_serve)?;
         Some((next, "it has faulty connections to nodes that reach each other".to_owned()))
     }
 

@@ -3,6 +3,7 @@
 use wk_types::{ConnId, Daemon, NodeId};
 
 use crate::outcome::Service;
+use crate::outcome::Violation;
 use crate::process::{ItemBody, Pid, Process, ProcessIo};
 use crate::roles::{Gateway, Role};
 use crate::scenario::Protection;
@@ -45,6 +46,9 @@ impl Simulator {
 
     pub(crate) fn on_acked(&mut self, pid: Pid, body: ItemBody) {
         self.acked.insert(body.id);
+        if !self.log.contains(body.id) {
+            self.record_violation(Violation::Lost(body.id));
+        }
         if body.uid >= USERS {
             self.availability.record_progress(self.now, Service::Shard(body.channel_bucket().index()));
             self.with_gateway(pid, |gateway, io| gateway.logout(io, body.conn));

@@ -7,8 +7,10 @@
 //! - [`cluster`]: the loops of a cluster daemon; [`node`]: its supervisor;
 //! - [`process`], [`roles`], [`clients`]: gateways, workers and their load.
 //!
-//! A run checks safety ([`Violation`]), and the rule of [`availability`] while the faults last. Then all faults end,
-//! and the cluster must converge.
+//! Each step checks safety ([`Violation`]) for what it touches: an applied entry, a committed write, an acknowledged
+//! message, or a rejected one. The rule of [`availability`] is checked at intervals while the faults last. Then all
+//! faults end, and the cluster must converge: every acknowledged message is delivered, and a gateway that has missed
+//! one has restarted.
 //!
 //! Each [`Protection`] can be switched off. Then at least one run must violate a guarantee, which proves that the
 //! simulation can detect violations.

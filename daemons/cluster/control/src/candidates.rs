@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(
             successors(&members, |_| true, |id| if id == two { is_drained } else { wrong_clock }),
             [three, two],
-            "a drain is obeyed"
+            "a drained node ranks below one with a wrong clock"
         );
         assert!(members.apply(MemberChange::SetServing { node: three, serving_term: 1, graceful: false }));
         assert_eq!(successors(&members, |_| true, no_defects), [one, two]);

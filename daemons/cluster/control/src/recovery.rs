@@ -77,7 +77,11 @@ mod tests {
     #[test]
     fn longest_log_wins_and_a_voter_wins_a_tie() {
         assert_eq!(choose(&[(3, 90, true, true), (3, 91, false, true)]), Ok(vec![2]));
-        assert_eq!(choose(&[(3, 99, true, true), (4, 91, true, true)]), Ok(vec![2]), "the term comes first");
+        assert_eq!(
+            choose(&[(3, 99, true, true), (4, 91, true, true)]),
+            Ok(vec![2]),
+            "a higher term beats a longer log"
+        );
         assert_eq!(choose(&[(3, 90, false, true), (3, 90, true, true), (3, 90, true, true)]), Ok(vec![2]));
     }
 

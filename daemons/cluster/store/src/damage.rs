@@ -131,7 +131,7 @@ impl DamageMonitor {
             let option = [("disable_auto_compactions", if is_damaged { "true" } else { "false" })];
             if let Some(Err(err)) = db.cf_handle(family).map(|handle| db.set_options_cf(handle, &option)) {
                 // A compaction has already failed.
-                tracing::debug!(%err, family, "compactions are not switched");
+                tracing::debug!(%err, family, "automatic compactions cannot be switched on or off");
             }
         }
     }

@@ -214,7 +214,7 @@ fn insert_hint_prefix_bytes(cf: Cf) -> usize {
 fn options_with_insert_hint(prefix_bytes: usize) -> DbOptions {
     let hint = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.{prefix_bytes}");
     // Only the number in this constant text varies, and the version of RocksDB is fixed, so this cannot fail.
-    DbOptions::default().get_options_from_string(hint).expect("the engine knows its option")
+    DbOptions::default().get_options_from_string(hint).expect("RocksDB supports this option")
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ mod tests {
         assert!(activates(&[Daemon::Cluster], false));
         assert!(!activates(&[Daemon::Cluster, user], false));
         assert!(activates(&[Daemon::Cluster, user], true));
-        assert!(!activates(&[Daemon::Gateway], true), "nobody is wanted there, so nobody is ready");
+        assert!(!activates(&[Daemon::Gateway], true), "no instance of this daemon is desired, so none is ready");
         assert!(!can_allow_clients([Daemon::Cluster, user], readiness));
         assert!(can_allow_clients([Daemon::Cluster], readiness));
     }

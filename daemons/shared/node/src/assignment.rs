@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(
             assignments.advance(state_at(4, true), [desired(USER, 2)]),
             MoveProgress::Unchanged,
-            "it is what is wanted"
+            "the assignment is already the desired one"
         );
     }
 

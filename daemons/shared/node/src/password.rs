@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(file.read_hash().unwrap(), None);
         let first = file.create_initial().unwrap().unwrap();
         assert_eq!(first.len(), 19);
-        assert_eq!(file.create_initial().unwrap(), None, "it is shown once");
+        assert_eq!(file.create_initial().unwrap(), None, "the initial password is returned only once");
         let hash = file.read_hash().unwrap().unwrap();
         assert!(verify(&hash, &first));
         assert!(!verify(&hash, "k7fm"));

@@ -411,7 +411,7 @@ mod tests {
     fn cluster_grows_to_three_and_ids_are_never_reused() {
         let mut members = Members::default();
         assert_eq!((members.serving_node(), members.voters()), (None, vec![]));
-        assert!(!members.apply(join(1)), "the first one is there already");
+        assert!(!members.apply(join(1)), "the founder is already a member");
         assert!(members.apply(join(2)));
         assert!(!members.apply(join(2)));
         assert_eq!((members.serving_node(), members.voters()), (Some(NodeId(1)), vec![NodeId(1)]));
@@ -466,8 +466,8 @@ mod tests {
         for id in [2, 3, 4] {
             assert!(members.apply(MemberChange::Synced(NodeId(id))));
         }
-        assert!(members.apply(serve(4, 1)), "two nodes want the same turn");
-        assert!(!members.apply(serve(3, 1)), "two nodes want the same turn");
+        assert!(members.apply(serve(4, 1)), "the first proposal for a serving term wins");
+        assert!(!members.apply(serve(3, 1)), "the serving term is already taken");
         assert_eq!(
             (members.serving_node(), members.serving_term(), members.voters()),
             (Some(NodeId(4)), 1, [1, 2, 4].map(NodeId).to_vec())
@@ -508,7 +508,7 @@ mod tests {
         assert!(members.apply(MemberChange::Synced(NodeId(2))));
         assert!(members.apply(MemberChange::Leave(NodeId(3))));
         let v1_row = unhex(include_str!("../../testdata/rows/v1/members.hex"));
-        assert_eq!(Members::decode(&v1_row).unwrap(), members, "the first member served");
+        assert_eq!(Members::decode(&v1_row).unwrap(), members, "in version 1 the first member is the serving node");
         assert!(members.apply(MemberChange::SetServing { node: NodeId(2), serving_term: 1, graceful: false }));
         assert!(members.apply(MemberChange::Drain { node: NodeId(1), drained: true }));
         let v2_row = unhex(include_str!("../../testdata/rows/v2/members.hex"));

@@ -136,16 +136,16 @@ mod tests {
         let original = unacked.clone();
         assert!(!unacked.is_noop_ack(5));
         assert!(!unacked.is_noop_ack(77));
-        assert_eq!(acked_seqs(&mut unacked, 5), [9, 5], "by its last sequence");
+        assert_eq!(acked_seqs(&mut unacked, 5), [9, 5], "a sync matches by its last sequence");
         assert!(unacked.is_noop_ack(5));
         assert!(!unacked.is_noop_ack(77));
-        assert_eq!(acked_seqs(&mut unacked, 5), [0_u32; 0], "a repeated acknowledgement does not take the next offer");
-        assert_eq!(acked_seqs(&mut unacked, 77), [12], "an unknown sequence acknowledges the oldest remaining offer");
+        assert_eq!(acked_seqs(&mut unacked, 5), [0_u32; 0], "a repeated ack does not consume the next sync");
+        assert_eq!(acked_seqs(&mut unacked, 77), [12], "an unknown sequence acknowledges the oldest remaining sync");
         let mut unacked = original;
         assert_eq!(
             acked_seqs(&mut unacked, 9),
             [9, 3],
-            "two offers match by their largest sequence: only their common part"
+            "if two syncs match by their largest sequence, only their common part is acknowledged"
         );
         assert_eq!(acked_seqs(&mut unacked, 12), [12]);
     }

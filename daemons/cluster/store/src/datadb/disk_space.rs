@@ -100,7 +100,7 @@ mod tests {
         [&db_folder, &folder].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
         assert!(!can_hard_link(&db_folder, &folder));
         fs::write(db_folder.join("CURRENT"), "").unwrap();
-        assert!(can_hard_link(&db_folder, &folder), "nothing is left of the first try");
-        assert!(can_hard_link(&db_folder, &folder), "nothing is left of the first try");
+        assert!(can_hard_link(&db_folder, &folder), "the check removes its test link");
+        assert!(can_hard_link(&db_folder, &folder), "the check removes its test link");
     }
 }

@@ -227,6 +227,6 @@ mod tests {
         let mut batch = Batch::new();
         batch.put(Cf::Meta, [3], vec![0; MEMORY_READ_BYTES_MAX]);
         db.write(&batch).unwrap();
-        assert_eq!(read(&db.memory_only()), [Some(1), Some(2), None], "too much for a thread that must not wait");
+        assert_eq!(read(&db.memory_only()), [Some(1), Some(2), None], "the row is too large for a memory-only read");
     }
 }

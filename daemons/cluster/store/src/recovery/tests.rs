@@ -230,7 +230,7 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
     let mut options =
         Options { accepted_loss: format!("{}:1", log.file_name().unwrap().display()), ..Options::default() };
     let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &options) else {
-        unreachable!("another place was accepted")
+        unreachable!("the token of another position was accepted")
     };
     options.accepted_loss = accept_token;
     assert_eq!(count_entries(&folder, &options).unwrap(), 5, "entries before the damage are kept");

@@ -23,7 +23,7 @@ fn assert_backend_contract(log: &dyn LogBackend) {
     fill(log, GroupId(8), 0..3);
     assert_eq!(log.bounds(group, 0).unwrap(), Some(LogBounds { first: 0, last: 99 }));
     assert_eq!(log.entries(group, 10, 20, usize::MAX).unwrap().len(), 10);
-    assert_eq!(log.entries(group, 10, 20, 25).unwrap().len(), 2, "cut by bytes");
+    assert_eq!(log.entries(group, 10, 20, 25).unwrap().len(), 2, "the byte limit applies");
     assert_eq!(log.entries(group, 10, 20, 1).unwrap().len(), 1, "at least one");
     assert_eq!(log.entries(group, 20, 10, 1).unwrap().len(), 0);
     remove(log, group, 90..u64::MAX);

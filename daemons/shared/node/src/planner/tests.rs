@@ -288,7 +288,7 @@ fn node_with_other_settings_gets_shards_only_as_the_last_choice() {
     cluster.node(3).fitness = Fitness::Drained;
     assert_eq!(cluster.settle().counts(), [0, SHARDS, 0]);
     cluster.node(3).fitness = Fitness::Fit;
-    assert_eq!(cluster.settle().wait(STABLE_AFTER).settle().counts(), [0, SHARDS, 0], "it keeps what it has");
+    assert_eq!(cluster.settle().wait(STABLE_AFTER).settle().counts(), [0, SHARDS, 0], "the shards stay on their node");
 }
 
 #[test]

@@ -91,8 +91,12 @@ fn save_requires_the_next_revision() {
     assert_eq!(fixture.save(&change(2, 9, vec![], &[])).unwrap_err().code, pb::Code::Fenced);
     let first = change(1, 9, vec![event_key("main", "", 0)], &[("main", 0, "a")]);
     assert_eq!(fixture.save(&first), Ok(Some(())));
-    assert_eq!(fixture.save(&first), Ok(None), "the same again changes nothing");
-    assert_eq!(fixture.save(&change(1, 8, vec![], &[])).unwrap_err().code, pb::Code::Fenced, "another owner was first");
+    assert_eq!(fixture.save(&first), Ok(None), "a repeated save changes nothing");
+    assert_eq!(
+        fixture.save(&change(1, 8, vec![], &[])).unwrap_err().code,
+        pb::Code::Fenced,
+        "the stream has another owner"
+    );
     assert_eq!(fixture.save(&change(2, 8, vec![], &[("main", 1, "b")])), Ok(Some(())));
     assert_eq!(fixture.save(&first).unwrap_err().code, pb::Code::Fenced);
     assert_eq!(fixture.read().keys[0].text, "ab");

@@ -51,7 +51,7 @@ fn with_log(ids: &[i64], test: impl FnOnce(MessageLog<'_>)) {
 /// each id.
 fn assert_found(log: &MessageLog<'_>, ids: &[i64], expected: &[Option<u64>]) {
     let all = log.find_by_ids(ids, LOOKUP_ROWS_MAX).unwrap();
-    assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), expected, "all at once");
+    assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), expected, "all ids in one request");
     for (id, expected) in ids.iter().zip(expected) {
         let single = log.find_by_ids(&[*id], LOOKUP_ROWS_MAX).unwrap();
         assert_eq!((single.found.get(id).copied(), single.keys_searched), (*expected, 1), "{id}");

@@ -158,7 +158,7 @@ fn install_is_atomic_across_a_crash_at_any_step() {
                 "neither the old nor the new state after step {step}"
             );
             assert!(export_all(&group_rows(&target, OTHER, 0)) == others);
-            assert_eq!(staging_folder_count(crash_image.path()), 0, "files stay after step {step}");
+            assert_eq!(staging_folder_count(crash_image.path()), 0, "a staging folder is left after step {step}");
             outcomes.push(found == new);
             if is_installed {
                 break;

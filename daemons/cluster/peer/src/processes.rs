@@ -311,7 +311,7 @@ mod tests {
         send_report(&processes, 7, Some(3));
         assert_eq!(summary(&processes), (3, Some(7), false));
         set_lease(&processes, 1, 4);
-        assert_eq!(summary(&processes), (4, None, false), "its clients are given up");
+        assert_eq!(summary(&processes), (4, None, false), "the gateway is unlisted after its sessions are lost");
         send_report(&processes, 8, Some(4));
         set_gateway(&processes, 8);
         send_report(&processes, 7, Some(3));
@@ -393,6 +393,6 @@ mod tests {
         set_rows(vec![row("gateway@0", 3), row("worker.user@0", 4)]);
         report(3, None, 10);
         report(4, Some(2), 11);
-        assert_eq!(describe(), (vec![4], 10, Some(11), 2, false), "the gateway stands by");
+        assert_eq!(describe(), (vec![4], 10, Some(11), 2, false), "the gateway is in standby");
     }
 }

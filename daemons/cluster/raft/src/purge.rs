@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(bounds(&[]), (1_000, 1_000, 0));
         assert_eq!(bounds(&[peer(2, 900, true), peer(3, 2_000, true)]), (900, 900, 0));
         assert_eq!(bounds(&[peer(2, 900, true), peer(3, 500, false)]), (900, 500, 5_000));
-        assert_eq!(bounds(&[peer(2, 99, true), peer(3, 0, true)]), (1_000, 1_000, 0), "both need a copy");
+        assert_eq!(bounds(&[peer(2, 99, true), peer(3, 0, true)]), (1_000, 1_000, 0), "both need a snapshot");
         assert_eq!(bounds(&[peer(2, 100, true)]), (100, 100, 0), "the next entry is still there");
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, raft_lease: D
 
 async fn execute_one(groups: &Groups, action: Action, raft_lease: Duration) {
     let result = timeout(action.timeout(raft_lease), try_execute(groups, &action)).await;
-    tracing::debug!(?action, ?result, "action of a controller");
+    tracing::debug!(?action, ?result, "controller action finished");
 }
 
 async fn try_execute(groups: &Groups, action: &Action) -> Result<(), Box<dyn Error + Send + Sync>> {

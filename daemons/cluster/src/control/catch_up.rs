@@ -149,8 +149,8 @@ mod tests {
     fn voter_needs_its_vote_and_all_entries() {
         let is_third_whole = |group| is_whole(3, &Members::for_test(3), &[group]);
         assert!(is_third_whole(group(&[1, 2, 3], &[], 9, &[(1, 9), (2, 9)])));
-        assert!(is_third_whole(group(&[1, 2, 3], &[], 9, &[(1, 9)])), "another node may be away");
-        assert!(!is_third_whole(group(&[1, 2, 3], &[], 9, &[])), "nobody says what it has missed");
+        assert!(is_third_whole(group(&[1, 2, 3], &[], 9, &[(1, 9)])), "one peer may be down");
+        assert!(!is_third_whole(group(&[1, 2, 3], &[], 9, &[])), "no peer reports its applied index");
         assert!(!is_third_whole(group(&[1, 2, 3], &[], 8, &[(1, 8), (2, 9)])));
         assert!(!is_third_whole(group(&[1], &[2, 3], 9, &[(1, 9), (2, 9)])));
         assert!(!is_third_whole(group(&[], &[], 0, &[(1, 9), (2, 9)])));
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn non_voter_needs_only_its_replicas() {
         assert!(is_whole(2, &Members::for_test(2), &[group(&[1], &[2], 9, &[(1, 9)])]));
-        assert!(is_whole(1, &Members::for_test(2), &[group(&[1], &[2], 9, &[])]), "the only voter needs nobody");
+        assert!(is_whole(1, &Members::for_test(2), &[group(&[1], &[2], 9, &[])]), "a sole voter needs no peer");
         let of_sixteen = group(&[1, 2, 3, 4, 5], &[16], 9, &[(1, 9), (2, 9), (3, 9)]);
         assert!(is_whole(16, &Members::for_test(16), &[of_sixteen]));
         let mut members = Members::for_test(2);

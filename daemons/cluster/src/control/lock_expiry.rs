@@ -88,7 +88,7 @@ pub async fn run(node_group: Group, cluster_state: ClusterState, stop: Cancellat
             && node_group.is_leader()
             && let Some(Err(err)) = stop.run_until_cancelled(node_group.propose(encode_command(action))).await
         {
-            tracing::debug!(%err, "the time of locks cannot be stored yet");
+            tracing::debug!(%err, "lock expiry or progress cannot be stored yet");
         }
         let next_check = deadlines.next_check(now);
         // Cancel-safe: all three only wait. The sender of the table lives as long as `cluster_state`.

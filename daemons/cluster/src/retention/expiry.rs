@@ -214,7 +214,7 @@ impl Expirer {
 
 fn warn_of_failure(err: &Refusal) {
     if let Some(suppressed) = FAILURE_WARNINGS.check() {
-        tracing::warn!(%err, suppressed, "expired messages are deleted later");
+        tracing::warn!(%err, suppressed, "cannot delete expired messages, will retry");
     }
 }
 

@@ -115,7 +115,7 @@ impl Sweeper {
                 Ok(()) if self.was_over_total_size => short_interval,
                 Ok(()) => interval,
                 Err(err) => {
-                    tracing::warn!(%err, "messages over a limit are removed later");
+                    tracing::warn!(%err, "cannot remove messages over a limit, will retry");
                     short_interval
                 }
             };
@@ -166,7 +166,7 @@ impl Sweeper {
                 };
                 caught_up?;
                 if let Err(err) = self.expire_metadata(bucket, now_s, cutoff_s).await {
-                    tracing::warn!(%err, "expired metadata is removed later");
+                    tracing::warn!(%err, "cannot remove expired metadata, will retry");
                 }
                 let planner = planner.clone();
                 let unused_since_s =

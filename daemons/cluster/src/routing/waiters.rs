@@ -89,6 +89,6 @@ mod tests {
         assert!(early.try_recv().is_ok());
         assert!(late.try_recv().is_err());
         drop(late);
-        assert!(waiters.release().is_empty(), "nothing is asked for a read that has given up");
+        assert!(waiters.release().is_empty(), "a cancelled read causes no request");
     }
 }

@@ -39,7 +39,7 @@ impl WaitStatus {
     /// Tells operators why the start waits. Empty: it no longer waits.
     pub(crate) fn set_reason(&self, reason: String) {
         if !reason.is_empty() && *self.reason.borrow() != reason {
-            tracing::warn!(reason, "the start waits");
+            tracing::warn!(reason, "startup is waiting");
         }
         self.context.set_waiting_for(&reason);
         self.reason.replace(reason);

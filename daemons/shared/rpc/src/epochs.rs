@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(epochs.acked_epoch(), Some(0));
         b.ack_epoch(4);
         b.ack_epoch(3);
-        assert_eq!(epochs.acked_epoch(), Some(4), "never back");
+        assert_eq!(epochs.acked_epoch(), Some(4), "the acked epoch never decreases");
         drop(b);
         assert_eq!(epochs.acked_epoch(), Some(5));
     }
@@ -274,6 +274,6 @@ mod tests {
         acker.ack_epoch(9);
         assert_eq!((sources(), epochs.state.lock().source_epochs.len()), (source_epochs(5, 8), 1));
         drop(acker);
-        assert_eq!(sources(), source_epochs(5, 8), "a process without parts");
+        assert_eq!(sources(), source_epochs(5, 8), "the epochs stay after the last acker is dropped");
     }
 }

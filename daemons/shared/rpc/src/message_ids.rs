@@ -185,7 +185,7 @@ mod tests {
         let before = unix_ms();
         let id = |ms| first_id(ms, NodeId(1), 1);
         ids.renew(IdLease { first: id(before), end: id(before + 60_000) });
-        let id_time_ms = time_ms(waiter.await.expect("it ends").expect("there is room"));
+        let id_time_ms = time_ms(waiter.await.expect("the waiter completes").expect("the lease has free ids"));
         assert!((before..=unix_ms()).contains(&id_time_ms));
     }
 
@@ -196,11 +196,11 @@ mod tests {
         let lease = IdLease { first: id(unix_ms()), end: id(unix_ms() + 600_000) };
         let old_allocator = IdAllocator::new(1, IdSource::Gateway);
         old_allocator.renew(IdLease { first: id(unix_ms() + 300_000), ..lease });
-        let last_id = old_allocator.generate().expect("there is room");
+        let last_id = old_allocator.generate().expect("the lease has free ids");
         assert_eq!(old_allocator.last_id(), last_id);
         let new_allocator = IdAllocator::starting_after(last_id, 1, IdSource::Gateway);
         assert_eq!(new_allocator.generate(), None, "it has no lease of its own");
         new_allocator.renew(lease);
-        assert!(new_allocator.generate().expect("there is room") > last_id);
+        assert!(new_allocator.generate().expect("the lease has free ids") > last_id);
     }
 }

@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(
             [0, 1, 60, 62, 64, 66].map(refuse),
             [false, false, false, false, false, true],
-            "two restarts, then a twin"
+            "two restarts are not reported, a duplicate node is"
         );
         assert_eq!([70, 72].map(|secs| incarnations.duplicate_ip(node, at(secs))), [Some(ip), None]);
     }

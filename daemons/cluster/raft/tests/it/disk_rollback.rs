@@ -205,7 +205,7 @@ fn rolled_back_follower_refuses_vote_to_lagging_candidate() {
         harness.start(other, lagging_disk).await;
         let started = Instant::now();
         while started.elapsed() < options().election_timeout_max * 3 {
-            assert!(harness.running.values().all(|host| !host.group.is_leader()), "what was acknowledged is lost");
+            assert!(harness.running.values().all(|host| !host.group.is_leader()), "a leader would lose acked entries");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         harness.start(leader, leader_disk).await;
@@ -244,7 +244,10 @@ fn node_that_discards_its_replica_keeps_its_vote_and_elects_no_lagging_node() {
             harness.start(lagging, lagging_disk).await;
             let started = Instant::now();
             while started.elapsed() < options().election_timeout_max * 2 {
-                assert!(harness.running.values().all(|host| !host.group.is_leader()), "what was acknowledged is lost");
+                assert!(
+                    harness.running.values().all(|host| !host.group.is_leader()),
+                    "a leader would lose acked entries"
+                );
                 assert!(!harness.is_intact(damaged));
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -333,7 +336,7 @@ fn node_without_log_is_not_intact_until_leader_repairs_it() {
         let other_disk = harness.stop(other).await;
         harness.heartbeats_only.store(true, Ordering::Relaxed);
         harness.start(rolled_back, disk).await;
-        assert!(!harness.is_intact(rolled_back), "nobody knows yet how much it had confirmed");
+        assert!(!harness.is_intact(rolled_back), "its acknowledged index is still unknown");
         harness.heartbeats_only.store(false, Ordering::Relaxed);
         harness.write(10).await;
         harness

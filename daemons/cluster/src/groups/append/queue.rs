@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn full_queue_refuses_and_empty_queue_takes_any_size() {
         let mut queue = Queue::default();
-        queue.push(item(ENTRY_BYTES_MAX - HEADER_BYTES, QUEUE_MESSAGES_MAX)).expect("an empty queue takes anything");
+        queue.push(item(ENTRY_BYTES_MAX - HEADER_BYTES, QUEUE_MESSAGES_MAX)).expect("an empty queue accepts any size");
         assert!(queue.push(item(1, 1)).is_err());
         assert_eq!(next_entry(&mut queue).map(|entry| entry.command.len()), Some(ENTRY_BYTES_MAX));
         assert_eq!(queue.drain().count(), 0);

@@ -214,6 +214,6 @@ mod tests {
         assert!(update(13 + almost_recovered_s, Some(("full", 0))).is_some());
         assert!(update(13 + 2 * almost_recovered_s, None).is_some());
         assert_eq!(update(14 + 2 * almost_recovered_s, None), None);
-        assert_eq!(update(100, Some(("full", 0))).as_deref(), Some("full"), "a full disk counts at once");
+        assert_eq!(update(100, Some(("full", 0))).as_deref(), Some("full"), "a full disk is reported at once");
     }
 }

@@ -57,7 +57,7 @@ mod tests {
         assert_eq!(safe_start_ms(0, 0, now), NOW + 4_000);
         assert_eq!(safe_start_ms(NOW + 9_000, 0, now), NOW + 13_000, "the clock was ahead");
         assert_eq!(safe_start_ms(0, id(NOW + 9_000), now), NOW + 13_001);
-        assert_eq!(safe_start_ms(NOW, 0, i64::MAX), NOW + 4_000, "a clock that cannot be right");
+        assert_eq!(safe_start_ms(NOW, 0, i64::MAX), NOW + 4_000, "an implausible clock is ignored");
         let log_backend = MemoryLog::default();
         raise_ceiling(&log_backend, NOW, 0, 0).unwrap();
         assert_eq!(read_ceiling_ms(&log_backend).unwrap(), NOW + 4_000);

@@ -48,7 +48,7 @@ impl NodesService {
         while proposals.changed().await.is_ok() {
             let command = encode_command(&proposals.borrow_and_update());
             let result = timeout(MEMBER_CHANGE_TIMEOUT, self.propose(command)).await;
-            tracing::debug!(?result, "proposal of cluster events");
+            tracing::debug!(?result, "proposed cluster events");
         }
     }
 

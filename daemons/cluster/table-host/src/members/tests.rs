@@ -108,7 +108,7 @@ fn crash_keeps_assignment_and_restart_bumps_generation() {
     members.mark_exited(NOW, ids[3]);
     assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Exited);
     assert_eq!((members.table().pools, members.epoch()), (before.pools, before.epoch));
-    assert!(!members.report_state(ids[3], true, false), "the process has lost its seat");
+    assert!(!members.report_state(ids[3], true, false), "a report of an exited process is refused");
     let next = members.join(NOW, &join_report("worker.channel@0", 99)).unwrap();
     assert_eq!((ids[3].generation, next.generation), (1, 2));
     assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Starting, "activated at once, the node is admitted");
@@ -224,11 +224,7 @@ fn leaving_worker_drains_after_its_buckets_move() {
 fn leaving_worker_drains_at_once_if_buckets_cannot_move() {
     let (mut members, ids) = ready_node();
     members.report_leaving(ids[3]);
-    assert_eq!(
-        state_of(&members, "worker.channel@0"),
-        pb::State::Draining,
-        "a slot of the configuration keeps its share"
-    );
+    assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Draining, "a configured slot keeps its buckets");
     members.mark_exited(NOW, ids[3]);
     let extra = members.join(NOW, &join_report("worker.channel@1", 50)).unwrap();
     members.report_state(extra, true, false);

@@ -115,7 +115,7 @@ fn workers_are_active_on_serving_node_gateways_on_all() {
     let expected_active =
         |daemon| [ProcessAddr::local(0), serving_node, other].map(|addr| table.is_expected_active(daemon, addr));
     assert_eq!((expected_active(USER), expected_active(Daemon::Gateway)), ([false, true, false], [true; 3]));
-    assert!(table.is_expected(USER, other), "it may have something left to say");
+    assert!(table.is_expected(USER, other), "it may still have messages to send");
 }
 
 /// Nodes 1 to 3 with one user worker each, as node 1 sees them.

@@ -318,7 +318,7 @@ pub async fn follow_local_table(node_sock: &Path, instance: &str, mut on_table: 
         };
         match follow.await {
             Ok(()) => tracing::debug!("node table stream ended"),
-            Err(err) => tracing::debug!(err, "node table is out of reach"),
+            Err(err) => tracing::debug!(err, "node table is unreachable"),
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }

@@ -65,10 +65,13 @@ impl Follower {
         let mut shared_tls_config: Option<Arc<ServerConfig>> = None;
         for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
             let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { continue };
-            let new_tls_config = || context.certificates(service::TLS_COMPONENT).server_config(&["http/1.1"]);
-            let tls_config = port
-                .has_tls(context.config())
-                .then(|| Arc::clone(shared_tls_config.get_or_insert_with(new_tls_config)));
+            let tls_config = if port.has_tls(context.config()) {
+                let shared = shared_tls_config
+                    .get_or_insert_with(|| context.certificates(service::TLS_COMPONENT).server_config(&["http/1.1"]));
+                Some(Arc::clone(shared))
+            } else {
+                None
+            };
             let router = if port == Port::Manager { manager_router.clone() } else { port_router(port) };
             let connections = metrics.connections.clone();
             let timeouts = port.timeouts(context.config());

@@ -80,7 +80,7 @@ async fn stand_by_and_work(context: Context, metrics: ApiMetrics, early_probes: 
     }
     let is_follower = is_standby
         || (context.config().cluster.is_multi_node() && context.wait_until_serving().now_or_never().is_none());
-    let follower = is_follower.then(|| Follower::start(&context, &metrics)).transpose()?;
+    let follower = if is_follower { Some(Follower::start(&context, &metrics)?) } else { None };
     if let Some(follower) = &follower {
         early_probes.hand_over(follower.manager_router.clone());
     }
@@ -96,9 +96,10 @@ async fn stand_by_and_work(context: Context, metrics: ApiMetrics, early_probes: 
 /// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
 /// node, serving or not.
 fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
-    let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.is_multi_node()) else {
+    if !context.config().cluster.is_multi_node() {
         return;
-    };
+    }
+    let Ok(config) = Config::new(context.config()) else { return };
     let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
     if alerts.is_enabled() {
         let source = ProblemSource::Isolated(local_owners(context, metrics), config.node);

@@ -143,11 +143,11 @@ impl SystemAccountSync {
         let remote = self.client.fetch_system_uids().await?;
         let stored: BTreeSet<String> =
             system_accounts::list(&*self.node).await.map_err(DatasourceError::Api)?.into_iter().collect();
-        let difference =
-            |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
         // An empty list removes no accounts: a backend that manages none also answers with an empty list.
-        let to_add = difference(&remote, &stored);
-        let to_remove = difference(if remote.is_empty() { &remote } else { &stored }, &remote);
+        let to_add = SystemUids { uids: remote.difference(&stored).cloned().collect() };
+        let to_remove = SystemUids {
+            uids: if remote.is_empty() { Vec::new() } else { stored.difference(&remote).cloned().collect() },
+        };
         let changed = to_add.uids.len() + to_remove.uids.len();
         if !to_add.uids.is_empty() {
             system_accounts::add(&*self.node, to_add).await.map_err(DatasourceError::Api)?;

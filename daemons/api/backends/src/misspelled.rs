@@ -3,13 +3,15 @@
 /// Whether `candidate` is a misspelling of `name`. One letter may be added, missing, wrong, or swapped with its
 /// neighbour. Case, `-` and `_` may also differ. The first letter must match: `can` is not a misspelled `ban`.
 pub(super) fn is_misspelled(candidate: &str, name: &str) -> bool {
-    let normalize =
-        |text: &str| text.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect::<String>();
     let actual = normalize(candidate);
     let expected = normalize(name);
     candidate != name
         && actual.chars().next() == expected.chars().next()
         && strsim::osa_distance(&actual, &expected) <= 1
+}
+
+fn normalize(text: &str) -> String {
+    text.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect::<String>()
 }
 
 #[cfg(test)]

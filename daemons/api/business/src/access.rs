@@ -41,9 +41,8 @@ pub async fn authenticate_user(
     token: &str,
     user_token_keys: &UserTokenKeys,
 ) -> Result<DeviceFlag, ApiError> {
-    let unauthorized = || ApiError::Coded(ErrorCode::Unauthorized, INVALID_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
-        return Err(unauthorized());
+        return Err(invalid_token_error());
     }
     let queries = [ban_query(uid)]
         .into_iter()
@@ -69,14 +68,20 @@ pub async fn authenticate_user(
         cause = signature_check.err().filter(|refusal| *refusal != TokenRefusal::FlagMismatch).unwrap_or(cause);
         let is_valid =
             signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
-        valid_for = valid_for.or(is_valid.then_some(device_flag));
+        if is_valid && valid_for.is_none() {
+            valid_for = Some(device_flag);
+        }
     }
     if valid_for.is_none() && user_token_keys.may_have_signed(token) {
         cause.log(uid);
         return Err(ApiError::Coded(ErrorCode::Unauthorized, format!("{INVALID_TOKEN} ({cause})").into()));
     }
-    let device_flag = valid_for.ok_or_else(unauthorized)?;
+    let device_flag = valid_for.ok_or_else(invalid_token_error)?;
     check_ban(uid, &ban_row).map(|()| device_flag)
+}
+
+fn invalid_token_error() -> ApiError {
+    ApiError::Coded(ErrorCode::Unauthorized, INVALID_TOKEN.into())
 }
 
 /// Checks a user in whose name a backend asks. It is [`authenticate_user`] without the token.
@@ -124,19 +129,22 @@ pub async fn authorize_read(
 ) -> Result<ChannelView, ApiError> {
     let kind = resolve_channel_strict(uid, channel_id, channel_type)?.kind;
     let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
-    let not_a_member = || ApiError::Coded(ErrorCode::NotAMember, "you are not in this channel".into());
     if channel.is_cmd() || channel_id.ends_with(CMD_SUFFIX) {
-        return Err(not_a_member());
+        return Err(not_a_member_error());
     }
     let conversation_lookup = lookup_all(node, vec![conversation_query(uid, &channel)]);
     let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), true);
     let (found, may_read) =
         tokio::try_join!(conversation_lookup, is_receiver).map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
     if may_read.first() != Some(&true) {
-        return Err(not_a_member());
+        return Err(not_a_member_error());
     }
     let deleted_seq = found.into_iter().next().and_then(|response| response.conversation).map_or(0, |row| row.deleted);
     Ok(ChannelView { channel, deleted_seq })
+}
+
+fn not_a_member_error() -> ApiError {
+    ApiError::Coded(ErrorCode::NotAMember, "you are not in this channel".into())
 }
 
 /// Removes conversations with channels that the user may not read, see [`authorize_read`]. A stored conversation does
@@ -149,17 +157,19 @@ pub async fn retain_readable(
     uid: &str,
     mut conversations: Vec<Conversation>,
 ) -> Result<Vec<Conversation>, ApiError> {
-    let to_channel_key = |conversation: &Conversation| {
-        let kind = ChannelType(conversation.channel_type);
-        ChannelKey::new(internal_id(kind, &conversation.channel_id, uid), kind)
-    };
-    let channels: Vec<ChannelKey> = conversations.iter().map(to_channel_key).collect();
+    let channels: Vec<ChannelKey> =
+        conversations.iter().map(|conversation| conversation_channel(uid, conversation)).collect();
     let mut may_read = is_receiver_of(node, uid, &channels, true)
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
         .into_iter();
     conversations.retain(|conversation| may_read.next() == Some(true) || conversation.removed.is_some());
     Ok(conversations)
+}
+
+fn conversation_channel(uid: &str, conversation: &Conversation) -> ChannelKey {
+    let kind = ChannelType(conversation.channel_type);
+    ChannelKey::new(internal_id(kind, &conversation.channel_id, uid), kind)
 }
 
 /// Returns for each channel whether the user is one of its receivers. With `apply_denylist`, users on the deny list are
@@ -170,17 +180,16 @@ pub(crate) async fn is_receiver_of(
     channels: &[ChannelKey],
     apply_denylist: bool,
 ) -> Result<Vec<bool>, NodeError> {
-    let contains = |channel: &ChannelKey, list: pb::List| {
-        let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
-        pb::Query { kind: Some(Kind::Contains(pb::MemberKey { list, member: uid.to_owned() })) }
-    };
     let mut results = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP / 2) {
         let mut queries = Vec::new();
         for channel in
             chunk.iter().filter(|channel| matches!(recipients(channel.kind, &channel.id), Recipients::Members(_)))
         {
-            queries.extend([pb::List::Deny, pb::List::Subscribers].map(|list| contains(channel, list)));
+            for list in [pb::List::Deny, pb::List::Subscribers] {
+                let list = pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) };
+                queries.push(pb::Query { kind: Some(contains_query(list, uid)) });
+            }
         }
         let found = if queries.is_empty() { Vec::new() } else { lookup_all(node, queries).await? };
         let mut in_list = found.into_iter().map(|response| response.number > 0);
@@ -243,24 +252,20 @@ pub(crate) async fn permission_reason(
     // In a personal chat, the lists of the receiver apply.
     let list_owner = ChannelTarget::new_unvalidated(peer.unwrap_or(&channel.id), channel.kind.0);
     let addressee = addressee(channel.kind, &channel.id, uid).unwrap_or(uid);
-    let row = |id: &str, kind: ChannelType| Kind::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key());
-    let contains =
-        |list: pb::ListKey, member: &str| Kind::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
     let queries = [
-        row(uid, ChannelType::PERSON),
-        row(&channel.id, channel.kind),
-        contains(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), uid),
-        contains(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), peer.unwrap_or(uid)),
-        contains(list_owner.list_key(pb::List::Deny), uid),
-        contains(ChannelTarget::new_unvalidated(addressee, ChannelType::PERSON.0).list_key(pb::List::Deny), uid),
-        contains(list_owner.list_key(pb::List::Subscribers), uid),
-        contains(list_owner.list_key(pb::List::Allow), uid),
+        info_row_query(uid, ChannelType::PERSON),
+        info_row_query(&channel.id, channel.kind),
+        contains_query(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), uid),
+        contains_query(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids), peer.unwrap_or(uid)),
+        contains_query(list_owner.list_key(pb::List::Deny), uid),
+        contains_query(ChannelTarget::new_unvalidated(addressee, ChannelType::PERSON.0).list_key(pb::List::Deny), uid),
+        contains_query(list_owner.list_key(pb::List::Subscribers), uid),
+        contains_query(list_owner.list_key(pb::List::Allow), uid),
         Kind::Count(list_owner.list_key(pb::List::Allow)),
     ];
     let found = lookup_all(node, queries.map(|target| pb::Query { kind: Some(target) }).into())
         .await
         .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
-    let decode_error = || to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into());
     let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, allowlist_count] =
         <[pb::QueryResult; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
@@ -288,6 +293,18 @@ pub(crate) async fn permission_reason(
     } else {
         permission::check(&query, &permission_data).map_err(|_| decode_error())
     }
+}
+
+fn info_row_query(id: &str, kind: ChannelType) -> Kind {
+    Kind::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key())
+}
+
+fn contains_query(list: pb::ListKey, member: &str) -> Kind {
+    Kind::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() })
+}
+
+fn decode_error() -> ApiError {
+    to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into())
 }
 
 #[cfg(test)]

@@ -120,8 +120,13 @@ impl AuditLog {
         let mut found = Vec::new();
         for path in [self.path.to_path_buf(), rotated_path(&self.path)] {
             let collect_line = |line: &[u8]| {
-                let entry = parse_line(line, &path).filter(|entry| entry.at_ms < before_ms && filter(entry));
-                found.extend(entry.filter(|_| found.len() < limit));
+                if let Some(entry) = parse_line(line, &path)
+                    && entry.at_ms < before_ms
+                    && filter(&entry)
+                    && found.len() < limit
+                {
+                    found.push(entry);
+                }
                 found.len() < limit
             };
             // If one file cannot be read, still show the entries of the other.

@@ -181,19 +181,18 @@ fn validate_members(channel_id: &str, subscribers: Vec<String>) -> Result<Vec<St
 
 /// `POST /channel`: creates a channel, or overwrites its settings.
 pub async fn create(node: &dyn Node, request: ChannelCreate) -> Result<Status, ApiError> {
-    let refuse = |text| Err(ApiError::bad_request(text));
     if request.channel_id.trim().is_empty() {
-        return refuse(ID_EMPTY);
+        return Err(ApiError::bad_request(ID_EMPTY));
     }
     if request.channel_type == 0 {
-        return refuse("频道类型错误！");
+        return Err(ApiError::bad_request("频道类型错误！"));
     }
     if has_special_chars(&request.channel_id) {
-        return refuse(ID_HAS_SPECIAL_CHARS);
+        return Err(ApiError::bad_request(ID_HAS_SPECIAL_CHARS));
     }
     let target = ChannelTarget::new(&request.channel_id, request.channel_type)?;
     if target.is_person() && !request.subscribers.is_empty() {
-        return refuse("不支持个人频道添加订阅者！");
+        return Err(ApiError::bad_request("不支持个人频道添加订阅者！"));
     }
     let members = normalize_uids(request.subscribers);
     const FAILED: &str = "创建或更新频道失败";
@@ -445,11 +444,14 @@ pub async fn read_allowlist(
         return Ok(Vec::new());
     }
     let members = read_list(node, pb::List::Allow, channel_id, channel_type, GENERIC_FAILURE).await?;
-    let to_dto = |member: pb::Member| AllowlistEntry {
+    Ok(members.into_iter().map(to_allowlist_entry).collect())
+}
+
+fn to_allowlist_entry(member: pb::Member) -> AllowlistEntry {
+    AllowlistEntry {
         id: fnv1a64(member.uid.as_bytes()),
         created_at: rfc3339(member.created_at_ms),
         updated_at: rfc3339(member.updated_at_ms),
         uid: member.uid,
-    };
-    Ok(members.into_iter().map(to_dto).collect())
+    }
 }

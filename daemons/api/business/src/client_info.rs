@@ -51,7 +51,10 @@ impl TrustedProxies {
     /// Returns a header that a proxy has set. Empty: it is missing, or `peer` is not trusted.
     pub fn trusted_header<'a>(&self, peer: IpAddr, headers: &'a HeaderMap, name: &str) -> &'a str {
         let is_trusted = peer.to_canonical().is_loopback() || self.0.iter().any(|network| network.contains(peer));
-        headers.get(name).filter(|_| is_trusted).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        if !is_trusted {
+            return "";
+        }
+        headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     /// Returns the address of the client.

@@ -79,10 +79,6 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
     let config_group = groups.config_group();
     let settings = &services.config.monitoring;
     let node_id = services.config.node.0;
-    let describe_slot_info = |id| {
-        let group = groups.slot_group(id);
-        ClusterInfoSlot { id, leader: shown_leader(&group, node_id), term: group.term, replicas: vec![node_id] }
-    };
     Ok(ClusterInfo {
         version: config_group.applied,
         slot_count: BUCKETS,
@@ -97,13 +93,19 @@ pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
             allow_vote: true,
             status: 3,
         }],
-        slots: (0..BUCKETS).map(describe_slot_info).collect(),
+        slots: (0..BUCKETS).map(|id| describe_slot_info(&groups, id, node_id)).collect(),
     })
+}
+
+fn describe_slot_info(groups: &RaftGroups, id: u16, node_id: u16) -> ClusterInfoSlot {
+    let group = groups.slot_group(id);
+    ClusterInfoSlot { id, leader: shown_leader(&group, node_id), term: group.term, replicas: vec![node_id] }
 }
 
 /// `GET /cluster/slots`: the slots with these numbers. `ids` is separated by commas.
 pub async fn slots(services: Services<'_>, ids: &str) -> Result<Vec<SlotListEntry>, ApiError> {
-    let ids = ids.split(',').filter(|_| !ids.is_empty()).map(parse_slot_id).collect::<Result<Vec<_>, _>>()?;
+    let ids: Vec<_> =
+        if ids.is_empty() { Vec::new() } else { ids.split(',').map(parse_slot_id).collect::<Result<_, _>>()? };
     let groups = RaftGroups::fetch(services.monitor).await?;
     Ok(ids.into_iter().map(|id| describe_slot(&groups, id, services.config.node.0)).collect())
 }
@@ -195,22 +197,25 @@ pub async fn raft_log_page(
         .raft_log(pb::LogRequest { group, ..page })
         .await
         .map_err(|err| internal_error("leader not found", &err))?;
-    let to_entry = |entry: pb::LogEntry| RaftLogEntry {
-        id: entry.index.to_string(),
-        index: entry.index,
-        term: entry.term,
-        cmd: entry.name,
-        data: entry.text,
-        time_format: format_minute(entry.at_ms),
-    };
     Ok(RaftLogPage {
         next: reply.entries.last().map_or(0, |entry| entry.index),
         pre: reply.entries.first().map_or(0, |entry| entry.index),
         applied: reply.applied,
         last: reply.last,
         more: reply.more.into(),
-        logs: reply.entries.into_iter().map(to_entry).collect(),
+        logs: reply.entries.into_iter().map(to_raft_log_entry).collect(),
     })
+}
+
+fn to_raft_log_entry(entry: pb::LogEntry) -> RaftLogEntry {
+    RaftLogEntry {
+        id: entry.index.to_string(),
+        index: entry.index,
+        term: entry.term,
+        cmd: entry.name,
+        data: entry.text,
+        time_format: format_minute(entry.at_ms),
+    }
 }
 
 /// `POST /cluster/slots/{id}/election`: has no effect. The serving node stays the leader of all slots.

@@ -155,9 +155,6 @@ pub(crate) async fn next_sync_batch(
     if request.uid.len() > ID_BYTES_MAX {
         return Ok(Vec::new());
     }
-    let reply_bytes = |reply: &pb::ConversationSyncReply| {
-        reply.entries.iter().filter_map(|entry| entry.recent.as_ref()).map(|recent| recent.records.len()).sum()
-    };
     let mut reply = memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await?;
     if reply.entries.len() > INLINE_CONVERSATIONS_MAX {
         move_to_pool().await;
@@ -168,6 +165,10 @@ pub(crate) async fn next_sync_batch(
     })
     .await?;
     Ok(reply.entries)
+}
+
+fn reply_bytes(reply: &pb::ConversationSyncReply) -> usize {
+    reply.entries.iter().filter_map(|entry| entry.recent.as_ref()).map(|recent| recent.records.len()).sum()
 }
 
 /// Reads the user's conversations in these channels.
@@ -193,12 +194,11 @@ async fn load_entries(
     let to_query =
         |(channel, row): &(_, _)| pb::HeadQuery { find_mention: true, ..unread_query(node, uid, channel, row) };
     let heads = read_recent_messages(node, &rows, to_query, 0).await?;
-    let to_entry = |((channel, row), recent): (_, pb::RecentMessages)| ConversationEntry {
-        channel,
-        row,
-        head: recent.head.unwrap_or_default(),
-    };
-    Ok(rows.into_iter().zip(heads).map(to_entry).collect())
+    let mut entries = Vec::with_capacity(rows.len());
+    for ((channel, row), recent) in rows.into_iter().zip(heads) {
+        entries.push(ConversationEntry { channel, row, head: recent.head.unwrap_or_default() });
+    }
+    Ok(entries)
 }
 
 pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadQuery {
@@ -304,11 +304,11 @@ pub async fn list_channels(
         .collect_newest(conversations_max)
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    let to_dto = |entry: ConversationEntry| InternalChannel {
-        channel_id: entry.channel.id.into(),
-        channel_type: entry.channel.kind.0,
-    };
-    Ok(entries.into_iter().map(to_dto).collect())
+    Ok(entries.into_iter().map(to_internal_channel).collect())
+}
+
+fn to_internal_channel(entry: ConversationEntry) -> InternalChannel {
+    InternalChannel { channel_id: entry.channel.id.into(), channel_type: entry.channel.kind.0 }
 }
 
 /// The newest [`CONVERSATIONS_MAX`] conversations of a user for operators, except those that are only for commands. A

@@ -209,7 +209,9 @@ pub async fn update(
 /// Makes the node refuse all further events of a stream.
 async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<(), NodeError> {
     let row = find_stream(node, client_msg_no).await?.filter(|row| row.channel == Some(channel_ref(channel)));
-    if let Some(row) = row.filter(|_| node.feature_level() >= LEVEL_MESSAGE_CHANGES) {
+    if let Some(row) = row
+        && node.feature_level() >= LEVEL_MESSAGE_CHANGES
+    {
         node.propose(vec![pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no)]).await?;
         node.announce_deletion(&channel_ref(channel));
     }
@@ -305,8 +307,8 @@ pub async fn list_for_view(
     // lacks.
     let epoch = node.content_epoch();
     let client_cursor = request.update_cursor;
-    let cursor =
-        client_cursor.after_ms.filter(|_| client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch));
+    let is_same_epoch = client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch);
+    let cursor = if is_same_epoch { client_cursor.after_ms } else { None };
     let after_ms = i64::try_from(cursor.unwrap_or(0)).unwrap_or(i64::MAX);
     let limit = cursor.map_or(0, |_| updates_limit(request.limit));
     let EditedPage { messages: mut updates, last_ms, has_more } =

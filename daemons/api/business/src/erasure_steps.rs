@@ -144,32 +144,27 @@ async fn erase_late_messages(
     let mut has_hidden_history = false;
     let channels = bucket_channels(services.monitor, bucket).await?;
     for channels in channels.chunks(QUERIES_PER_LOOKUP / 2) {
-        let head_query = |channel: &pb::ChannelRef, suffix: &str| {
-            let channel = pb::ChannelRef { id: format!("{}{suffix}", channel.id), r#type: channel.r#type };
-            pb::Query {
-                kind: Some(Kind::Head(pb::HeadQuery {
-                    channel: Some(channel),
-                    uid: uid.to_owned(),
-                    ..pb::HeadQuery::default()
-                })),
-            }
-        };
         let heads = lookup_all(
             services.node,
-            channels.iter().flat_map(|channel| [head_query(channel, ""), head_query(channel, CMD_SUFFIX)]).collect(),
+            channels
+                .iter()
+                .flat_map(|channel| [head_query(uid, channel, ""), head_query(uid, channel, CMD_SUFFIX)])
+                .collect(),
         )
         .await?;
         let mut hide_commands = Vec::new();
         for (channel, heads) in channels.iter().zip(heads.chunks(2)) {
             let is_alone = is_only_human(services.node, uid, channel).await?;
-            for (suffix, response) in ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !is_alone) {
-                let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-                let channel_key = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
-                hide_commands.extend(history_start::hide_command(
-                    uid,
-                    &channel_key,
-                    response.head.as_ref().map_or(0, |head| head.last),
-                ));
+            if !is_alone {
+                for (suffix, response) in ["", CMD_SUFFIX].into_iter().zip(heads) {
+                    let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
+                    let channel_key = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
+                    hide_commands.extend(history_start::hide_command(
+                        uid,
+                        &channel_key,
+                        response.head.as_ref().map_or(0, |head| head.last),
+                    ));
+                }
             }
             if heads.iter().filter_map(|response| response.head.as_ref()).any(|head| head.has_reactions) {
                 let request = pb::EraseReactionsRequest { channel: Some(channel.clone()), uid: uid.to_owned() };
@@ -188,6 +183,17 @@ async fn erase_late_messages(
     Ok(has_hidden_history)
 }
 
+fn head_query(uid: &str, channel: &pb::ChannelRef, suffix: &str) -> pb::Query {
+    let channel = pb::ChannelRef { id: format!("{}{suffix}", channel.id), r#type: channel.r#type };
+    pb::Query {
+        kind: Some(Kind::Head(pb::HeadQuery {
+            channel: Some(channel),
+            uid: uid.to_owned(),
+            ..pb::HeadQuery::default()
+        })),
+    }
+}
+
 /// Erases the user's data in the channels and users of one bucket.
 pub(crate) async fn erase_in_bucket(
     services: Services<'_>,
@@ -204,7 +210,7 @@ pub(crate) async fn erase_in_bucket(
         deleted.messages += messages;
         deleted.channels += u64::from(messages > 0);
         // Lists of a user are stored under their own uid. So for a personal chat, look in the lists of the other user.
-        let peer = person_peer(&channel.id, uid).filter(|_| kind == ChannelType::PERSON.0);
+        let peer = if kind == ChannelType::PERSON.0 { person_peer(&channel.id, uid) } else { None };
         list_owners.insert((peer.map_or(channel.id.clone(), str::to_owned), kind));
     }
     let users = bucket_rows(services.monitor, pb::Table::User, bucket).await?;
@@ -233,8 +239,10 @@ async fn is_only_human(node: &dyn Node, uid: &str, channel: &pb::ChannelRef) -> 
     if has_no_other_human(uid, channel) {
         return Ok(true);
     }
-    let peer = person_peer(&channel.id, uid).filter(|_| channel.r#type == u32::from(ChannelType::PERSON.0));
-    let Some(peer) = peer else { return Ok(false) };
+    if channel.r#type != u32::from(ChannelType::PERSON.0) {
+        return Ok(false);
+    }
+    let Some(peer) = person_peer(&channel.id, uid) else { return Ok(false) };
     Ok(bindings::for_user(node, peer).await?.iter().any(|binding| binding.plugin_no == ASSISTANT_PLUGIN_NO))
 }
 
@@ -291,15 +299,12 @@ async fn remove_from_lists(services: Services<'_>, uid: &str, list_owners: &[(St
             .iter()
             .flat_map(|(id, kind)| ERASED_LISTS.map(|list| (ChannelTarget::new_unvalidated(id, *kind), list)))
             .collect();
-        let key = |(target, list): &(ChannelTarget<'_>, pb::List)| pb::MemberKey {
-            list: Some(target.list_key(*list)),
-            member: uid.to_owned(),
-        };
-        let memberships = lookup_all(
-            services.node,
-            lists.iter().map(|list_entry| pb::Query { kind: Some(Kind::Contains(key(list_entry))) }).collect(),
-        )
-        .await?;
+        let mut queries = Vec::with_capacity(lists.len());
+        for (target, list) in &lists {
+            let key = pb::MemberKey { list: Some(target.list_key(*list)), member: uid.to_owned() };
+            queries.push(pb::Query { kind: Some(Kind::Contains(key)) });
+        }
+        let memberships = lookup_all(services.node, queries).await?;
         for ((target, list), _) in lists.iter().zip(memberships).filter(|(_, response)| response.number > 0) {
             // Without the lock, parallel erasures of the last two writers would each count the other one.
             let _guard = lock_row(target.id()).await;
@@ -340,7 +345,8 @@ async fn erase_user_rows(
     let _guard = lock_row(uid).await;
     let mut commands = vec![user.clear_command(pb::List::Deny), user.clear_command(pb::List::Allow)];
     commands.push(user.command(Change::Delete(row(pb::Table::User, 0))));
-    let signed_out_ms = (!services.config.clients.secret.is_empty()).then(|| services.node.clock().now_ms());
+    let signed_out_ms =
+        if services.config.clients.secret.is_empty() { None } else { Some(services.node.clock().now_ms()) };
     commands.extend(
         devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))),
     );
@@ -389,16 +395,17 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
             return Ok(deleted);
         }
         for rows in rows.chunks(COMMAND_BATCH_SIZE) {
-            let leave = |channel| {
-                let channel = Some(channel_ref(channel));
-                let merge_mode = pb::MergeMode::Leave.into();
-                let change = pb::ConversationChange { uid: uid.to_owned(), channel, merge_mode, ..Default::default() };
-                pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
-            };
-            services.node.propose(rows.iter().map(|(channel, _)| leave(channel)).collect()).await?;
+            services.node.propose(rows.iter().map(|(channel, _)| leave_command(uid, channel)).collect()).await?;
             deleted += rows.iter().filter(|(_, row)| row.membership() != pb::Membership::Left).count() as u64;
         }
     }
+}
+
+fn leave_command(uid: &str, channel: &ChannelKey) -> pb::Command {
+    let channel = Some(channel_ref(channel));
+    let merge_mode = pb::MergeMode::Leave.into();
+    let change = pb::ConversationChange { uid: uid.to_owned(), channel, merge_mode, ..Default::default() };
+    pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
 /// Removes the user from the system accounts, and its bindings to plugins.

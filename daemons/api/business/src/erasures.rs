@@ -267,13 +267,7 @@ impl Erasures {
     async fn lock_folder(&self) -> Option<File> {
         loop {
             let folder = self.0.folder.clone();
-            let lock = move || {
-                fs::create_dir_all(&folder)?;
-                let file = File::create(folder.join("lock"))?;
-                file.try_lock()?;
-                io::Result::Ok(file)
-            };
-            if let Ok(Ok(file)) = spawn_blocking(lock).await {
+            if let Ok(Ok(file)) = spawn_blocking(move || try_lock_folder(&folder)).await {
                 return Some(file);
             }
             sleep(RETRY_DELAY).await;
@@ -348,6 +342,13 @@ impl Erasures {
         }
         self.0.progress.send_replace(());
     }
+}
+
+fn try_lock_folder(folder: &Path) -> io::Result<File> {
+    fs::create_dir_all(folder)?;
+    let file = File::create(folder.join("lock"))?;
+    file.try_lock()?;
+    Ok(file)
 }
 
 fn read_record(path: &Path) -> io::Result<Option<ErasureRecord>> {

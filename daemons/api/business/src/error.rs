@@ -206,7 +206,8 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
     match serde_json::to_vec(body) {
         Ok(bytes) => {
             let content_type = HeaderValue::from_static("application/json; charset=utf-8");
-            let truncated = (status.is_success() && memory_budget::is_truncated()).then_some([(TRUNCATED, "1")]);
+            let is_truncated = status.is_success() && memory_budget::is_truncated();
+            let truncated = is_truncated.then_some([(TRUNCATED, "1")]);
             (status, [(header::CONTENT_TYPE, content_type)], truncated, memory_budget::into_body(bytes)).into_response()
         }
         Err(err) => {

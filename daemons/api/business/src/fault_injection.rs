@@ -17,10 +17,16 @@ pub enum InjectedBug {
 impl InjectedBug {
     /// Returns the bug that this process should have.
     pub fn from_env(config: &Config) -> Option<Self> {
-        Env::from_process().get(BUG_ENV).filter(|_| config.mode == Mode::Test).and_then(Self::parse)
+        if config.mode != Mode::Test {
+            return None;
+        }
+        Env::from_process().get(BUG_ENV).and_then(Self::parse)
     }
 
     fn parse(value: &str) -> Option<Self> {
-        (value == "early-notice").then_some(Self::AckNoticeEarly)
+        match value {
+            "early-notice" => Some(Self::AckNoticeEarly),
+            _ => None,
+        }
     }
 }

@@ -36,7 +36,10 @@ impl SeqRange {
     /// Removes the messages up to `hidden_seq` from the range. `None`: nothing is left.
     fn without_hidden(self, hidden_seq: u32) -> Option<Self> {
         let first = self.first.max(u64::from(hidden_seq) + 1);
-        (hidden_seq == 0 || self.last == 0 || first <= self.last).then_some(Self { first, ..self })
+        if hidden_seq != 0 && self.last != 0 && first > self.last {
+            return None;
+        }
+        Some(Self { first, ..self })
     }
 }
 

@@ -33,7 +33,10 @@ fn put_command(key: pb::RowKey, value: Vec<u8>) -> pb::Command {
 /// Command that hides messages up to `last_seq` from later users of this uid. `None`: the channel is empty, or its id
 /// does not contain the uid.
 pub fn hide_command(uid: &str, channel: &ChannelKey, last_seq: u32) -> Option<pb::Command> {
-    start_row_key(uid, channel).filter(|_| last_seq > 0).map(|key| put_command(key, last_seq.to_le_bytes().to_vec()))
+    if last_seq == 0 {
+        return None;
+    }
+    Some(put_command(start_row_key(uid, channel)?, last_seq.to_le_bytes().to_vec()))
 }
 
 /// Command which marks that a row of [`hide_command`] exists for this uid.

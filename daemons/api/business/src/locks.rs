@@ -46,10 +46,13 @@ pub async fn release(client: &dyn LockClient, request: ReleaseLock) -> Result<()
 
 /// `GET /locks`.
 pub async fn list(client: &dyn LockClient) -> Result<LockList, ApiError> {
-    let to_info =
-        |pb::Lock { name, holder, number, seconds, renewals, .. }| LockInfo { name, holder, number, seconds, renewals };
     let reply = client.list().await.map_err(to_api_error)?;
-    Ok(LockList { status: 200, locks: reply.locks.into_iter().map(to_info).collect() })
+    Ok(LockList { status: 200, locks: reply.locks.into_iter().map(to_lock_info).collect() })
+}
+
+fn to_lock_info(lock: pb::Lock) -> LockInfo {
+    let pb::Lock { name, holder, number, seconds, renewals, .. } = lock;
+    LockInfo { name, holder, number, seconds, renewals }
 }
 
 fn to_api_error(status: Status) -> ApiError {

@@ -125,15 +125,8 @@ impl Authenticator {
     /// log.
     #[must_use]
     pub fn new(config: &wk_config::Config, describe: DescribeAction) -> Self {
-        let user = |entry: &Secret| {
-            let mut parts = entry.expose().splitn(3, ':');
-            let name = parts.next()?;
-            let password = parts.next()?;
-            let rights = parts.next()?;
-            Some(ConfiguredOperator { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
-        };
         Self {
-            configured: config.auth.users.iter().filter_map(user).collect(),
+            configured: config.auth.users.iter().filter_map(parse_configured_operator).collect(),
             admin_password: config.manager.password.clone(),
             password_file: PasswordFile::in_data_dir(&config.data_path()),
             store: OperatorStore::open(&config.data_path()),
@@ -332,14 +325,17 @@ impl Authenticator {
         } else {
             claims.fingerprint == self.token_fingerprint(&claims.username)
         };
-        self.operator(&claims.username).filter(|_| is_valid).ok_or(TokenError::Invalid)
+        if !is_valid {
+            return Err(TokenError::Invalid);
+        }
+        self.operator(&claims.username).ok_or(TokenError::Invalid)
     }
 
     /// Returns the operator of a session. `None`: it is invalid, or the password has changed.
     pub fn verify_session(&self, session: &str) -> Option<Operator> {
         let claims = verify(self.load_signing_key(), session, unix_s()).ok()?;
         let is_valid = !claims.fingerprint.is_empty() && claims.fingerprint == self.fingerprint(&claims.username);
-        self.operator(&claims.username).filter(|_| is_valid)
+        if is_valid { self.operator(&claims.username) } else { None }
     }
 
     /// Creates a cookie for a browser in which this operator has signed in. It gives no access. Attempts from this
@@ -351,7 +347,10 @@ impl Authenticator {
     /// Returns the id of a known browser, if its cookie belongs to the operator with this name.
     pub fn browser_id(&self, cookie: &str, name: &str) -> Option<u64> {
         let claims = verify(self.load_signing_key(), cookie, unix_s()).ok()?;
-        (claims.fingerprint == BROWSER_FINGERPRINT && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
+        if claims.fingerprint != BROWSER_FINGERPRINT || claims.username != name {
+            return None;
+        }
+        Some(fnv1a64(cookie.as_bytes()))
     }
 
     /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the
@@ -364,6 +363,14 @@ impl Authenticator {
     pub fn csrf_token(&self, session: &str) -> String {
         hex(&hmac::sign(self.load_signing_key(), format!("form\n{session}").as_bytes()).as_ref()[..16])
     }
+}
+
+fn parse_configured_operator(entry: &Secret) -> Option<ConfiguredOperator> {
+    let mut parts = entry.expose().splitn(3, ':');
+    let name = parts.next()?;
+    let password = parts.next()?;
+    let rights = parts.next()?;
+    Some(ConfiguredOperator { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
 }
 
 fn random_secret() -> io::Result<String> {

@@ -40,11 +40,10 @@ impl PluginHost {
     where
         F: Future<Output = Result<Response<T>, GrpcStatus>> + Send,
     {
-        let unavailable = || GrpcStatus::unavailable("the plugin host does not run");
         let channel = timeout(PLUGIN_HOST_CONNECT_TIMEOUT, self.0.connect())
             .await
-            .map_err(|_| unavailable())?
-            .map_err(|_| unavailable())?;
+            .map_err(|_| host_unavailable())?
+            .map_err(|_| host_unavailable())?;
         let client = HostClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -53,6 +52,10 @@ impl PluginHost {
             .map_err(|_| GrpcStatus::deadline_exceeded("the plugin host does not answer in time"))?
             .map(Response::into_inner)
     }
+}
+
+fn host_unavailable() -> GrpcStatus {
+    GrpcStatus::unavailable("the plugin host does not run")
 }
 
 /// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message
@@ -100,17 +103,6 @@ pub async fn list(host: &PluginHost, node: NodeId, only_ai: bool) -> Result<Vec<
 }
 
 fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo {
-    let format_time = |ms: i64| if ms == 0 { String::new() } else { rfc3339(ms) };
-    let to_call_stats = |stats: pb::Calls| PluginCallStats {
-        method: stats.method,
-        calls: stats.calls,
-        failed: stats.failed,
-        median_us: stats.median_us,
-        p99_us: stats.p99_us,
-        waiting: stats.waiting,
-        dropped: stats.dropped,
-        paused: stats.paused,
-    };
     let uptime_ms = if plugin.pid == 0 { 0 } else { now_ms - plugin.started_at_ms };
     PluginInfo {
         node_id: node.0,
@@ -146,6 +138,23 @@ fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo 
         enabled: plugin.enabled,
         failing: plugin.failing,
         stats: plugin.calls.into_iter().map(to_call_stats).collect(),
+    }
+}
+
+fn format_time(ms: i64) -> String {
+    if ms == 0 { String::new() } else { rfc3339(ms) }
+}
+
+fn to_call_stats(stats: pb::Calls) -> PluginCallStats {
+    PluginCallStats {
+        method: stats.method,
+        calls: stats.calls,
+        failed: stats.failed,
+        median_us: stats.median_us,
+        p99_us: stats.p99_us,
+        waiting: stats.waiting,
+        dropped: stats.dropped,
+        paused: stats.paused,
     }
 }
 

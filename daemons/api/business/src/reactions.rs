@@ -92,8 +92,10 @@ impl<'a> ReactionChange<'a> {
             notifier.schedule(&view.channel);
         }
         let stored = reply.map_err(to_api_error)?.reaction;
-        let recalled = || ApiError::Coded(ErrorCode::MessageNotFound, "the message was recalled or deleted".into());
-        Ok(Reaction::new(channel_id, *channel_type, stored.ok_or_else(recalled)?))
+        let Some(stored) = stored else {
+            return Err(ApiError::Coded(ErrorCode::MessageNotFound, "the message was recalled or deleted".into()));
+        };
+        Ok(Reaction::new(channel_id, *channel_type, stored))
     }
 }
 
@@ -130,15 +132,18 @@ pub async fn list(node: &dyn Node, request: &ListReactions, view: &ChannelView) 
     loop {
         let page = node.reaction_changes(query.clone()).await.map_err(to_unavailable(READ_FAILED))?;
         // A phone's only cursor is its newest row, so it could not get past a page of rows that are hidden from it.
-        if let Some(next_seq) = page.next_seq.filter(|_| page.reactions.is_empty()) {
+        if page.reactions.is_empty()
+            && let Some(next_seq) = page.next_seq
+        {
             query.after_seq = next_seq;
             continue;
         }
-        let to_row = |stored: pb::Reaction| Reaction {
-            seq: stored.seq,
-            ..Reaction::new(&request.channel_id, request.channel_type, stored)
-        };
-        return Ok(page.reactions.into_iter().map(to_row).collect());
+        let mut reactions = Vec::with_capacity(page.reactions.len());
+        for stored in page.reactions {
+            let seq = stored.seq;
+            reactions.push(Reaction { seq, ..Reaction::new(&request.channel_id, request.channel_type, stored) });
+        }
+        return Ok(reactions);
     }
 }
 

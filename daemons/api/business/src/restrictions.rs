@@ -164,8 +164,8 @@ pub async fn store(
 
 /// Closes these connections. Each client is told that the server has signed it out.
 pub async fn kick_all(monitor: &dyn Monitor, conns: impl Iterator<Item = &OnlineConn>) -> Result<(), NodeError> {
-    let kick = |conn: &OnlineConn| monitor.kick(KickRequest { uid: conn.uid.clone(), conn: conn.conn, silent: false });
-    try_join_all(conns.map(kick)).await.map(drop)
+    let requests = conns.map(|conn| KickRequest { uid: conn.uid.clone(), conn: conn.conn, silent: false });
+    try_join_all(requests.map(|request| monitor.kick(request))).await.map(drop)
 }
 
 /// `GET /user/bans`. `cursor`: `next` of the previous response; 0 starts with the newest.
@@ -177,7 +177,13 @@ pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<UserRestri
     let found = list(monitor, cursor, PAGE_SIZE, Some(person_type))
         .await
         .map_err(|err| internal_error("读取封禁名单失败！", &err))?;
-    let to_dto = |entry: ActiveRestriction| UserRestriction {
+    let bans =
+        found.entries.into_iter().filter(|entry| entry.channel_type == person_type).map(to_user_restriction).collect();
+    Ok(UserRestrictionPage { status: 200, bans, next: found.next })
+}
+
+fn to_user_restriction(entry: ActiveRestriction) -> UserRestriction {
+    UserRestriction {
         uid: entry.id,
         kind: if entry.kind == RestrictionKind::Ban { "ban" } else { "mute" },
         since: entry.restriction.since_ms / 1000,
@@ -185,9 +191,7 @@ pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<UserRestri
         until: entry.restriction.until_ms.saturating_add(999) / 1000,
         reason: entry.restriction.reason,
         by: entry.restriction.by,
-    };
-    let bans = found.entries.into_iter().filter(|entry| entry.channel_type == person_type).map(to_dto).collect();
-    Ok(UserRestrictionPage { status: 200, bans, next: found.next })
+    }
 }
 
 /// Page of the bans and mutes in force, newest first.
@@ -236,9 +240,14 @@ fn decode_row(row: pb::PutRow, now_ms: i64) -> Vec<ActiveRestriction> {
             .unwrap_or_else(|| pb::RestrictionDetails { since_ms, ..pb::RestrictionDetails::default() }),
     };
     let is_person = key.sub == u32::from(ChannelType::PERSON.0);
-    let ban = info.ban.then(|| to_entry(RestrictionKind::Ban, info.banned));
-    let mute = (info.send_ban && is_person).then(|| to_entry(RestrictionKind::Mute, info.muted));
-    ban.into_iter().chain(mute).collect()
+    let mut entries = Vec::new();
+    if info.ban {
+        entries.push(to_entry(RestrictionKind::Ban, info.banned));
+    }
+    if info.send_ban && is_person {
+        entries.push(to_entry(RestrictionKind::Mute, info.muted));
+    }
+    entries
 }
 
 #[cfg(test)]

@@ -119,14 +119,12 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
             format!("max_age: {age} s ago was before 1970. Seconds are expected, not milliseconds; 0 means no limit");
         return Err(ApiError::Refused(text.into()));
     }
-    // COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
-    let at_least = |limit: Option<u64>, min: u64| limit.map(|limit| if limit == 0 { 0 } else { limit.max(min) });
     let routing_id = channel.routing_id().to_owned();
     let key = row_key(&channel);
     let row = pb::RetentionRow {
-        max_age_s: at_least(request.max_age, AGE_MIN_S),
+        max_age_s: raise_to_min(request.max_age, AGE_MIN_S),
         max_count: request.max_count,
-        max_bytes: at_least(request.max_bytes, BYTES_MIN),
+        max_bytes: raise_to_min(request.max_bytes, BYTES_MIN),
     };
     let change = if row == pb::RetentionRow::default() {
         Change::Delete(key)
@@ -136,6 +134,11 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
     let command = pb::Command { routing_id, change: Some(change) };
     node.propose(vec![command]).await.map_err(|err| internal_error(SET_FAILED, &err))?;
     Ok(Status::OK)
+}
+
+/// COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
+fn raise_to_min(limit: Option<u64>, min: u64) -> Option<u64> {
+    limit.map(|limit| if limit == 0 { 0 } else { limit.max(min) })
 }
 
 fn row_key(channel: &ChannelKey) -> pb::RowKey {
@@ -159,18 +162,16 @@ pub async fn get_limits(
         .ok_or_else(|| to_api_error(NodeError::MalformedRow))?;
     let effective =
         monitor.channel_disk_usage(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
-    let to_dto = |row: pb::RetentionRow| RetentionLimits {
-        max_age: row.max_age_s,
-        max_count: row.max_count,
-        max_bytes: row.max_bytes,
-    };
-    let or_zero = |limit: Option<u64>| Some(limit.unwrap_or(0));
     let effective = pb::RetentionRow {
-        max_age_s: or_zero(effective.max_age_s),
-        max_count: or_zero(effective.max_count),
-        max_bytes: or_zero(effective.max_bytes),
+        max_age_s: Some(effective.max_age_s.unwrap_or(0)),
+        max_count: Some(effective.max_count.unwrap_or(0)),
+        max_bytes: Some(effective.max_bytes.unwrap_or(0)),
     };
-    Ok(ChannelRetentionInfo { status: 200, set: to_dto(overrides), holds: to_dto(effective) })
+    Ok(ChannelRetentionInfo { status: 200, set: to_retention_limits(overrides), holds: to_retention_limits(effective) })
+}
+
+fn to_retention_limits(row: pb::RetentionRow) -> RetentionLimits {
+    RetentionLimits { max_age: row.max_age_s, max_count: row.max_count, max_bytes: row.max_bytes }
 }
 
 #[cfg(test)]

@@ -149,12 +149,16 @@ async fn readable_channels(
         history_start::hidden_seqs(node, uid, &references)
     )
     .map_err(to_unavailable(UNAVAILABLE))?;
-    let readable = chats.iter().zip(erased_seqs).zip(may_read).filter(|(_, may_read)| *may_read);
-    let to_searched = |((chat, erased_seq), _): ((&ChannelView, u32), bool)| pb::SearchedChannel {
-        channel: Some(channel_ref(&chat.channel)),
-        hidden_seq: chat.deleted_seq.max(erased_seq),
-    };
-    Ok(readable.map(to_searched).collect())
+    let mut readable = Vec::new();
+    for ((chat, erased_seq), may_read) in chats.iter().zip(erased_seqs).zip(may_read) {
+        if may_read {
+            readable.push(pb::SearchedChannel {
+                channel: Some(channel_ref(&chat.channel)),
+                hidden_seq: chat.deleted_seq.max(erased_seq),
+            });
+        }
+    }
+    Ok(readable)
 }
 
 /// `POST /message/search`.
@@ -209,7 +213,7 @@ async fn page_excerpts(messages: &[MessageResp], text: &str) -> Result<Vec<Vec<V
 }
 
 fn select_reasons(candidates: impl IntoIterator<Item = (IncompleteReason, bool)>) -> Vec<IncompleteReason> {
-    candidates.into_iter().filter_map(|(reason, applies)| applies.then_some(reason)).collect()
+    candidates.into_iter().filter(|(_, applies)| *applies).map(|(reason, _)| reason).collect()
 }
 
 /// Sends one search to the cluster, without a check of permissions or budgets.
@@ -253,14 +257,15 @@ fn size_bytes(hits: &[pb::TextHit]) -> usize {
 async fn decode_hits(uid: &str, hits: &[pb::TextHit]) -> Result<Vec<(ChannelKey, MessageResp)>, NodeError> {
     // The search itself runs outside of this call, because it would hold a permit that reads of histories need.
     memory_budget::read(|| std::future::ready(Ok::<_, NodeError>(size_bytes(hits))), |bytes| *bytes).await?;
-    let decode = |hit: &pb::TextHit| {
-        let found = hit.message.as_ref().ok_or(CallError::Mismatch)?;
-        let channel = to_channel_key(found.channel.as_ref().ok_or(CallError::Mismatch)?);
-        let mut message = decode_messages(&channel, &found.record)?.pop().ok_or(CallError::Mismatch)?;
-        user_facing_id(uid, &channel.id, channel.kind).clone_into(&mut message.channel_id);
-        Ok((channel, message))
-    };
-    hits.iter().map(decode).collect()
+    hits.iter().map(|hit| decode_hit(uid, hit)).collect()
+}
+
+fn decode_hit(uid: &str, hit: &pb::TextHit) -> Result<(ChannelKey, MessageResp), NodeError> {
+    let found = hit.message.as_ref().ok_or(CallError::Mismatch)?;
+    let channel = to_channel_key(found.channel.as_ref().ok_or(CallError::Mismatch)?);
+    let mut message = decode_messages(&channel, &found.record)?.pop().ok_or(CallError::Mismatch)?;
+    user_facing_id(uid, &channel.id, channel.kind).clone_into(&mut message.channel_id);
+    Ok((channel, message))
 }
 
 #[cfg(test)]

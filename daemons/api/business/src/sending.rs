@@ -166,7 +166,7 @@ pub async fn send_idempotent(
 }
 
 fn channel_response(client_msg_no: String, Outcome { message_id, message_seq, reason }: Outcome) -> SendResponse {
-    let refusal = (!reason.is_success()).then_some(reason.0);
+    let refusal = if reason.is_success() { None } else { Some(reason.0) };
     let data = SentMessage { client_msg_no, message_id, message_idstr: message_id.to_string(), reason: refusal };
     SendResponse::Channel(SendResult { status: 200, data, message_id, message_seq, reason: reason.0 })
 }
@@ -191,30 +191,21 @@ pub async fn send_batch(
     request: MessageSendBatch,
     base_msg_no: &str,
 ) -> Result<BatchSendResult, ApiError> {
-    let refuse = |text| Err(ApiError::bad_request(text));
     if request.from_uid.trim().is_empty() {
-        return refuse("from_uid不能为空！");
+        return Err(ApiError::bad_request("from_uid不能为空！"));
     }
     if request.subscribers.is_empty() {
-        return refuse("subscribers不能为空！");
+        return Err(ApiError::bad_request("subscribers不能为空！"));
     }
     if request.payload.0.is_empty() {
-        return refuse(PAYLOAD_EMPTY);
+        return Err(ApiError::bad_request(PAYLOAD_EMPTY));
     }
-    let request_for = |uid: &str| MessageSend {
-        header: request.header.clone(),
-        from_uid: request.from_uid.clone(),
-        channel_id: uid.to_owned(),
-        channel_type: ChannelType::PERSON.0,
-        payload: request.payload.clone(),
-        ..MessageSend::default()
-    };
     // COMPAT: blank uids are skipped, and are not reported as failed.
     let uids: Vec<String> = request.subscribers.iter().filter(|uid| !uid.trim().is_empty()).cloned().collect();
     let started = Instant::now();
     let mut msg_nos = BatchMsgNos::new(&request, base_msg_no);
     let sends = uids.into_iter().map(|uid| {
-        let message = request_for(&uid);
+        let message = request_for_user(&request, &uid);
         let client_msg_no = msg_nos.next_for(&uid);
         async move {
             let sent = if started.elapsed() < SENDBATCH_TIME_LIMIT {
@@ -240,28 +231,38 @@ pub async fn send_batch(
     Ok(response)
 }
 
+fn request_for_user(request: &MessageSendBatch, uid: &str) -> MessageSend {
+    MessageSend {
+        header: request.header.clone(),
+        from_uid: request.from_uid.clone(),
+        channel_id: uid.to_owned(),
+        channel_type: ChannelType::PERSON.0,
+        payload: request.payload.clone(),
+        ..MessageSend::default()
+    }
+}
+
 /// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`:
 /// `client_msg_no`, if the request has none.
 fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<DeliveryPlan, ApiError> {
-    let refuse = |text| Err(ApiError::bad_request(text));
     if request.payload.0.is_empty() {
-        return refuse(PAYLOAD_EMPTY);
+        return Err(ApiError::bad_request(PAYLOAD_EMPTY));
     }
     let has_channel = !request.channel_id.trim().is_empty();
     let has_members = !request.subscribers.is_empty();
     // A request names either a channel or users. Only commands can go to a list of users.
     if has_channel == has_members || has_members && request.header.sync_once != 1 {
-        return refuse(INVALID_TARGET);
+        return Err(ApiError::bad_request(INVALID_TARGET));
     }
     if request.payload.0.len() > PAYLOAD_BYTES_MAX {
-        return refuse(PAYLOAD_TOO_LARGE);
+        return Err(ApiError::bad_request(PAYLOAD_TOO_LARGE));
     }
     let from_uid = if request.from_uid.trim().is_empty() { SYSTEM_UID.to_owned() } else { request.from_uid };
     if from_uid.len() > ID_BYTES_MAX
         || request.client_msg_no.len() > ID_BYTES_MAX
         || request.channel_id.len() > ID_BYTES_MAX
     {
-        return refuse(INVALID_CHANNEL_ID);
+        return Err(ApiError::bad_request(INVALID_CHANNEL_ID));
     }
     let client_msg_no = if request.client_msg_no.trim().is_empty() { default_msg_no } else { request.client_msg_no };
     let mut message = OutgoingMessage {
@@ -285,10 +286,10 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
         message.external_id = external_id;
         // COMPAT: only this channel can use a tag. All others use their members.
         let is_online_command = request.header.no_persist == 1 && &*message.channel.id == ONLINE_CMD_CHANNEL;
-        return Ok(match tags::decode_key(&request.tag_key).filter(|_| is_online_command) {
-            Some(tag) => DeliveryPlan::Tagged { tag, message },
-            None => DeliveryPlan::Channel(message),
-        });
+        if is_online_command && let Some(tag) = tags::decode_key(&request.tag_key) {
+            return Ok(DeliveryPlan::Tagged { tag, message });
+        }
+        return Ok(DeliveryPlan::Channel(message));
     }
     if request.header.no_persist == 1 {
         message.channel = ChannelKey::new(ONLINE_CMD_CHANNEL, ChannelType::TEMP);

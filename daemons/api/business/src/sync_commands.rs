@@ -52,10 +52,11 @@ impl SyncCommand {
 /// Id under which a user knows a chat of two. For an agent channel, that is the agent for its user, and the internal id
 /// for the agent.
 fn channel_id_for_user<'a>(channel: &'a ChannelKey, uid: &str) -> &'a str {
-    let agent = channel
-        .id
-        .strip_prefix(uid)
-        .and_then(|rest| rest.strip_prefix('@'))
-        .filter(|_| channel.kind == ChannelType::AGENT);
-    agent.unwrap_or_else(|| external_id(channel.kind, &channel.id, "", uid))
+    if channel.kind == ChannelType::AGENT
+        && let Some(rest) = channel.id.strip_prefix(uid)
+        && let Some(agent) = rest.strip_prefix('@')
+    {
+        return agent;
+    }
+    external_id(channel.kind, &channel.id, "", uid)
 }

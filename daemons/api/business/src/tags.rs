@@ -29,18 +29,20 @@ pub(crate) fn encode_key(channel: &ChannelKey) -> String {
 /// Decodes the key of a tag. `None`: it is invalid.
 pub(crate) fn decode_key(tag_key: &str) -> Option<ChannelKey> {
     let digits: Vec<u8> = tag_key.chars().map(|char| u8::try_from(char.to_digit(16)?).ok()).collect::<Option<_>>()?;
-    let (pairs, rest) = digits.as_chunks::<2>();
+    let (pairs, []) = digits.as_chunks::<2>() else { return None };
     let bytes: Vec<u8> = pairs.iter().map(|[high, low]| high << 4 | low).collect();
     let (kind, id) = bytes.split_first()?;
-    rest.is_empty().then(|| Some(ChannelKey::new(std::str::from_utf8(id).ok()?, ChannelType(*kind))))?
+    Some(ChannelKey::new(std::str::from_utf8(id).ok()?, ChannelType(*kind)))
 }
 
 /// Returns the channel that a request names, by the key of its tag or by its id.
 pub fn resolve_channel(tag_key: &str, channel_id: &str, channel_type: u8) -> Option<ChannelKey> {
-    if tag_key.is_empty() {
-        (!channel_id.is_empty()).then(|| ChannelKey::new(channel_id, ChannelType(channel_type)))
-    } else {
+    if !tag_key.is_empty() {
         decode_key(tag_key)
+    } else if !channel_id.is_empty() {
+        Some(ChannelKey::new(channel_id, ChannelType(channel_type)))
+    } else {
+        None
     }
 }
 
@@ -78,22 +80,24 @@ pub async fn list(
         memory_budget::mark_truncated();
     }
     tags.sort_by_key(|tag| Reverse(tag.created_at_ms));
+    let entries = tags.into_iter().filter_map(|tag| to_list_entry(config, tag));
+    Ok(entries.take(usize::try_from(TAGS_MAX).unwrap_or(usize::MAX)).collect())
+}
+
+fn to_list_entry(config: &Config, tag: pb::Tag) -> Option<TagListEntry> {
+    let channel = to_channel_key(tag.channel.as_ref()?);
     let expire_ms = millis_i64(config.monitoring.tag_expire);
-    let to_entry = |tag: pb::Tag| {
-        let channel = to_channel_key(tag.channel.as_ref()?);
-        Some(TagListEntry {
-            key: encode_key(&channel),
-            channel_id: channel.id.to_string(),
-            channel_type: channel.kind.0,
-            created_at: format_minute(tag.created_at_ms),
-            expire_at: format_minute(tag.used_at_ms.saturating_add(expire_ms)),
-            last_get_at: format_minute(tag.used_at_ms),
-            node_version: 0,
-            get_count: tag.uses,
-            nodes: vec![to_tag_node(config.node, tag)],
-        })
-    };
-    Ok(tags.into_iter().filter_map(to_entry).take(usize::try_from(TAGS_MAX).unwrap_or(usize::MAX)).collect())
+    Some(TagListEntry {
+        key: encode_key(&channel),
+        channel_id: channel.id.to_string(),
+        channel_type: channel.kind.0,
+        created_at: format_minute(tag.created_at_ms),
+        expire_at: format_minute(tag.used_at_ms.saturating_add(expire_ms)),
+        last_get_at: format_minute(tag.used_at_ms),
+        node_version: 0,
+        get_count: tag.uses,
+        nodes: vec![to_tag_node(config.node, tag)],
+    })
 }
 
 fn to_tag_node(node: NodeId, tag: pb::Tag) -> TagNode {

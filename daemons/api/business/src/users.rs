@@ -32,18 +32,17 @@ pub async fn set_token(node: &dyn Node, request: UpdateToken) -> Result<Status, 
 }
 
 fn validate_token_request(request: &UpdateToken) -> Result<(), ApiError> {
-    let refuse = |text| Err(ApiError::bad_request(text));
     if request.uid.is_empty() {
-        return refuse("uid不能为空！");
+        return Err(ApiError::bad_request("uid不能为空！"));
     }
     if request.token.is_empty() {
-        return refuse("token不能为空！");
+        return Err(ApiError::bad_request("token不能为空！"));
     }
     if has_special_chars(&request.uid) {
-        return refuse("uid不能包含特殊字符！");
+        return Err(ApiError::bad_request("uid不能包含特殊字符！"));
     }
     if request.uid == SYSTEM_UID {
-        return refuse("系统账号不允许更新token！");
+        return Err(ApiError::bad_request("系统账号不允许更新token！"));
     }
     Ok(())
 }

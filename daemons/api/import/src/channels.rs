@@ -37,20 +37,12 @@ impl ImportRun {
     /// Writes the rows of channels. Settings that the old server does not return (`large`, `send_ban`,
     /// `allow_stranger`) keep their current values on this server.
     pub(super) async fn write_channels(&self, channels: &[Channel]) -> Result<(), ImportError> {
-        let key = |channel: &Channel| pb::RowKey {
-            table: pb::Table::ChannelInfo.into(),
-            id: channel.channel_id.clone(),
-            sub: channel.channel_type.into(),
-        };
-        let fingerprint = |channel: &Channel| {
-            let content = format!("{} {}", channel.ban, channel.disband);
-            Fingerprint::new("channel", &channel.channel_id, channel.channel_type.into(), &content)
-        };
         let changed: Vec<&Channel> =
-            channels.iter().filter(|channel| !self.fingerprints.is_unchanged(fingerprint(channel))).collect();
-        let stored = self.target.read_rows(changed.iter().map(|channel| key(channel)).collect()).await?;
+            channels.iter().filter(|channel| !self.fingerprints.is_unchanged(channel_fingerprint(channel))).collect();
+        let stored = self.target.read_rows(changed.iter().map(|channel| channel_row_key(channel)).collect()).await?;
         let mut replaced = 0;
-        let to_command = |(channel, stored): (&&Channel, Option<Vec<u8>>)| {
+        let mut rows = Vec::with_capacity(changed.len());
+        for (channel, stored) in changed.iter().zip(stored) {
             let old = stored
                 .and_then(|row| pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &channel.channel_id));
             let row = pb::ChannelInfoRow {
@@ -63,12 +55,17 @@ impl ImportRun {
                 ..old.clone().unwrap_or_default()
             };
             replaced += usize::from(old.is_some_and(|old| (old.ban, old.disband) != (row.ban, row.disband)));
-            put_command(strip_cmd_suffix(&channel.channel_id), key(channel), row.encode_to_vec())
-        };
-        let rows: Vec<pb::Command> = changed.iter().zip(stored).map(to_command).collect();
+            rows.push(put_command(
+                strip_cmd_suffix(&channel.channel_id),
+                channel_row_key(channel),
+                row.encode_to_vec(),
+            ));
+        }
         self.target.write(&rows).await?;
         self.progress.add_imported(Category::Channels, rows.len(), replaced);
-        changed.iter().for_each(|channel| self.fingerprints.insert(fingerprint(channel)));
+        for channel in changed {
+            self.fingerprints.insert(channel_fingerprint(channel));
+        }
         Ok(())
     }
 
@@ -150,21 +147,33 @@ impl ImportRun {
             );
         }
         let kinds = if is_command_channel { Kinds::Commands } else { Kinds::Chat }.into();
-        let create_if_missing = |uid: &String| {
+        let mut commands = Vec::new();
+        for uid in users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)) {
             let change = pb::ConversationChange {
                 channel: Some(channel.clone()),
                 kinds,
                 merge_mode: MergeMode::IfMissing.into(),
                 ..Default::default()
             };
-            conversation_command(uid, change)
-        };
-        let commands: Vec<pb::Command> =
-            users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)).map(create_if_missing).collect();
+            commands.push(conversation_command(uid, change));
+        }
         self.target.write(&commands).await?;
         self.fingerprints.insert(fingerprint);
         Ok(())
     }
+}
+
+fn channel_row_key(channel: &Channel) -> pb::RowKey {
+    pb::RowKey {
+        table: pb::Table::ChannelInfo.into(),
+        id: channel.channel_id.clone(),
+        sub: channel.channel_type.into(),
+    }
+}
+
+fn channel_fingerprint(channel: &Channel) -> Fingerprint {
+    let content = format!("{} {}", channel.ban, channel.disband);
+    Fingerprint::new("channel", &channel.channel_id, channel.channel_type.into(), &content)
 }
 
 /// Whether the channel has a member list. Person and agent channels have none: their id contains both users.

@@ -61,7 +61,7 @@ impl RequestPermit<'_> {
         let limiter = self.limiter;
         limiter.successes.store(0, Ordering::Relaxed);
         let reduced = limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| {
-            (withheld + 1 < limiter.permits_max).then_some(withheld + 1)
+            if withheld + 1 < limiter.permits_max { Some(withheld + 1) } else { None }
         });
         if reduced.is_ok()
             && let Some(permit) = self.permit

@@ -50,9 +50,6 @@ impl Fingerprints {
             Err(err) if err.kind() == io::ErrorKind::NotFound => {}
             Err(err) => return Err(err),
         }
-        let read_u64 = |record: &[u8], offset: usize| {
-            record.get(offset..offset + 8).and_then(|part| part.try_into().ok()).map_or(0, u64::from_le_bytes)
-        };
         let by_key: HashMap<u64, u64> =
             bytes.chunks_exact(RECORD_BYTES).map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
         // Rewrite the file without replaced records, and without a partial record at its end.
@@ -87,6 +84,10 @@ impl Fingerprints {
         let unflushed = std::mem::take(&mut *self.unflushed.lock());
         (&self.file).write_all(&unflushed)
     }
+}
+
+fn read_u64(record: &[u8], offset: usize) -> u64 {
+    record.get(offset..offset + 8).and_then(|part| part.try_into().ok()).map_or(0, u64::from_le_bytes)
 }
 
 fn encode_record(key_hash: u64, content_hash: u64) -> [u8; RECORD_BYTES] {

@@ -36,8 +36,12 @@ impl ImportRun {
         self.progress.begin_phase(ImportPhase::People, 0);
         self.import_accounts().await?;
         let uids: Vec<String> = changes.users.iter().cloned().collect();
-        let user = |uid: &String| User { uid: uid.clone(), created_at: unix_ms() * 1_000_000 };
-        self.create_user_rows(&changes.devices.keys().map(|(uid, _)| user(uid)).collect::<Vec<_>>()).await?;
+        let device_owners: Vec<User> = changes
+            .devices
+            .keys()
+            .map(|(uid, _)| User { uid: uid.clone(), created_at: unix_ms() * 1_000_000 })
+            .collect();
+        self.create_user_rows(&device_owners).await?;
         self.import_user_data(&uids).await?;
         let devices: Vec<Device> = changes.devices.values().cloned().collect();
         self.write_devices(&devices).await?;
@@ -115,13 +119,10 @@ impl ImportRun {
                 *seq = message.message_seq.max(*seq);
             }
             if last_id <= after {
-                let to_source_channel = |((channel_id, channel_type), last_message_seq)| SourceChannel {
-                    channel_id,
-                    channel_type,
-                    last_message_seq,
-                    created_at: 0,
-                };
-                return Ok(Some(last_seqs.into_iter().map(to_source_channel).collect()));
+                let channels = last_seqs.into_iter().map(|((channel_id, channel_type), last_message_seq)| {
+                    SourceChannel { channel_id, channel_type, last_message_seq, created_at: 0 }
+                });
+                return Ok(Some(channels.collect()));
             }
             after = last_id;
         }
@@ -200,22 +201,31 @@ impl ImportRun {
         self.target.write(&commands.collect::<Vec<_>>()).await?;
         let flag_changes: Vec<(&SourceChannelKey, &ChannelFlags)> =
             changes.flags.iter().filter(|((id, _), _)| self.check_id(id)).collect();
-        let key = |(id, channel_type): &SourceChannelKey| pb::RowKey {
-            table: pb::Table::ChannelInfo.into(),
-            id: id.clone(),
-            sub: (*channel_type).into(),
-        };
-        let rows =
-            self.target.read_rows(flag_changes.iter().map(|(channel_key, _)| key(channel_key)).collect()).await?;
-        let changed = flag_changes.into_iter().zip(rows).filter_map(|((channel_key, flags), row)| {
-            let old = pb::ChannelInfoRow::decode(&*row?).ok_or_report_row("channel row", &channel_key.0)?;
+        let keys = flag_changes.iter().map(|(channel_key, _)| info_row_key(channel_key)).collect();
+        let rows = self.target.read_rows(keys).await?;
+        let mut changed = Vec::new();
+        for ((channel_key, flags), row) in flag_changes.into_iter().zip(rows) {
+            let Some(row) = row else { continue };
+            let Some(old) = pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &channel_key.0) else {
+                continue;
+            };
             let large = flags.large;
             let send_ban = flags.send_ban;
             let allow_stranger = flags.allow_stranger;
             // A mute of the old server has no end.
             let new = pb::ChannelInfoRow { large, send_ban, allow_stranger, muted: None, ..old.clone() };
-            (new != old).then(|| put_command(strip_cmd_suffix(&channel_key.0), key(channel_key), new.encode_to_vec()))
-        });
-        Ok(self.target.write(&changed.collect::<Vec<_>>()).await?)
+            if new != old {
+                changed.push(put_command(
+                    strip_cmd_suffix(&channel_key.0),
+                    info_row_key(channel_key),
+                    new.encode_to_vec(),
+                ));
+            }
+        }
+        Ok(self.target.write(&changed).await?)
     }
+}
+
+fn info_row_key((id, channel_type): &SourceChannelKey) -> pb::RowKey {
+    pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.clone(), sub: (*channel_type).into() }
 }

@@ -72,17 +72,22 @@ impl ImportRun {
 
     async fn replay_lists(&self) -> Result<Option<ReplayedLists>, ImportError> {
         let (slots, _) = self.fetch_log_positions().await?;
+        if slots.is_empty() {
+            return Ok(None);
+        }
         let mut lists = ReplayedLists::default();
         for slot in &slots {
             let mut after = 0;
             while after < slot.log_index {
                 let entries = self.next_entries(slot, after).await?;
                 let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(None) };
-                entries.iter().for_each(|entry| lists.apply(entry, |id| !self.is_path_safe(id)));
+                for entry in &entries {
+                    lists.apply(entry, |id| !self.is_path_safe(id));
+                }
                 after = last;
             }
         }
-        Ok(Some(lists).filter(|_| !slots.is_empty()))
+        Ok(Some(lists))
     }
 }
 

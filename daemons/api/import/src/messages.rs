@@ -30,7 +30,10 @@ pub(super) struct ChannelPair {
 impl ChannelPair {
     /// `None`: the channel is empty, or its id is not valid on this server.
     pub(super) fn new(source: SourceChannel) -> Option<Self> {
-        let id = to_internal_id(&source.channel_id, source.channel_type).filter(|_| source.last_message_seq > 0)?;
+        if source.last_message_seq == 0 {
+            return None;
+        }
+        let id = to_internal_id(&source.channel_id, source.channel_type)?;
         Some(Self { target: pb::ChannelRef { id, r#type: source.channel_type.into() }, source })
     }
 
@@ -64,10 +67,8 @@ impl ImportRun {
         mut position: ListPosition,
     ) -> Result<(), ImportError> {
         while let Some(mut pairs) = self.next_channel_pairs(node, &mut position).await? {
-            let count_messages = |pairs: &[(ChannelPair, ChannelHead)]| {
-                pairs.iter().map(|(pair, _)| pair.source.last_message_seq).sum::<u64>()
-            };
-            self.progress.add_found(Category::Messages, usize::try_from(count_messages(&pairs)).unwrap_or(usize::MAX));
+            let message_count = pairs.iter().map(|(pair, _)| pair.source.last_message_seq).sum::<u64>();
+            self.progress.add_found(Category::Messages, usize::try_from(message_count).unwrap_or(usize::MAX));
             let over_retention = pairs
                 .iter()
                 .map(|(pair, _)| retention::estimate_over_limit(&self.retention, &pair.source, unix_ms()))
@@ -96,13 +97,15 @@ impl ImportRun {
         }
         let mut position = ListPosition::default();
         while let Some(channels) = self.source.next_page::<Channel>(&["cluster", "channels"], &mut position).await? {
-            let to_channel_ref = |channel: Channel| {
-                let id = to_internal_id(&channel.channel_id, channel.channel_type)?;
-                let channel_type = channel.channel_type;
-                (ChannelType(channel_type) != ChannelType::PERSON)
-                    .then(|| pb::ChannelRef { id, r#type: channel_type.into() })
-            };
-            self.target.close_channels(channels.into_iter().filter_map(to_channel_ref).collect()).await?;
+            let mut to_close = Vec::new();
+            for channel in channels {
+                if ChannelType(channel.channel_type) != ChannelType::PERSON
+                    && let Some(id) = to_internal_id(&channel.channel_id, channel.channel_type)
+                {
+                    to_close.push(pb::ChannelRef { id, r#type: channel.channel_type.into() });
+                }
+            }
+            self.target.close_channels(to_close).await?;
         }
         Ok(())
     }

@@ -321,6 +321,9 @@ impl ImportRun {
     /// Finds the channels that ever had a user on the deny or allow list, and returns their hashes
     /// ([`ImportRun::channel_hash`]). `None`: the logs cannot be read.
     pub(super) async fn channels_with_access_lists(&self, slots: &[Slot]) -> Result<Option<HashSet<u64>>, ImportError> {
+        if slots.is_empty() {
+            return Ok(None);
+        }
         let mut hashes = HashSet::new();
         for slot in slots {
             let mut after = 0;
@@ -334,7 +337,7 @@ impl ImportRun {
                 return Ok(None);
             }
         }
-        Ok(Some(hashes).filter(|_| !slots.is_empty()))
+        Ok(Some(hashes))
     }
 
     /// Hash of a channel's id and type. It takes less memory than the id.

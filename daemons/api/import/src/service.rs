@@ -204,9 +204,12 @@ impl ImportService {
 
 /// Warning about channels that are closed for writing. `None`: all are open.
 fn closed_channels_warning(channels: &[String]) -> Option<Reason> {
+    if channels.is_empty() {
+        return None;
+    }
     let listed = channels.iter().take(CLOSED_LISTED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     let listed = if channels.len() > CLOSED_LISTED_MAX { reasons::and_others(listed) } else { listed.into() };
-    (!channels.is_empty()).then(|| reasons::channels_closed(listed))
+    Some(reasons::channels_closed(listed))
 }
 
 /// Exit code of a run that was completed.
@@ -340,23 +343,19 @@ impl Import for ImportService {
     async fn start(&self, request: Request<pb::StartImportRequest>) -> Result<Response<pb::StartImportReply>, Status> {
         let _guard = self.0.control_lock.lock().await;
         let request = request.into_inner();
-        let refused = |(exit, text): (Exit, String)| {
-            let refused = Some(pb::ImportEnd { code: exit.code().into(), text });
-            Ok(Response::new(pb::StartImportReply { refused, state: None }))
-        };
         if let Some((progress, address, _)) = self.active_run() {
             let state = progress.state();
             let is_same = address::parse(&request.address).is_ok_and(|url| url.as_str() == address)
                 && state.dry_run == request.dry_run;
             if !is_same {
                 let text = format!("an import from {} is running: `wkctl import --stop` ends it", state.address);
-                return refused((Exit::Temporary, text));
+                return Ok(refused_start(Exit::Temporary, text));
             }
             return Ok(Response::new(pb::StartImportReply { refused: None, state: Some(state) }));
         }
         let checkpoint = match self.0.prepare_run(request).await {
             Ok(checkpoint) => checkpoint,
-            Err(reason) => return refused(reason),
+            Err((exit, text)) => return Ok(refused_start(exit, text)),
         };
         let progress = Progress::from_state(checkpoint.state.clone());
         if !checkpoint.state.dry_run {
@@ -366,7 +365,7 @@ impl Import for ImportService {
             let write_result =
                 tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
             if let Err(err) = write_result.unwrap_or_else(|err| Err(io::Error::other(err))) {
-                return refused((Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
+                return Ok(refused_start(Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
             }
         }
         self.spawn_run(checkpoint, progress.clone());
@@ -391,15 +390,21 @@ impl Import for ImportService {
         }
         let progress = self.0.current.lock().progress.clone();
         let target = Target::new(self.0.deps.cluster.clone(), self.0.deps.owners.clone(), progress.clone());
-        let to_status = |err: &dyn std::error::Error| {
-            with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"))
-        };
-        let opened = target.open_all_channels().await.map_err(|err| to_status(&err))?;
-        target.invalidate_caches().await.map_err(|err| to_status(&err))?;
+        let opened = target.open_all_channels().await.map_err(|err| still_closed_status(&err))?;
+        target.invalidate_caches().await.map_err(|err| still_closed_status(&err))?;
         self.0.clear_status_text();
         tracing::info!(opened, "import was stopped");
         Ok(Response::new(progress.state()))
     }
+}
+
+fn refused_start(exit: Exit, text: String) -> Response<pb::StartImportReply> {
+    let refused = Some(pb::ImportEnd { code: exit.code().into(), text });
+    Response::new(pb::StartImportReply { refused, state: None })
+}
+
+fn still_closed_status(err: &dyn std::error::Error) -> Status {
+    with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, DATE, LOCATION};
 use reqwest::redirect::Policy;
-use reqwest::{Client, Method, Response, StatusCode, Url};
+use reqwest::{Client, ClientBuilder, Method, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
@@ -119,12 +119,7 @@ impl Source {
         concurrency: usize,
         progress: Progress,
     ) -> Result<Self, SourceError> {
-        // Redirects are not followed. They would send the token to another host, and change each POST to a GET.
-        let builder = || {
-            let builder = Client::builder().connect_timeout(WEBHOOK_DIAL_TIMEOUT).timeout(IMPORT_REQUEST_TIMEOUT);
-            builder.redirect(Policy::none()).no_proxy()
-        };
-        let client = sender::build_client(&[base_url.as_str()], builder).map_err(SourceError::Client)?;
+        let client = sender::build_client(&[base_url.as_str()], client_builder).map_err(SourceError::Client)?;
         let limiter = AdaptiveLimiter::new(concurrency);
         let last_success = Mutex::new(Instant::now());
         Ok(Self {
@@ -313,6 +308,12 @@ impl Source {
             }
         }
     }
+}
+
+/// Redirects are not followed. They would send the token to another host, and change each POST to a GET.
+fn client_builder() -> ClientBuilder {
+    let builder = Client::builder().connect_timeout(WEBHOOK_DIAL_TIMEOUT).timeout(IMPORT_REQUEST_TIMEOUT);
+    builder.redirect(Policy::none()).no_proxy()
 }
 
 /// Position in a list.

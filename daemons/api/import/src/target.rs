@@ -141,16 +141,17 @@ impl Target {
         let mut responses = Vec::with_capacity(queries.len());
         for chunk in queries.chunks(QUERIES_PER_LOOKUP) {
             let chunk: Vec<pb::Query> = chunk.iter().map(|query| pb::Query { kind: Some(query.clone()) }).collect();
-            let call = || async {
-                let responses = self.cluster.lookup(chunk.clone()).await?;
-                match responses.iter().find_map(|response| response.error.clone()) {
-                    Some(error) => Err(CallError::from(error)),
-                    None => Ok(responses),
-                }
-            };
-            responses.extend(self.with_retries(call).await?);
+            responses.extend(self.with_retries(|| self.lookup_once(chunk.clone())).await?);
         }
         Ok(responses)
+    }
+
+    async fn lookup_once(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, CallError> {
+        let responses = self.cluster.lookup(queries).await?;
+        match responses.iter().find_map(|response| response.error.clone()) {
+            Some(error) => Err(CallError::from(error)),
+            None => Ok(responses),
+        }
     }
 
     /// Writes rows. Changes of one user or channel are applied in order.
@@ -169,7 +170,7 @@ impl Target {
             let request =
                 pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
             let page = self.with_retries(|| self.cluster.scan_list(request.clone())).await?;
-            let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
+            let last = if page.more { page.members.last().map(|member| member.uid.clone()) } else { None };
             members.extend(page.members.into_iter().map(|member| member.uid));
             let Some(last) = last else { return Ok(members) };
             after = last;
@@ -226,11 +227,8 @@ impl Target {
 
     /// Counts the members of channels, in the same order. Numbers above 1,000 are not exact.
     pub(super) async fn member_counts(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<u64>, TargetError> {
-        let list = |channel| {
-            pb::query::Kind::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) })
-        };
         Ok(self
-            .lookup(channels.into_iter().map(list).collect())
+            .lookup(channels.into_iter().map(member_count_query).collect())
             .await?
             .into_iter()
             .map(|response| response.number)
@@ -336,6 +334,10 @@ impl Target {
             }
         }
     }
+}
+
+fn member_count_query(channel: pb::ChannelRef) -> pb::query::Kind {
+    pb::query::Kind::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) })
 }
 
 /// Creates an import request that applies only if the channel still ends at `head`.

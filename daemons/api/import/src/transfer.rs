@@ -32,8 +32,8 @@ impl ImportRun {
         from_seq: u64,
         limit: usize,
     ) -> Result<Vec<Message>, ImportError> {
-        let users = split_person_id(&source_channel.channel_id)
-            .filter(|_| source_channel.channel_type == ChannelType::PERSON.0);
+        let is_person = source_channel.channel_type == ChannelType::PERSON.0;
+        let users = if is_person { split_person_id(&source_channel.channel_id) } else { None };
         let is_command_channel = strip_cmd_suffix(&source_channel.channel_id) != source_channel.channel_id;
         let mut messages = if users.is_some() && is_command_channel {
             self.fetch_person_commands(source_channel, from_seq, limit).await?
@@ -54,7 +54,7 @@ impl ImportRun {
         messages.retain(|message| message.message_seq >= from_seq);
         messages.sort_unstable_by_key(|message| message.message_seq);
         messages.dedup_by_key(|message| message.message_seq);
-        if let Some(first) = messages.first_mut().filter(|_| is_command_channel) {
+        if is_command_channel && let Some(first) = messages.first_mut() {
             // The first message lacks its flags.
             first.header.sync_once = 1;
         }
@@ -155,20 +155,18 @@ impl ImportRun {
         source_channel: &SourceChannel,
         messages: &[Message],
     ) -> Result<(), ImportError> {
-        let is_stream = |message: &&Message| message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
-        let streams: Vec<&Message> = messages.iter().filter(is_stream).collect();
-        let Some(id) =
-            to_internal_id(&source_channel.channel_id, source_channel.channel_type).filter(|_| !streams.is_empty())
-        else {
+        let streams: Vec<&Message> = messages.iter().filter(|message| is_stream(message)).collect();
+        if streams.is_empty() {
             return Ok(());
-        };
+        }
+        let Some(id) = to_internal_id(&source_channel.channel_id, source_channel.channel_type) else { return Ok(()) };
         let channel =
             pb::ChannelRef { id: strip_cmd_suffix(&id).to_owned(), r#type: source_channel.channel_type.into() };
-        let stream_ref = |message: &&Message| pb::StreamRef {
+        let stream_refs = streams.iter().map(|message| pb::StreamRef {
             channel: Some(channel.clone()),
             client_msg_no: message.client_msg_no.clone(),
-        };
-        let stored = self.target.read_events(streams.iter().map(stream_ref).collect()).await?;
+        });
+        let stored = self.target.read_events(stream_refs.collect()).await?;
         for (message, stored) in streams.into_iter().zip(stored) {
             let Some(change) = convert::to_events_change(message, &channel, stored.revision) else { continue };
             let (has_ended, is_unchanged) = change.events.as_ref().map_or((true, true), |new| {
@@ -221,4 +219,8 @@ impl ImportRun {
         })
         .await
     }
+}
+
+fn is_stream(message: &Message) -> bool {
+    message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty()
 }

@@ -77,18 +77,15 @@ impl ImportRun {
 
     /// Creates rows for users who have none here. Returns these users.
     pub(super) async fn create_user_rows(&self, users: &[User]) -> Result<Vec<String>, ImportError> {
-        let key = |user: &User| pb::RowKey { table: pb::Table::User.into(), id: user.uid.clone(), sub: 0 };
-        let stored = self.target.read_rows(users.iter().map(key).collect()).await?;
+        let stored = self.target.read_rows(users.iter().map(user_row_key).collect()).await?;
         let missing: Vec<&User> =
-            users.iter().zip(stored).filter(|(_, to_command)| to_command.is_none()).map(|(user, _)| user).collect();
-        let to_command = |user: &&User| {
-            put_command(
-                &user.uid,
-                key(user),
-                pb::UserRow { created_at_ms: user.created_at / 1_000_000 }.encode_to_vec(),
-            )
-        };
-        self.target.write(&missing.iter().map(to_command).collect::<Vec<_>>()).await?;
+            users.iter().zip(stored).filter(|(_, row)| row.is_none()).map(|(user, _)| user).collect();
+        let mut commands = Vec::with_capacity(missing.len());
+        for user in &missing {
+            let row = pb::UserRow { created_at_ms: user.created_at / 1_000_000 };
+            commands.push(put_command(&user.uid, user_row_key(user), row.encode_to_vec()));
+        }
+        self.target.write(&commands).await?;
         self.progress.add_imported(Category::Users, missing.len(), 0);
         Ok(missing.into_iter().map(|user| user.uid.clone()).collect())
     }
@@ -135,17 +132,8 @@ impl ImportRun {
         if uid.trim() != uid {
             // COMPAT: this route trims the spaces around a uid, so it has searched for another user. Ask the route for
             // clients instead, which also returns read positions.
-            let row = |row: SyncedConversation| Conversation {
-                channel_id: if row.channel_type == ChannelType::PERSON.0 {
-                    person_channel_id(uid, &row.channel_id)
-                } else {
-                    row.channel_id
-                },
-                channel_type: row.channel_type,
-                readed_to_msg_seq: row.readed_to_msg_seq,
-                ..Conversation::default()
-            };
-            all.extend(self.sync_conversations(uid).await?.into_iter().flatten().map(row));
+            let synced = self.sync_conversations(uid).await?;
+            all.extend(synced.into_iter().flatten().map(|row| to_conversation(uid, row)));
         }
         Ok(all)
     }
@@ -207,16 +195,7 @@ impl ImportRun {
             is_chat && was_imported && !retained.contains(&(channel.r#type, &*channel.id))
         };
         let local = self.target.read_conversations(uid).await?;
-        let leave_command = |row: pb::Conversation| {
-            let change = pb::ConversationChange {
-                channel: row.channel,
-                kinds: Kinds::Chat.into(),
-                merge_mode: MergeMode::Leave.into(),
-                ..Default::default()
-            };
-            conversation_command(uid, change)
-        };
-        Ok(local.into_iter().filter(is_removed).map(leave_command).collect())
+        Ok(local.into_iter().filter(is_removed).map(|row| leave_command(uid, row)).collect())
     }
 
     /// Reads the deny list and the allow list of a channel or user.
@@ -319,21 +298,18 @@ impl ImportRun {
             }
         }
         let stored = self.target.read_rows(changed.iter().map(|(key, ..)| key.clone()).collect()).await?;
-        let is_replaced = |(row, (_, device, _)): &(Option<Vec<u8>>, &(pb::RowKey, &Device, Fingerprint))| {
-            row.as_ref()
-                .and_then(|row| pb::DeviceRow::decode(&**row).ok_or_report_row("device row", &device.uid))
-                .is_some_and(|row| row.token != device.token)
-        };
-        let replaced = stored.into_iter().zip(&changed).filter(is_replaced).count();
-        let row = |device: &Device| pb::DeviceRow {
-            token: device.token.clone(),
-            level: device.device_level.into(),
-            updated_at_ms: if device.updated_at > 0 { device.updated_at / 1_000_000 } else { unix_ms() },
-            quit_ms: 0,
-        };
+        let mut replaced = 0;
+        for (row, (_, device, _)) in stored.into_iter().zip(&changed) {
+            if let Some(row) = row
+                && let Some(old) = pb::DeviceRow::decode(&*row).ok_or_report_row("device row", &device.uid)
+                && old.token != device.token
+            {
+                replaced += 1;
+            }
+        }
         let rows: Vec<pb::Command> = changed
             .iter()
-            .map(|(key, device, _)| put_command(&device.uid, key.clone(), row(device).encode_to_vec()))
+            .map(|(key, device, _)| put_command(&device.uid, key.clone(), to_device_row(device).encode_to_vec()))
             .collect();
         self.target.write(&rows).await?;
         self.progress.add_imported(Category::Tokens, rows.len(), replaced);
@@ -378,6 +354,42 @@ impl ImportRun {
     }
 }
 
+fn user_row_key(user: &User) -> pb::RowKey {
+    pb::RowKey { table: pb::Table::User.into(), id: user.uid.clone(), sub: 0 }
+}
+
+fn to_conversation(uid: &str, row: SyncedConversation) -> Conversation {
+    Conversation {
+        channel_id: if row.channel_type == ChannelType::PERSON.0 {
+            person_channel_id(uid, &row.channel_id)
+        } else {
+            row.channel_id
+        },
+        channel_type: row.channel_type,
+        readed_to_msg_seq: row.readed_to_msg_seq,
+        ..Conversation::default()
+    }
+}
+
+fn leave_command(uid: &str, row: pb::Conversation) -> pb::Command {
+    let change = pb::ConversationChange {
+        channel: row.channel,
+        kinds: Kinds::Chat.into(),
+        merge_mode: MergeMode::Leave.into(),
+        ..Default::default()
+    };
+    conversation_command(uid, change)
+}
+
+fn to_device_row(device: &Device) -> pb::DeviceRow {
+    pb::DeviceRow {
+        token: device.token.clone(),
+        level: device.device_level.into(),
+        updated_at_ms: if device.updated_at > 0 { device.updated_at / 1_000_000 } else { unix_ms() },
+        quit_ms: 0,
+    }
+}
+
 /// Whether this server accepts an id of this length.
 pub(super) fn is_valid_id(id: &str) -> bool {
     (1..=ID_BYTES_MAX).contains(&id.len())
@@ -409,7 +421,7 @@ pub(super) fn to_internal_id(id: &str, channel_type: u8) -> Option<String> {
     let base = strip_cmd_suffix(id);
     if channel_type != ChannelType::PERSON {
         let len_max = if channel_type == ChannelType::AGENT { 2 * ID_BYTES_MAX } else { ID_BYTES_MAX };
-        return (1..=len_max).contains(&base.len()).then(|| id.to_owned());
+        return if (1..=len_max).contains(&base.len()) { Some(id.to_owned()) } else { None };
     }
     let (a, b) = split_person_id(id).filter(|(a, b)| a.len().max(b.len()) <= ID_BYTES_MAX)?;
     Some(person_channel_id(a, b) + id.get(base.len()..).unwrap_or_default())

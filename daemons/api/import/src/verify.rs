@@ -113,12 +113,8 @@ impl ImportRun {
             self.progress.add_done(channels.len());
             let channels =
                 channels.into_iter().filter(|channel| ChannelType(channel.channel_type) != ChannelType::PERSON);
-            let with_count = |channel: Channel| {
-                let id = strip_cmd_suffix(&channel.channel_id).to_owned();
-                let remote = channel.subscriber_count.filter(|_| is_valid_id(&id))?;
-                Some((pb::ChannelRef { id, r#type: channel.channel_type.into() }, remote))
-            };
-            let (channels, remote): (Vec<_>, Vec<_>) = channels.filter_map(with_count).unzip();
+            let (channels, remote): (Vec<_>, Vec<_>) =
+                channels.filter_map(|channel| with_member_count(&channel)).unzip();
             let local = self.target.member_counts(channels.clone()).await?;
             let is_mismatch = |(remote, local): (u64, u64)| remote.min(EXACT_COUNT_MAX) != local.min(EXACT_COUNT_MAX);
             let mismatched =
@@ -172,11 +168,7 @@ impl ImportRun {
     }
 
     async fn source_read_states(&self, uid: &str) -> Result<Option<ReadStates>, ImportError> {
-        let to_entry = |row: SyncedConversation| {
-            let state = ReadState { read_seq: row.readed_to_msg_seq, unread: row.unread, last_seq: row.last_msg_seq };
-            ((row.channel_id, row.channel_type), state)
-        };
-        Ok(self.sync_conversations(uid).await?.map(|rows| rows.into_iter().map(to_entry).collect()))
+        Ok(self.sync_conversations(uid).await?.map(|rows| rows.into_iter().map(source_read_state).collect()))
     }
 
     /// `None`: this node cannot answer now.
@@ -190,15 +182,7 @@ impl ImportRun {
         )
         .await
         .ok();
-        let to_entry = |row: Conversation| {
-            let state = ReadState {
-                read_seq: row.readed_to_msg_seq.into(),
-                unread: row.unread.into(),
-                last_seq: row.last_msg_seq.into(),
-            };
-            ((row.channel_id, row.channel_type), state)
-        };
-        Ok(rows.map(|rows| rows.into_iter().map(to_entry).collect()))
+        Ok(rows.map(|rows| rows.into_iter().map(target_read_state).collect()))
     }
 
     /// Finds a conversation that the user does not have here, although its messages are imported.
@@ -217,18 +201,41 @@ impl ImportRun {
             rows.iter().filter_map(|row| row.channel.as_ref()).map(|channel| (&*channel.id, channel.r#type)).collect();
         let missing: Vec<(&SourceChannelKey, &ReadState)> =
             remote.iter().filter(|(key, _)| !local.contains_key(*key)).collect();
-        let channel = |(id, channel_type): &SourceChannelKey| {
-            let id =
-                if ChannelType(*channel_type) == ChannelType::PERSON { person_channel_id(uid, id) } else { id.clone() };
-            pb::ChannelRef { id, r#type: (*channel_type).into() }
-        };
-        let channels: Vec<pb::ChannelRef> = missing.iter().map(|(key, _)| channel(key)).collect();
+        let channels: Vec<pb::ChannelRef> = missing.iter().map(|(key, _)| conversation_channel(uid, key)).collect();
         let heads = self.target.channel_heads(channels.clone()).await?;
         let mismatch = missing.into_iter().zip(channels.iter().zip(heads)).find(|((_, state), (channel, head))| {
             head.seq == state.last_seq && !stored.contains(&(&*channel.id, channel.r#type))
         });
         Ok(mismatch.map(|((key, _), _)| key.clone()))
     }
+}
+
+fn with_member_count(channel: &Channel) -> Option<(pb::ChannelRef, u64)> {
+    let count = channel.subscriber_count?;
+    let id = strip_cmd_suffix(&channel.channel_id);
+    if !is_valid_id(id) {
+        return None;
+    }
+    Some((pb::ChannelRef { id: id.to_owned(), r#type: channel.channel_type.into() }, count))
+}
+
+fn source_read_state(row: SyncedConversation) -> (SourceChannelKey, ReadState) {
+    let state = ReadState { read_seq: row.readed_to_msg_seq, unread: row.unread, last_seq: row.last_msg_seq };
+    ((row.channel_id, row.channel_type), state)
+}
+
+fn target_read_state(row: Conversation) -> (SourceChannelKey, ReadState) {
+    let state = ReadState {
+        read_seq: row.readed_to_msg_seq.into(),
+        unread: row.unread.into(),
+        last_seq: row.last_msg_seq.into(),
+    };
+    ((row.channel_id, row.channel_type), state)
+}
+
+fn conversation_channel(uid: &str, (id, channel_type): &SourceChannelKey) -> pb::ChannelRef {
+    let id = if ChannelType(*channel_type) == ChannelType::PERSON { person_channel_id(uid, id) } else { id.clone() };
+    pb::ChannelRef { id, r#type: (*channel_type).into() }
 }
 
 /// Finds a channel in which the read messages of a user differ from the old server. Skips channels whose newest message
@@ -242,14 +249,15 @@ fn find_read_mismatch<'a>(
     local: &ReadStates,
     is_first_run: bool,
 ) -> Option<&'a SourceChannelKey> {
-    let is_mismatch = |(key, remote): &(&SourceChannelKey, &ReadState)| {
-        let disagrees = |local: &ReadState| {
-            local.read_seq < remote.read_seq
-                || is_first_run && (local.read_seq > remote.read_seq || local.unread > remote.unread)
-        };
-        local.get(*key).is_some_and(|local| local.last_seq == remote.last_seq && disagrees(local))
-    };
-    remote.iter().find(is_mismatch).map(|(key, _)| key)
+    for (key, remote) in remote {
+        let Some(local) = local.get(key) else { continue };
+        let disagrees = local.read_seq < remote.read_seq
+            || is_first_run && (local.read_seq > remote.read_seq || local.unread > remote.unread);
+        if local.last_seq == remote.last_seq && disagrees {
+            return Some(key);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -49,7 +49,8 @@ struct DaemonStatus {
 
 /// Returns the new states of the daemons.
 fn daemon_statuses(previous: &[DaemonStatus], table: &Table, now: Instant) -> Vec<DaemonStatus> {
-    let status_of = |(i, daemon): (usize, Daemon)| {
+    let mut statuses = Vec::with_capacity(PIPELINE_DAEMONS.len());
+    for (i, daemon) in PIPELINE_DAEMONS.into_iter().enumerate() {
         let (ready, total) = table
             .local_instances(daemon)
             .fold((0, 0), |(ready, total), row| (ready + usize::from(row.state == RowState::Ready), total + 1));
@@ -58,11 +59,12 @@ fn daemon_statuses(previous: &[DaemonStatus], table: &Table, now: Instant) -> Ve
         let (down_since, outage_ms) = match last.and_then(|last| last.down_since) {
             Some(down_since) if is_all_ready => (None, Some((now - down_since).as_millis())),
             Some(down_since) => (Some(down_since), None),
-            None => ((!is_all_ready).then_some(now), last.and_then(|last| last.outage_ms).filter(|_| is_all_ready)),
+            None if is_all_ready => (None, last.and_then(|last| last.outage_ms)),
+            None => (Some(now), None),
         };
-        DaemonStatus { name: daemon.to_string(), ready, total, outage_ms, down_since }
-    };
-    PIPELINE_DAEMONS.into_iter().enumerate().map(status_of).collect()
+        statuses.push(DaemonStatus { name: daemon.to_string(), ready, total, outage_ms, down_since });
+    }
+    statuses
 }
 
 /// Returns the names of stopped daemons. Nothing restarts them.

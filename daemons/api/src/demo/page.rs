@@ -127,8 +127,8 @@ fn request_host(headers: &HeaderMap) -> Option<&str> {
         .rsplit_once(':')
         .filter(|(_, port)| port.bytes().all(|b| b.is_ascii_digit()))
         .map_or(host, |(name, _)| name);
-    let is_safe_byte = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
-    (!name.is_empty() && name.bytes().all(is_safe_byte)).then_some(name)
+    let is_safe = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b));
+    if is_safe && !name.is_empty() { Some(name) } else { None }
 }
 
 pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body::Body>) -> Response {

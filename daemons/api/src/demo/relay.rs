@@ -96,8 +96,10 @@ fn checked_login(message: &Message, session_id: &str) -> Option<Message> {
     let Message::Text(text) = message else { return None };
     let request: serde_json::Value = serde_json::from_str(text).ok()?;
     let uid = request.get("params")?.get("uid")?.as_str()?;
-    let is_allowed = request.get("method")? == "connect" && parse_session(uid) == Some(session_id);
-    is_allowed.then(|| Message::text(request.to_string()))
+    if request.get("method")? != "connect" || parse_session(uid) != Some(session_id) {
+        return None;
+    }
+    Some(Message::text(request.to_string()))
 }
 
 #[cfg(test)]

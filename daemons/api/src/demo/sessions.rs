@@ -55,13 +55,16 @@ pub(super) enum AddError {
 /// clients, or the bridge of a container.
 pub(super) fn visitor_key(addr: IpAddr) -> Option<IpAddr> {
     match addr.to_canonical() {
-        IpAddr::V4(v4) => {
-            (!(v4.is_loopback() || v4.is_private() || v4.is_link_local() || v4.is_unspecified())).then_some(v4.into())
+        IpAddr::V4(v4) if v4.is_loopback() || v4.is_private() || v4.is_link_local() || v4.is_unspecified() => None,
+        IpAddr::V4(v4) => Some(v4.into()),
+        IpAddr::V6(v6)
+            if v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_unspecified() =>
+        {
+            None
         }
         IpAddr::V6(v6) => {
             let network = v6.to_bits() & (u128::MAX << (128 - 56));
-            (!(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_unspecified()))
-                .then_some(IpAddr::V6(network.into()))
+            Some(IpAddr::V6(network.into()))
         }
     }
 }
@@ -178,11 +181,12 @@ impl Sessions {
             Err(err) if err.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
-        let parse_line = |line: &str| {
-            let (id, created_at) = line.split_once(' ').unwrap_or_default();
-            Some((id.to_owned(), created_at.parse::<i64>().ok_or_report(Damaged::File, self.file.display())?))
-        };
-        Ok(text.lines().filter_map(parse_line).collect())
+        Ok(text.lines().filter_map(|line| self.parse_line(line)).collect())
+    }
+
+    fn parse_line(&self, line: &str) -> Option<(String, i64)> {
+        let (id, created_at) = line.split_once(' ').unwrap_or_default();
+        Some((id.to_owned(), created_at.parse::<i64>().ok_or_report(Damaged::File, self.file.display())?))
     }
 }
 

@@ -66,13 +66,12 @@ pub(super) async fn remove(node: &dyn Node, session_id: &str) -> Result<(), Node
     for role in CLIENT_ROLES {
         let uid = make_id(role, session_id);
         node.sign_out(QuitRequest { uid: uid.clone(), device_flag: -1 }).await?;
-        let delete_row = |table: pb::Table, sub: u32| {
-            let key = pb::RowKey { table: table.into(), id: uid.clone(), sub };
-            pb::Command { routing_id: uid.clone(), change: Some(Change::Delete(key)) }
-        };
         node.change_user(
             &uid,
-            vec![delete_row(pb::Table::Device, WEB_DEVICE_FLAG.into()), delete_row(pb::Table::User, 0)],
+            vec![
+                delete_row_command(&uid, pb::Table::Device, WEB_DEVICE_FLAG.into()),
+                delete_row_command(&uid, pb::Table::User, 0),
+            ],
         )
         .await?;
     }
@@ -104,4 +103,9 @@ pub(super) async fn remove(node: &dyn Node, session_id: &str) -> Result<(), Node
         }
     }
     Ok(())
+}
+
+fn delete_row_command(uid: &str, table: pb::Table, sub: u32) -> pb::Command {
+    let key = pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
+    pb::Command { routing_id: uid.to_owned(), change: Some(Change::Delete(key)) }
 }

@@ -59,13 +59,14 @@ pub async fn require_token(State(auth): State<AuthConfig>, request: Request, nex
 
 /// Checks the token and the rights of a request on the business port, and adds the caller to it. `None`: it passes.
 pub(crate) fn authorize_backend(api: &Api, request: &mut Request) -> Option<Response> {
-    token_refusal(request, &api.config.manager_token, &api.config.allowed_origins).or_else(|| {
-        let rights = identify_caller(api, request);
-        let is_forbidden = written_resource(request.method(), request.uri().path())
-            .is_some_and(|resource| !rights.can_write(resource));
-        request.extensions_mut().insert(rights);
-        is_forbidden.then(|| ApiError::Forbidden.into_response())
-    })
+    if let Some(refusal) = token_refusal(request, &api.config.manager_token, &api.config.allowed_origins) {
+        return Some(refusal);
+    }
+    let rights = identify_caller(api, request);
+    let is_forbidden =
+        written_resource(request.method(), request.uri().path()).is_some_and(|resource| !rights.can_write(resource));
+    request.extensions_mut().insert(rights);
+    if is_forbidden { Some(ApiError::Forbidden.into_response()) } else { None }
 }
 
 /// Returns 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a
@@ -134,17 +135,15 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     } else {
         let token = session_token(&request);
         // COMPAT: texts of the original.
-        let unauthorized =
-            |error: &str| json_response(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }));
         if token.is_empty() && !request.headers().contains_key(header::AUTHORIZATION) {
-            return unauthorized("Authorization header is required");
+            return unauthorized_response("Authorization header is required");
         }
         match api.authenticator.verify_token(&token) {
             Ok(operator) => {
                 request.extensions_mut().insert(OperatorName(operator.name));
                 operator.rights
             }
-            Err(err) => return unauthorized(&err.to_string()),
+            Err(err) => return unauthorized_response(&err.to_string()),
         }
     };
     let path = request.uri().path();
@@ -158,14 +157,18 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     next.run(request).await
 }
 
+fn unauthorized_response(error: &str) -> Response {
+    json_response(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }))
+}
+
 /// Returns the session token. COMPAT: it is in the header `Authorization`, or else in the query.
 fn session_token(request: &Request) -> String {
     let header = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let query = || {
-        form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect::<Vec<_>>()
-    };
-    let text = header
-        .or_else(|| query().into_iter().find(|(key, _)| key == "Authorization").map(|(_, value)| value))
-        .unwrap_or_default();
+    let text = header.or_else(|| authorization_parameter(request)).unwrap_or_default();
     text.strip_prefix("Bearer ").unwrap_or(&text).to_owned()
+}
+
+fn authorization_parameter(request: &Request) -> Option<String> {
+    let mut parameters = form_urlencoded::parse(request.uri().query()?.as_bytes());
+    parameters.find(|(key, _)| key == "Authorization").map(|(_, value)| value.into_owned())
 }

@@ -56,8 +56,9 @@ fn parse_authority(address: &str) -> Option<(String, Option<u16>)> {
 
 fn is_local_host(host: &str) -> bool {
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    let is_local = |address: IpAddr| address.to_canonical().is_loopback() || address.is_unspecified();
-    host == "localhost" || host.ends_with(".localhost") || address.is_ok_and(is_local)
+    host == "localhost"
+        || host.ends_with(".localhost")
+        || address.is_ok_and(|address| address.to_canonical().is_loopback() || address.is_unspecified())
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::http::Request;
+use axum::http::{HeaderName, HeaderValue, Request};
 use tokio_util::task::TaskTracker;
 use tonic::{Response, Status};
 use tower::ServiceExt as _;
@@ -64,11 +64,16 @@ async fn dispatch(router: Router, request: Request<Body>) -> Result<pb::Response
         Ok(response) => response.into_parts(),
         Err(never) => match never {},
     };
-    let too_large = |err: axum::Error| with_code(Code::TooLarge, format!("answer: {err}"));
-    let body = to_bytes(body, MESSAGE_BYTES_MAX - INTERNAL_HEADERS_BYTES).await.map_err(too_large)?;
-    let header = |(name, value): (&axum::http::HeaderName, &axum::http::HeaderValue)| pb::Header {
-        name: name.to_string(),
-        value: value.as_bytes().to_vec(),
-    };
-    Ok(pb::Response { status: head.status.as_u16().into(), headers: head.headers.iter().map(header).collect(), body })
+    let body = to_bytes(body, MESSAGE_BYTES_MAX - INTERNAL_HEADERS_BYTES)
+        .await
+        .map_err(|err| with_code(Code::TooLarge, format!("answer: {err}")))?;
+    Ok(pb::Response {
+        status: head.status.as_u16().into(),
+        headers: head.headers.iter().map(to_header).collect(),
+        body,
+    })
+}
+
+fn to_header((name, value): (&HeaderName, &HeaderValue)) -> pb::Header {
+    pb::Header { name: name.to_string(), value: value.as_bytes().to_vec() }
 }

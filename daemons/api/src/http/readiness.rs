@@ -117,20 +117,25 @@ pub fn follower_readiness(accepts_clients: bool, table: &Table) -> Readiness {
 /// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A
 /// daemon that is restarting is not included.
 fn unavailable_daemons(table: &Table) -> Vec<BlockingComponent> {
-    let check = |daemon: Daemon| {
-        let state_at = |addr: ProcessAddr| table.row(daemon, addr).map(|row| (addr.is_local(), row.state));
-        match daemon {
-            // Workers without buckets do not count. One available owner is enough, because the shards of a node
-            // without workers move to the others.
-            Daemon::Worker(_) if table.cluster_node_id().0 != 0 => {
-                let owners = Bucket::all().filter_map(|bucket| table.owner(daemon, bucket));
-                blocking_if_all_down(daemon, owners.filter_map(state_at))
-            }
-            Daemon::Api => blocking_if_all_down(daemon, state_at(table.serving_addr()).into_iter()),
-            _ => blocking_if_all_down(daemon, table.local_instances(daemon).map(|row| (true, row.state))),
+    Daemon::ALL
+        .into_iter()
+        .filter(|daemon| is_required(*daemon))
+        .filter_map(|daemon| check_daemon(table, daemon))
+        .collect()
+}
+
+fn check_daemon(table: &Table, daemon: Daemon) -> Option<BlockingComponent> {
+    let state_at = |addr: ProcessAddr| table.row(daemon, addr).map(|row| (addr.is_local(), row.state));
+    match daemon {
+        // Workers without buckets do not count. One available owner is enough, because the shards of a node
+        // without workers move to the others.
+        Daemon::Worker(_) if table.cluster_node_id().0 != 0 => {
+            let owners = Bucket::all().filter_map(|bucket| table.owner(daemon, bucket));
+            blocking_if_all_down(daemon, owners.filter_map(state_at))
         }
-    };
-    Daemon::ALL.into_iter().filter(|daemon| is_required(*daemon)).filter_map(check).collect()
+        Daemon::Api => blocking_if_all_down(daemon, state_at(table.serving_addr()).into_iter()),
+        _ => blocking_if_all_down(daemon, table.local_instances(daemon).map(|row| (true, row.state))),
+    }
 }
 
 fn is_down(state: RowState) -> bool {

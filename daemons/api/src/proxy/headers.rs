@@ -19,7 +19,8 @@ pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let listed =
         headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
     let listed: Vec<HeaderName> = listed.filter_map(|name| name.trim().parse().ok()).collect();
-    let upgrade = headers.remove(UPGRADE).filter(|_| listed.contains(&UPGRADE));
+    let upgrade = headers.remove(UPGRADE);
+    let is_upgrade_listed = listed.contains(&UPGRADE);
     let standard = [
         CONNECTION,
         TE,
@@ -31,7 +32,7 @@ pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     for name in listed.into_iter().chain(standard) {
         headers.remove(name);
     }
-    upgrade
+    if is_upgrade_listed { upgrade } else { None }
 }
 
 /// Prepares the headers of a request for the node that serves.
@@ -51,7 +52,6 @@ pub(super) fn prepare_request(
     for name in [CLIENT_ADDR_HEADER, CLIENT_MSG_NO_HEADER] {
         headers.remove(name);
     }
-    let header_value = |text: &str| HeaderValue::try_from(text).expect("addresses and numbers are ASCII");
     headers.insert(CLIENT_ADDR_HEADER, header_value(&client_addr.to_string()));
     if !client_msg_no.is_empty() {
         headers.insert(CLIENT_MSG_NO_HEADER, header_value(client_msg_no));
@@ -61,6 +61,10 @@ pub(super) fn prepare_request(
         headers.insert(UPGRADE, protocol.clone());
     }
     upgrade
+}
+
+fn header_value(text: &str) -> HeaderValue {
+    HeaderValue::try_from(text).expect("addresses and numbers are ASCII")
 }
 
 /// Removes a header from a request and returns its text.

@@ -76,15 +76,16 @@ impl ProxyServer {
     #[must_use]
     pub fn socket_handler(&self) -> RawHandler {
         let server = self.clone();
-        let accept = move |stream| {
-            let handler = server.clone();
-            server.connections.spawn(async move {
-                if let Err(err) = handler.serve(stream).await {
-                    tracing::debug!(%err, "a connection of another node ended");
-                }
-            });
-        };
-        RawHandler { preface: &PREFACE, on_conn: Arc::new(accept) }
+        RawHandler { preface: &PREFACE, on_conn: Arc::new(move |stream| server.spawn_connection(stream)) }
+    }
+
+    fn spawn_connection(&self, stream: UnixStream) {
+        let handler = self.clone();
+        self.connections.spawn(async move {
+            if let Err(err) = handler.serve(stream).await {
+                tracing::debug!(%err, "a connection of another node ended");
+            }
+        });
     }
 
     /// Number of connections of other nodes.

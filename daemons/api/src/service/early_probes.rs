@@ -33,16 +33,18 @@ impl EarlyProbes {
     pub(super) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
         let (routes, routes_rx) = watch::channel(None);
         let probes = starting_router();
-        let page_deadline = context.config().cluster.is_multi_node().then(|| Instant::now() + PROXY_TIMEOUT);
+        let is_multi_node = context.config().cluster.is_multi_node();
+        let page_deadline = is_multi_node.then(|| Instant::now() + PROXY_TIMEOUT);
         let mut router =
             Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), page_deadline, request));
-        if page_deadline.is_some() {
+        if is_multi_node {
             router = with_outage_page(router, context, metrics);
         }
-        let listener = context.dup_listener(Port::Manager.name()).or_exit(Exit::Temporary)?;
-        let serve =
-            |listener| RunningPort::serve(Timeouts::default(), &listener, None, router, metrics.connections.clone());
-        Ok(Self { routes, port: listener.map(serve).transpose()? })
+        let Some(listener) = context.dup_listener(Port::Manager.name()).or_exit(Exit::Temporary)? else {
+            return Ok(Self { routes, port: None });
+        };
+        let port = RunningPort::serve(Timeouts::default(), &listener, None, router, metrics.connections.clone())?;
+        Ok(Self { routes, port: Some(port) })
     }
 
     /// Stops accepting connections, because another server does that now. Its `routes` answer the open ones.
@@ -67,7 +69,8 @@ async fn dispatch(
     page_deadline: Option<Instant>,
     request: Request,
 ) -> Response {
-    if let Some(deadline) = page_deadline.filter(|_| is_page_request(&request))
+    if let Some(deadline) = page_deadline
+        && is_page_request(&request)
         && timeout_at(deadline, routes_rx.wait_for(Option::is_some)).await.is_err()
     {
         return (Extension(Unanswered), ApiError::Unavailable("the node starts")).into_response();

@@ -24,13 +24,14 @@ pub(super) fn take_public_listeners(context: &Context) -> Result<Vec<PublicListe
     let optional = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(take_listener);
     let listeners: Vec<_> = std::iter::once(http).chain(optional).collect();
     let has_tls = |port: proxy::Port| port.has_tls(context.config());
-    let tls_config = listeners
-        .iter()
-        .any(|(port, _)| has_tls(*port))
-        .then(|| context.certificates(TLS_COMPONENT).server_config(&["http/1.1"]));
+    let tls_config = if listeners.iter().any(|(port, _)| has_tls(*port)) {
+        Some(context.certificates(TLS_COMPONENT).server_config(&["http/1.1"]))
+    } else {
+        None
+    };
     Ok(listeners
         .into_iter()
-        .map(|(port, listener)| (port, listener, tls_config.clone().filter(|_| has_tls(port))))
+        .map(|(port, listener)| (port, listener, if has_tls(port) { tls_config.clone() } else { None }))
         .collect())
 }
 

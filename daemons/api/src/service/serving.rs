@@ -142,13 +142,14 @@ async fn prepare_webhooks(
     identity: ProcessIdentity,
 ) -> PreparedWebhooks {
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
+    let owners = if context.config().cluster.is_multi_node() {
+        Some(Owners::new(context.node_table(), components.metrics.owner_retries.clone()))
+    } else {
+        None
+    };
     let webhook_context = webhook::WebhookContext {
         cluster: components.cluster.clone(),
-        owners: context
-            .config()
-            .cluster
-            .is_multi_node()
-            .then(|| Owners::new(context.node_table(), components.metrics.owner_retries.clone())),
+        owners,
         consumers: ConsumerRegistry::new(
             Arc::new(components.cluster.clone()),
             &running.webhooks_tasks,

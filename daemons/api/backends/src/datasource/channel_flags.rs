@@ -75,8 +75,9 @@ pub(super) fn parse(response: &Value) -> Result<ChannelFlags, FlagsError> {
     let data = fields.iter().find_map(|(name, value)| {
         value.as_object().filter(|inner| name.eq_ignore_ascii_case("data") && has_flag(inner))
     });
-    if let Some(data) =
-        data.filter(|_| !has_flag(fields) && !fields.iter().any(|(name, value)| is_error_field(name, value)))
+    if let Some(data) = data
+        && !has_flag(fields)
+        && !fields.iter().any(|(name, value)| is_error_field(name, value))
     {
         return parse(&Value::Object(data.clone()));
     }

@@ -69,7 +69,10 @@ pub(super) async fn refresh_body(
     body: &[u8],
 ) -> Result<Option<Vec<u8>>, CallError> {
     let unchanged = || Ok(Some(body.to_vec()));
-    let Some(mut json) = serde_json::from_slice::<Value>(body).ok().filter(|_| event == MSG_OFFLINE) else {
+    if event != MSG_OFFLINE {
+        return unchanged();
+    }
+    let Ok(mut json) = serde_json::from_slice::<Value>(body) else {
         return unchanged();
     };
     // A dead letter has one message, which is in an array if the endpoint takes batches.
@@ -105,7 +108,9 @@ pub(super) async fn refresh_body(
     {
         fields["payload"] = STANDARD.encode(stored_message.message.payload).into();
     }
-    if let Some(fields) = fields.as_object_mut().filter(|_| !current.readers.is_empty()) {
+    if !current.readers.is_empty()
+        && let Some(fields) = fields.as_object_mut()
+    {
         let mut readers = current.readers.iter().peekable();
         receivers.retain(|uid| readers.next_if_eq(&uid).is_none());
         fields.retain(|name, _| !name.starts_with("compress"));

@@ -64,13 +64,15 @@ impl HookFault {
 
 /// Encodes the messages for the backend.
 pub(super) fn encode_request(requests: &[HookRequest<'_>], now_s: i64) -> Bytes {
-    let to_dto = |request: &HookRequest<'_>| {
-        let stored_message =
-            StoredMessage { message_seq: 0, timestamp_s: now_s, message: request.message, last_edit: None };
-        MessageResp::from_stored_verbatim(request.channel_id, request.channel_type, &stored_message)
-    };
+    let messages: Vec<_> = requests.iter().map(|request| to_hook_message(request, now_s)).collect();
     // Cannot fail: numbers and texts always have a JSON form.
-    serde_json::to_vec(&requests.iter().map(to_dto).collect::<Vec<_>>()).unwrap_or_default().into()
+    serde_json::to_vec(&messages).unwrap_or_default().into()
+}
+
+fn to_hook_message(request: &HookRequest<'_>, now_s: i64) -> MessageResp {
+    let stored_message =
+        StoredMessage { message_seq: 0, timestamp_s: now_s, message: request.message, last_edit: None };
+    MessageResp::from_stored_verbatim(request.channel_id, request.channel_type, &stored_message)
 }
 
 /// Reads the response, with one decision for each message.
@@ -87,35 +89,40 @@ pub(super) fn decode_response(
 }
 
 fn decode_decision(response: &Value) -> Result<Decision, HookFault> {
-    // Some languages write their keys with capital letters.
-    let field = |name: &str| {
-        let fields = response.as_object()?.iter();
-        fields
-            .filter(|(_, value)| !value.is_null())
-            .find(|(key, _)| key.eq_ignore_ascii_case(name))
-            .map(|(_, value)| value)
-    };
-    // A misspelled field must not let a message pass. Other unknown fields are ignored.
-    let misspelling_of = |name: &'static str, is_plausible: fn(&Value) -> bool| {
-        let mut fields = response.as_object()?.iter();
-        let (found, _) = fields.find(|(key, value)| is_misspelled(key, name) && is_plausible(value))?;
-        Some(HookFault::Misspelled { found: found.clone(), name })
-    };
-    let allow = match field("allow") {
+    let allow = match find_field(response, "allow") {
         Some(Value::Bool(allow)) => *allow,
         Some(Value::Number(number)) if number.as_u64().is_some_and(|n| n <= 1) => number.as_u64() == Some(1),
         Some(_) => return Err(HookFault::MissingAllow),
-        None => return Err(misspelling_of("allow", |value| !value.is_null()).unwrap_or(HookFault::MissingAllow)),
+        None => {
+            let misspelling = find_misspelling(response, "allow", |value| !value.is_null());
+            return Err(misspelling.unwrap_or(HookFault::MissingAllow));
+        }
     };
     if !allow {
-        let reason = field("reason").map_or(Some(u64::from(Reason::NOT_ALLOW_SEND.0)), Value::as_u64);
+        let reason = find_field(response, "reason").map_or(Some(u64::from(Reason::NOT_ALLOW_SEND.0)), Value::as_u64);
         let reason = reason.and_then(|reason| u8::try_from(reason).ok()).filter(|reason| *reason > Reason::SUCCESS.0);
         return reason.map(|reason| Decision::Refuse(Reason(reason))).ok_or(HookFault::InvalidReason);
     }
-    let Some(payload) = field("payload") else {
-        return misspelling_of("payload", |value| decode_payload(value).is_some()).map_or(Ok(Decision::Allow), Err);
+    let Some(payload) = find_field(response, "payload") else {
+        return match find_misspelling(response, "payload", |value| decode_payload(value).is_some()) {
+            Some(fault) => Err(fault),
+            None => Ok(Decision::Allow),
+        };
     };
     decode_payload(payload).map(Decision::Rewrite).ok_or(HookFault::InvalidPayload)
+}
+
+/// Ignores case, because some languages write their keys with capital letters.
+fn find_field<'a>(response: &'a Value, name: &str) -> Option<&'a Value> {
+    let fields = response.as_object()?.iter();
+    fields.filter(|(_, value)| !value.is_null()).find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+/// A misspelled field must not let a message pass. Other unknown fields are ignored.
+fn find_misspelling(response: &Value, name: &'static str, is_plausible: fn(&Value) -> bool) -> Option<HookFault> {
+    let mut fields = response.as_object()?.iter();
+    let (found, _) = fields.find(|(key, value)| is_misspelled(key, name) && is_plausible(value))?;
+    Some(HookFault::Misspelled { found: found.clone(), name })
 }
 
 fn decode_payload(value: &Value) -> Option<Vec<u8>> {

@@ -68,17 +68,7 @@ impl Backlog {
 
 impl RunningWebhooks {
     pub(super) fn start(ctx: WebhookContext, endpoints: Vec<RegisteredEndpoint>, scope: TaskScope) -> Arc<Self> {
-        let start_endpoint = |registered: RegisteredEndpoint| {
-            let RegisteredEndpoint { endpoint, live, replay } = registered;
-            let live = live.map(|live| {
-                let consumer = NotifyConsumer::new(Arc::clone(&endpoint), None, ctx.metrics.clone());
-                live.start(consumer, ctx.consumer_config(&endpoint), &scope)
-            });
-            let unfinished = replay.map(|interrupted| start_replay(&ctx, &endpoint, interrupted, 0, &scope));
-            let replay = Replay::new(ctx.consumers.clone(), &consumer_name(endpoint.name()), unfinished);
-            RunningEndpoint { endpoint, live, replay }
-        };
-        let running = endpoints.into_iter().map(start_endpoint).collect();
+        let running = endpoints.into_iter().map(|registered| start_endpoint(&ctx, registered, &scope)).collect();
         let webhooks = Arc::new(Self { ctx: ctx.clone(), endpoints: running, scope: scope.clone() });
         if !webhooks.endpoints.is_empty() {
             scope.tasks.spawn(Arc::clone(&webhooks).update_gauges());
@@ -151,7 +141,7 @@ impl RunningWebhooks {
             _ => GROWING_LAG_MS,
         };
         let is_behind = backlog.oldest_ms > 0 && backlog.oldest_ms + lag_ms_min < unix_ms_u64();
-        endpoint.lag_cause(backlog.oldest_event).filter(|_| is_behind)
+        if is_behind { endpoint.lag_cause(backlog.oldest_event) } else { None }
     }
 
     async fn describe(&self, running: &RunningEndpoint) -> Result<pb::Endpoint, CallError> {
@@ -209,6 +199,17 @@ impl RunningWebhooks {
             .find(|running| running.endpoint.name() == name)
             .ok_or_else(|| rejected_error("there is no such endpoint"))
     }
+}
+
+fn start_endpoint(ctx: &WebhookContext, registered: RegisteredEndpoint, scope: &TaskScope) -> RunningEndpoint {
+    let RegisteredEndpoint { endpoint, live, replay } = registered;
+    let live = live.map(|live| {
+        let consumer = NotifyConsumer::new(Arc::clone(&endpoint), None, ctx.metrics.clone());
+        live.start(consumer, ctx.consumer_config(&endpoint), scope)
+    });
+    let unfinished = replay.map(|interrupted| start_replay(ctx, &endpoint, interrupted, 0, scope));
+    let replay = Replay::new(ctx.consumers.clone(), &consumer_name(endpoint.name()), unfinished);
+    RunningEndpoint { endpoint, live, replay }
 }
 
 /// Starts a replay, which sends stored messages once more.

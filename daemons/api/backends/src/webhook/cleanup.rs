@@ -78,18 +78,19 @@ async fn register_endpoint_names(
 
 /// Returns the spools that should be empty, by endpoint and event.
 fn unwanted_spools(endpoints: &[Endpoint]) -> Vec<(&str, &'static str)> {
-    let has_default = endpoints.iter().any(|endpoint| endpoint.name == DEFAULT_ENDPOINT);
-    let wants = |endpoint: &Endpoint, event| {
-        if event == MSG_OFFLINE { endpoint.wants_offline } else { endpoint.wants_online_status }
-    };
-    let spools_for = |endpoint| {
-        NOTICE_EVENTS
-            .into_iter()
-            .filter(move |event| !wants(endpoint, *event))
-            .map(|event| (endpoint.name.as_str(), event))
-    };
-    let default_spools = NOTICE_EVENTS.into_iter().filter(|_| !has_default).map(|event| (DEFAULT_ENDPOINT, event));
-    endpoints.iter().flat_map(spools_for).chain(default_spools).collect()
+    let mut spools = Vec::new();
+    for endpoint in endpoints {
+        for event in NOTICE_EVENTS {
+            let is_wanted = if event == MSG_OFFLINE { endpoint.wants_offline } else { endpoint.wants_online_status };
+            if !is_wanted {
+                spools.push((endpoint.name.as_str(), event));
+            }
+        }
+    }
+    if !endpoints.iter().any(|endpoint| endpoint.name == DEFAULT_ENDPOINT) {
+        spools.extend(NOTICE_EVENTS.map(|event| (DEFAULT_ENDPOINT, event)));
+    }
+    spools
 }
 
 async fn purge_removed(

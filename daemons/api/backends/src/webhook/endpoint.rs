@@ -232,8 +232,10 @@ impl Endpoint {
     /// Describes what these events wait for. `None`: nothing lasting, or the retries of failed requests.
     pub(super) fn lag_cause(&self, event: &str) -> Option<Reason> {
         let (_, failed_requests, _) = self.recent_stats();
-        let is_accepting = failed_requests == 0 && self.health() == Health::default();
-        self.lag_meters.lock().get(event).filter(|_| is_accepting)?.cause(self.settings.concurrency, Instant::now())
+        if failed_requests > 0 || self.health() != Health::default() {
+            return None;
+        }
+        self.lag_meters.lock().get(event)?.cause(self.settings.concurrency, Instant::now())
     }
 
     /// Drops the notices in memory. Those in the spool are already removed.

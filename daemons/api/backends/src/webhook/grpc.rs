@@ -55,7 +55,9 @@ impl GrpcSender {
 #[tonic::async_trait]
 impl Sender for GrpcSender {
     async fn send(&self, webhook: &WebhookRequest<'_>) -> Result<(), SenderError> {
-        if let Some(http) = self.agent_sender.as_ref().filter(|_| webhook.for_agent) {
+        if webhook.for_agent
+            && let Some(http) = &self.agent_sender
+        {
             return http.send(webhook).await;
         }
         let mut request = Request::new(EventReq { event: webhook.event.to_owned(), data: webhook.body.clone() });

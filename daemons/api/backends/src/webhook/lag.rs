@@ -62,7 +62,11 @@ impl LagMeter {
         let (main, _) = self.shares.into_iter().max_by(|(_, left), (_, right)| left.total_cmp(right))?;
         // A request that hangs has no duration yet.
         let request_ms = millis(self.request_time.max(now - self.last_progress_at));
-        (self.shares.iter().map(|(_, share)| share).sum::<f64>() >= WAITING_SHARE_MIN).then(|| match main {
+        let waiting_share: f64 = self.shares.iter().map(|(_, share)| share).sum();
+        if waiting_share < WAITING_SHARE_MIN {
+            return None;
+        }
+        Some(match main {
             Bottleneck::Concurrency => reasons::lag_concurrency(concurrency as u64, request_ms),
             Bottleneck::Order => reasons::lag_order(request_ms),
             Bottleneck::Storage => reasons::lag_storage(),

@@ -53,11 +53,14 @@ pub(super) struct UnsettledNotice {
     settle: Box<dyn FnOnce() + Send + Sync>,
 }
 
+/// Queues of the endpoints that want one event.
+type NoticeSenders = Arc<[mpsc::Sender<UnsettledNotice>]>;
+
 /// Receives the notices of all workers. Clones share the queues.
 #[derive(Debug, Clone, Default)]
 pub struct NoticeRouter {
-    offline: Arc<[mpsc::Sender<UnsettledNotice>]>,
-    online: Arc<[mpsc::Sender<UnsettledNotice>]>,
+    offline: NoticeSenders,
+    online: NoticeSenders,
 }
 
 impl std::fmt::Debug for UnsettledNotice {
@@ -84,7 +87,7 @@ impl NoticeRouter {
             return peer.settle(item.position);
         }
         // A count is needed only if several endpoints share the notice.
-        let remaining = (queues.len() > 1).then(|| Arc::new(AtomicUsize::new(queues.len())));
+        let remaining = if queues.len() > 1 { Some(Arc::new(AtomicUsize::new(queues.len()))) } else { None };
         for queue in queues.iter() {
             let worker = peer.clone();
             let position = item.position;
@@ -121,17 +124,31 @@ pub struct NoticeQueues {
 
 /// Creates a queue for each event that an endpoint wants. Notices wait there until the tasks start.
 pub fn open(config: &WebhookConfig) -> (NoticeRouter, NoticeQueues) {
-    let make_queues = |wants_event: &dyn Fn(&wk_business::config::Endpoint) -> bool| {
-        let queue = |endpoint| wants_event(endpoint).then(|| mpsc::channel(NOTICE_QUEUE_CAPACITY)).unzip();
-        let (senders, receivers): (Vec<Option<_>>, Vec<_>) = config.endpoints.iter().map(queue).unzip();
-        (senders.into_iter().flatten().collect(), receivers)
-    };
-    let (offline, offline_queues) = make_queues(&|endpoint| endpoint.wants_offline);
-    let (online, online_queues) = make_queues(&|endpoint| endpoint.wants_online_status);
+    let (offline, offline_queues) = open_queues(config, |endpoint| endpoint.wants_offline);
+    let (online, online_queues) = open_queues(config, |endpoint| endpoint.wants_online_status);
     (
         NoticeRouter { offline, online },
         NoticeQueues { offline: offline_queues, online: online_queues, injected_bug: None },
     )
+}
+
+/// Opens a queue for each endpoint that wants an event. The receivers have the order of all endpoints.
+fn open_queues(
+    config: &WebhookConfig,
+    wants_event: fn(&wk_business::config::Endpoint) -> bool,
+) -> (NoticeSenders, Vec<Option<mpsc::Receiver<UnsettledNotice>>>) {
+    let mut senders = Vec::new();
+    let mut receivers = Vec::new();
+    for endpoint in &config.endpoints {
+        if wants_event(endpoint) {
+            let (sender, receiver) = mpsc::channel(NOTICE_QUEUE_CAPACITY);
+            senders.push(sender);
+            receivers.push(Some(receiver));
+        } else {
+            receivers.push(None);
+        }
+    }
+    (senders.into(), receivers)
 }
 
 /// Identity of this process in spool rows and webhooks.

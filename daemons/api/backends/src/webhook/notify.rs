@@ -89,16 +89,14 @@ impl Consumer for NotifyConsumer {
         let for_agent = self.endpoint.settings.agent_url.is_some() && channel_type(&channel) == ChannelType::AGENT;
         let batch_key = (u8::from(for_agent) * AGENT_KEY_BIT)
             | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_KEY_BIT);
-        let to_message = |stored_message: &StoredMessage<'_>| {
-            Some(Message::new(
-                entry,
-                &channel,
-                stored_message,
-                batch_key,
-                encode_message(&channel, stored_message, entry.change())?.into(),
-            ))
-        };
-        Some(StoredMessage::read_all(&entry.records).ok()?.iter().filter_map(to_message).collect())
+        let stored_messages = StoredMessage::read_all(&entry.records).ok()?;
+        let mut messages = Vec::with_capacity(stored_messages.len());
+        for stored_message in &stored_messages {
+            if let Some(body) = encode_message(&channel, stored_message, entry.change()) {
+                messages.push(Message::new(entry, &channel, stored_message, batch_key, body.into()));
+            }
+        }
+        Some(messages)
     }
 
     async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure> {

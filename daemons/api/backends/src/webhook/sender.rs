@@ -338,20 +338,22 @@ impl Sender for HttpSender {
             }
         })?;
         let status = response.status().as_u16();
-        // The query may contain a key.
-        let strip_query = |location: &HeaderValue| {
-            String::from_utf8_lossy(location.as_bytes()).split('?').next().unwrap_or_default().to_owned()
-        };
         let location = response.headers().get(LOCATION).map(strip_query);
         let retry_after = parse_retry_after(response.headers());
         let is_complete = drain_response(response).await;
         match location {
-            _ if self.is_success(status) => is_complete.then_some(()).ok_or(SenderError::TruncatedResponse(status)),
+            _ if self.is_success(status) && is_complete => Ok(()),
+            _ if self.is_success(status) => Err(SenderError::TruncatedResponse(status)),
             Some(location) if (300..400).contains(&status) => Err(SenderError::Redirected { status, location }),
             _ if matches!(status, 408 | 429 | 502..=504) => Err(SenderError::Busy { status, retry_after }),
             _ => Err(SenderError::Status(status)),
         }
     }
+}
+
+/// Removes the query from a redirect target, because it may contain a key.
+fn strip_query(location: &HeaderValue) -> String {
+    String::from_utf8_lossy(location.as_bytes()).split('?').next().unwrap_or_default().to_owned()
 }
 
 /// Reads `Retry-After`: seconds, or an HTTP date.

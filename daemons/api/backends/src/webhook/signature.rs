@@ -36,17 +36,18 @@ impl Signer {
             return replay_header.into_iter().collect();
         }
         let id = request_id(request);
-        let sign = |key: &Key| {
-            let mut context = hmac::Context::with_key(key);
-            context.update(format!("{id}.{now_s}.").as_bytes());
-            context.update(&request.body);
-            format!("v1,{}", STANDARD.encode(context.sign()))
-        };
-        let signatures: Vec<String> = self.keys.iter().map(sign).collect();
+        let signatures: Vec<String> = self.keys.iter().map(|key| sign(key, &id, now_s, &request.body)).collect();
         let signed =
             [("webhook-id", id), ("webhook-timestamp", now_s.to_string()), ("webhook-signature", signatures.join(" "))];
         signed.into_iter().chain(replay_header).collect()
     }
+}
+
+fn sign(key: &Key, id: &str, now_s: i64, body: &[u8]) -> String {
+    let mut context = hmac::Context::with_key(key);
+    context.update(format!("{id}.{now_s}.").as_bytes());
+    context.update(body);
+    format!("v1,{}", STANDARD.encode(context.sign()))
 }
 
 /// Id of a request. It is the same for each attempt with the same events, and different for any other request.

@@ -66,7 +66,7 @@ impl ChannelTarget<'_> {
                 changes_after: None,
             };
             let page = node.scan_list(request).await?;
-            let last = page.members.last().filter(|_| page.more).map(|member| member.uid.clone());
+            let last = if page.more { page.members.last().map(|member| member.uid.clone()) } else { None };
             for member in page.members {
                 if member.updated_at_ms >= since_ms {
                     stored.insert(member.uid);

@@ -44,10 +44,10 @@ impl ChannelFilter {
 
     fn matches_counts(&self, entry: &ChannelListEntry) -> bool {
         let counts = [entry.subscriber_count, entry.allowlist_count, entry.denylist_count];
-        let in_range = |((min, max), count): (&(Option<u64>, Option<u64>), u64)| {
-            min.is_none_or(|min| count >= min) && max.is_none_or(|max| count <= max)
-        };
-        self.count_ranges.iter().zip(counts).all(in_range)
+        self.count_ranges
+            .iter()
+            .zip(counts)
+            .all(|((min, max), count)| min.is_none_or(|min| count >= min) && max.is_none_or(|max| count <= max))
     }
 
     fn has_count_ranges(&self) -> bool {
@@ -73,7 +73,7 @@ pub async fn list(
     let _permit = services.permits.acquire_for_scan().await;
     let request = pb::NewestRequest {
         table: pb::Table::ChannelInfo.into(),
-        sub: (filter.channel_type != 0).then(|| filter.channel_type.into()),
+        sub: if filter.channel_type == 0 { None } else { Some(filter.channel_type.into()) },
         ban: filter.ban == Some(true),
         disband: filter.disband == Some(true),
         ..Default::default()
@@ -114,41 +114,47 @@ async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<Chann
         return Ok(Vec::new());
     }
     let types = if filter.channel_type == 0 { 1..=u8::MAX } else { filter.channel_type..=filter.channel_type };
-    let channel = |kind: u8| pb::ChannelRef { id: filter.channel_id.clone(), r#type: kind.into() };
-    let row_query = |kind| {
-        let key =
-            pb::RowKey { table: pb::Table::ChannelInfo.into(), id: filter.channel_id.clone(), sub: u32::from(kind) };
-        pb::Query { kind: Some(pb::query::Kind::Row(key)) }
-    };
-    let stored = lookup_all(node, types.clone().map(row_query).collect()).await?;
+    let stored = lookup_all(node, types.clone().map(|kind| info_row_query(&filter.channel_id, kind)).collect()).await?;
     let has_row: Vec<bool> = stored.iter().map(|response| response.value.is_some()).collect();
-    let decode_info = |response: &pb::QueryResult| {
-        let value = response.value.as_deref().unwrap_or_default();
-        let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", &filter.channel_id);
-        row.unwrap_or_default().without_expired(unix_ms())
-    };
-    let found: Vec<ChannelRow> = types.map(channel).zip(stored.iter().map(decode_info)).collect();
+    let mut found: Vec<ChannelRow> = Vec::with_capacity(stored.len());
+    for (kind, response) in types.zip(&stored) {
+        let channel = pb::ChannelRef { id: filter.channel_id.clone(), r#type: kind.into() };
+        found.push((channel, decode_info_row(&filter.channel_id, response)));
+    }
     let entries = build_entries(node, &found).await?.into_iter().zip(found).zip(has_row);
-    let has_data = |entry: &ChannelListEntry| {
-        entry.last_msg_seq > 0 || entry.subscriber_count + entry.allowlist_count + entry.denylist_count > 0
-    };
-    let matching = entries
-        .filter(|((entry, (channel, row)), has_row)| (*has_row || has_data(entry)) && filter.matches_row(channel, row));
+    let matching = entries.filter(|((entry, (channel, row)), has_row)| {
+        (*has_row || has_messages_or_members(entry)) && filter.matches_row(channel, row)
+    });
     Ok(matching.map(|((entry, _), _)| entry).collect())
+}
+
+fn info_row_query(channel_id: &str, kind: u8) -> pb::Query {
+    let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: channel_id.to_owned(), sub: u32::from(kind) };
+    pb::Query { kind: Some(pb::query::Kind::Row(key)) }
+}
+
+fn decode_info_row(channel_id: &str, response: &pb::QueryResult) -> pb::ChannelInfoRow {
+    let value = response.value.as_deref().unwrap_or_default();
+    let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", channel_id);
+    row.unwrap_or_default().without_expired(unix_ms())
+}
+
+fn has_messages_or_members(entry: &ChannelListEntry) -> bool {
+    entry.last_msg_seq > 0 || entry.subscriber_count + entry.allowlist_count + entry.denylist_count > 0
 }
 
 /// Builds the entries for these channels, each with the sizes of its lists and its newest message.
 async fn build_entries(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<ChannelListEntry>, NodeError> {
     let mut entries = Vec::with_capacity(found.len());
     for chunk in found.chunks(QUERIES_PER_LOOKUP / 4) {
-        let queries_for = |(channel, _): &ChannelRow| {
-            let count = |list: pb::List| {
-                pb::query::Kind::Count(pb::ListKey { list: list.into(), channel: Some(channel.clone()) })
-            };
-            let head = pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
-            [count(pb::List::Subscribers), count(pb::List::Allow), count(pb::List::Deny), pb::query::Kind::Head(head)]
-        };
-        let queries = chunk.iter().flat_map(queries_for).map(|target| pb::Query { kind: Some(target) }).collect();
+        let mut queries = Vec::with_capacity(chunk.len() * 4);
+        for (channel, _) in chunk {
+            for list in [pb::List::Subscribers, pb::List::Allow, pb::List::Deny] {
+                let list = pb::ListKey { list: list.into(), channel: Some(channel.clone()) };
+                queries.push(pb::Query { kind: Some(pb::query::Kind::Count(list)) });
+            }
+            queries.push(head_query(channel));
+        }
         let responses = lookup_all(node, queries).await?;
         entries.extend(chunk.iter().zip(responses.chunks(4)).map(|(row, responses)| to_entry(row, responses)));
     }
@@ -234,8 +240,9 @@ async fn read_page_by_age(
         .await
     {
         Ok(reply) => {
-            let channel = |row: pb::PutRow| row.key.map(|key| pb::ChannelRef { id: key.id, r#type: key.sub });
-            Ok((reply.rows.into_iter().filter_map(channel).collect(), reply.total, reply.more))
+            let keys = reply.rows.into_iter().filter_map(|row| row.key);
+            let channels = keys.map(|key| pb::ChannelRef { id: key.id, r#type: key.sub }).collect();
+            Ok((channels, reply.total, reply.more))
         }
         Err(err) if is_sort_unavailable(&err) => {
             let last_bucket = Some(u32::from(BUCKETS) - 1);
@@ -254,15 +261,17 @@ async fn read_page_by_age(
 }
 
 async fn read_heads(node: &dyn Node, channels: &[pb::ChannelRef]) -> Result<Vec<pb::Head>, NodeError> {
-    let head_query =
-        |channel: &pb::ChannelRef| pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
     let mut heads = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
-        let queries =
-            chunk.iter().map(|channel| pb::Query { kind: Some(pb::query::Kind::Head(head_query(channel))) }).collect();
+        let queries = chunk.iter().map(head_query).collect();
         heads.extend(lookup_all(node, queries).await?.into_iter().map(|response| response.head.unwrap_or_default()));
     }
     Ok(heads)
+}
+
+fn head_query(channel: &pb::ChannelRef) -> pb::Query {
+    let head = pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
+    pb::Query { kind: Some(pb::query::Kind::Head(head)) }
 }
 
 fn to_node_channel_entry(node_id: u16, sort_key: i64, channel: pb::ChannelRef, head: &pb::Head) -> NodeChannelEntry {
@@ -361,12 +370,15 @@ pub async fn states(services: Services<'_>, request: ChannelStateRequest) -> Res
         .map(|channel| pb::ChannelRef { id: channel.channel_id, r#type: channel.channel_type.into() })
         .collect();
     let heads = read_heads(services.node, &channels).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
-    let state = |(channel, head): (pb::ChannelRef, pb::Head)| ChannelState {
+    Ok(channels.into_iter().zip(heads).map(|(channel, head)| to_channel_state(channel, head)).collect())
+}
+
+fn to_channel_state(channel: pb::ChannelRef, head: pb::Head) -> ChannelState {
+    ChannelState {
         channel_type: to_channel_key(&channel).kind.0,
         channel_id: channel.id,
         running: (head.last > 0).into(),
         last_msg_seq: head.last,
         last_msg_time: head.last_ms.saturating_mul(1_000_000),
-    };
-    Ok(channels.into_iter().zip(heads).map(state).collect())
+    }
 }

@@ -57,7 +57,7 @@ pub async fn search(
 
 /// Range of ids that a rounded id may mean. `None`: the id is exact.
 fn id_range(id: RequestedId) -> Option<pb::IdRange> {
-    (!id.is_exact()).then_some(pb::IdRange { first: id.first, last: id.last })
+    if id.is_exact() { None } else { Some(pb::IdRange { first: id.first, last: id.last }) }
 }
 
 async fn find_matching(
@@ -92,12 +92,7 @@ async fn resolve_cursor_id(
         ..Default::default()
     };
     let reply = services.monitor.search_messages(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
-    let candidate_id = |found: &pb::FoundMessage| {
-        let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
-        let stored = records.first().filter(|stored| seq == 0 || stored.message_seq == u64::from(seq))?;
-        Some(stored.message.message_id)
-    };
-    let ids: Vec<i64> = reply.messages.iter().filter_map(candidate_id).collect();
+    let ids: Vec<i64> = reply.messages.iter().filter_map(|found| candidate_id(found, seq)).collect();
     match ids.as_slice() {
         [id] => Ok(*id),
         ids if ids.is_empty() || ids.contains(&cursor_id.literal) => Ok(cursor_id.literal),
@@ -109,6 +104,12 @@ async fn resolve_cursor_id(
             Err(ApiError::Refused(text.into()))
         }
     }
+}
+
+fn candidate_id(found: &pb::FoundMessage, seq: u32) -> Option<i64> {
+    let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
+    let stored = records.first().filter(|stored| seq == 0 || stored.message_seq == u64::from(seq))?;
+    Some(stored.message.message_id)
 }
 
 /// Finds messages in all channels with the given id, whatever their type, newest first.

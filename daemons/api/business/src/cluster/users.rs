@@ -34,11 +34,6 @@ pub async fn list_users(
     paging: Paging,
 ) -> Result<ListPage<UserListEntry>, ApiError> {
     let mut collector = PageCollector::new(paging);
-    let insert = |collector: &mut PageCollector<(String, pb::UserRow)>, uid: String, value: &[u8]| {
-        if let Some(row) = pb::UserRow::decode(value).ok_or_report_row("user row", &uid) {
-            collector.insert(sort_key_for(row.created_at_ms, &uid, 0), (uid, row));
-        }
-    };
     if uid.is_empty() {
         let _permit = services.permits.acquire_for_scan().await;
         let mut reader = NewestFirstReader::new(
@@ -50,12 +45,12 @@ pub async fn list_users(
             found
                 .into_iter()
                 .filter_map(|row| Some((row.key?.id, row.value)))
-                .for_each(|(uid, value)| insert(&mut collector, uid, &value));
+                .for_each(|(uid, value)| collect_user(&mut collector, uid, &value));
         }
     } else if let Some(value) =
         read_row(services, pb::Table::User, uid).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?
     {
-        insert(&mut collector, uid.to_owned(), &value);
+        collect_user(&mut collector, uid.to_owned(), &value);
     }
     let (found, more) = collector.finish();
     let mut data = Vec::with_capacity(found.len());
@@ -65,6 +60,12 @@ pub async fn list_users(
         data.extend(entries.map_err(|err| internal_error(GENERIC_FAILURE, &err))?);
     }
     Ok(ListPage { total: 0, more: more.into(), data })
+}
+
+fn collect_user(collector: &mut PageCollector<(String, pb::UserRow)>, uid: String, value: &[u8]) {
+    if let Some(row) = pb::UserRow::decode(value).ok_or_report_row("user row", &uid) {
+        collector.insert(sort_key_for(row.created_at_ms, &uid, 0), (uid, row));
+    }
 }
 
 async fn read_row(services: Services<'_>, table: pb::Table, uid: &str) -> Result<Option<Vec<u8>>, NodeError> {
@@ -165,7 +166,9 @@ pub async fn list_devices(
         }
     } else {
         let found = read_devices(services, uid).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
-        found.into_iter().for_each(|device| insert(&mut collector, uid, device));
+        for device in found {
+            insert(&mut collector, uid, device);
+        }
     }
     let (found, more) = collector.finish();
     if found.is_empty() && flag.is_some() && !uid.is_empty() {

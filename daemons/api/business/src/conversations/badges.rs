@@ -42,8 +42,14 @@ async fn read_totals(node: &dyn Node, uids: Vec<String>) -> Result<Vec<UnreadTot
         if truncated {
             memory_budget::mark_truncated();
         }
-        let split = |chat: &pb::UnreadChat| Some((to_channel_key(chat.channel.as_ref()?), u64::from(chat.unread)));
-        let (channels, counts): (Vec<_>, Vec<_>) = unverified.iter().filter_map(split).unzip();
+        let mut channels = Vec::new();
+        let mut counts = Vec::new();
+        for chat in &unverified {
+            if let Some(channel) = &chat.channel {
+                channels.push(to_channel_key(channel));
+                counts.push(u64::from(chat.unread));
+            }
+        }
         let is_entitled = membership::check_lists(node, &uid, pb::Kinds::Chat, &channels).await?;
         let verified = counts.into_iter().zip(is_entitled).filter(|(_, is_entitled)| *is_entitled);
         response.push(UnreadTotal { uid, unread: unread + verified.map(|(count, _)| count).sum::<u64>() });

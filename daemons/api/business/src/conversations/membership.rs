@@ -41,8 +41,11 @@ pub(super) async fn check_lists(
 ) -> Result<Vec<bool>, NodeError> {
     let is_chat = kinds == pb::Kinds::Chat;
     let mut is_entitled = is_receiver_of(node, uid, channels, is_chat).await?;
+    if !is_chat {
+        return Ok(is_entitled);
+    }
     let mut may_lack_members = Vec::new();
-    for (channel, is_entitled) in channels.iter().zip(&mut is_entitled).filter(|_| is_chat) {
+    for (channel, is_entitled) in channels.iter().zip(&mut is_entitled) {
         *is_entitled |= matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT);
         if !*is_entitled && channel.kind.has_optional_members() {
             may_lack_members.push((channel, is_entitled));
@@ -70,18 +73,32 @@ pub(super) async fn last_visible_seqs(
     uid: &str,
     rows: &[(ChannelKey, Option<pb::Conversation>)],
 ) -> Result<Vec<Option<u32>>, NodeError> {
-    // The membership says nothing about the sequences of a command log.
-    let membership = |(channel, row): &(ChannelKey, Option<pb::Conversation>)| {
-        row.as_ref().filter(|_| !channel.is_cmd()).map_or(Membership::Unspecified, pb::Conversation::membership)
-    };
-    let unchecked = rows.iter().filter(|row| membership(row) == Membership::Unspecified);
+    let unchecked =
+        rows.iter().filter(|(channel, row)| known_membership(channel, row.as_ref()) == Membership::Unspecified);
     let channels: Vec<_> = unchecked.map(|(channel, _)| ChannelKey::new(channel.routing_id(), channel.kind)).collect();
     let mut is_entitled = check_lists(node, uid, pb::Kinds::Chat, &channels).await?.into_iter();
-    let last_visible_seq = |entry| match membership(entry) {
-        Membership::Member => None,
-        Membership::Denied => Some(0),
-        Membership::Left => entry.1.as_ref().map(|row| row.left),
-        Membership::Unspecified => (is_entitled.next() != Some(true)).then_some(0),
-    };
-    Ok(rows.iter().map(last_visible_seq).collect())
+    let mut last_seqs = Vec::with_capacity(rows.len());
+    for (channel, row) in rows {
+        last_seqs.push(match known_membership(channel, row.as_ref()) {
+            Membership::Member => None,
+            Membership::Denied => Some(0),
+            Membership::Left => row.as_ref().map(|row| row.left),
+            Membership::Unspecified => {
+                if is_entitled.next() == Some(true) {
+                    None
+                } else {
+                    Some(0)
+                }
+            }
+        });
+    }
+    Ok(last_seqs)
+}
+
+fn known_membership(channel: &ChannelKey, row: Option<&pb::Conversation>) -> Membership {
+    match row {
+        // The membership says nothing about the sequences of a command log.
+        Some(row) if !channel.is_cmd() => row.membership(),
+        _ => Membership::Unspecified,
+    }
 }

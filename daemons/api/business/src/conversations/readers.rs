@@ -71,9 +71,13 @@ fn hide_erased_history(page: &mut ReaderPage, hidden_seq: u32) {
     }
     let newer_count = page.last_msg_seq.saturating_sub(hidden_seq);
     for member in &mut page.members {
-        member.read_to_msg_seq =
-            member.read_to_msg_seq.filter(|_| newer_count > 0).map(|seq| if seq > hidden_seq { seq } else { 0 });
-        member.unread = member.unread.filter(|_| newer_count > 0).map(|unread| unread.min(newer_count));
+        if newer_count == 0 {
+            member.read_to_msg_seq = None;
+            member.unread = None;
+        } else {
+            member.read_to_msg_seq = member.read_to_msg_seq.map(|seq| if seq > hidden_seq { seq } else { 0 });
+            member.unread = member.unread.map(|unread| unread.min(newer_count));
+        }
         member.joined_after_msg_seq = member.joined_after_msg_seq.filter(|seq| *seq > hidden_seq);
     }
     if newer_count == 0 {
@@ -96,12 +100,11 @@ async fn count_readers_in(
     };
     let reply =
         node.count_readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
-    let to_count = |message: pb::ReadCount| MessageReadCount {
-        message_seq: message.message_seq,
-        readed_count: message.read,
-        unread_count: message.unread,
-    };
-    Ok(ReaderCounts { status: 200, messages: reply.messages.into_iter().map(to_count).collect() })
+    Ok(ReaderCounts { status: 200, messages: reply.messages.into_iter().map(to_read_count).collect() })
+}
+
+fn to_read_count(message: pb::ReadCount) -> MessageReadCount {
+    MessageReadCount { message_seq: message.message_seq, readed_count: message.read, unread_count: message.unread }
 }
 
 /// Reads up to `limit` members that follow `after`, in the order of the list.
@@ -137,7 +140,9 @@ pub async fn read_page_for_user(
         let may_write = permission_reason(node, uid, channel, person_allowlist_enabled).await?.is_success();
         for partner in page.members.iter_mut().filter(|member| member.uid != uid) {
             let has_participated = partner.read_to_msg_seq.is_some_and(|seq| seq > 0);
-            partner.online = partner.online.filter(|_| may_write && has_participated);
+            if !may_write || !has_participated {
+                partner.online = None;
+            }
         }
     }
     Ok(page)
@@ -150,9 +155,10 @@ async fn scan_members(
     limit: u32,
 ) -> Result<(Vec<String>, bool), NodeError> {
     let embedded_uid = match recipients(channel.kind, &channel.id) {
-        Recipients::Fixed(uids) => {
-            return Ok((uids.into_iter().filter(|_| after.is_empty()).map(str::to_owned).collect(), false));
+        Recipients::Fixed(uids) if after.is_empty() => {
+            return Ok((uids.into_iter().map(str::to_owned).collect(), false));
         }
+        Recipients::Fixed(_) => return Ok((Vec::new(), false)),
         Recipients::Members(embedded_uid) => embedded_uid,
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(channel)) };
@@ -195,17 +201,18 @@ async fn read_positions(
         None => head_query(uid, channel, last_seq),
     };
     let heads = read_recent_messages(node, &rows, to_query, 0).await?;
-    let to_reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::RecentMessages)| {
+    let mut readers = Vec::with_capacity(rows.len());
+    for ((uid, row), recent) in rows.into_iter().zip(heads) {
         let head = recent.head.unwrap_or_default();
-        Reader {
+        readers.push(Reader {
             online: online.as_ref().map(|online| online.contains(&uid).into()),
             read_to_msg_seq: row.as_ref().map(|row| read_receipt_seq(row, &head)),
             joined_after_msg_seq: row.as_ref().map(|row| row.joined).filter(|joined| *joined > 0),
             unread: row.map(|row| ReadPosition::from(&row).unread_count(&head)),
             uid,
-        }
-    };
-    Ok((rows.into_iter().zip(heads).map(to_reader).collect(), last_seq))
+        });
+    }
+    Ok((readers, last_seq))
 }
 
 /// Newest sequence that a member has read or written since joining. 0: none.

@@ -179,12 +179,10 @@ async fn keep_most_needed(
     filter: Filter,
     count: usize,
 ) -> Result<Vec<pb::SyncEntry>, NodeError> {
-    let to_query = |entry: &pb::SyncEntry| {
-        let row = entry.conversation.as_ref()?;
-        Some(unread_query(node, uid, &to_channel_key(row.channel.as_ref()?), row))
-    };
     let without_head: Vec<_> = entries.iter().filter(|entry| entry.recent.is_none()).collect();
-    let heads = read_recent_messages(node, &without_head, |entry| to_query(entry).unwrap_or_default(), 0).await?;
+    let heads =
+        read_recent_messages(node, &without_head, |entry| entry_unread_query(node, uid, entry).unwrap_or_default(), 0)
+            .await?;
     let mut heads = heads.iter();
     let mut ranked = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -201,6 +199,11 @@ async fn keep_most_needed(
     ranked.truncate(count);
     ranked.sort_by_key(|(_, entry)| Reverse(entry.last_ms));
     Ok(ranked.into_iter().map(|(_, entry)| entry).collect())
+}
+
+fn entry_unread_query(node: &dyn Node, uid: &str, entry: &pb::SyncEntry) -> Option<pb::HeadQuery> {
+    let row = entry.conversation.as_ref()?;
+    Some(unread_query(node, uid, &to_channel_key(row.channel.as_ref()?), row))
 }
 
 #[cfg(test)]

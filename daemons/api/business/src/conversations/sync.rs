@@ -201,26 +201,25 @@ pub async fn sync_messages(
 ) -> Result<Vec<RecentMessages>, ApiError> {
     check_channel_count(request.channels.len())?;
     let limit = parse_message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
-    let to_floor = |seq: u64| u32::try_from(seq.saturating_sub(1)).unwrap_or(u32::MAX);
     if request.channels.iter().any(|channel| channel.channel_id.is_empty() || channel.channel_type == 0) {
         return Err(ApiError::bad_request(CHANNEL_EMPTY));
     }
-    let to_key = |channel: &ChannelSyncCursor| ChannelKey::new(&*channel.channel_id, ChannelType(channel.channel_type));
-    let channels: Vec<ChannelKey> = request.channels.iter().map(to_key).collect();
+    let channels: Vec<ChannelKey> = request.channels.iter().map(cursor_channel).collect();
     let uid = request.uid.as_str();
     let _permit = permits.acquire(uid).await;
     let to_api_error = |err: NodeError| internal_error(MESSAGES_READ_FAILED, &err);
     let hidden_seqs = history_start::hidden_seqs(node, uid, &Vec::from_iter(&channels)).await.map_err(to_api_error)?;
     let mut queries = Vec::with_capacity(channels.len());
     for ((channel, cursor), hidden_seq) in channels.iter().zip(&request.channels).zip(hidden_seqs) {
-        queries.push(head_query(uid, channel, to_floor(cursor.last_msg_seq).max(hidden_seq)));
+        let after_seq = u32::try_from(cursor.last_msg_seq.saturating_sub(1)).unwrap_or(u32::MAX);
+        queries.push(head_query(uid, channel, after_seq.max(hidden_seq)));
     }
     if (1..=ID_BYTES_MAX).contains(&uid.len()) {
         let rows = read_rows(node, uid, &channels).await.map_err(to_api_error)?;
         let last_seqs = last_visible_seqs(node, uid, &rows).await.map_err(to_api_error)?;
         for ((query, last_seq), (_, row)) in queries.iter_mut().zip(last_seqs).zip(&rows) {
             // COMPAT: backends also name users who have no conversation with the channel, such as a sender.
-            query.up_to_seq = last_seq.filter(|_| row.is_some());
+            query.up_to_seq = if row.is_some() { last_seq } else { None };
         }
     }
     let newest_first = request.order_by_last == 1;
@@ -256,4 +255,8 @@ pub async fn sync_messages(
         });
     }
     Ok(response)
+}
+
+fn cursor_channel(cursor: &ChannelSyncCursor) -> ChannelKey {
+    ChannelKey::new(&*cursor.channel_id, ChannelType(cursor.channel_type))
 }

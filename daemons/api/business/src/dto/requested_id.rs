@@ -112,19 +112,21 @@ impl RequestedId {
 
     /// Returns the range of all ids that have this double, or differ from `literal` by at most `tolerance`.
     fn from_rounded(literal: i64, double: f64, tolerance: i64) -> Self {
-        let center = double_to_int(double);
-        // The middle between two doubles is an integer. It is rounded to one of them.
-        let boundary = |next: f64| {
-            let midpoint = center + (double_to_int(next) - center) / 2;
-            let id = if midpoint as f64 == double { midpoint } else { midpoint + (center - midpoint).signum() };
-            i64::try_from(id).unwrap_or(if id < 0 { i64::MIN } else { i64::MAX })
-        };
-        let first = boundary(double.next_down());
-        let last = boundary(double.next_up());
+        let first = rounding_boundary(double, double.next_down());
+        let last = rounding_boundary(double, double.next_up());
         let first = first.min(literal.saturating_sub(tolerance));
         let last = last.max(literal.saturating_add(tolerance));
         Self { literal, first, last, may_be_exact: false }
     }
+}
+
+/// Returns the id that is farthest in the direction of the neighbour `next`, and is still rounded to `double`.
+fn rounding_boundary(double: f64, next: f64) -> i64 {
+    let center = double_to_int(double);
+    // The middle between two doubles is an integer. It is rounded to one of them.
+    let midpoint = center + (double_to_int(next) - center) / 2;
+    let id = if midpoint as f64 == double { midpoint } else { midpoint + (center - midpoint).signum() };
+    i64::try_from(id).unwrap_or(if id < 0 { i64::MIN } else { i64::MAX })
 }
 
 /// Converts a double without a fraction to an integer. 0: it is far larger than every id.

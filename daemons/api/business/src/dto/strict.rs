@@ -81,27 +81,29 @@ pub fn decode_strict<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> 
         let is_limit = LIMITING_FIELDS.contains(name);
         // COMPAT: Go writes an empty list as null. Java and C# write null for every member that is not set.
         if value == Node::Null {
-            null_limit = null_limit.or(is_limit.then_some(*name));
+            if is_limit && null_limit.is_none() {
+                null_limit = Some(*name);
+            }
             continue;
         }
         has_entries |= *is_list && value != Node::List(Vec::new());
         has_limit |= is_limit;
         merge_field(&mut request, name, value)?;
     }
-    if let Some(key) = unknown_key.filter(|_| !has_entries) {
+    if !has_entries && let Some(key) = unknown_key {
         return Err(unknown_field_error(&key, T::FIELDS.iter().map(|(name, _)| *name)));
     }
-    match null_limit.filter(|_| !has_limit) {
-        Some(name) => merge_field(&mut request, name, Node::Null).map(|()| request),
-        None => Ok(request),
+    if !has_limit && let Some(name) = null_limit {
+        merge_field(&mut request, name, Node::Null)?;
     }
+    Ok(request)
 }
 
 /// Returns the known name that is meant by `name`, which may be misspelled.
 pub fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let lower = name.to_ascii_lowercase();
-    let similarity = |candidate: &str| strsim::jaro_winkler(candidate, &lower);
-    let best = known.map(|candidate| (similarity(candidate), candidate)).max_by(|a, b| a.0.total_cmp(&b.0));
+    let scored = known.map(|candidate| (strsim::jaro_winkler(candidate, &lower), candidate));
+    let best = scored.max_by(|a, b| a.0.total_cmp(&b.0));
     best.filter(|(score, _)| *score >= SIMILARITY_MIN).map(|(_, candidate)| candidate)
 }
 

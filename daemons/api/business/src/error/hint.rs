@@ -53,7 +53,8 @@ pub(super) fn hint_for(text: &str) -> Option<Cow<'static, str>> {
     }
     match text.split_once("不能为空") {
         Some((field, _)) if field.is_ascii() => Some(format!("{field} is missing").into()),
-        _ => text.contains("失败").then_some("the request failed on the server: see its log for the cause".into()),
+        _ if text.contains("失败") => Some("the request failed on the server: see its log for the cause".into()),
+        _ => None,
     }
 }
 

@@ -207,7 +207,9 @@ pub async fn register_stream(
         message_id,
         deleted: false,
     };
-    let add_to_open = (needs_idle_timeout && node.feature_level() >= LEVEL_MESSAGE_CHANGES)
-        .then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
-    node.propose([row.put_command(client_msg_no)].into_iter().chain(add_to_open).collect()).await
+    let mut commands = vec![row.put_command(client_msg_no)];
+    if needs_idle_timeout && node.feature_level() >= LEVEL_MESSAGE_CHANGES {
+        commands.push(change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
+    }
+    node.propose(commands).await
 }

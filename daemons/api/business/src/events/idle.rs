@@ -111,14 +111,10 @@ async fn load_open_streams(
         .iter()
         .map(|client_msg_no| pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(client_msg_no))) })
         .collect();
-    let decode_row = |(client_msg_no, response): (&String, pb::QueryResult)| {
-        let row = pb::StreamRow::decode(&*response.value?).ok_or_report_row("stream row", client_msg_no)?;
-        Some((client_msg_no.clone(), row))
-    };
     let rows: Vec<_> = client_msg_nos
         .iter()
         .zip(lookup_all(node, queries).await?)
-        .filter_map(decode_row)
+        .filter_map(|(client_msg_no, response)| decode_stream_row(client_msg_no, response))
         .filter(|(_, row)| !row.deleted)
         .collect();
     let streams = rows
@@ -135,6 +131,11 @@ async fn load_open_streams(
         .filter(|(_, events)| !events.has_ended())
         .map(|((client_msg_no, row), events)| (client_msg_no, row, events))
         .collect())
+}
+
+fn decode_stream_row(client_msg_no: &str, response: pb::QueryResult) -> Option<(String, pb::StreamRow)> {
+    let row = pb::StreamRow::decode(&*response.value?).ok_or_report_row("stream row", client_msg_no)?;
+    Some((client_msg_no.to_owned(), row))
 }
 
 /// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.

@@ -26,8 +26,11 @@ pub fn select_stream_messages<'a>(
     channel: &'a ChannelKey,
     messages: &'a mut [MessageResp],
 ) -> impl Iterator<Item = (&'a ChannelKey, &'a mut MessageResp)> {
-    let is_stream = |message: &MessageResp| message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
-    messages.iter_mut().filter(move |message| is_stream(message)).map(move |message| (channel, message))
+    messages.iter_mut().filter(|message| is_stream_message(message)).map(move |message| (channel, message))
+}
+
+fn is_stream_message(message: &MessageResp) -> bool {
+    message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty()
 }
 
 /// Adds the current state of its events to each stream message. Snapshots are included if `mode` is `with_snapshots` or
@@ -103,14 +106,16 @@ fn is_overwritten_by_edit(message: &MessageResp, fields: &StreamFields) -> bool 
     if message.change != MessageChange::Unspecified {
         return message.change != MessageChange::StreamEnd;
     }
+    if message.version.is_none() || !has_ended(fields) {
+        return false;
+    }
     // Edits from before feature level 7 do not say who made them. When a stream ends, the node itself edits the
     // message, with the text as `content`. After a `stream.finish`, the text may be longer than this `content`.
-    let matches_text = |ContentPayload { content }: ContentPayload| {
-        let content = content.as_bytes();
-        let text = &*fields.stream_data;
-        content == text || fields.end == 0 && !content.is_empty() && text.starts_with(content)
-    };
-    message.version.is_some() && has_ended(fields) && !serde_json::from_slice(&message.payload).is_ok_and(matches_text)
+    let Ok(ContentPayload { content }) = serde_json::from_slice(&message.payload) else { return true };
+    let content = content.as_bytes();
+    let text = &*fields.stream_data;
+    let matches_text = content == text || fields.end == 0 && !content.is_empty() && text.starts_with(content);
+    !matches_text
 }
 
 pub(super) fn has_ended(fields: &StreamFields) -> bool {
@@ -207,7 +212,7 @@ fn stream_fields(client_msg_no: &str, mut events: pb::Events, with_snapshots: bo
             event_key: key_name,
             status: status.name().to_owned(),
             last_msg_event_seq: seq,
-            snapshot: snapshot.filter(|_| with_snapshots),
+            snapshot: if with_snapshots { snapshot } else { None },
             end_reason,
             error,
         });

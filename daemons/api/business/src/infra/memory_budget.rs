@@ -121,7 +121,9 @@ impl Reservation {
     fn try_reserve(&mut self, bytes: usize) -> Result<(), u32> {
         let kib = to_kib(bytes.saturating_mul(RESPONSE_MEMORY_FACTOR));
         let missing_kib = kib.saturating_sub(self.unused_kib);
-        if let Some(permits) = (missing_kib > 0).then(|| self.needed_user_semaphore()).flatten() {
+        if missing_kib > 0
+            && let Some(permits) = self.needed_user_semaphore()
+        {
             self.user_permit = Some(permits.try_acquire_owned().map_err(|_| missing_kib)?);
         }
         if missing_kib > 0 && self.overdraft.is_none() {
@@ -134,7 +136,10 @@ impl Reservation {
 
     /// Returns the user's permits if the response needs one and has none.
     fn needed_user_semaphore(&self) -> Option<Arc<Semaphore>> {
-        let uid = self.user.as_ref().filter(|_| self.user_permit.is_none())?;
+        if self.user_permit.is_some() {
+            return None;
+        }
+        let uid = self.user.as_ref()?;
         let mut users = USER_PERMITS.lock();
         Some(users.get(uid).and_then(Weak::upgrade).unwrap_or_else(|| {
             users.retain(|_, permits| permits.strong_count() > 0);

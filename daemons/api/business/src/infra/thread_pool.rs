@@ -109,14 +109,8 @@ impl ThreadPool {
     /// # Errors
     /// See [`ThreadPool::for_requests`].
     pub fn for_clients() -> io::Result<Self> {
-        let lower_priority = || {
-            // If this is refused, the requests compete with other threads.
-            if let Err(err) = rustix::process::nice(CLIENT_NICE_INCREMENT) {
-                tracing::debug!(%err, "cannot lower the priority of a thread for clients");
-            }
-        };
         let processors = available_parallelism().map_or(1, usize::from);
-        Self::build(processors.min(REQUEST_THREADS_MAX), "wk-client", true, lower_priority)
+        Self::build(processors.min(REQUEST_THREADS_MAX), "wk-client", true, lower_thread_priority)
     }
 
     /// Starts `count` threads.
@@ -191,6 +185,13 @@ impl ThreadPool {
             Some(output) => Ok(output),
             None => self.run(work).await,
         }
+    }
+}
+
+fn lower_thread_priority() {
+    // If this is refused, the requests compete with other threads.
+    if let Err(err) = rustix::process::nice(CLIENT_NICE_INCREMENT) {
+        tracing::debug!(%err, "cannot lower the priority of a thread for clients");
     }
 }
 

@@ -36,11 +36,10 @@ const RESERVED_NAMES: [&str; 2] = [BACKEND_AUTHOR, "wkctl"];
 
 /// Returns whether a name is allowed. Names must be easy to distinguish, and valid in the configuration.
 pub fn is_valid_name(name: &str) -> bool {
-    let is_allowed = |ch: char| ch.is_alphanumeric() || "._-@".contains(ch);
     !RESERVED_NAMES.contains(&name)
         && !name.is_empty()
         && name.chars().count() <= NAME_CHARS_MAX
-        && name.chars().all(is_allowed)
+        && name.chars().all(|ch| ch.is_alphanumeric() || "._-@".contains(ch))
 }
 
 /// Returns whether a password is allowed.
@@ -58,8 +57,11 @@ impl Authenticator {
         });
         let origin =
             if self.admin_password.is_empty() { AccountOrigin::InitialAdmin } else { AccountOrigin::Configured };
-        let admin = self.has_admin().then(|| OperatorInfo { name: ADMIN.to_owned(), rights: Rights::all(), origin });
-        let mut all: Vec<OperatorInfo> = admin.into_iter().chain(configured).collect();
+        let mut all = Vec::new();
+        if self.has_admin() {
+            all.push(OperatorInfo { name: ADMIN.to_owned(), rights: Rights::all(), origin });
+        }
+        all.extend(configured);
         for stored in self.store.all() {
             // An operator of the configuration may have taken the name since.
             if !all.iter().any(|info| info.name == stored.name) {

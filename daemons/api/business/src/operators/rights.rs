@@ -28,27 +28,24 @@ impl Rights {
     /// Parses the third part of an entry in `auth.users`: `*` or `[resource:actions,…]`.
     pub fn parse(text: &str) -> Self {
         let list = text.trim().trim_start_matches('[').trim_end_matches(']');
-        let entry = |entry: &str| {
-            let (resource, actions) = entry.split_once(':').unwrap_or((entry, "*"));
-            (resource.trim().to_owned(), actions.trim().to_owned())
-        };
-        Self(list.split(',').map(entry).filter(|(resource, _)| !resource.is_empty()).collect())
+        Self(list.split(',').map(parse_entry).filter(|(resource, _)| !resource.is_empty()).collect())
     }
 
     /// Returns whether this resource may be changed. The right [`RESOURCE_USERS`] includes the resource `*`.
     pub fn can_write(&self, resource: &str) -> bool {
-        let grants_write = |name: &str| {
-            self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']))
-        };
-        grants_write("*")
-            || grants_write(resource)
+        self.has_write_entry("*")
+            || self.has_write_entry(resource)
             || match resource {
-                RESOURCE_USERS | "*" => grants_write(RESOURCE_USERS),
+                RESOURCE_USERS | "*" => self.has_write_entry(RESOURCE_USERS),
                 // An installed program can read all files of the node, including the key that signs sessions.
-                RESOURCE_INSTALL => grants_write(RESOURCE_OPERATORS),
+                RESOURCE_INSTALL => self.has_write_entry(RESOURCE_OPERATORS),
                 RESOURCE_OPERATORS => false,
-                _ => grants_write(RESOURCE_NODE),
+                _ => self.has_write_entry(RESOURCE_NODE),
             }
+    }
+
+    fn has_write_entry(&self, name: &str) -> bool {
+        self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']))
     }
 
     /// Returns whether the operator has only read access.
@@ -60,10 +57,18 @@ impl Rights {
 
     /// Returns write access for these resources, such as [`RESOURCE_NODE`], and read access to everything.
     pub fn with_write_access(resources: &[&str], can_read_messages: bool) -> Self {
-        let deny_messages = (!can_read_messages).then(|| (RESOURCE_MESSAGES.to_owned(), "none".to_owned()));
-        let read_all = ("*".to_owned(), "r".to_owned());
-        Self([read_all].into_iter().chain(Self::for_resources(resources, "rw").0).chain(deny_messages).collect())
+        let mut entries = vec![("*".to_owned(), "r".to_owned())];
+        entries.extend(Self::for_resources(resources, "rw").0);
+        if !can_read_messages {
+            entries.push((RESOURCE_MESSAGES.to_owned(), "none".to_owned()));
+        }
+        Self(entries)
     }
+}
+
+fn parse_entry(entry: &str) -> (String, String) {
+    let (resource, actions) = entry.split_once(':').unwrap_or((entry, "*"));
+    (resource.trim().to_owned(), actions.trim().to_owned())
 }
 
 /// Group of resources: processes, settings, cluster, webhooks, plugins.
@@ -83,13 +88,15 @@ impl Rights {
     /// Returns whether the texts of messages may be read. This is allowed unless an entry for `texts` forbids it, which
     /// has priority over `*`.
     pub fn can_read_messages(&self) -> bool {
-        let allows =
-            |actions: &str| actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action));
         self.0
             .iter()
             .filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_MESSAGES))
-            .all(|(_, actions)| allows(actions))
+            .all(|(_, actions)| allows_reading(actions))
     }
+}
+
+fn allows_reading(actions: &str) -> bool {
+    actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action))
 }
 
 /// Returns whether responses of this route of the manager port may contain texts of messages. Pages of plugins may

@@ -59,20 +59,20 @@ impl SignInLimiter {
         }
         let key = LimiterKey::from_origin(origin);
         let is_known = |key: &LimiterKey| matches!(key, LimiterKey::Browser(_)) || self.known_addresses.contains(key);
-        // Returns the time of the attempt that must expire before the limit allows a new one.
-        let blocking_attempt = |matches: &dyn Fn(&LimiterKey) -> bool, max: usize| {
-            let counted: Vec<Instant> =
-                self.failed.iter().filter(|(_, key)| matches(key)).map(|(time, _)| *time).collect();
-            counted.len().checked_sub(max).and_then(|excess| counted.get(excess).copied())
-        };
-        let address_block = blocking_attempt(&|other| *other == key, SIGN_INS_PER_ADDRESS_MAX);
+        let address_block = self.blocking_attempt(|other| *other == key, SIGN_INS_PER_ADDRESS_MAX);
         let node_block =
-            if is_known(&key) { None } else { blocking_attempt(&|other| !is_known(other), SIGN_INS_PER_NODE_MAX) };
+            if is_known(&key) { None } else { self.blocking_attempt(|other| !is_known(other), SIGN_INS_PER_NODE_MAX) };
         if let Some(oldest) = address_block.max(node_block) {
             return Err(SIGN_INS_WINDOW - now.duration_since(oldest));
         }
         self.failed.push_back((now, key));
         Ok(())
+    }
+
+    /// Returns the time of the attempt that must expire before the limit allows a new one.
+    fn blocking_attempt(&self, matches: impl Fn(&LimiterKey) -> bool, max: usize) -> Option<Instant> {
+        let counted: Vec<Instant> = self.failed.iter().filter(|(_, key)| matches(key)).map(|(time, _)| *time).collect();
+        counted.len().checked_sub(max).and_then(|excess| counted.get(excess).copied())
     }
 
     /// Records a successful sign-in.

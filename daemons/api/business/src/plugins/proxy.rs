@@ -54,20 +54,23 @@ pub async fn forward_if_running(host: &PluginHost, incoming: PluginRequest) -> O
 }
 
 async fn call_route(host: &PluginHost, incoming: PluginRequest) -> Result<pb::RouteReply, GrpcStatus> {
-    let header = |(name, value): (&HeaderName, &HeaderValue)| pb::Pair {
-        name: name.to_string(),
-        // Plugins expect texts in UTF-8.
-        value: String::from_utf8_lossy(value.as_bytes()).into_owned(),
-    };
     let request = pb::RouteRequest {
         no: incoming.plugin_no,
         method: incoming.method.to_string(),
         path: incoming.path,
-        headers: incoming.headers.iter().filter(|(name, _)| *name != header::HOST).map(header).collect(),
+        headers: incoming.headers.iter().filter(|(name, _)| *name != header::HOST).map(to_header_pair).collect(),
         query: incoming.query.into_iter().map(|(name, value)| pb::Pair { name, value }).collect(),
         body: incoming.body,
     };
     host.call(|mut client| async move { client.route(request).await }).await
+}
+
+fn to_header_pair((name, value): (&HeaderName, &HeaderValue)) -> pb::Pair {
+    pb::Pair {
+        name: name.to_string(),
+        // Plugins expect texts in UTF-8.
+        value: String::from_utf8_lossy(value.as_bytes()).into_owned(),
+    }
 }
 
 fn to_response(reply: pb::RouteReply) -> Response {

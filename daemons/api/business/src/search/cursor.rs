@@ -13,7 +13,7 @@ pub fn encode_cursor(position: &pb::SearchKey) -> String {
 /// `None`: the text is not a result of [`encode_cursor`].
 pub fn decode_cursor(text: &str) -> Option<pb::SearchKey> {
     let position = pb::SearchKey::decode_length_delimited(&*URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
-    (encode_cursor(&position) == text).then_some(position)
+    if encode_cursor(&position) == text { Some(position) } else { None }
 }
 
 #[cfg(test)]

@@ -29,9 +29,15 @@ fn excerpt(text: &str, matches: &[Range<usize>]) -> Vec<ExcerptPart> {
 
     let mut parts = Vec::new();
     let mut push = |text: Option<&str>, is_match| {
-        parts.extend(text.filter(|text| !text.is_empty()).map(|text| ExcerptPart { text: text.to_owned(), is_match }));
+        if let Some(text) = text
+            && !text.is_empty()
+        {
+            parts.push(ExcerptPart { text: text.to_owned(), is_match });
+        }
     };
-    push((start > 0).then_some("…"), false);
+    if start > 0 {
+        push(Some("…"), false);
+    }
     let mut position = start;
     for range in matches.iter().take_while(|range| range.start < end) {
         push(text.get(position..range.start), false);
@@ -39,7 +45,9 @@ fn excerpt(text: &str, matches: &[Range<usize>]) -> Vec<ExcerptPart> {
         push(text.get(range.start..position), true);
     }
     push(text.get(position..end), false);
-    push((end < text.len()).then_some("…"), false);
+    if end < text.len() {
+        push(Some("…"), false);
+    }
     parts
 }
 

@@ -14,10 +14,13 @@ pub(super) fn highlight_payload(payload: &[u8], fields: &BTreeMap<&str, Words>) 
     let mut members: BTreeMap<String, Box<RawValue>> = serde_json::from_str(json).ok()?;
     for (name, value) in &mut members {
         let Some(words) = fields.get(name.as_str()) else { continue };
-        // JavaScript would convert an array into the text of its strings.
-        if let Some(text) = json_string(value).or_else(|| value.get().starts_with('[').then(|| value.get().into())) {
-            *value = to_raw_value(&to_html(&text, words)).ok()?;
-        }
+        let text = match json_string(value) {
+            Some(text) => text,
+            // JavaScript would convert an array into the text of its strings.
+            None if value.get().starts_with('[') => value.get().into(),
+            None => continue,
+        };
+        *value = to_raw_value(&to_html(&text, words)).ok()?;
     }
     to_raw_value(&members).ok()
 }

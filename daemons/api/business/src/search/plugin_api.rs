@@ -40,7 +40,6 @@ impl<'a> PluginQuery<'a> {
     /// Status 400.
     pub fn new(shared: &'a MessageSearch, request: &'a PluginSearch) -> Result<Self, ApiError> {
         let mut filter = validate(shared)?.filter.unwrap_or_default();
-        let field_name = |name: &'a String| name.strip_prefix("payload.").unwrap_or(name);
         let mut highlights: BTreeMap<_, _> =
             request.highlights.iter().map(|name| (field_name(name), Words::default())).collect();
         let mut is_text_cut = false;
@@ -185,4 +184,8 @@ impl<'a> PluginQuery<'a> {
             timestamp: message.timestamp,
         }
     }
+}
+
+fn field_name(name: &str) -> &str {
+    name.strip_prefix("payload.").unwrap_or(name)
 }

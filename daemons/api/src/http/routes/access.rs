@@ -49,10 +49,9 @@ pub(super) async fn authorize_channel_read(
     channel_id: &str,
     channel_type: u8,
 ) -> Result<ChannelView, ApiError> {
-    if let Some(puller) = api
-        .member_puller
-        .as_ref()
-        .filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
+    if let Some(puller) = &api.member_puller
+        && (1..=ID_BYTES_MAX).contains(&channel_id.len())
+        && !channel_id.ends_with(CMD_SUFFIX)
     {
         puller.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), MEMBER_CACHE_TTL).await;
     }

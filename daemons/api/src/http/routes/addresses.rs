@@ -71,23 +71,25 @@ impl AddressSelector {
                 None => groups.push((node, vec![uid])),
             }
         }
-        let describe = |(node, uids)| {
+        let mut batches = Vec::with_capacity(groups.len());
+        for (node, uids) in groups {
             let Addresses { tcp_addr, ws_addr, wss_addr, tls_addr } = self.requested(node);
-            BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids }
-        };
-        groups.into_iter().map(describe).collect()
+            batches.push(BatchAddresses { tcp_addr, ws_addr, wss_addr, tls_addr, uids });
+        }
+        batches
     }
 
     /// The home of a user is only a hint, because every node accepts every user. It is not used if it lacks a kind of
     /// address that this node has, because the client may need that one.
     fn node_for(&self, uid: &str) -> &pb::Addresses {
-        let kinds = |node: &pb::Addresses| {
-            [&node.tcp, &node.ws, &node.wss, &node.tls, &node.intranet_tcp].map(|addr| !addr.is_empty())
-        };
-        let table = self.table.as_ref().filter(|_| !uid.is_empty());
-        let home = table.and_then(|table| table.home_client_addrs(Bucket::for_key(uid)));
-        home.filter(|home| kinds(home).into_iter().zip(kinds(&self.local)).all(|(there, here)| there || !here))
-            .unwrap_or(&self.local)
+        if !uid.is_empty()
+            && let Some(table) = &self.table
+            && let Some(home) = table.home_client_addrs(Bucket::for_key(uid))
+            && address_kinds(home).into_iter().zip(address_kinds(&self.local)).all(|(there, here)| there || !here)
+        {
+            return home;
+        }
+        &self.local
     }
 
     fn requested(&self, node: &pb::Addresses) -> Addresses {
@@ -97,6 +99,11 @@ impl AddressSelector {
             _ => Addresses { tcp_addr: tcp, ws_addr: ws, wss_addr: wss, tls_addr: tls },
         }
     }
+}
+
+/// Returns, for each kind of address, whether the node has one.
+fn address_kinds(node: &pb::Addresses) -> [bool; 5] {
+    [&node.tcp, &node.ws, &node.wss, &node.tls, &node.intranet_tcp].map(|addr| !addr.is_empty())
 }
 
 impl Api {

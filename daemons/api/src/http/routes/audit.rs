@@ -157,12 +157,15 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
         }
         "/channel/retention" => Action::KeepMessages { channel, with: fields.format_remaining() },
         _ => {
-            uids.extend((!user.is_empty()).then_some(user));
-            fields.0.extend((!uids.is_empty()).then(|| ("uid".to_owned(), uids.into())));
-            fields.0.extend(
-                (!channel.id.is_empty())
-                    .then(|| ("channel".to_owned(), format!("{}/{}", channel.r#type, channel.id).into())),
-            );
+            if !user.is_empty() {
+                uids.push(user);
+            }
+            if !uids.is_empty() {
+                fields.0.insert("uid".to_owned(), uids.into());
+            }
+            if !channel.id.is_empty() {
+                fields.0.insert("channel".to_owned(), format!("{}/{}", channel.r#type, channel.id).into());
+            }
             Action::Request { path: path.into(), with: fields.format_remaining() }
         }
     }
@@ -195,23 +198,28 @@ impl RequestFields {
 
     /// Formats the remaining fields: `ban 1, large 0`.
     fn format_remaining(&self) -> Details {
-        let is_redacted =
-            |name: &str| REDACTED_FIELDS.iter().any(|redacted| name.to_ascii_lowercase().contains(redacted));
         let has_value = |value: &Value| !value.is_null() && value.as_str() != Some("");
-        let format_field = |(name, value): (&String, &Value)| match value.as_array() {
-            Some(items) if items.len() > LIST_ITEMS_MAX => {
-                format!(
-                    "{name} {} … ({})",
-                    items.iter().take(LIST_ITEMS_MAX).map(display_value).collect::<Vec<_>>().join(" "),
-                    items.len()
-                )
-            }
-            Some(items) => format!("{name} {}", items.iter().map(display_value).collect::<Vec<_>>().join(" ")),
-            None if name.eq_ignore_ascii_case("url") => format!("{name} {}", redact_url(&display_value(value))),
-            None => format!("{name} {}", display_value(value)),
-        };
         let fields = self.0.iter().filter(|(name, value)| !is_redacted(name) && has_value(value));
-        fields.map(format_field).collect::<Vec<_>>().join(", ").into()
+        fields.map(|(name, value)| format_field(name, value)).collect::<Vec<_>>().join(", ").into()
+    }
+}
+
+fn is_redacted(name: &str) -> bool {
+    REDACTED_FIELDS.iter().any(|redacted| name.to_ascii_lowercase().contains(redacted))
+}
+
+fn format_field(name: &str, value: &Value) -> String {
+    match value.as_array() {
+        Some(items) if items.len() > LIST_ITEMS_MAX => {
+            format!(
+                "{name} {} … ({})",
+                items.iter().take(LIST_ITEMS_MAX).map(display_value).collect::<Vec<_>>().join(" "),
+                items.len()
+            )
+        }
+        Some(items) => format!("{name} {}", items.iter().map(display_value).collect::<Vec<_>>().join(" ")),
+        None if name.eq_ignore_ascii_case("url") => format!("{name} {}", redact_url(&display_value(value))),
+        None => format!("{name} {}", display_value(value)),
     }
 }
 

@@ -171,14 +171,14 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
     }
     let callers = policy_for(&request).callers;
     // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
-    let write_rate =
-        auth.write_rate.as_ref().filter(|_| matches!(callers, Callers::ClientEdit(_) | Callers::ClientWrite(_)));
-    let request_guard = (auth.request_rate.try_acquire(&uid)
-        && write_rate.is_none_or(|write_rate| write_rate.try_acquire(&uid)))
-    .then(|| auth.requests_in_flight.try_acquire(&uid))
-    .flatten();
-    let list_guard = matches!(callers, Callers::ClientList(_)).then(|| auth.lists_in_flight.try_acquire(&uid));
-    if request_guard.is_none() || matches!(list_guard, Some(None)) {
+    let is_write = matches!(callers, Callers::ClientEdit(_) | Callers::ClientWrite(_));
+    let write_rate = if is_write { auth.write_rate.as_ref() } else { None };
+    let is_within_rate =
+        auth.request_rate.try_acquire(&uid) && write_rate.is_none_or(|write_rate| write_rate.try_acquire(&uid));
+    let request_guard = if is_within_rate { auth.requests_in_flight.try_acquire(&uid) } else { None };
+    let is_list = matches!(callers, Callers::ClientList(_));
+    let list_guard = if is_list { auth.lists_in_flight.try_acquire(&uid) } else { None };
+    if request_guard.is_none() || is_list && list_guard.is_none() {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
         return ApiError::Coded(ErrorCode::Unavailable, "too many requests from this user".into()).into_response();
     }
@@ -190,8 +190,11 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
 /// Reads uid and token from `Authorization: Basic`.
 fn basic_auth_credentials(headers: &HeaderMap) -> Option<(String, String)> {
     let (scheme, text) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
     let decoded = String::from_utf8(STANDARD.decode(text.trim()).ok()?).ok()?;
-    let (uid, token) = decoded.split_once(':').filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let (uid, token) = decoded.split_once(':')?;
     Some((uid.to_owned(), token.to_owned()))
 }
 

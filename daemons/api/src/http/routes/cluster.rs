@@ -94,7 +94,7 @@ pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
     responses((status = 200, body = RaftLogPage), (status = 400, body = Problem)))]
 pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
     let limit = u32::try_from(api.paging(&query)?.limit).unwrap_or(1);
-    let slot = (query.first("log_type") == "2").then(|| query.first("slot"));
+    let slot = if query.first("log_type") == "2" { Some(query.first("slot")) } else { None };
     let page = pb::LogRequest {
         group: 0,
         before: lenient_number(query.first("next")),
@@ -199,8 +199,10 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
     api.check_node_id(lenient_number(query.first("node_id")))?;
     let text = |name: &str| query.first(name).to_owned();
     let channel_type = query::lenient_channel_type(query.first("channel_type"));
-    let channel = (!text("channel_id").is_empty())
-        .then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
+    let channel = match query.first("channel_id") {
+        "" => None,
+        id => Some(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() }),
+    };
     let id = query.maybe_rounded_id("message_id")?;
     let offset_id = query.maybe_rounded_id("offset_message_id")?;
     let position = pb::SearchCursor {
@@ -220,7 +222,7 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
         // An unescaped `+` in a query is decoded as a space.
         payload: decode_base64(&query.first("payload").replace(' ', "+"))?,
         newer: !is_first_page && query.first("pre") == "1",
-        cursor: (!is_first_page).then_some(position),
+        cursor: if is_first_page { None } else { Some(position) },
         limit,
         ..pb::SearchRequest::default()
     };
@@ -256,19 +258,24 @@ pub(super) async fn list_channels(State(api): State<Api>, query: Query) -> Handl
 /// Reads the filters of a list of channels.
 fn channel_filter(query: &Query) -> Result<ChannelFilter, ApiError> {
     let flag = |name| Some(query.first(name)).filter(|text| !text.is_empty()).map(|text| text == "1");
-    let count_range = |name: &str| {
-        Ok::<_, ApiError>((
-            query.strict_optional_number(&format!("{name}_count_gte"))?,
-            query.strict_optional_number(&format!("{name}_count_lte"))?,
-        ))
-    };
     Ok(ChannelFilter {
         channel_id: query.first("channel_id").to_owned(),
         channel_type: query::lenient_channel_type(query.first("channel_type")),
         ban: flag("ban"),
         disband: flag("disband"),
-        count_ranges: [count_range("subscriber")?, count_range("allowlist")?, count_range("denylist")?],
+        count_ranges: [
+            count_range(query, "subscriber")?,
+            count_range(query, "allowlist")?,
+            count_range(query, "denylist")?,
+        ],
     })
+}
+
+fn count_range(query: &Query, name: &str) -> Result<(Option<u64>, Option<u64>), ApiError> {
+    Ok((
+        query.strict_optional_number(&format!("{name}_count_gte"))?,
+        query.strict_optional_number(&format!("{name}_count_lte"))?,
+    ))
 }
 
 /// Users who were given a token, newest first.

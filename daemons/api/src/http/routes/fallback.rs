@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use utoipa::openapi::{OpenApi, PathItem};
+use utoipa::openapi::OpenApi;
 
 /// Methods and paths of all routes. `{name}` matches any text without a slash.
 #[derive(Debug, Clone)]
@@ -14,25 +14,20 @@ pub(super) struct RouteTable(Arc<[(Method, String)]>);
 impl RouteTable {
     /// Reads the routes of a document.
     pub(super) fn from_openapi(document: &OpenApi) -> Self {
-        let methods =
-            |item: &PathItem| [item.get.as_ref().map(|_| Method::GET), item.post.as_ref().map(|_| Method::POST)];
-        let routes_of_path = |(path, item): (&String, &PathItem)| {
-            methods(item).into_iter().flatten().map(|method| (method, path.clone())).collect::<Vec<_>>()
-        };
-        Self(document.paths.paths.iter().flat_map(routes_of_path).collect())
+        let mut routes = Vec::new();
+        for (path, item) in &document.paths.paths {
+            if item.get.is_some() {
+                routes.push((Method::GET, path.clone()));
+            }
+            if item.post.is_some() {
+                routes.push((Method::POST, path.clone()));
+            }
+        }
+        Self(routes.into())
     }
 
     fn contains(&self, method: &Method, path: &str) -> bool {
-        let matches_template = |template: &str| {
-            let mut segments = path.split('/');
-            let is_prefix_match = template.split('/').all(|pattern| {
-                segments
-                    .next()
-                    .is_some_and(|segment| segment == pattern || pattern.starts_with('{') && !segment.is_empty())
-            });
-            is_prefix_match && segments.next().is_none()
-        };
-        self.0.iter().any(|(route_method, template)| route_method == method && matches_template(template))
+        self.0.iter().any(|(route_method, template)| route_method == method && matches_template(path, template))
     }
 
     /// Answers a request that matches no route.
@@ -55,6 +50,14 @@ impl RouteTable {
         // With this status the client repeats its body.
         (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response()
     }
+}
+
+fn matches_template(path: &str, template: &str) -> bool {
+    let mut segments = path.split('/');
+    let is_prefix_match = template.split('/').all(|pattern| {
+        segments.next().is_some_and(|segment| segment == pattern || pattern.starts_with('{') && !segment.is_empty())
+    });
+    is_prefix_match && segments.next().is_none()
 }
 
 /// COMPAT: an unknown route and a wrong method get the same answer.

@@ -173,7 +173,7 @@ pub(super) async fn cors(request: Request, next: Next) -> Response {
 }
 
 fn preflight_response(request: &Request) -> Option<Response> {
-    (request.method() == Method::OPTIONS).then(|| StatusCode::NO_CONTENT.into_response())
+    if request.method() == Method::OPTIONS { Some(StatusCode::NO_CONTENT.into_response()) } else { None }
 }
 
 fn with_cors_headers(mut response: Response) -> Response {
@@ -210,21 +210,18 @@ async fn enforce_limits<F: Future<Output = Response>>(
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let refuse = |reason, text| {
-        api.metrics.count_unavailable(reason);
-        ApiError::Unavailable(text).into_response()
-    };
     let Some(_permit) = api.request_limits.acquire().await else {
-        return refuse(UnavailableReason::RequestLimit, "too many requests");
+        return refuse_request(api, UnavailableReason::RequestLimit, "too many requests");
     };
     // Check this after the wait, so that a stopping process refuses the requests that have waited.
     match api.request_gate.phase() {
         Phase::Open => {}
-        Phase::Starting => return refuse(UnavailableReason::Starting, "server is starting"),
-        Phase::Quiescing => return refuse(UnavailableReason::Quiescing, "server is stopping"),
+        Phase::Starting => return refuse_request(api, UnavailableReason::Starting, "server is starting"),
+        Phase::Quiescing => return refuse_request(api, UnavailableReason::Quiescing, "server is stopping"),
     }
     let body_bytes = body_size_bound(&request);
-    let reservation = (body_bytes > SMALL_BODY_BYTES_MAX).then(|| BodyReservation::new(&api.request_limits));
+    let reservation =
+        if body_bytes > SMALL_BODY_BYTES_MAX { Some(BodyReservation::new(&api.request_limits)) } else { None };
     let request = match &reservation {
         Some(reservation) => reservation.track(request),
         None => request,
@@ -233,7 +230,7 @@ async fn enforce_limits<F: Future<Output = Response>>(
     let result = timeout(request_timeout(body_bytes), next(request)).await;
     api.metrics.requests_in_flight.dec();
     if reservation.is_some_and(|reservation| reservation.is_refused.load(Ordering::Relaxed)) {
-        return refuse(UnavailableReason::BodyBudget, "too many large requests");
+        return refuse_request(api, UnavailableReason::BodyBudget, "too many large requests");
     }
     // COMPAT: every internal failure of a business route is a 400. Clients get a 503, because they retry only after
     // this status.
@@ -245,6 +242,11 @@ async fn enforce_limits<F: Future<Output = Response>>(
         }
         .into_response()
     })
+}
+
+fn refuse_request(api: &Api, reason: UnavailableReason, text: &'static str) -> Response {
+    api.metrics.count_unavailable(reason);
+    ApiError::Unavailable(text).into_response()
 }
 
 /// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links.

@@ -69,16 +69,16 @@ async fn dispatch(State((local, port)): State<(LocalRoutes, Port)>, mut request:
     let shared = &local.0;
     let is_enabled = || shared.is_enabled.load(Ordering::Relaxed);
     let node = policy_for(&request).node;
-    let Some(routers) = shared.routers.get().filter(|_| is_enabled() && matches!(node, Node::Any | Node::Unpaged))
-    else {
+    let Some(routers) = shared.routers.get() else { return forward.run(request).await };
+    if !is_enabled() || !matches!(node, Node::Any | Node::Unpaged) {
         return forward.run(request).await;
-    };
+    }
     let is_sync = node == Node::Unpaged;
     let router = match port {
         Port::Http | Port::Https => Some(&routers.business),
         // Clients always read their conversations in pages.
-        Port::Clients => routers.clients.as_ref().filter(|_| !is_sync),
-        Port::Manager | Port::Demo => None,
+        Port::Clients if !is_sync => routers.clients.as_ref(),
+        Port::Clients | Port::Manager | Port::Demo => None,
     };
     let Some(router) = router else { return forward.run(request).await };
     if is_sync {

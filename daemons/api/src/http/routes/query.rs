@@ -53,13 +53,12 @@ impl Query {
     /// Refuses parameters that are misspelled or given twice. For routes that the original does not have. Other unknown
     /// ones are ignored, because gateways and browsers add their own.
     pub(super) fn check_names(&self, known: &[&'static str]) -> Result<(), ApiError> {
-        let refuse = |reason: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {reason}").into()));
         let is_misspelled = |name: &&str| !known.contains(name) && closest_name(name, known.iter().copied()).is_some();
         if let Some(name) = self.names().find(is_misspelled) {
-            return refuse(&unknown_field_error(name, known.iter().copied()));
+            return Err(malformed_query(unknown_field_error(name, known.iter().copied())));
         }
         match known.iter().find(|name| self.0.iter().filter(|(key, _)| key == *name).count() > 1) {
-            Some(name) => refuse(&format_args!("{name} is given twice")),
+            Some(name) => Err(malformed_query(format_args!("{name} is given twice"))),
             None => Ok(()),
         }
     }
@@ -96,6 +95,10 @@ impl Query {
     pub(super) fn first(&self, name: &str) -> &str {
         self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
+}
+
+fn malformed_query(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::Refused(format!("{MALFORMED}: {reason}").into())
 }
 
 fn invalid_number(name: &str, text: &str) -> ApiError {

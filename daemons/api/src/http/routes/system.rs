@@ -92,10 +92,12 @@ impl<S: Sync> FromRequestParts<S> for ReadyQuery {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let query = Query::parse(parts.uri.query().unwrap_or_default());
-        let copy = query.names().any(|name| name == "copy").then(|| query.first("copy").to_owned());
-        match copy.as_deref() {
-            None | Some("whole") => Ok(Self { copy }),
-            Some(_) => Err(ApiError::bad_request("the parameter copy can only be `whole`")),
+        if !query.names().any(|name| name == "copy") {
+            return Ok(Self { copy: None });
+        }
+        match query.first("copy") {
+            "whole" => Ok(Self { copy: Some("whole".to_owned()) }),
+            _ => Err(ApiError::bad_request("the parameter copy can only be `whole`")),
         }
     }
 }
@@ -103,14 +105,16 @@ impl<S: Sync> FromRequestParts<S> for ReadyQuery {
 impl ReadyQuery {
     /// Adds the condition of this query to `readiness`. `runtime_dir`: folder with the lease file.
     pub(super) fn restrict(&self, readiness: Readiness, runtime_dir: &Path) -> Readiness {
-        // A single node has no lease file. A file that cannot be read proves nothing.
-        let is_whole =
-            || NodeLease::try_read(runtime_dir).is_ok_and(|lease| lease.is_none_or(|lease| !lease.is_catching_up));
-        if self.copy.is_some() && readiness.status == "ready" && !is_whole() {
+        if self.copy.is_some() && readiness.status == "ready" && !has_caught_up(runtime_dir) {
             return Readiness::starting(Daemon::Cluster, "joins the cluster, or catches up with it: see `wkctl nodes`");
         }
         readiness
     }
+}
+
+fn has_caught_up(runtime_dir: &Path) -> bool {
+    // A single node has no lease file. A file that cannot be read proves nothing.
+    NodeLease::try_read(runtime_dir).is_ok_and(|lease| lease.is_none_or(|lease| !lease.is_catching_up))
 }
 
 /// Builds the answer, with the problems of this node's cluster daemon.

@@ -44,9 +44,6 @@ impl OnReadPuller {
     /// Updates the stored data of those channels for which the backend was not asked within `age_max`. If it does not
     /// answer in time, the stored data stays valid.
     pub async fn refresh(self: &Arc<Self>, channels: impl Iterator<Item = ChannelKey>, age_max: Duration) {
-        let is_pullable = |channel: &ChannelKey| {
-            !matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP)
-        };
         let refreshes = join_all(channels.filter(is_pullable).map(|channel| self.refresh_one(channel, age_max)));
         if timeout(PULL_TIMEOUT, refreshes).await.is_err() {
             tracing::debug!("a reader gets the stored members, because the datasource is slow");
@@ -81,4 +78,8 @@ impl OnReadPuller {
         }
         Arc::clone(last_pulls.entry(channel.clone()).or_default())
     }
+}
+
+fn is_pullable(channel: &ChannelKey) -> bool {
+    !matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP)
 }

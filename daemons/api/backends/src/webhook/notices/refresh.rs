@@ -63,7 +63,8 @@ pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::Mes
         return None;
     }
     let is_command = message.flags & SYNC_ONCE != 0 && message.client_seq == 0;
-    let receivers = receivers.iter().filter(|_| has_waited || ctx.wants_muted_uids).map(str::to_owned).collect();
+    let receivers =
+        if has_waited || ctx.wants_muted_uids { receivers.iter().map(str::to_owned).collect() } else { Vec::new() };
     Some(pb::MessageCopy {
         channel: Some(resolve_channel(channel_type, channel_id, message.from_uid, is_command)),
         seq: message_seq,
@@ -91,7 +92,10 @@ pub(crate) fn resolve_channel(
 
 /// Returns the notice as it must be sent now. Without receivers, nothing is sent for it. `None`: it stays as it is.
 pub(super) fn apply_changes(body: &[u8], current: &pb::CurrentMessage) -> Option<Bytes> {
-    let old = OfflineNotice::decode(body).ok().filter(|_| *current != pb::CurrentMessage::default())?;
+    if *current == pb::CurrentMessage::default() {
+        return None;
+    }
+    let old = OfflineNotice::decode(body).ok()?;
     let stored_message = Some(&current.record)
         .filter(|record| !record.is_empty())
         .and_then(|record| StoredMessage::read(&mut Reader::new(record)).ok_or_report(Damaged::Row, "message row"))

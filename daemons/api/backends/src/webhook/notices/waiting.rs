@@ -36,14 +36,17 @@ struct KeyQueue {
 
 impl KeyQueue {
     fn first_free_seq(&self) -> Option<u64> {
-        self.notices.front().filter(|_| self.taken_units == 0).map(|notice| notice.seq)
+        if self.taken_units == 0 { self.notices.front().map(|notice| notice.seq) } else { None }
     }
 
     /// Removes a notice, together with the other notices about its message.
     fn remove_unit(&mut self, mut index: usize) -> DeliveryUnit {
         let mut unit: DeliveryUnit = self.notices.remove(index).into_iter().collect();
         let message_id = unit.first().map_or(0, |first| first.message_id);
-        while let Some(notice) = self.notices.get(index).filter(|_| message_id != 0) {
+        if message_id == 0 {
+            return unit;
+        }
+        while let Some(notice) = self.notices.get(index) {
             if notice.message_id == message_id {
                 unit.extend(self.notices.remove(index));
             } else {

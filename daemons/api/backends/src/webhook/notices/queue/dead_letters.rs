@@ -1,7 +1,6 @@
 //! Stores the units that were refused while others were accepted. Until that succeeds, their notices are kept like all
 //! others.
 
-use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
@@ -33,19 +32,20 @@ impl AbandonedUnit {
             return Vec::new();
         };
         let time_ms = self.notices.iter().find_map(|notice| notice.location.row()).map_or(given_up_ms, |(ms, _)| ms);
-        let dead_letter = |body: Bytes| {
+        let mut dead_letters = Vec::with_capacity(bodies.len());
+        for body in bodies {
             // The key is derived from the event, so that storing it again after a crash is idempotent.
             let number = digest(&SHA256, &body).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
-            pb::DeadLetter {
+            dead_letters.push(pb::DeadLetter {
                 key: Some(pb::DeadLetterKey { endpoint: String::new(), time_ms, number }),
                 event: String::new(),
                 reason: self.reason.clone(),
                 attempts: self.attempts,
                 given_up_ms,
                 content: Some(pb::dead_letter::Content::Body(body.to_vec())),
-            }
-        };
-        bodies.into_iter().map(dead_letter).collect()
+            });
+        }
+        dead_letters
     }
 }
 

@@ -58,7 +58,9 @@ impl NoticeQueue {
             notice.refreshed = Some(time);
         };
         for (key, seq) in notices {
-            self.waiting.get_mut(key, seq).into_iter().for_each(apply);
+            if let Some(notice) = self.waiting.get_mut(key, seq) {
+                apply(notice);
+            }
         }
         let mut resumed: Vec<(u64, bool)> = batch_ids.into_iter().map(|id| (id, true)).collect();
         if is_shared {

@@ -165,7 +165,7 @@ impl NoticeQueue {
 
     fn load_page(&mut self, page: RowPage) {
         let Some(mut deferred) = self.reader.deferred().map(std::mem::take) else { return };
-        let cursor = page.rows.last().map(|row| row.position).filter(|_| page.has_more);
+        let cursor = if page.has_more { page.rows.last().map(|row| row.position) } else { None };
         for row in page.rows {
             let is_reached = |notice: &Notice| notice.location.row().is_some_and(|position| position <= row.position);
             self.waiting.extend(deferred.drain(..deferred.partition_point(is_reached)));
@@ -207,7 +207,7 @@ impl NoticeQueue {
     fn scan_page(&mut self, page: &RowPage, now: Now) {
         let bytes_max = if now.is_disk_low { page.total_bytes / 10 * 9 } else { SPOOL_BYTES_MAX };
         let mut scan = self.reader.scan.take().unwrap_or(Scan { after: None, bytes: page.total_bytes, bytes_max });
-        scan.after = page.rows.last().map(|row| row.position).filter(|_| page.has_more);
+        scan.after = if page.has_more { page.rows.last().map(|row| row.position) } else { None };
         for row in &page.rows {
             if self.rows.contains(row.position) {
                 continue;

@@ -91,8 +91,11 @@ impl NoticeQueue {
 
     /// Writes all unsettled notices if the oldest one is due. Otherwise returns when it will be.
     pub(super) fn start_write(&mut self, now: Instant, new_row: impl Fn() -> RowPosition) -> Option<Instant> {
+        if self.writer.write != CallState::Idle {
+            return None;
+        }
         let delay = if self.phase == Phase::Flushing { Duration::ZERO } else { SPILL_DELAY };
-        let due_at = self.writer.oldest_arrival.filter(|_| self.writer.write == CallState::Idle)? + delay;
+        let due_at = self.writer.oldest_arrival? + delay;
         if due_at > now {
             return Some(due_at);
         }
@@ -157,7 +160,9 @@ impl NoticeQueue {
         let Some(last) = deferred.range(first..).rposition(is_above_limit) else { return };
         let dropped: Vec<Notice> = deferred.drain(first..=first + last).collect();
         self.actions.push(Action::CountDropped(dropped.len()));
-        dropped.into_iter().for_each(|notice| self.finish(notice));
+        for notice in dropped {
+            self.finish(notice);
+        }
     }
 }
 

@@ -80,12 +80,14 @@ impl CallStats {
 
     /// Returns the statistics for operators. `None`: there are none.
     pub(crate) fn to_proto(&self, method: Method, paused: bool) -> Option<pb::Calls> {
+        if self.calls + self.waiting + self.dropped == 0 {
+            return None;
+        }
         let mut sorted: Vec<_> = self.latencies.iter().collect();
         sorted.sort_unstable();
         let percentile =
             |percent: usize| sorted.get(sorted.len() * percent / 100).map_or(0, |elapsed| micros(**elapsed));
-        let has_data = self.calls + self.waiting + self.dropped > 0;
-        has_data.then(|| pb::Calls {
+        Some(pb::Calls {
             method: method.name().to_owned(),
             calls: self.calls,
             failed: self.failed,

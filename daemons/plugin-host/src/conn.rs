@@ -153,8 +153,11 @@ impl Conn {
     /// Passes a response to its call. Returns false when no call waits for it.
     pub(crate) fn complete_call(&self, id: u64, status: Status, body: Bytes) -> bool {
         let Some(response_tx) = self.inner.in_flight.lock().remove(&id) else { return false };
-        let to_error = || CallError::Failed(String::from_utf8_lossy(&body).chars().take(500).collect());
-        let response = if status == Status::OK { Ok(body.clone()) } else { Err(to_error()) };
+        let response = if status == Status::OK {
+            Ok(body)
+        } else {
+            Err(CallError::Failed(String::from_utf8_lossy(&body).chars().take(500).collect()))
+        };
         response_tx.send(response).is_ok()
     }
 }

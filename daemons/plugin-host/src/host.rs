@@ -447,7 +447,7 @@ fn initial_config(record: &PluginRecord) -> Option<Settings> {
             "a value no longer fits the plugin's configuration"
         );
     }
-    (!values.is_empty()).then_some(values)
+    if values.is_empty() { None } else { Some(values) }
 }
 
 /// Makes the text of a plugin safe for terminals and alerts.

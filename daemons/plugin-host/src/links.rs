@@ -82,11 +82,14 @@ impl BoundUsersPreamble {
         if chunks.is_empty() {
             chunks.push(&[]);
         }
-        let to_item = |(index, uids): (usize, &[&str])| {
+        let mut items = Vec::with_capacity(chunks.len());
+        for (index, uids) in chunks.into_iter().enumerate() {
             let (count, list) = Receivers::encode_list(uids.iter().copied());
-            Encoder::default().encode(&UserBindings { reset: index == 0, uids: Receivers::new(count, &list) })
-        };
-        chunks.into_iter().enumerate().map(to_item).collect()
+            items.push(
+                Encoder::default().encode(&UserBindings { reset: index == 0, uids: Receivers::new(count, &list) }),
+            );
+        }
+        items
     }
 }
 

@@ -100,14 +100,25 @@ impl PluginRecord {
 
 /// Returns the reason why a text is not a valid `plugin_no`. `None`: it is valid.
 pub(crate) fn plugin_no_error(plugin_no: &str) -> Option<&'static str> {
-    let forbidden = |c: char| matches!(c, '/' | '\\') || c.is_control();
     if plugin_no.is_empty() {
         Some("plugin no is empty")
-    } else if plugin_no.len() > PLUGIN_NO_BYTES_MAX || plugin_no.starts_with('.') || plugin_no.contains(forbidden) {
+    } else if plugin_no.len() > PLUGIN_NO_BYTES_MAX
+        || plugin_no.starts_with('.')
+        || plugin_no.contains(is_forbidden_in_plugin_no)
+    {
         Some("a plugin id must have at most 57 bytes, no slash, no control character and no leading dot")
     } else {
         None
     }
+}
+
+fn read_record(path: &std::path::Path) -> io::Result<PluginRecord> {
+    let text = wk_files::read(path)?.unwrap_or_default();
+    Ok(serde_json::from_slice(&text)?)
+}
+
+fn is_forbidden_in_plugin_no(c: char) -> bool {
+    matches!(c, '/' | '\\') || c.is_control()
 }
 
 fn is_file_name(name: &str) -> bool {
@@ -138,9 +149,7 @@ impl RecordStore {
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let parse = |text: Option<Vec<u8>>| Ok(serde_json::from_slice::<PluginRecord>(&text.unwrap_or_default())?);
-            let parsed = wk_files::read(&path).and_then(parse);
-            match parsed {
+            match read_record(&path) {
                 Ok(record) if plugin_no_error(&record.no).is_none() => records.push(record),
                 Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),
                 Err(err) => tracing::warn!(file = %path.display(), %err, "record of a plugin cannot be read"),

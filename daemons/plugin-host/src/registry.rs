@@ -181,9 +181,10 @@ impl<C> Plugin<C> {
 
     /// Returns the time since the plugin was last connected. `None`: it is connected.
     pub(crate) fn offline_for(&self, now_ms: i64) -> Option<Duration> {
-        self.registrations
-            .is_empty()
-            .then(|| Duration::from_millis(u64::try_from(now_ms - self.last_seen_ms).unwrap_or(0)))
+        if !self.registrations.is_empty() {
+            return None;
+        }
+        Some(Duration::from_millis(u64::try_from(now_ms - self.last_seen_ms).unwrap_or(0)))
     }
 
     /// Process id and start time of the active connection.
@@ -358,11 +359,12 @@ impl Registry<Conn> {
         if let Some(missing) = required.iter().find(is_unavailable) {
             return Err(missing);
         }
-        let to_ready = |plugin: &Plugin<Conn>| {
-            Some(ReadyPlugin { plugin_no: plugin.record.no.clone(), conn: plugin.ready_conn(now).ok()?.clone() })
-        };
-        Ok(self.by_priority(Method::Send).into_iter().filter_map(to_ready).collect())
+        Ok(self.by_priority(Method::Send).into_iter().filter_map(|plugin| to_ready_plugin(plugin, now)).collect())
     }
+}
+
+fn to_ready_plugin(plugin: &Plugin<Conn>, now: Instant) -> Option<ReadyPlugin> {
+    Some(ReadyPlugin { plugin_no: plugin.record.no.clone(), conn: plugin.ready_conn(now).ok()?.clone() })
 }
 
 #[cfg(test)]

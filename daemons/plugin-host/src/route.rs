@@ -68,8 +68,8 @@ pub(crate) fn to_route_reply(response: plugin_pb::HttpResponse, method: &str, ha
         0 => 200,
         status => u32::try_from(status).ok().filter(|status| (100..600).contains(status)).unwrap_or(502),
     };
-    let pair = |(name, value)| pb::Pair { name, value };
-    pb::RouteReply { status, headers: response.headers.into_iter().map(pair).collect(), body: response.body }
+    let headers = response.headers.into_iter().map(|(name, value)| pb::Pair { name, value }).collect();
+    pb::RouteReply { status, headers, body: response.body }
 }
 
 /// Converts a header name to the form that plugins look up, such as `Content-Type`. An invalid name stays unchanged.
@@ -78,12 +78,12 @@ fn canonical_header_name(name: &str) -> String {
         return name.to_owned();
     }
     let mut is_word_start = true;
-    let convert = |c: char| {
-        let c = if is_word_start { c.to_ascii_uppercase() } else { c.to_ascii_lowercase() };
+    let mut canonical = String::with_capacity(name.len());
+    for c in name.chars() {
+        canonical.push(if is_word_start { c.to_ascii_uppercase() } else { c.to_ascii_lowercase() });
         is_word_start = c == '-';
-        c
-    };
-    name.chars().map(convert).collect()
+    }
+    canonical
 }
 
 #[cfg(test)]

@@ -42,11 +42,6 @@ impl HostService for Host {
     async fn route(&self, request: Request<pb::RouteRequest>) -> RpcResult<pb::RouteReply> {
         let request = request.into_inner();
         let deadline = Instant::now() + ROUTE_TIMEOUT;
-        let unavailable_status = |reason| match reason {
-            Unavailable::Unknown => Status::not_found("plugin not found"),
-            Unavailable::Disabled => Status::failed_precondition("plugin is disabled"),
-            Unavailable::Offline | Unavailable::WarmingUp(_) => Status::unavailable("plugin offline"),
-        };
         let found = timeout_at(deadline, self.ready_plugin(&request.no)).await;
         let target = found
             .map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?
@@ -120,6 +115,14 @@ impl HostService for Host {
     }
 }
 
+fn unavailable_status(reason: Unavailable) -> Status {
+    match reason {
+        Unavailable::Unknown => Status::not_found("plugin not found"),
+        Unavailable::Disabled => Status::failed_precondition("plugin is disabled"),
+        Unavailable::Offline | Unavailable::WarmingUp(_) => Status::unavailable("plugin offline"),
+    }
+}
+
 async fn search_fallback_reason(host: &Host) -> Option<String> {
     let missing = search_index::missing_messages(host, &consumer_name(search_plugin::PLUGIN_NO)).await?;
     Some(format!("the node answers /usersearch itself, because the plugin's index lacks {missing}"))
@@ -150,11 +153,6 @@ fn to_status(error: HostError) -> Status {
 pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
     let record = &plugin.record;
     let active = plugin.active_process();
-    let to_field = |field: &crate::plugin_record::TemplateField| pb::Field {
-        name: field.name.clone(),
-        r#type: field.kind.clone(),
-        label: field.label.clone(),
-    };
     let config = record.config.as_ref().map(|config| settings::mask_secrets(config, &record.template));
     let status = match (record.enabled, active) {
         (false, _) => pb::Status::Disabled,
@@ -174,7 +172,7 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
         version: record.version.clone(),
         methods: record.methods.clone(),
         priority: record.priority,
-        template: record.template.iter().map(to_field).collect(),
+        template: record.template.iter().map(field_to_proto).collect(),
         config: config.and_then(|config| serde_json::to_string(&config).ok()).unwrap_or_default(),
         created_at_ms: record.created_at_ms,
         updated_at_ms: record.updated_at_ms,
@@ -189,4 +187,8 @@ pub(crate) fn plugin_to_proto(plugin: &Plugin<Conn>) -> pb::Plugin {
         last_error: error.text,
         ..pb::Plugin::default()
     }
+}
+
+fn field_to_proto(field: &crate::plugin_record::TemplateField) -> pb::Field {
+    pb::Field { name: field.name.clone(), r#type: field.kind.clone(), label: field.label.clone() }
 }

@@ -59,8 +59,9 @@ async fn find_gap(host: &Host, consumer: &str) -> Result<Option<&'static str>, C
     }
     let subscription = host.subscriptions().get(PLUGIN_NO).cloned();
     let is_owner = read(host, Row::IndexOwner).await? == Some(local_index(host));
-    let Some(subscription) = subscription.filter(|_| is_owner) else {
-        return Ok(Some("messages from before its installation, a failover, a restore or a skip"));
+    let subscription = match subscription {
+        Some(subscription) if is_owner => subscription,
+        _ => return Ok(Some("messages from before its installation, a failover, a restore or a skip")),
     };
     if host.cluster().list_dead_letters(consumer, None, 1).await?.count > 0 {
         return Ok(Some("the messages of its dead letters"));

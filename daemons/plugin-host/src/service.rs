@@ -228,8 +228,10 @@ fn socket_address(context: &Context) -> SocketAddress {
 }
 
 fn listen(address: &SocketAddress) -> Result<UnixListener, Failure> {
-    let to_failure = |err| Failure::new(Exit::BadConfig, format!("plugin.socketPath = {address}: {err}"));
-    address.listen().and_then(UnixListener::from_std).map_err(to_failure)
+    address
+        .listen()
+        .and_then(UnixListener::from_std)
+        .map_err(|err| Failure::new(Exit::BadConfig, format!("plugin.socketPath = {address}: {err}")))
 }
 
 /// Accepts connections of plugins. If `check_peer_uid` is true, any local user can reach the socket, so the user of

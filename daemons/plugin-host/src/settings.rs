@@ -113,12 +113,15 @@ fn restore_secrets(old: &Settings, mut new: Settings, template: &[TemplateField]
 
 /// Returns the configuration as operators see it: secrets and the credentials in addresses are masked.
 pub(crate) fn mask_secrets(stored: &Settings, template: &[TemplateField]) -> Settings {
-    let mask = |name: &str, value: &Value| match value {
+    stored.iter().map(|(name, value)| (name.clone(), mask_value(name, value, template))).collect()
+}
+
+fn mask_value(name: &str, value: &Value, template: &[TemplateField]) -> Value {
+    match value {
         _ if is_hidden(name, template) && !value.is_null() && value != "" => MASK.into(),
         Value::String(text) if is_address(name, text) => mask_credentials(text).into(),
         _ => value.clone(),
-    };
-    stored.iter().map(|(name, value)| (name.clone(), mask(name, value))).collect()
+    }
 }
 
 /// Returns the configuration to send to a plugin, and the values that could not be converted. The configuration has

@@ -128,8 +128,8 @@ impl History {
         // Steps begin at fixed times, so that the points of a chart shift left over time but keep their values.
         let begin_s = (to_s.saturating_sub(span_s) / step_s + 1) * step_s;
         let rows: Vec<_> = self.0.lock().ring.range(tier, begin_s, to_s).collect();
-        let fold = |rows: &[Option<SeriesValues>]| SeriesValues::aggregate(rows.iter().flatten());
-        Window { step_s, values: rows.chunks(rows_per_step as usize).map(fold).collect() }
+        let steps = rows.chunks(rows_per_step as usize);
+        Window { step_s, values: steps.map(|rows| SeriesValues::aggregate(rows.iter().flatten())).collect() }
     }
 }
 

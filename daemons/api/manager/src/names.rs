@@ -59,20 +59,22 @@ fn is_invisible(ch: char) -> bool {
 /// Returns whether a joining character is allowed here: within emoji sequences, and in scripts whose letters change
 /// with their neighbours.
 fn is_valid_joiner(ch: char, previous: Option<char>, next: Option<char>) -> bool {
-    let is_emoji = |ch: char| {
-        matches!(ch,
-        '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}')
-    };
-    let is_shaped = |ch: char| {
-        matches!(ch,
-        '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}')
-    };
     match ch {
         '\u{FE0F}' => previous.is_some_and(|previous| is_emoji(previous) && previous != ch),
         '\u{200D}' if previous.is_some_and(is_emoji) => next.is_some_and(is_emoji),
-        '\u{200C}' | '\u{200D}' => previous.is_some_and(is_shaped) && next.is_some_and(is_shaped),
+        '\u{200C}' | '\u{200D}' => previous.is_some_and(is_in_joining_script) && next.is_some_and(is_in_joining_script),
         _ => false,
     }
+}
+
+fn is_in_joining_script(ch: char) -> bool {
+    matches!(ch,
+        '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}')
+}
+
+fn is_emoji(ch: char) -> bool {
+    matches!(ch,
+        '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}')
 }
 
 /// A name in a URL. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~`
@@ -99,11 +101,12 @@ fn is_dot_segment(name: &str) -> bool {
 /// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is
 /// `/web/users/a%2Fb`.
 pub fn path(segments: &[&str]) -> String {
+    format!("/web/{}", segments.iter().map(|segment| encode_segment(segment)).collect::<Vec<_>>().join("/"))
+}
+
+fn encode_segment(text: &str) -> String {
     // Only in queries does `+` mean a space.
-    let encode = |text: &&str| {
-        form_urlencoded::byte_serialize(escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20")
-    };
-    format!("/web/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/"))
+    form_urlencoded::byte_serialize(escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20")
 }
 
 #[cfg(test)]

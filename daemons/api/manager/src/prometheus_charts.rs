@@ -193,14 +193,6 @@ async fn query_range(
 
 /// Creates one object for each time that occurs in any series.
 fn merge_series(fields: &[ChartField], responses: Vec<Vec<Series>>) -> Vec<Value> {
-    let blank = |field: &ChartField| {
-        let value = match field.kind {
-            ValueKind::Integer => json!(0),
-            ValueKind::Float => json!(0.0),
-            ValueKind::ByNode => Value::Null,
-        };
-        (field.name.clone(), value)
-    };
     let mut points: BTreeMap<u64, Map<String, Value>> = BTreeMap::new();
     for (field, series) in fields.iter().zip(responses) {
         for Series { metric, values } in series {
@@ -210,7 +202,7 @@ fn merge_series(fields: &[ChartField], responses: Vec<Vec<Series>>) -> Vec<Value
             }
             for (timestamp, value) in values {
                 let Some(value) = value.parse::<f64>().ok().filter(|value| value.is_finite()) else { continue };
-                let point = points.entry(to_u64(timestamp)).or_insert_with(|| fields.iter().map(blank).collect());
+                let point = points.entry(to_u64(timestamp)).or_insert_with(|| fields.iter().map(blank_entry).collect());
                 let Some(slot) = point.get_mut(&field.name) else { continue };
                 match (field.kind, slot) {
                     (ValueKind::Integer, slot) => *slot = json!(to_u64(value)),
@@ -221,11 +213,21 @@ fn merge_series(fields: &[ChartField], responses: Vec<Vec<Series>>) -> Vec<Value
             }
         }
     }
-    let with_timestamp = |(timestamp, mut point): (u64, Map<String, Value>)| {
-        point.insert("timestamp".to_owned(), json!(timestamp));
-        Value::Object(point)
-    };
     points.into_iter().map(with_timestamp).collect()
+}
+
+fn with_timestamp((timestamp, mut point): (u64, Map<String, Value>)) -> Value {
+    point.insert("timestamp".to_owned(), json!(timestamp));
+    Value::Object(point)
+}
+
+fn blank_entry(field: &ChartField) -> (String, Value) {
+    let value = match field.kind {
+        ValueKind::Integer => json!(0),
+        ValueKind::Float => json!(0.0),
+        ValueKind::ByNode => Value::Null,
+    };
+    (field.name.clone(), value)
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a float is cut to the range of the type")]

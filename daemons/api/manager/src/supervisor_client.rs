@@ -129,16 +129,22 @@ pub(crate) fn describe_error(t: Lang, status: &Status) -> String {
 
 /// Creates a status from the node table, for nodes whose supervisor does not answer. `None`: there is no table yet.
 pub(crate) fn status_from_table(table: &Table) -> Option<Snapshot> {
-    let instance = |row: &InstanceRow| InstanceStatus {
+    if table.epoch == 0 {
+        return None;
+    }
+    let instances = table.instances().map(status_from_row).collect();
+    Some(Snapshot { admitted: table.accepts_clients, instances, ..Snapshot::default() })
+}
+
+fn status_from_row(row: &InstanceRow) -> InstanceStatus {
+    InstanceStatus {
         name: row.name.to_string(),
         state: row.state.into(),
         pid: row.pid,
         generation: row.generation,
         wanted: true,
         ..InstanceStatus::default()
-    };
-    let instances = table.instances().map(instance).collect();
-    (table.epoch > 0).then(|| Snapshot { admitted: table.accepts_clients, instances, ..Snapshot::default() })
+    }
 }
 
 #[cfg(test)]

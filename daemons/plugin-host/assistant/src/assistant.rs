@@ -56,7 +56,7 @@ impl Assistant {
             Input::NewTopic | Input::Other => Admission::Ignore,
             _ => self.state.acquire_slot(&history.packet.from_uid),
         };
-        let work = (!matches!(admission, Admission::Ignore)).then_some((history, input));
+        let work = if matches!(admission, Admission::Ignore) { None } else { Some((history, input)) };
         async move {
             match (admission, work) {
                 (Admission::Accept(slot), Some((history, input))) => self.admit(history, input, slot).await?,

@@ -88,7 +88,11 @@ impl<'a> Attempt<'a> {
             let delay = text.trim().parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
             delay.unwrap_or(RETRY_DELAY_MAX).min(RETRY_DELAY_MAX)
         });
-        (!std::mem::replace(&mut self.has_waited, true)).then_some(delay)
+        if self.has_waited {
+            return None;
+        }
+        self.has_waited = true;
+        Some(delay)
     }
 }
 

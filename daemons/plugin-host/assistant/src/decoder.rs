@@ -97,8 +97,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn read_message(&mut self, message: &Value) -> Result<(), Failure> {
-        let has_value = |value: &Value| value.as_str().is_some_and(|text| !text.is_empty()) || value.get(0).is_some();
-        if PROGRESS_FIELDS.iter().any(|name| has_value(&message[name])) {
+        if PROGRESS_FIELDS.iter().any(|name| has_content(&message[name])) {
             self.text.get_or_insert_default();
         }
         let parts = message["content"].as_array().into_iter().flatten().map(|part| match part["type"].as_str() {
@@ -125,6 +124,10 @@ impl<'a> Decoder<'a> {
         self.tokens += 1;
         if fitting.len() < text.len() { Err(Failure::Truncated) } else { Ok(()) }
     }
+}
+
+fn has_content(value: &Value) -> bool {
+    value.as_str().is_some_and(|text| !text.is_empty()) || value.get(0).is_some()
 }
 
 #[cfg(test)]

@@ -38,17 +38,9 @@ impl Endpoint {
         let url = settings.url()?;
         let headers = settings.auth_headers()?;
         let extra_body = settings.extra_body()?;
-        let builder = || {
-            Client::builder()
-                .user_agent(concat!("wk-assistant/", env!("CARGO_PKG_VERSION")))
-                .default_headers(headers.clone())
-                .connect_timeout(CONNECT_TIMEOUT)
-                // A redirect would send the chat to an address that the operator has not chosen.
-                .redirect(Policy::none())
-        };
-        let client = match builder().build() {
+        let client = match client_builder(&headers).build() {
             // A machine without certificates can still use http.
-            Err(_) if url.scheme() == "http" => builder().tls_certs_only([]).build(),
+            Err(_) if url.scheme() == "http" => client_builder(&headers).tls_certs_only([]).build(),
             built => built,
         };
         Ok(Self { client: client?, url, extra_body, needs_new_field: AtomicBool::new(false) })
@@ -112,6 +104,15 @@ impl Endpoint {
             retry_after: attempt.after_status(status, retry_after, &body),
         })
     }
+}
+
+fn client_builder(headers: &reqwest::header::HeaderMap) -> reqwest::ClientBuilder {
+    Client::builder()
+        .user_agent(concat!("wk-assistant/", env!("CARGO_PKG_VERSION")))
+        .default_headers(headers.clone())
+        .connect_timeout(CONNECT_TIMEOUT)
+        // A redirect would send the chat to an address that the operator has not chosen.
+        .redirect(Policy::none())
 }
 
 async fn read_answer(

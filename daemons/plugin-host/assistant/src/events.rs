@@ -72,7 +72,7 @@ impl EventParser {
         if let Some(error) = line.strip_prefix(b"error:") {
             return Some(Event::Data(json!({"error": parse(error).unwrap_or_else(|_| json!({}))})));
         }
-        let data = line.strip_prefix(b"data:").or_else(|| line.starts_with(b"{").then_some(line))?;
+        let data = if line.starts_with(b"{") { line } else { line.strip_prefix(b"data:")? };
         match data.trim_ascii() {
             b"[DONE]" => return Some(Event::Done),
             b"" => return None,

@@ -87,7 +87,6 @@ impl std::error::Error for Failure {}
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let in_brackets = |code: &Option<String>| code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default();
         match self {
             Self::Setting(problem) => write!(f, "the setting {problem}"),
             Self::Connection(reason) => write!(f, "the connection to the endpoint failed: {reason}"),
@@ -115,6 +114,10 @@ impl fmt::Display for Failure {
             Self::Node(reason) => write!(f, "the node did not accept the answer: {reason}"),
         }
     }
+}
+
+fn in_brackets(code: &Option<String>) -> String {
+    code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default()
 }
 
 impl From<reqwest::Error> for Failure {
@@ -158,7 +161,7 @@ pub(crate) fn identifier(value: &Value, key: &str) -> Option<String> {
         .as_bytes()
         .windows(key.len().clamp(KEY_PART_BYTES.0, KEY_PART_BYTES.1))
         .any(|part| text.as_bytes().windows(part.len()).any(|other| other == part));
-    (is_word && !quotes_key).then_some(text)
+    if is_word && !quotes_key { Some(text) } else { None }
 }
 
 /// Prints a line, which the host adds to its log.

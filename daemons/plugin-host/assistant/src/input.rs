@@ -45,16 +45,17 @@ impl Input {
         let text = text_content(&payload).unwrap_or_default().trim();
         let around_name = split_at_name(text, uid);
         let is_listed = payload["mention"]["uids"].as_array().is_some_and(|uids| uids.iter().any(|other| other == uid));
-        let is_new = |text: &str| text.trim().eq_ignore_ascii_case(NEW_COMMAND);
         // With `mention.uids`, the text has the display name, which only the backend knows.
         let is_new_after_display_name = is_listed
             && text.starts_with(AT_SIGNS)
-            && text.split_once(char::is_whitespace).is_some_and(|(_, rest)| is_new(rest));
+            && text.split_once(char::is_whitespace).is_some_and(|(_, rest)| is_new_command(rest));
         if is_group && !is_listed && around_name.is_none() && payload["reply"]["from_uid"] != uid {
             Self::Other
         } else if text.is_empty() {
             if is_media(&payload) { Self::Media } else { Self::Other }
-        } else if is_new(text) || is_new_after_display_name || around_name.is_some_and(|parts| is_new(&parts.concat()))
+        } else if is_new_command(text)
+            || is_new_after_display_name
+            || around_name.is_some_and(|parts| is_new_command(&parts.concat()))
         {
             Self::NewTopic
         } else if text.chars().count() > MEMORY_CHARS_MAX {
@@ -63,6 +64,10 @@ impl Input {
             Self::Question(Prompt { text: text.to_owned(), quote: Quote::parse(&payload["reply"]) })
         }
     }
+}
+
+fn is_new_command(text: &str) -> bool {
+    text.trim().eq_ignore_ascii_case(NEW_COMMAND)
 }
 
 impl Quote {
@@ -76,7 +81,8 @@ impl Quote {
 
 /// Returns the text of a payload. `None`: the message is not a text.
 pub(crate) fn text_content(payload: &Value) -> Option<&str> {
-    payload["content"].as_str().filter(|_| payload["type"].is_null() || number(&payload["type"]) == Some(TEXT_TYPE))
+    let is_text = payload["type"].is_null() || number(&payload["type"]) == Some(TEXT_TYPE);
+    if is_text { payload["content"].as_str() } else { None }
 }
 
 /// Returns what the model gets of a quoted payload. `None`: it is a notice, such as a recalled message.
@@ -97,13 +103,20 @@ fn number(value: &Value) -> Option<u64> {
 /// Returns the text before and after `@uid`. It must not be part of a longer name or of a mail address. Letters of
 /// other scripts may touch it, because Chinese has no spaces.
 fn split_at_name<'a>(text: &'a str, uid: &str) -> Option<[&'a str; 2]> {
-    let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     text.match_indices(AT_SIGNS).find_map(|(index, sign)| {
         let before = text.get(..index)?;
         let (name, after) = text.get(index + sign.len()..)?.split_at_checked(uid.len())?;
         let is_longer = after.strip_prefix(['.', '-']).unwrap_or(after).starts_with(is_name_char);
-        (name.eq_ignore_ascii_case(uid) && !before.ends_with(is_name_char) && !is_longer).then_some([before, after])
+        if name.eq_ignore_ascii_case(uid) && !before.ends_with(is_name_char) && !is_longer {
+            Some([before, after])
+        } else {
+            None
+        }
     })
+}
+
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
 }
 
 #[cfg(test)]

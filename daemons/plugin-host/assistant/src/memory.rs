@@ -73,15 +73,19 @@ impl Memory {
 pub(crate) fn to_turns(texts: &[Text]) -> Vec<(&'static str, String)> {
     let mut aliases = texts.iter().filter_map(|text| text.alias.as_ref());
     let has_several_users = aliases.next().is_some_and(|first| aliases.any(|other| other != first));
+    texts
+        .chunk_by(|a, b| a.alias.is_some() == b.alias.is_some())
+        .filter_map(|turn| merge_turn(turn, has_several_users))
+        .collect()
+}
+
+fn merge_turn(turn: &[Text], has_several_users: bool) -> Option<(&'static str, String)> {
+    let role = if turn.first()?.alias.is_some() { "user" } else { "assistant" };
     let content = |text: &Text| match &text.alias {
         Some(alias) if has_several_users => format!("[{alias}] {}", text.content),
         _ => text.content.clone(),
     };
-    let merge = |turn: &[Text]| {
-        let role = if turn.first()?.alias.is_some() { "user" } else { "assistant" };
-        Some((role, turn.iter().map(content).collect::<Vec<_>>().join("\n\n")))
-    };
-    texts.chunk_by(|a, b| a.alias.is_some() == b.alias.is_some()).filter_map(merge).collect()
+    Some((role, turn.iter().map(content).collect::<Vec<_>>().join("\n\n")))
 }
 
 #[cfg(test)]

@@ -125,20 +125,21 @@ impl Settings {
 
     /// Returns the headers with the key.
     pub(crate) fn auth_headers(&self) -> Result<HeaderMap, Failure> {
-        let to_value = |prefix: &str| {
-            let value = HeaderValue::try_from(format!("{prefix}{}", self.key()));
-            let mut value = value.map_err(|_| Failure::Setting("`key` contains a control character"))?;
-            value.set_sensitive(true);
-            Ok::<_, Failure>(value)
-        };
         let mut headers = HeaderMap::new();
         if !self.key().is_empty() {
-            headers.insert(AUTHORIZATION, to_value("Bearer ")?);
+            headers.insert(AUTHORIZATION, self.key_header("Bearer ")?);
             if self.address.contains(AZURE_PATH) {
-                headers.insert("api-key", to_value("")?);
+                headers.insert("api-key", self.key_header("")?);
             }
         }
         Ok(headers)
+    }
+
+    fn key_header(&self, prefix: &str) -> Result<HeaderValue, Failure> {
+        let value = HeaderValue::try_from(format!("{prefix}{}", self.key()));
+        let mut value = value.map_err(|_| Failure::Setting("`key` contains a control character"))?;
+        value.set_sensitive(true);
+        Ok(value)
     }
 
     pub(crate) fn extra_body(&self) -> Result<Map<String, Value>, Failure> {

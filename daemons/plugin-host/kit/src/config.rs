@@ -33,22 +33,27 @@ impl Config {
 
     /// Returns the template that the host shows to operators.
     pub(crate) fn template(&self, exposing_texts: &[String]) -> ConfigTemplate {
-        let field_kind = |name: &String, value: &Value| match value {
+        let mut fields = Vec::new();
+        for (name, value) in self.default.as_object().into_iter().flatten() {
+            let Some(kind) = self.field_kind(name, value) else { continue };
+            fields.push(TemplateField {
+                name: name.clone(),
+                kind: kind.to_owned(),
+                label: name.clone(),
+                exposes_texts: exposing_texts.contains(name),
+            });
+        }
+        ConfigTemplate { fields }
+    }
+
+    fn field_kind(&self, name: &String, value: &Value) -> Option<&'static str> {
+        match value {
             _ if self.secrets.contains(name) => Some("secret"),
             Value::String(_) => Some("string"),
             Value::Number(_) => Some("number"),
             Value::Bool(_) => Some("bool"),
             _ => None,
-        };
-        let to_field = |(name, value)| {
-            Some(TemplateField {
-                name: String::clone(name),
-                kind: field_kind(name, value)?.to_owned(),
-                label: name.clone(),
-                exposes_texts: exposing_texts.contains(name),
-            })
-        };
-        ConfigTemplate { fields: self.default.as_object().into_iter().flatten().filter_map(to_field).collect() }
+        }
     }
 
     /// Merges the values from the host into the defaults.

@@ -22,7 +22,6 @@ impl Routes {
             .iter()
             .filter_map(|(method, path, handler)| Some((method, match_pattern(path, &request.path)?, handler)))
             .collect();
-        let text_response = |text: &str| Response::new("text/plain; charset=utf-8", text);
         match matching.iter().find(|(method, ..)| **method == request.method) {
             Some((_, params, handler)) => {
                 request.query.extend(params.iter().cloned());
@@ -32,6 +31,10 @@ impl Routes {
             None => Ok(text_response("method not allowed").with_status(405)),
         }
     }
+}
+
+fn text_response(text: &str) -> Response {
+    Response::new("text/plain; charset=utf-8", text)
 }
 
 /// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path

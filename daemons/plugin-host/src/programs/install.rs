@@ -59,8 +59,12 @@ impl std::fmt::Display for ConnectMode {
 
 /// Returns the first of these variables that has a value.
 fn first_env_var<'e>(env: &'e [(String, String)], names: &[&str]) -> Option<(&'e str, &'e str)> {
-    let find = |name: &&str| env.iter().find(|(key, value)| key == name && !value.trim().is_empty());
-    names.iter().find_map(find).map(|(name, value)| (name.as_str(), value.trim()))
+    for name in names {
+        if let Some((key, value)) = env.iter().find(|(key, value)| key == name && !value.trim().is_empty()) {
+            return Some((key, value.trim()));
+        }
+    }
+    None
 }
 
 /// Returns the proxy variable that applies to a URL scheme, and its value.

@@ -17,7 +17,7 @@ use wk_proto::plugin::v1 as pb;
 use wk_proto::reasons;
 
 use super::install::{ProgramSource, install};
-use super::program::{DesiredState, Program};
+use super::program::Program;
 use super::runner::{ProgramRunner, ProgramsConfig};
 use super::scanner::{FileChange, FileMeta};
 use super::watcher::watch_folder;
@@ -144,14 +144,13 @@ impl ProgramManager {
         let file_name =
             self.host.get().and_then(|host| host.registry().get(plugin_no).map(|plugin| plugin.record.name.clone()));
         let programs = self.programs.lock();
-        let has_plugin_no = |program: &&Arc<Program>| program.plugin_no().as_deref() == Some(plugin_no);
-        let unregistered = |file_name: &String| programs.get(file_name).filter(|program| program.plugin_no().is_none());
-        programs
-            .values()
-            .find(has_plugin_no)
-            .or_else(|| programs.get(plugin_no))
-            .or_else(|| file_name.as_ref().and_then(unregistered))
-            .cloned()
+        if let Some(program) = programs.values().find(|program| program.plugin_no().as_deref() == Some(plugin_no)) {
+            return Some(Arc::clone(program));
+        }
+        if let Some(program) = programs.get(plugin_no) {
+            return Some(Arc::clone(program));
+        }
+        programs.get(&file_name?).filter(|program| program.plugin_no().is_none()).cloned()
     }
 
     fn find_by_pid(&self, pid: u32) -> Option<Arc<Program>> {
@@ -170,17 +169,23 @@ impl ProgramManager {
             let used_by_program =
                 self.programs.lock().keys().any(|other| other != file_name && scanner::guess_plugin_no(other) == stem);
             let used_by_plugin = self.host.get().is_some_and(|host| host.registry().get(stem).is_some());
-            names.extend((stem != plugin_no && !used_by_program && !used_by_plugin).then_some(stem));
+            if stem != plugin_no && !used_by_program && !used_by_plugin {
+                names.push(stem);
+            }
         }
         names.into_iter().map(|name| self.config.data_root.join(name)).collect()
     }
 
     fn find_or_error(&self, plugin_no: &str) -> Result<Arc<Program>, Status> {
-        let is_known = || self.host.get().is_some_and(|host| host.registry().get(plugin_no).is_some());
-        self.find(plugin_no).ok_or_else(|| match is_known() {
-            true => Status::failed_precondition("the plugin was started by hand: the host does not manage its process"),
-            false => Status::not_found("plugin not found"),
-        })
+        if let Some(program) = self.find(plugin_no) {
+            return Ok(program);
+        }
+        let is_known = self.host.get().is_some_and(|host| host.registry().get(plugin_no).is_some());
+        if is_known {
+            Err(Status::failed_precondition("the plugin was started by hand: the host does not manage its process"))
+        } else {
+            Err(Status::not_found("plugin not found"))
+        }
     }
 
     /// Handles a registration from a process that this host did not start. If the process runs a program from the
@@ -275,13 +280,15 @@ impl Programs for ProgramManager {
         let program = self.find_or_error(plugin_no)?;
         let mut process_rx = program.process.subscribe();
         let previous = *process_rx.borrow_and_update();
-        let request_restart = |desired: &mut DesiredState| {
-            (desired.restart_requests, desired.blocked_reason) = (desired.restart_requests.wrapping_add(1), None)
-        };
-        program.desired.send_modify(request_restart);
+        program.desired.send_modify(|desired| {
+            desired.restart_requests = desired.restart_requests.wrapping_add(1);
+            desired.blocked_reason = None;
+        });
         let started = process_rx.wait_for(|current| current.is_some() && *current != previous);
-        let timeout_error = || Status::deadline_exceeded(format!("the plugin does not start: {}", program.error()));
-        timeout(RESTART_TIMEOUT, started).await.map_err(|_| timeout_error()).map(drop)
+        if timeout(RESTART_TIMEOUT, started).await.is_err() {
+            return Err(Status::deadline_exceeded(format!("the plugin does not start: {}", program.error())));
+        }
+        Ok(())
     }
 
     async fn on_enabled_changed(&self, plugin_no: &str) -> Result<(), Status> {
@@ -297,7 +304,6 @@ impl Programs for ProgramManager {
     }
 
     async fn uninstall(&self, plugin_no: &str, purge: bool) -> Result<(), Status> {
-        let to_status = |what: &str, err: &io::Error| Status::internal(format!("{what} cannot be deleted: {err}"));
         let program = self.find(plugin_no);
         let name = program.as_ref().map(|program| program.name.clone());
         if let Some(program) = program {
@@ -305,11 +311,11 @@ impl Programs for ProgramManager {
             // This wait is bounded, because each step of stopping a process has a timeout.
             program.process.subscribe().wait_for(Option::is_none).await.ok();
             let file = self.config.programs_dir.join(&program.name);
-            ignore_not_found(fs::remove_file(&file).await).map_err(|err| to_status("its program", &err))?;
+            ignore_not_found(fs::remove_file(&file).await).map_err(|err| deletion_failed("its program", &err))?;
         }
         let data_dirs = if purge { self.data_dirs(plugin_no, name.as_deref()) } else { Vec::new() };
         for data_dir in data_dirs {
-            ignore_not_found(fs::remove_dir_all(data_dir).await).map_err(|err| to_status("its data", &err))?;
+            ignore_not_found(fs::remove_dir_all(data_dir).await).map_err(|err| deletion_failed("its data", &err))?;
         }
         Ok(())
     }
@@ -325,4 +331,8 @@ impl Programs for ProgramManager {
         task.await.map_err(|err| Status::internal(err.to_string()))?.map_err(to_status)?;
         Ok(name)
     }
+}
+
+fn deletion_failed(what: &str, err: &io::Error) -> Status {
+    Status::internal(format!("{what} cannot be deleted: {err}"))
 }

@@ -43,7 +43,7 @@ fn take_line(bytes: &mut BytesMut) -> Option<BytesMut> {
         line.truncate(end);
         return Some(line);
     }
-    (bytes.len() >= LINE_BYTES_MAX).then(|| bytes.split_to(LINE_BYTES_MAX))
+    if bytes.len() >= LINE_BYTES_MAX { Some(bytes.split_to(LINE_BYTES_MAX)) } else { None }
 }
 
 /// Returns the text of a line without control sequences, such as colours, because they would affect the reader's

@@ -56,21 +56,23 @@ pub(crate) fn tree_memory_bytes(pid: u32) -> u64 {
 
 fn children(pid: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let read_children = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-    threads
-        .flat_map(|thread| {
-            read_children(thread).split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()
-        })
-        .collect()
+    let mut children = Vec::new();
+    for thread in threads {
+        let pids = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children.extend(pids.split_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
+    }
+    children
 }
 
 /// Parses the private memory from `/proc/<pid>/status`. Unit: bytes.
 fn parse_private_bytes(status: &str) -> u64 {
-    let parse_kib =
-        |line: &str| line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
     let is_private =
         |line: &&str| line.starts_with("RssAnon:") || line.starts_with("RssShmem:") || line.starts_with("VmSwap:");
     status.lines().filter(is_private).map(parse_kib).sum::<u64>() * 1024
+}
+
+fn parse_kib(line: &str) -> u64 {
+    line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -111,11 +111,13 @@ impl ProgramRunner {
         if !self.host.can_run(program.plugin_no().as_deref(), &program.name) {
             return Some(Reason::default());
         }
-        let not_executable = || {
-            (!executable)
-                .then(|| reasons::plugin_not_executable(self.config.programs_dir.join(&program.name).display()))
-        };
-        desired.blocked_reason.clone().or_else(|| scanner::platform_mismatch(&program.name)).or_else(not_executable)
+        if let Some(reason) = desired.blocked_reason.clone().or_else(|| scanner::platform_mismatch(&program.name)) {
+            return Some(reason);
+        }
+        if !executable {
+            return Some(reasons::plugin_not_executable(self.config.programs_dir.join(&program.name).display()));
+        }
+        None
     }
 
     /// Runs a program until its process ends. Returns the reason for the end, or `None` if the host has stopped it on
@@ -162,25 +164,26 @@ impl ProgramRunner {
         let mut child = spec.command(&config.inherited_env).kill_on_drop(true).spawn()?;
         let pid = child.id().unwrap_or_default();
         let mut output_tasks = JoinSet::new();
-        let line_handler = || {
-            let program = Arc::clone(program);
-            let host = self.host.clone();
-            move |line: String| {
-                if line.contains(READY_MARKER) {
-                    host.mark_warmed_up(pid);
-                } else if line.contains(OVERFLOW_MARKER) {
-                    host.record_overflow(pid);
-                }
-                program.push_output_line(line);
-            }
-        };
         if let Some(pipe) = child.stdout.take() {
-            output_tasks.spawn(output::read_lines(pipe, line_handler()));
+            output_tasks.spawn(output::read_lines(pipe, self.line_handler(program, pid)));
         }
         if let Some(pipe) = child.stderr.take() {
-            output_tasks.spawn(output::read_lines(pipe, line_handler()));
+            output_tasks.spawn(output::read_lines(pipe, self.line_handler(program, pid)));
         }
         Ok((child, pid, output_tasks))
+    }
+
+    fn line_handler(&self, program: &Arc<Program>, pid: u32) -> impl Fn(String) + use<> {
+        let program = Arc::clone(program);
+        let host = self.host.clone();
+        move |line: String| {
+            if line.contains(READY_MARKER) {
+                host.mark_warmed_up(pid);
+            } else if line.contains(OVERFLOW_MARKER) {
+                host.record_overflow(pid);
+            }
+            program.push_output_line(line);
+        }
     }
 
     /// Waits for the end of a process. Ends it if its program must stop, if it hangs, or if it uses too much memory.
@@ -207,8 +210,11 @@ impl ProgramRunner {
                 }
                 () = sleep(MEMORY_CHECK_INTERVAL) => {
                     let used_bytes = proc::tree_memory_bytes(pid);
-                    (used_bytes > memory_bytes_max)
-                        .then(|| reasons::plugin_memory(used_bytes >> 20, memory_bytes_max >> 20))
+                    if used_bytes > memory_bytes_max {
+                        Some(reasons::plugin_memory(used_bytes >> 20, memory_bytes_max >> 20))
+                    } else {
+                        None
+                    }
                 }
             };
             if reason.is_some() {

@@ -36,19 +36,24 @@ pub(super) async fn call(
     if body.len() > API_RESPONSE_BYTES_MAX {
         return Err(RequestError::new(format!("the response is larger than {} MiB", API_RESPONSE_BYTES_MAX >> 20)));
     }
-    let to_pair = |header: pb::Header| (header.name, String::from_utf8_lossy(&header.value).into_owned());
     Ok(plugin_pb::HttpResponse {
         status: status.cast_signed(),
-        headers: headers.into_iter().map(to_pair).collect(),
+        headers: headers.into_iter().map(header_to_pair).collect(),
         body,
     })
+}
+
+fn header_to_pair(header: pb::Header) -> (String, String) {
+    (header.name, String::from_utf8_lossy(&header.value).into_owned())
 }
 
 /// Returns the normalized path with the query. Routes of plugins are refused, because a plugin that calls itself would
 /// use up the requests of the API.
 fn checked_target(request: &plugin_pb::HttpRequest) -> Result<String, RequestError> {
-    let url = Url::parse(&format!("http://node{}", request.path)).ok().filter(|_| request.path.starts_with('/'));
-    let mut url = url.ok_or_else(|| RequestError::new("the path must begin with /"))?;
+    let mut url = match Url::parse(&format!("http://node{}", request.path)) {
+        Ok(url) if request.path.starts_with('/') => url,
+        _ => return Err(RequestError::new("the path must begin with /")),
+    };
     let path = url.path().trim_start_matches('/');
     // No route of the API has an escape in its first segment.
     let first_segment = path.split('/').next().unwrap_or_default();

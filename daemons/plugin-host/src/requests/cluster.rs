@@ -34,21 +34,26 @@ struct Slot {
 
 pub(super) async fn config(host: &Host) -> Result<plugin_pb::ClusterConfig, RequestError> {
     let cluster_info: ClusterInfo = host.node_api().get("/cluster/info").await?;
-    let to_node = |node: Node| plugin_pb::Node {
-        id: node.id,
-        cluster_addr: node.cluster_addr,
-        api_server_addr: node.api_server_addr,
-        online: node.online,
-    };
-    let to_slot =
-        |slot: Slot| plugin_pb::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas };
     let mut config = plugin_pb::ClusterConfig {
-        nodes: cluster_info.nodes.into_iter().map(to_node).collect(),
-        slots: cluster_info.slots.into_iter().map(to_slot).collect(),
+        nodes: cluster_info.nodes.into_iter().map(node_to_proto).collect(),
+        slots: cluster_info.slots.into_iter().map(slot_to_proto).collect(),
     };
     config.nodes.sort_unstable_by_key(|node| node.id);
     config.slots.sort_unstable_by_key(|slot| slot.id);
     Ok(config)
+}
+
+fn node_to_proto(node: Node) -> plugin_pb::Node {
+    plugin_pb::Node {
+        id: node.id,
+        cluster_addr: node.cluster_addr,
+        api_server_addr: node.api_server_addr,
+        online: node.online,
+    }
+}
+
+fn slot_to_proto(slot: Slot) -> plugin_pb::Slot {
+    plugin_pb::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas }
 }
 
 /// Returns the node on which each channel is. The response is always this node.

@@ -132,12 +132,15 @@ pub(super) async fn channel_messages(
         let limit = if query.limit == 0 { PAGE_MESSAGES_DEFAULT } else { query.limit.min(PAGE_MESSAGES_MAX) };
         let mut messages =
             if total_bytes < PAGE_BYTES_MAX { fetch_page(host, &query, limit).await? } else { Vec::new() };
-        let fits = |message: &&plugin_pb::Message| {
+        let mut fitting_count = 0;
+        for message in &messages {
             let fits = total_bytes < PAGE_BYTES_MAX;
             total_bytes += message.encoded_len();
-            fits
-        };
-        let fitting_count = messages.iter().take_while(fits).count();
+            if !fits {
+                break;
+            }
+            fitting_count += 1;
+        }
         // A plugin asks for the next page only if the reply has `limit` messages. So if the page is cut, lower `limit`
         // to the number of messages in it.
         let limit = if total_bytes < PAGE_BYTES_MAX { limit } else { u32::try_from(fitting_count).unwrap_or(limit) };
@@ -202,11 +205,12 @@ pub(super) async fn conversation_channels(
         return Err(RequestError::new("uid is empty"));
     }
     let rows: Value = host.node_api().post("/conversation/channels", &json!({"uid": request.uid})).await?;
-    let to_channel = |row: &Value| {
-        let channel_type = u32::try_from(row["channel_type"].as_u64()?).ok()?;
-        Some(plugin_pb::Channel { channel_id: row["channel_id"].as_str()?.to_owned(), channel_type })
-    };
     Ok(plugin_pb::ConversationChannelResp {
-        channels: rows.as_array().into_iter().flatten().filter_map(to_channel).collect(),
+        channels: rows.as_array().into_iter().flatten().filter_map(parse_channel).collect(),
     })
+}
+
+fn parse_channel(row: &Value) -> Option<plugin_pb::Channel> {
+    let channel_type = u32::try_from(row["channel_type"].as_u64()?).ok()?;
+    Some(plugin_pb::Channel { channel_id: row["channel_id"].as_str()?.to_owned(), channel_type })
 }

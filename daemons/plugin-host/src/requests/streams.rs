@@ -72,8 +72,10 @@ impl Streams {
         let reason = |stream: &Stream| {
             if offline_for(&stream.plugin_no).is_some_and(|duration| duration >= STREAM_ORPHAN_TIMEOUT) {
                 Some("plugin disconnected")
+            } else if now >= stream.last_write_at + STREAM_IDLE_TIMEOUT {
+                Some("stream timeout")
             } else {
-                (now >= stream.last_write_at + STREAM_IDLE_TIMEOUT).then_some("stream timeout")
+                None
             }
         };
         let mut open = self.open.lock();

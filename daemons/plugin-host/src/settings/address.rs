@@ -13,22 +13,25 @@ const NAME_ENDINGS: [&str; 12] =
     ["addr", "address", "base", "domain", "endpoint", "host", "hostname", "port", "proxy", "server", "uri", "url"];
 
 pub(super) fn is_address(name: &str, value: &str) -> bool {
-    let has_ending = |ending: &&str| {
-        name.split_at_checked(name.len().saturating_sub(ending.len())).is_some_and(|(start, last)| {
-            last.eq_ignore_ascii_case(ending)
-                && (last.starts_with(char::is_uppercase) || !start.ends_with(char::is_alphabetic))
-        })
-    };
     let value = value.trim();
     let authority = value.split('/').next().unwrap_or_default();
-    // The letter or dot distinguishes a host from the hour of a time.
-    let is_host =
-        |host: &str| !host.contains(' ') && host.contains(|c: char| c.is_ascii_alphabetic() || c == '.' || c == ']');
-    NAME_ENDINGS.iter().any(has_ending)
+    NAME_ENDINGS.iter().any(|ending| ends_with_word(name, ending))
         || Url::parse(value).is_ok_and(|url| url.has_host())
         || value.contains("://") && !value.contains(' ')
         || authority.parse::<IpAddr>().is_ok()
         || authority.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok())
+}
+
+fn ends_with_word(name: &str, ending: &str) -> bool {
+    name.split_at_checked(name.len().saturating_sub(ending.len())).is_some_and(|(start, last)| {
+        last.eq_ignore_ascii_case(ending)
+            && (last.starts_with(char::is_uppercase) || !start.ends_with(char::is_alphabetic))
+    })
+}
+
+fn is_host(host: &str) -> bool {
+    // The letter or dot distinguishes a host from the hour of a time.
+    !host.contains(' ') && host.contains(|c: char| c.is_ascii_alphabetic() || c == '.' || c == ']')
 }
 
 /// Whether a value may be a host name or a mail address. A file name looks the same.
@@ -42,11 +45,16 @@ pub(super) fn mask_credentials(address: &str) -> String {
     // In an invalid URL, the password may contain any character.
     let is_valid = Url::parse(address).is_ok_and(|url| url.has_host());
     let authority = if is_valid { rest.split(['/', '?', '#']).next().unwrap_or_default() } else { rest };
-    let user_end = authority.rfind('@').filter(|_| address.contains(':'));
-    let (user, rest) = user_end.map_or(("", rest), |index| (MASK, rest.split_at(index).1));
+    let (user, rest) = match authority.rfind('@') {
+        Some(user_end) if address.contains(':') => (MASK, rest.split_at(user_end).1),
+        _ => ("", rest),
+    };
     let Some((base, query)) = rest.split_once('?') else { return format!("{scheme}{user}{rest}") };
-    let mask_pair = |pair: &str| pair.split_once('=').map_or_else(|| MASK.into(), |(name, _)| format!("{name}={MASK}"));
-    format!("{scheme}{user}{base}?{}", query.split('&').map(mask_pair).collect::<Vec<_>>().join("&"))
+    format!("{scheme}{user}{base}?{}", query.split('&').map(mask_query_pair).collect::<Vec<_>>().join("&"))
+}
+
+fn mask_query_pair(pair: &str) -> String {
+    pair.split_once('=').map_or_else(|| MASK.into(), |(name, _)| format!("{name}={MASK}"))
 }
 
 #[cfg(test)]

@@ -70,13 +70,9 @@ impl AlertContext {
 pub(super) fn build_alert(context: &AlertContext, pending: &PendingAlerts) -> AlertMessage {
     let t = context.t;
     let PendingAlerts { began, ended } = pending;
-    let resolved_title = |incident: &Incident| {
-        let lasted_ms = (incident.last_seen_ms - incident.began_ms()).unsigned_abs();
-        t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, context.node), t.duration(lasted_ms)))
-    };
     let (worst, others) = match (began.as_slice(), ended.as_slice()) {
         ([worst, others @ ..], _) => (worst.problem.title.clone(), others.len()),
-        ([], [first, others @ ..]) => (resolved_title(first), others.len()),
+        ([], [first, others @ ..]) => (resolved_title(context, first), others.len()),
         ([], []) => (String::new(), 0),
     };
     let summary = if others == 0 { worst } else { t.alert_and_more(worst, others) };
@@ -91,26 +87,35 @@ pub(super) fn build_alert(context: &AlertContext, pending: &PendingAlerts) -> Al
     });
     let ended_paragraphs = ended.iter().map(|incident| {
         paragraph(
-            resolved_title(incident),
+            resolved_title(context, incident),
             t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.last_seen_ms)),
         )
     });
     let paragraphs: Vec<String> = began_paragraphs.chain(ended_paragraphs).collect();
-    let began_json = |incident: &Incident| {
-        let problem = &incident.problem;
-        let url = context.url(&incident.problem.href);
-        let node = if problem.node == 0 { context.node } else { problem.node };
-        json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text,
-            "since_ms": incident.began_ms(), "url": url })
-    };
-    let ended_json = |incident: &Incident| {
-        let mut json = began_json(incident);
-        json["until_ms"] = incident.last_seen_ms.into();
-        json
-    };
-    let json = json!({ "began": began.iter().map(began_json).collect::<Vec<_>>(),
-        "ended": ended.iter().map(ended_json).collect::<Vec<_>>() });
+    let began: Vec<_> = began.iter().map(|incident| began_json(context, incident)).collect();
+    let ended: Vec<_> = ended.iter().map(|incident| ended_json(context, incident)).collect();
+    let json = json!({ "began": began, "ended": ended });
     context.compose(&summary, &paragraphs, json)
+}
+
+fn began_json(context: &AlertContext, incident: &Incident) -> serde_json::Value {
+    let problem = &incident.problem;
+    let url = context.url(&incident.problem.href);
+    let node = if problem.node == 0 { context.node } else { problem.node };
+    json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text,
+            "since_ms": incident.began_ms(), "url": url })
+}
+
+fn ended_json(context: &AlertContext, incident: &Incident) -> serde_json::Value {
+    let mut json = began_json(context, incident);
+    json["until_ms"] = incident.last_seen_ms.into();
+    json
+}
+
+fn resolved_title(context: &AlertContext, incident: &Incident) -> String {
+    let t = context.t;
+    let lasted_ms = (incident.last_seen_ms - incident.began_ms()).unsigned_abs();
+    t.alert_resolved(t.alert_lasted(t.resolved_text(&incident.problem, context.node), t.duration(lasted_ms)))
 }
 
 /// Writes a test message.

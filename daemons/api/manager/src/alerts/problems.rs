@@ -98,7 +98,10 @@ fn backlog_start_ms(key: &ProblemKey, sample: &HealthSample) -> i64 {
 pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Option<Problem> {
     let text = describe_blocker(t, reply);
     let title = t.nothing_is_stored().to_owned();
-    reply.is_stopped().then(|| Problem {
+    if !reply.is_stopped() {
+        return None;
+    }
+    Some(Problem {
         key: ProblemKey::NoQuorum.to_string(),
         node: local_node.0,
         title,

@@ -17,26 +17,21 @@ impl Alerts {
 
     fn find_receiver(&self, name: &str) -> Result<&Receiver, Status> {
         let receivers = &self.0.receivers;
-        let names = || receivers.iter().map(|receiver| receiver.settings.name.as_str()).collect::<Vec<_>>().join(", ");
-        receivers.iter().find(|receiver| receiver.settings.name == name).ok_or_else(|| match receivers.as_slice() {
-            [] => Status::not_found("nobody is told: alerts.receivers in the configuration is empty"),
-            _ => Status::not_found(format!("there is no receiver {name:?}; there are {}", names())),
-        })
+        if let Some(receiver) = receivers.iter().find(|receiver| receiver.settings.name == name) {
+            return Ok(receiver);
+        }
+        if receivers.is_empty() {
+            return Err(Status::not_found("nobody is told: alerts.receivers in the configuration is empty"));
+        }
+        let names: Vec<_> = receivers.iter().map(|receiver| receiver.settings.name.as_str()).collect();
+        Err(Status::not_found(format!("there is no receiver {name:?}; there are {}", names.join(", "))))
     }
 }
 
 #[tonic::async_trait]
 impl alerts_server::Alerts for Alerts {
     async fn list(&self, _: Request<pb::ListAlertsRequest>) -> Result<Response<pb::ListAlertsReply>, Status> {
-        let receiver = |receiver: &Receiver| {
-            let settings = &receiver.settings;
-            let state = receiver.state.lock().clone();
-            let name = settings.name.clone();
-            let kind = settings.effective_kind().name().to_owned();
-            let delivered_ms = state.delivered_ms.unsigned_abs();
-            pb::AlertReceiver { name, kind, last_accepted_ms: delivered_ms, error: state.error }
-        };
-        Ok(Response::new(pb::ListAlertsReply { receivers: self.0.receivers.iter().map(receiver).collect() }))
+        Ok(Response::new(pb::ListAlertsReply { receivers: self.0.receivers.iter().map(receiver_to_proto).collect() }))
     }
 
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
@@ -46,4 +41,13 @@ impl alerts_server::Alerts for Alerts {
         let took_ms = millis(started.elapsed());
         Ok(Response::new(pb::TestReply { accepted: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
     }
+}
+
+fn receiver_to_proto(receiver: &Receiver) -> pb::AlertReceiver {
+    let settings = &receiver.settings;
+    let state = receiver.state.lock().clone();
+    let name = settings.name.clone();
+    let kind = settings.effective_kind().name().to_owned();
+    let delivered_ms = state.delivered_ms.unsigned_abs();
+    pb::AlertReceiver { name, kind, last_accepted_ms: delivered_ms, error: state.error }
 }

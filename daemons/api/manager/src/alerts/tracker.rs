@@ -185,7 +185,10 @@ impl ProblemTracker {
         }
         began.sort_by_key(|incident| incident.problem.rank);
         let ended: Vec<Incident> = self.incidents.iter().filter(has_ended).cloned().collect();
-        (!began.is_empty() || !ended.is_empty()).then_some(PendingAlerts { began, ended })
+        if began.is_empty() && ended.is_empty() {
+            return None;
+        }
+        Some(PendingAlerts { began, ended })
     }
 
     /// Records that a receiver was notified. The state may have changed since the message was written.

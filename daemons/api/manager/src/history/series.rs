@@ -167,15 +167,13 @@ impl SeriesValues {
         for (column, slot) in aggregated.0.iter_mut().enumerate() {
             let known =
                 samples.clone().filter_map(|values| values.0.get(column).copied()).filter(|value| !value.is_nan());
-            let sum = |known: &mut dyn Iterator<Item = f32>| {
-                known.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0))
-            };
             let result = match Series::aggregation(column) {
                 Aggregation::Min => known.reduce(f32::min),
                 Aggregation::Max => known.reduce(f32::max),
                 Aggregation::Sum => known.reduce(|a, b| a + b),
                 Aggregation::Mean => {
-                    Some(sum(&mut { known })).filter(|(_, count)| *count > 0.0).map(|(sum, count)| sum / count)
+                    let (sum, count) = known.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
+                    if count > 0.0 { Some(sum / count) } else { None }
                 }
             };
             *slot = result.unwrap_or(f32::NAN);

@@ -200,7 +200,9 @@ impl Render for Users {
     fn render(&self, style: Style) -> String {
         let rendered: Vec<String> = self.uids.iter().map(|user| user.render(style)).collect();
         let mut text = rendered.join(style.t.action_comma());
-        text.extend((self.omitted > 0).then(|| style.t.action_more(self.omitted)));
+        if self.omitted > 0 {
+            text.push_str(&style.t.action_more(self.omitted));
+        }
         text
     }
 }
@@ -222,9 +224,15 @@ impl Render for TextSearch {
     fn render(&self, style: Style) -> String {
         let Self { words, sender, channel } = self;
         let mut text = String::new();
-        text.extend((!words.is_empty()).then(|| style.t.action_words(style.escape(words))));
-        text.extend((!sender.is_empty()).then(|| style.t.action_sender(style.link(sender, &user_url(sender)))));
-        text.extend((!channel.is_empty()).then(|| style.t.action_channel(style.escape(channel))));
+        if !words.is_empty() {
+            text.push_str(&style.t.action_words(style.escape(words)));
+        }
+        if !sender.is_empty() {
+            text.push_str(&style.t.action_sender(style.link(sender, &user_url(sender))));
+        }
+        if !channel.is_empty() {
+            text.push_str(&style.t.action_channel(style.escape(channel)));
+        }
         text
     }
 }
@@ -245,10 +253,12 @@ pub(super) fn restriction_terms_from_form(form: &PostedForm) -> RestrictionTerms
 impl Render for RestrictionTerms {
     fn render(&self, style: Style) -> String {
         let mut text = String::new();
-        text.extend(
-            (self.seconds > 0).then(|| style.t.action_duration(style.t.duration(self.seconds.saturating_mul(1_000)))),
-        );
-        text.extend((!self.reason.is_empty()).then(|| style.t.action_because(style.escape(&self.reason))));
+        if self.seconds > 0 {
+            text.push_str(&style.t.action_duration(style.t.duration(self.seconds.saturating_mul(1_000))));
+        }
+        if !self.reason.is_empty() {
+            text.push_str(&style.t.action_because(style.escape(&self.reason)));
+        }
         text
     }
 }

@@ -205,7 +205,10 @@ fn entry_matches(t: Lang, entry: &Entry, search: &str) -> bool {
 /// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including
 /// commands sent from the manager's pages: those are already in the audit log.
 fn entry_from_command(t: Lang, event: &Event) -> Option<Entry> {
-    let Some(Author::Program(actor)) = Author::from_event(event).filter(|_| event.kind != "state") else {
+    if event.kind == "state" {
+        return None;
+    }
+    let Some(Author::Program(actor)) = Author::from_event(event) else {
         return None;
     };
     let (action, result) = commands::action_from_event(t, event);

@@ -53,9 +53,12 @@ impl PageUrl {
     /// dialog (`ask`).
     fn with_param(&self, name: &str, value: &str) -> String {
         let unchanged = self.params.iter().filter(|(key, value)| !value.is_empty() && key != name && key != "ask");
-        let changed = (!value.is_empty()).then_some((name, value));
-        let params = unchanged.map(|(key, value)| (key.as_str(), value.as_str())).chain(changed);
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(params).finish();
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(unchanged);
+        if !value.is_empty() {
+            query.append_pair(name, value);
+        }
+        let query = query.finish();
         if query.is_empty() { self.path.clone() } else { format!("{}?{query}", self.path) }
     }
 

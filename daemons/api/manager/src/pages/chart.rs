@@ -148,12 +148,7 @@ impl ChartLine {
     pub fn new(values: &[f32], top: f32) -> Self {
         let mut stroke = String::new();
         let mut area = String::new();
-        let height = |value: f32| {
-            // If `top` is 0, draw all values at the bottom.
-            let fraction = if top > 0.0 || value.is_nan() { value / top } else { 0.0 };
-            (1000.0 - 1000.0 * fraction.clamp(0.0, 1.0)).round() / 10.0
-        };
-        let heights: Vec<f32> = values.iter().map(|value| height(*value)).collect();
+        let heights: Vec<f32> = values.iter().map(|value| y_coordinate(*value, top)).collect();
         let height_at = |x: usize| heights.get(x).copied().filter(|height| !height.is_nan());
         // Errors are ignored: writing to a string cannot fail.
         for (x, y) in heights.iter().enumerate().filter(|(_, height)| !height.is_nan()) {
@@ -193,6 +188,12 @@ impl ChartLine {
             ..Self::new(values, max * 1.25)
         }
     }
+}
+
+fn y_coordinate(value: f32, top: f32) -> f32 {
+    // If `top` is 0, draw all values at the bottom.
+    let fraction = if top > 0.0 || value.is_nan() { value / top } else { 0.0 };
+    (1000.0 - 1000.0 * fraction.clamp(0.0, 1.0)).round() / 10.0
 }
 
 /// Compares two heights, which were rounded to 0.1.

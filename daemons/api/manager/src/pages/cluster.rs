@@ -137,7 +137,10 @@ impl ClusterPage<'_> {
 
     /// Returns the node whose confirmation dialog is open.
     fn node_to_drain(&self) -> Option<&NodeRow<'_>> {
-        let id = self.ctx.query_param("drain").parse().ok().filter(|_| self.can_drain())?;
+        if !self.can_drain() {
+            return None;
+        }
+        let id = self.ctx.query_param("drain").parse().ok()?;
         self.node_rows.iter().find(|row| row.has_id(&id))
     }
 }
@@ -166,7 +169,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         severity,
         events: cluster_event_rows(t, &history.events),
         has_more_events: events_limit > 0 && history.events.first().is_some_and(|event| event.seq > 1),
-        events_note: history.disabled.filter(|_| nodes.nodes.len() > 1).map(|reason| t.reason(&reason)),
+        events_note: if nodes.nodes.len() > 1 { history.disabled.map(|reason| t.reason(&reason)) } else { None },
         node_rows: nodes::rows(t, &nodes, &reports, &problems),
         nodes: &nodes,
         backup: reply.as_ref().map(|reply| describe_last_backup(t, reply.backup_ms, unix_ms())).unwrap_or_default(),
@@ -190,6 +193,9 @@ fn list_all_problems(t: Lang, reply: &pb::NodesReply) -> Vec<node_problems::Node
 
 /// Describes the number of copies, and the replicas that are moving or unusable. `None`: they were not reported.
 fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
+    if reply.shards == 0 {
+        return None;
+    }
     let mut text = if reply.replication_factor == 0 {
         t.cluster_copies_all().to_owned()
     } else {
@@ -202,7 +208,7 @@ fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
     if !unusable.is_empty() {
         text = format!("{text} {}", t.cluster_unusable_replicas(unusable.join(", ")));
     }
-    (reply.shards > 0).then_some(text)
+    Some(text)
 }
 
 /// Returns the heading, the explanation or advice below it, and their severity. A problem of a node has the
@@ -290,29 +296,31 @@ fn describe_leaders(t: Lang, logs: &[&RaftLog]) -> String {
     for log in logs {
         *counts.entry(log.leader).or_default() += 1;
     }
-    let label = |(leader, count): (&u64, &usize)| {
+    let mut labels = Vec::new();
+    for (leader, count) in &counts {
         let name: String = if *leader == 0 { t.cluster_no_leader().into() } else { t.node(leader) };
-        if counts.len() == 1 { name } else { format!("{name} ({count})") }
-    };
-    counts.iter().map(label).collect::<Vec<_>>().join(", ")
+        labels.push(if counts.len() == 1 { name } else { format!("{name} ({count})") });
+    }
+    labels.join(", ")
 }
 
 /// Creates a row for each kind of log.
 fn rows_by_kind(t: Lang, logs: &[RaftLog]) -> Vec<RaftLogsRow> {
     let kinds = [RaftLogKind::Cluster, RaftLogKind::Users, RaftLogKind::Messages];
-    let summarize = |kind| {
-        let group: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
-        let worst = group.iter().max_by_key(|log| (log.health, log.lag))?;
-        Some(RaftLogsRow {
-            count: t.count(group.len() as u64),
-            content: content_label(t, kind),
-            leader: describe_leaders(t, &group),
-            replicas: group.iter().map(|log| log.nodes.len()).min().unwrap_or(0),
-            entries: t.count(group.iter().map(|log| log.entries).sum()),
-            state: describe_health(t, worst.health, worst.lag),
-        })
-    };
-    kinds.into_iter().filter_map(summarize).collect()
+    kinds.into_iter().filter_map(|kind| summarize_logs(t, logs, kind)).collect()
+}
+
+fn summarize_logs(t: Lang, logs: &[RaftLog], kind: RaftLogKind) -> Option<RaftLogsRow> {
+    let group: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
+    let worst = group.iter().max_by_key(|log| (log.health, log.lag))?;
+    Some(RaftLogsRow {
+        count: t.count(group.len() as u64),
+        content: content_label(t, kind),
+        leader: describe_leaders(t, &group),
+        replicas: group.iter().map(|log| log.nodes.len()).min().unwrap_or(0),
+        entries: t.count(group.iter().map(|log| log.entries).sum()),
+        state: describe_health(t, worst.health, worst.lag),
+    })
 }
 
 #[cfg(test)]

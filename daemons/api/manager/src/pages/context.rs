@@ -109,8 +109,12 @@ impl RequestInfo {
 
 /// Returns path and query without the `parts` parameter.
 fn strip_parts_param(uri: &Uri) -> String {
-    let should_keep = |pair: &&str| !pair.is_empty() && !pair.starts_with("parts=");
-    let rest = uri.query().unwrap_or_default().split('&').filter(should_keep).collect::<Vec<_>>();
+    let rest = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty() && !pair.starts_with("parts="))
+        .collect::<Vec<_>>();
     if rest.is_empty() { uri.path().to_owned() } else { format!("{}?{}", uri.path(), rest.join("&")) }
 }
 
@@ -372,18 +376,22 @@ fn markup_times(text: &str) -> String {
     let mut parts = text.split(" UTC").peekable();
     while let Some(part) = parts.next() {
         let is_last = parts.peek().is_none();
-        let found = part
-            .len()
-            .checked_sub("2026-11-23 08:39".len())
-            .filter(|_| !is_last)
-            .and_then(|at| part.split_at_checked(at));
-        let found =
-            found.and_then(|(before, at)| Some((before, datetime_html(parse_form_time(&at.replace(' ', "T"))?))));
-        let (before, end) = found.unwrap_or_else(|| (part, if is_last { "" } else { " UTC" }.to_owned()));
+        let (before, end) = if is_last {
+            (part, String::new())
+        } else {
+            split_trailing_time(part).unwrap_or_else(|| (part, " UTC".to_owned()))
+        };
         let Ok(before) = escape(before, HtmlEscaper);
         html.push_str(&format!("{}{end}", before.0));
     }
     html
+}
+
+/// Splits off the time at the end of `text`. Returns the text before it, and the time as HTML.
+fn split_trailing_time(text: &str) -> Option<(&str, String)> {
+    let start = text.len().checked_sub("2026-11-23 08:39".len())?;
+    let (before, time) = text.split_at_checked(start)?;
+    Some((before, datetime_html(parse_form_time(&time.replace(' ', "T"))?)))
 }
 
 /// Shortens a text so that a message to an operator can quote it. The message is sent in a cookie.
@@ -476,7 +484,10 @@ impl PostedForm {
 
     /// Returns a refusal if the operator may not change this kind of thing ([`PageContext::can_change`]).
     pub(crate) fn check_right(&self, resource: &'static str) -> Option<Response> {
-        (!self.ctx.can_change(resource)).then(|| self.redirect_back(&self.ctx.t.not_allowed(resource)))
+        if self.ctx.can_change(resource) {
+            return None;
+        }
+        Some(self.redirect_back(&self.ctx.t.not_allowed(resource)))
     }
 
     /// Records an action with its result, and redirects to the page with the form, which shows the result.

@@ -31,14 +31,15 @@ impl EventRow {
 
 /// Returns the rows of these events, the newest first.
 pub(super) fn cluster_event_rows(t: Lang, events: &[ClusterEvent]) -> Vec<EventRow> {
-    let row = |event: &ClusterEvent| {
-        let text = event.description.as_ref().map(|description| t.reason(description)).unwrap_or_default();
-        EventRow {
-            at_ms: event.at_ms,
-            severity: if event.kind().is_critical() { Severity::Critical } else { Severity::Info },
-            text: if event.seq == 0 { t.event_unreplicated(text) } else { text },
-            ..EventRow::default()
-        }
-    };
-    events.iter().rev().map(row).collect()
+    events.iter().rev().map(|event| cluster_event_row(t, event)).collect()
+}
+
+fn cluster_event_row(t: Lang, event: &ClusterEvent) -> EventRow {
+    let text = event.description.as_ref().map(|description| t.reason(description)).unwrap_or_default();
+    EventRow {
+        at_ms: event.at_ms,
+        severity: if event.kind().is_critical() { Severity::Critical } else { Severity::Info },
+        text: if event.seq == 0 { t.event_unreplicated(text) } else { text },
+        ..EventRow::default()
+    }
 }

@@ -30,6 +30,7 @@ use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
 use super::route::{FormRetry, Route};
 use super::severity::Severity;
+use crate::lang::Lang;
 use crate::names::path;
 use texts::{Badge, ExtensionsHealth};
 
@@ -132,13 +133,30 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         }
         other => other,
     };
-    let webhook_row = |entry: api::Endpoint| WebhookRow {
+    let page = ExtensionsPage {
+        ctx: &ctx,
+        heading,
+        advice,
+        webhooks: webhooks.map(|entries| entries.into_iter().map(|entry| webhook_row(t, entry, now_ms)).collect()),
+        hooks: backend_hooks(&pages, &ctx),
+        plugins: plugins.map(|entries| entries.into_iter().map(|entry| plugin_row(t, entry)).collect()),
+        plugins_dir: &pages.config.monitoring.plugins_dir,
+        show_install_dialog: ctx.query_param("ask") == "install" && ctx.can_change(RESOURCE_INSTALL),
+    };
+    ctx.render(&page, &[("all", &|| page.as_all().render())])
+}
+
+fn webhook_row(t: Lang, entry: api::Endpoint, now_ms: i64) -> WebhookRow {
+    WebhookRow {
         href: path(&["extensions", "webhooks", &entry.name]),
         state: texts::webhook_badge(t, &entry, now_ms),
         backlog: texts::describe_backlog(t, entry.waiting, entry.notices),
         endpoint: entry,
-    };
-    let plugin_row = |entry: plugin_pb::Plugin| PluginRow {
+    }
+}
+
+fn plugin_row(t: Lang, entry: plugin_pb::Plugin) -> PluginRow {
+    PluginRow {
         href: path(&["extensions", "plugins", texts::plugin_name(&entry)]),
         state: texts::plugin_badge(t, &entry),
         calls: entry.calls.iter().map(|calls| calls.calls).sum(),
@@ -151,18 +169,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
             .filter(|us| *us > 0)
             .map_or_else(String::new, |us| texts::format_us(t, us)),
         plugin: entry,
-    };
-    let page = ExtensionsPage {
-        ctx: &ctx,
-        heading,
-        advice,
-        webhooks: webhooks.map(|entries| entries.into_iter().map(webhook_row).collect()),
-        hooks: backend_hooks(&pages, &ctx),
-        plugins: plugins.map(|entries| entries.into_iter().map(plugin_row).collect()),
-        plugins_dir: &pages.config.monitoring.plugins_dir,
-        show_install_dialog: ctx.query_param("ask") == "install" && ctx.can_change(RESOURCE_INSTALL),
-    };
-    ctx.render(&page, &[("all", &|| page.as_all().render())])
+    }
 }
 
 /// Describes the `beforeSend` hook and the datasource, if they are configured.
@@ -171,11 +178,6 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
     let metrics = &pages.metrics;
     let t = ctx.t;
     let before_send = &config.before_send;
-    let badge_for = |last: &LastResponse| match last.parse_error() {
-        Some(reason) => Badge { severity: Severity::Warning, text: t.hook_state_bad_response(reason) },
-        None if last.has_requested() => Badge { severity: Severity::Normal, text: t.hook_state_ok().to_owned() },
-        None => Badge { severity: Severity::Info, text: t.hook_state_unused().to_owned() },
-    };
     let mut hooks = Vec::new();
     if !before_send.url.is_empty() {
         let timeout_text = if before_send.on_timeout == OnTimeout::Allow {
@@ -190,7 +192,7 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
             state: if metrics.is_hook_unresponsive() {
                 Badge { severity: Severity::Critical, text: timeout_text.to_owned() }
             } else {
-                badge_for(&metrics.hook_last_response)
+                last_response_badge(t, &metrics.hook_last_response)
             },
             stats: t.hook_verdicts(allowed, refused, changed, timeouts),
         });
@@ -207,12 +209,20 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
             state: if metrics.is_datasource_unresponsive() {
                 down
             } else {
-                badge_for(&metrics.datasource_last_response)
+                last_response_badge(t, &metrics.datasource_last_response)
             },
             stats: String::new(),
         });
     }
     hooks
+}
+
+fn last_response_badge(t: Lang, last: &LastResponse) -> Badge {
+    match last.parse_error() {
+        Some(reason) => Badge { severity: Severity::Warning, text: t.hook_state_bad_response(reason) },
+        None if last.has_requested() => Badge { severity: Severity::Normal, text: t.hook_state_ok().to_owned() },
+        None => Badge { severity: Severity::Info, text: t.hook_state_unused().to_owned() },
+    }
 }
 
 async fn install(State(pages): State<Pages>, form: PostedForm) -> Response {

@@ -172,20 +172,24 @@ impl MessageQuery {
         let kind = self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?;
         let id = self.channel.trim();
         // The two names of a pair may have any order.
-        let pair = split_person_id(id).filter(|_| kind == ChannelType::PERSON.0);
-        let id = pair.map_or_else(|| id.to_owned(), |(uid, other)| person_channel_id(uid, other));
-        (!id.is_empty()).then_some(pb::ChannelRef { id, r#type: kind.into() })
+        let id = match split_person_id(id) {
+            Some((uid, other)) if kind == ChannelType::PERSON.0 => person_channel_id(uid, other),
+            _ => id.to_owned(),
+        };
+        if id.is_empty() { None } else { Some(pb::ChannelRef { id, r#type: kind.into() }) }
     }
 
     fn cursor(&self) -> Option<pb::SearchCursor> {
-        let channel =
-            (!self.after.is_empty()).then(|| pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() });
+        let channel = if self.after.is_empty() {
+            None
+        } else {
+            Some(pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() })
+        };
         // Without a channel, the position is a time.
-        (channel.is_some() || self.after_id != 0).then_some(pb::SearchCursor {
-            message_id: self.after_id,
-            seq: self.after_seq,
-            channel,
-        })
+        if channel.is_none() && self.after_id == 0 {
+            return None;
+        }
+        Some(pb::SearchCursor { message_id: self.after_id, seq: self.after_seq, channel })
     }
 }
 

@@ -136,11 +136,6 @@ impl Dialog {
     fn from_query(ctx: &PageContext, accounts: &[OperatorInfo]) -> Option<Self> {
         let dialog = ctx.query_param("ask");
         let name = ctx.query_param("name");
-        let find_editable = || {
-            accounts
-                .iter()
-                .find(|account| account.name == name && matches!(account.origin, AccountOrigin::CreatedBy(_)))
-        };
         match dialog.as_str() {
             "password" => can_change_own_password(ctx, accounts).then_some(Self::Password),
             _ if !ctx.can_change(RESOURCE_OPERATORS) => None,
@@ -152,11 +147,15 @@ impl Dialog {
                     .collect();
                 Some(Self::New(name, Rights::with_write_access(&resources, preselected.contains("texts"))))
             }
-            "change" => find_editable().cloned().map(Self::Change),
-            "remove" => find_editable().map(|account| Self::Remove(account.name.clone())),
+            "change" => find_editable(accounts, &name).cloned().map(Self::Change),
+            "remove" => find_editable(accounts, &name).map(|account| Self::Remove(account.name.clone())),
             _ => None,
         }
     }
+}
+
+fn find_editable<'a>(accounts: &'a [OperatorInfo], name: &str) -> Option<&'a OperatorInfo> {
+    accounts.iter().find(|account| account.name == name && matches!(account.origin, AccountOrigin::CreatedBy(_)))
 }
 
 /// Returns whether the operator's own password can be changed here.

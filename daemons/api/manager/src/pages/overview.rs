@@ -63,7 +63,7 @@ struct HistoryPart<'a> {
 }
 
 async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: HeaderMap, ctx: PageContext) -> Response {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).filter(|_| !ctx.request.is_https);
+    let host = if ctx.request.is_https { None } else { headers.get(header::HOST).and_then(|host| host.to_str().ok()) };
     let t = ctx.t;
     let selected_span = Span::from_query(query.as_deref().unwrap_or_default());
     let state = pages.node_state(&ctx).await;
@@ -89,7 +89,7 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
         t,
         issues,
         pending_restart: pending_restart_issue(t, status),
-        backup: backup::backup_note(t, &state.sample).filter(|_| !heading.is_first_use),
+        backup: if heading.is_first_use { None } else { backup::backup_note(t, &state.sample) },
         getting_started: heading.is_first_use.then(|| GettingStarted::new(&pages.config, status, host)),
         selected_span,
         history_html,

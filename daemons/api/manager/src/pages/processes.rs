@@ -205,11 +205,8 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
     } else {
         Dialog::Closed
     };
-    if let Some((since_ms, count)) = selected
-        .timelines
-        .get(name)
-        .and_then(Timeline::crash_streak)
-        .filter(|_| detail.explanation.severity == Severity::Critical)
+    if detail.explanation.severity == Severity::Critical
+        && let Some((since_ms, count)) = selected.timelines.get(name).and_then(Timeline::crash_streak)
     {
         detail.crashes = t.crashes(count, ctx.time_html(&since_ms));
     }
@@ -222,9 +219,11 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
         ctx,
         tables: [&local].into_iter().chain(&others).map(|node| (node, table::rows(pages, t, node, &axis))).collect(),
         selected,
-        cause_href: summary::remote_failure(&local, &others)
-            .filter(|_| requested.is_empty())
-            .map(|(node, instance)| node.url(&instance.name)),
+        cause_href: if requested.is_empty() {
+            summary::remote_failure(&local, &others).map(|(node, instance)| node.url(&instance.name))
+        } else {
+            None
+        },
         missing_nodes: reports.missing(),
         manager,
         heading,

@@ -46,8 +46,6 @@ pub(crate) struct RefusalContext<'a> {
 
 /// Describes the reason: `ann is not a member of team`.
 pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<'_>) -> String {
-    let name_or =
-        |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) };
     let sender = name_or(context.sender, t.unknown_sender());
     let channel = name_or(context.channel, t.unknown_channel());
     match reason {
@@ -73,6 +71,10 @@ pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<
         Reason::SYSTEM_ERROR => t.refused_timeout(sender),
         other => t.refused_other(other.0),
     }
+}
+
+fn name_or(name: &str, fallback: &str) -> String {
+    if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) }
 }
 
 #[cfg(test)]

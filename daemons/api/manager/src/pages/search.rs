@@ -148,16 +148,14 @@ fn user_hit(t: Lang, uid: String) -> Hit {
 /// Returns the URL of an exact match, if there is only one. If no name is exactly the same, upper and lower case are
 /// ignored.
 fn exact_match<'a>(hits: &'a [Hit], search: &str) -> Option<&'a str> {
-    let unique_match = |is_same: &dyn Fn(&str) -> bool| {
-        let mut matching = hits.iter().filter(|hit| is_same(&hit.name));
-        matching.next().filter(|_| matching.next().is_none()).map(|hit| hit.href.as_str())
-    };
-    let lowercase = search.to_lowercase();
-    let search = search.to_owned();
-    if hits.iter().any(|hit| hit.name == search) {
-        unique_match(&|name| name == search)
-    } else {
-        unique_match(&|name| name.to_lowercase() == lowercase)
+    let mut matching: Vec<&Hit> = hits.iter().filter(|hit| hit.name == search).collect();
+    if matching.is_empty() {
+        let lowercase = search.to_lowercase();
+        matching = hits.iter().filter(|hit| hit.name.to_lowercase() == lowercase).collect();
+    }
+    match matching.as_slice() {
+        [hit] => Some(hit.href.as_str()),
+        _ => None,
     }
 }
 
@@ -198,11 +196,10 @@ fn message_hit(t: Lang, search: &str) -> Option<Hit> {
         MESSAGE_ID_CHARS.contains(&search.len()) && search.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     // Some programs round ids when they print them.
     let is_message_id = looks_like_id || RequestedId::parse_number(search).is_some_and(|id| !id.is_exact());
-    is_message_id.then(|| Hit {
-        name: search.to_owned(),
-        kind_label: t.find_message().to_owned(),
-        href: path(&["messages", search]),
-    })
+    if !is_message_id {
+        return None;
+    }
+    Some(Hit { name: search.to_owned(), kind_label: t.find_message().to_owned(), href: path(&["messages", search]) })
 }
 
 #[cfg(test)]

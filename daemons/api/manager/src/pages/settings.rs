@@ -140,7 +140,6 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let show_all = !ctx.query_param("all").is_empty();
     let pb::SettingsReply { settings, file, .. } = settings.as_ref().cloned().unwrap_or_default();
     let total = u64::try_from(settings.len()).unwrap_or(0);
-    let setting_row = |setting: pb::Setting| SettingRow { source: state::describe_source(t, &setting), setting };
     let accepted = dry_run.as_ref().ok().filter(|reply| reply.code == 0);
     let restarts = accepted.map(|reply| daemons_to_restart(&reply.changes, status.as_ref().ok())).unwrap_or_default();
     let page = SettingsPage {
@@ -150,7 +149,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         rows: settings
             .into_iter()
             .filter(|setting| state::is_visible(setting, &search, show_all))
-            .map(setting_row)
+            .map(|setting| SettingRow { source: state::describe_source(t, &setting), setting })
             .collect(),
         total,
         search,

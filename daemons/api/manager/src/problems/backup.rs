@@ -19,10 +19,16 @@ texts! {
 /// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do
 /// not need one.
 pub(crate) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
-    let backup_ms = sample.backup_ms.filter(|_| sample.has_had_clients)?;
+    if !sample.has_had_clients {
+        return None;
+    }
+    let backup_ms = sample.backup_ms?;
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
     let is_overdue = if backup_ms == 0 { sample.is_production } else { age_ms > BACKUP_AGE_MS_MAX };
-    is_overdue.then(|| Issue {
+    if !is_overdue {
+        return None;
+    }
+    Some(Issue {
         key: ProblemKey::Backup,
         node: 0,
         is_urgent: false,
@@ -36,8 +42,10 @@ pub(crate) fn backup_issue(t: Lang, sample: &HealthSample) -> Option<Issue> {
 /// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if
 /// [`backup_issue`] already reports it.
 pub(crate) fn backup_note(t: Lang, sample: &HealthSample) -> Option<String> {
-    let backup_ms = sample.backup_ms.filter(|_| backup_issue(t, sample).is_none())?;
-    Some(describe_last_backup(t, backup_ms, sample.now_ms))
+    if backup_issue(t, sample).is_some() {
+        return None;
+    }
+    Some(describe_last_backup(t, sample.backup_ms?, sample.now_ms))
 }
 
 /// Describes the age of the last backup. `backup_ms`: its time; 0: there is none. Unit: ms since 1970.

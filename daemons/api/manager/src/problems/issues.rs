@@ -6,7 +6,7 @@ use wk_proto::reasons::DELIVERY_BACKLOG;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
 
 use super::backup;
-use super::state_cache::{FailingPlugin, HealthSample, HookFailure, NodeHealth};
+use super::state_cache::{FailingPlugin, HealthSample, HookFailure};
 use crate::lang::Lang;
 use crate::names::path;
 use crate::problems::key::ProblemKey;
@@ -53,16 +53,7 @@ pub fn collect_issues(
     nodes: Option<&NodesReply>,
 ) -> Vec<Issue> {
     let node_problems = nodes.map(|nodes| node_problems::list_problems(t, nodes)).unwrap_or_default();
-    let node_issue = |NodeProblem { node, key, is_urgent, title, text }| Issue {
-        href: node_issue_href(&key, node),
-        key,
-        node,
-        is_urgent,
-        title,
-        text,
-        link_text: t.see_why(),
-    };
-    let mut issues: Vec<Issue> = node_problems.into_iter().map(node_issue).collect();
+    let mut issues: Vec<Issue> = node_problems.into_iter().map(|problem| node_issue(t, problem)).collect();
     for entry in status.iter().flat_map(|status| &status.instances) {
         issues.extend(process_issue(t, entry, sample.timelines.get(&entry.name), sample.now_ms));
     }
@@ -101,12 +92,15 @@ pub fn collect_issues(
         }
     }
     issues.extend(sample.hook_failures.iter().map(|entry| hook_issue(t, *entry)));
-    let failing_plugin = |FailingPlugin { name, error }: &FailingPlugin| {
-        extension_issue(t, ProblemKey::Plugin, name, t.plugin_fails(name), t.reason(error))
-    };
-    issues.extend(sample.plugins.iter().map(failing_plugin));
+    for FailingPlugin { name, error } in &sample.plugins {
+        issues.push(extension_issue(t, ProblemKey::Plugin, name, t.plugin_fails(name), t.reason(error)));
+    }
     issues.sort_by_key(|issue| !issue.is_urgent);
     issues
+}
+
+fn node_issue(t: Lang, NodeProblem { node, key, is_urgent, title, text }: NodeProblem) -> Issue {
+    Issue { href: node_issue_href(&key, node), key, node, is_urgent, title, text, link_text: t.see_why() }
 }
 
 pub(crate) fn process_issue(
@@ -157,19 +151,16 @@ pub(crate) fn process_issue(
 }
 
 pub(crate) fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
-    let refused = (!status.config_refused.is_empty()).then(|| {
-        settings_issue(t, ProblemKey::ConfigRefused, true, t.config_refused().into(), status.config_refused.clone())
-    });
-    let waiting = (!status.waiting_keys.is_empty()).then(|| {
-        settings_issue(
-            t,
-            ProblemKey::PendingSettings,
-            false,
-            t.settings_pending().into(),
-            status.waiting_keys.join(", "),
-        )
-    });
-    refused.into_iter().chain(waiting).collect()
+    let mut issues = Vec::new();
+    if !status.config_refused.is_empty() {
+        let text = status.config_refused.clone();
+        issues.push(settings_issue(t, ProblemKey::ConfigRefused, true, t.config_refused().into(), text));
+    }
+    if !status.waiting_keys.is_empty() {
+        let text = status.waiting_keys.join(", ");
+        issues.push(settings_issue(t, ProblemKey::PendingSettings, false, t.settings_pending().into(), text));
+    }
+    issues
 }
 
 fn disk_issues(t: Lang, sample: &HealthSample, is_cluster: bool) -> Vec<Issue> {
@@ -179,16 +170,26 @@ fn disk_issues(t: Lang, sample: &HealthSample, is_cluster: bool) -> Vec<Issue> {
         let href = path(&["channels"]);
         Issue { key, node, is_urgent, title, text, href, link_text: t.see_channels() }
     };
-    let almost_full = |report: &NodeHealth| {
-        let free_bytes = report.free_bytes.filter(|bytes| *bytes < FREE_BYTES_MIN)?;
-        let title =
-            if is_cluster { t.node_problem(report.node, t.disk_almost_full()) } else { t.disk_almost_full().into() };
-        Some(issue(report.node, free_bytes < FREE_BYTES_MIN / 4, title, free_bytes))
-    };
-    let mut issues: Vec<Issue> = sample.reports.iter().filter_map(almost_full).collect();
-    let forecast =
-        sample.full_in_ms.filter(|ms| *ms < DISK_FULL_WARNING_MS && issues.is_empty()).zip(sample.free_bytes);
-    issues.extend(forecast.map(|(ms, free_bytes)| issue(0, false, t.disk_full_in(t.duration(ms)), free_bytes)));
+    let mut issues = Vec::new();
+    for report in &sample.reports {
+        if let Some(free_bytes) = report.free_bytes
+            && free_bytes < FREE_BYTES_MIN
+        {
+            let title = if is_cluster {
+                t.node_problem(report.node, t.disk_almost_full())
+            } else {
+                t.disk_almost_full().into()
+            };
+            issues.push(issue(report.node, free_bytes < FREE_BYTES_MIN / 4, title, free_bytes));
+        }
+    }
+    if issues.is_empty()
+        && let Some(full_in_ms) = sample.full_in_ms
+        && full_in_ms < DISK_FULL_WARNING_MS
+        && let Some(free_bytes) = sample.free_bytes
+    {
+        issues.push(issue(0, false, t.disk_full_in(t.duration(full_in_ms)), free_bytes));
+    }
     issues
 }
 
@@ -223,12 +224,15 @@ fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
 
 /// Returns an issue if a restart would give processes a new program or configuration.
 pub(crate) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Option<Issue> {
-    let is_pending = |kind: &str| {
-        status.is_some_and(|snapshot| {
-            snapshot.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind))
-        })
+    let status = status?;
+    let (title, text, link_text) = if has_pending_restart(status, "binary") {
+        (t.new_version(), t.new_version_text(), t.plan_upgrade())
+    } else if has_pending_restart(status, "configuration") {
+        (t.new_settings(), t.new_settings_text(), t.see_processes())
+    } else {
+        return None;
     };
-    let issue = |title: &str, text: &str, link_text| Issue {
+    Some(Issue {
         key: ProblemKey::PendingRestart,
         node: 0,
         is_urgent: false,
@@ -236,12 +240,11 @@ pub(crate) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Optio
         text: text.into(),
         href: path(&["processes"]),
         link_text,
-    };
-    if is_pending("binary") {
-        Some(issue(t.new_version(), t.new_version_text(), t.plan_upgrade()))
-    } else {
-        is_pending("configuration").then(|| issue(t.new_settings(), t.new_settings_text(), t.see_processes()))
-    }
+    })
+}
+
+fn has_pending_restart(status: &Snapshot, kind: &str) -> bool {
+    status.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind))
 }
 
 /// Returns the page that explains a problem of another node.

@@ -61,19 +61,11 @@ pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
 /// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that
 /// node reports them separately in more detail.
 pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
-    let is_local = |report: &&pb::NodeProblem| {
-        report.node == reply.node
-            && match report.kind() {
-                TroubleKind::CannotStore => {
-                    report.reason.as_ref().is_none_or(|reason| reason.code == reasons::DISK_FULL)
-                }
-                kind => matches!(kind, TroubleKind::Process | TroubleKind::Damaged),
-            }
-    };
-    let stopped_shards =
-        |(title, text)| NodeProblem { node: 0, key: ProblemKey::ShardsStopped, is_urgent: true, title, text };
-    let mut problems = Vec::from_iter(describe_outages(t, reply).map(stopped_shards));
-    for report in reply.problems.iter().filter(|report| !is_local(report)) {
+    let mut problems = Vec::new();
+    if let Some((title, text)) = describe_outages(t, reply) {
+        problems.push(NodeProblem { node: 0, key: ProblemKey::ShardsStopped, is_urgent: true, title, text });
+    }
+    for report in reply.problems.iter().filter(|report| !is_local_problem(reply, report)) {
         let problem = describe_problem(t, reply, report);
         match problems.iter_mut().find(|existing| (existing.node, &existing.key) == (problem.node, &problem.key)) {
             Some(existing) => existing.text = format!("{}; {}", existing.text, problem.text),
@@ -81,6 +73,14 @@ pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
         }
     }
     problems
+}
+
+fn is_local_problem(reply: &NodesReply, report: &pb::NodeProblem) -> bool {
+    report.node == reply.node
+        && match report.kind() {
+            TroubleKind::CannotStore => report.reason.as_ref().is_none_or(|reason| reason.code == reasons::DISK_FULL),
+            kind => matches!(kind, TroubleKind::Process | TroubleKind::Damaged),
+        }
 }
 
 fn describe_problem(t: Lang, reply: &NodesReply, report: &pb::NodeProblem) -> NodeProblem {

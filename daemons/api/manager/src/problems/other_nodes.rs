@@ -37,25 +37,31 @@ pub(crate) fn outages_on(timelines: &BTreeMap<String, Timeline>, node: u16) -> i
 /// Returns the losses of each other member. The status decides about the present, because events are recorded later,
 /// and not at all below feature level 10.
 pub(crate) fn node_losses(status: &NodesReply, events: &[ClusterEvent], now_ms: i64) -> BTreeMap<NodeId, Vec<Loss>> {
-    let losses_of = |node: &NodeState| {
-        let mut losses = Vec::new();
-        let mut lost_at_ms = None;
-        for event in events.iter().filter(|event| event.node == node.id) {
-            match event.kind() {
-                ClusterEventKind::NodeLost => lost_at_ms = Some(event.at_ms),
-                ClusterEventKind::NodeReturned => losses.extend(lost_at_ms.take().map(|at| (at, Some(event.at_ms)))),
-                _ => {}
-            }
+    status
+        .nodes
+        .iter()
+        .filter(|node| node.id != status.node)
+        .filter_map(|node| Some((NodeId(node.id.try_into().ok()?), losses_of(node, status, events, now_ms))))
+        .collect()
+}
+
+fn losses_of(node: &NodeState, status: &NodesReply, events: &[ClusterEvent], now_ms: i64) -> Vec<Loss> {
+    let mut losses = Vec::new();
+    let mut lost_at_ms = None;
+    for event in events.iter().filter(|event| event.node == node.id) {
+        match event.kind() {
+            ClusterEventKind::NodeLost => lost_at_ms = Some(event.at_ms),
+            ClusterEventKind::NodeReturned => losses.extend(lost_at_ms.take().map(|at| (at, Some(event.at_ms)))),
+            _ => {}
         }
-        if node.down || is_unreachable(status, node.id) {
-            let silent_since_ms = node.silent_ms.map_or(0, |silent_ms| now_ms.saturating_sub_unsigned(silent_ms));
-            losses.push((lost_at_ms.unwrap_or(silent_since_ms), None));
-        } else {
-            losses.extend(lost_at_ms.map(|at| (at, Some(now_ms))));
-        }
-        Some((NodeId(node.id.try_into().ok()?), losses))
-    };
-    status.nodes.iter().filter(|node| node.id != status.node).filter_map(losses_of).collect()
+    }
+    if node.down || is_unreachable(status, node.id) {
+        let silent_since_ms = node.silent_ms.map_or(0, |silent_ms| now_ms.saturating_sub_unsigned(silent_ms));
+        losses.push((lost_at_ms.unwrap_or(silent_since_ms), None));
+    } else {
+        losses.extend(lost_at_ms.map(|at| (at, Some(now_ms))));
+    }
+    losses
 }
 
 #[cfg(test)]

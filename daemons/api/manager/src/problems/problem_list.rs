@@ -35,9 +35,11 @@ pub(crate) fn list_all(
         push_new(&mut issues, issue);
     }
     // The disk issue without a node is the forecast for the fullest disk.
-    let is_local =
-        |issue: &&mut Issue| issue.node == 0 && !issue.key.is_cluster_wide() && issue.key != ProblemKey::Disk;
-    issues.iter_mut().filter(is_local).for_each(|issue| assign(issue, local));
+    for issue in &mut issues {
+        if issue.node == 0 && !issue.key.is_cluster_wide() && issue.key != ProblemKey::Disk {
+            assign(issue, local);
+        }
+    }
     for report in &sample.reports {
         if report.node != local {
             for mut issue in remote_issues(t, report, sample.now_ms) {

@@ -29,7 +29,7 @@ pub struct ProcessProblem {
 pub fn worst_failing(status: &Snapshot) -> Option<&InstanceStatus> {
     let failing =
         status.instances.iter().filter(|instance| is_failing(instance)).min_by_key(|instance| impact_rank(instance))?;
-    (status.admitted || !is_starting(failing)).then_some(failing)
+    if status.admitted || !is_starting(failing) { Some(failing) } else { None }
 }
 
 /// Returns all processes whose problems affect clients, the worst first.

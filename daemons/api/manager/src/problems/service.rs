@@ -23,16 +23,13 @@ impl Problems for Sources {
         // Nothing is cached, because the operator may just have fixed a problem.
         let NodeSnapshot { status, nodes, sample, .. } = StateCache::new(self.clone()).refresh().await;
         let issues = list_all(Lang::English, self.config.node.0.into(), status.as_deref(), &sample, nodes.as_deref());
-        let to_proto = |Issue { key, node, is_urgent, title, text, .. }| Problem {
-            key: key.to_string(),
-            node,
-            critical: is_urgent,
-            title,
-            text,
-        };
         Ok(Response::new(ListProblemsReply {
-            problems: issues.into_iter().map(to_proto).collect(),
+            problems: issues.into_iter().map(issue_to_proto).collect(),
             incomplete: nodes.is_none() || sample.reports.is_empty(),
         }))
     }
+}
+
+fn issue_to_proto(Issue { key, node, is_urgent, title, text, .. }: Issue) -> Problem {
+    Problem { key: key.to_string(), node, critical: is_urgent, title, text }
 }

@@ -13,12 +13,18 @@ texts! {
 
 /// Title and text. `None`: all shards work.
 pub(crate) fn describe_outages(t: Lang, reply: &NodesReply) -> Option<(String, String)> {
-    let describe = |outage: &ShardOutage| match outage.shards.as_slice() {
+    if reply.outages.is_empty() {
+        return None;
+    }
+    let sentences: Vec<String> = reply.outages.iter().map(|outage| describe_outage(t, outage)).collect();
+    Some((t.shards_stopped(reply.stopped_shards(), reply.shards), sentences.join(" ")))
+}
+
+fn describe_outage(t: Lang, outage: &ShardOutage) -> String {
+    match outage.shards.as_slice() {
         [shard] => t.outage_of_shard(shard, describe_cause(t, outage)),
         shards => t.outage_of_shards(join(shards), describe_cause(t, outage)),
-    };
-    let sentences: Vec<String> = reply.outages.iter().map(describe).collect();
-    (!sentences.is_empty()).then(|| (t.shards_stopped(reply.stopped_shards(), reply.shards), sentences.join(" ")))
+    }
 }
 
 /// Why no shard stores messages.

@@ -159,11 +159,8 @@ impl HealthSample {
     fn is_current(&self, current: Option<&Snapshot>) -> bool {
         let Some(sampled) = &self.status else { return current.is_none() };
         let Some(current) = current else { return false };
-        let comparison_key = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
-        let same = |(instance, other): (&InstanceStatus, &InstanceStatus)| {
-            instance.name == other.name && comparison_key(instance) == comparison_key(other)
-        };
-        sampled.instances.len() == current.instances.len() && sampled.instances.iter().zip(&current.instances).all(same)
+        sampled.instances.len() == current.instances.len()
+            && sampled.instances.iter().zip(&current.instances).all(|(before, now)| is_unchanged(before, now))
     }
 }
 
@@ -186,15 +183,18 @@ impl NodeSnapshot {
     /// generation.
     fn is_stable(&self, table: &Table) -> bool {
         let Some(status) = &self.status else { return false };
-        let is_same = |row: &InstanceRow| {
-            let cached = status
-                .instances
-                .iter()
-                .find(|instance| instance.generation == row.generation && instance.name == row.name.to_string());
-            row.state == State::Ready && cached.is_some_and(|instance| instance.state() == State::Ready)
-        };
-        status.ops.is_empty() && table.instances().count() == status.instances.len() && table.instances().all(is_same)
+        status.ops.is_empty()
+            && table.instances().count() == status.instances.len()
+            && table.instances().all(|row| is_still_ready(status, row))
     }
+}
+
+fn is_still_ready(status: &Snapshot, row: &InstanceRow) -> bool {
+    let cached = status
+        .instances
+        .iter()
+        .find(|instance| instance.generation == row.generation && instance.name == row.name.to_string());
+    row.state == State::Ready && cached.is_some_and(|instance| instance.state() == State::Ready)
 }
 
 /// The last state of the node, shared by all viewers.
@@ -291,6 +291,13 @@ impl StateCache {
     }
 }
 
+/// Returns whether a process has neither ended nor come back between two readings.
+fn is_unchanged(before: &InstanceStatus, now: &InstanceStatus) -> bool {
+    before.name == now.name
+        && before.generation == now.generation
+        && is_working(before.state()) == is_working(now.state())
+}
+
 /// Reads the events since `last_event_ms`, the time of the last known event.
 async fn fetch_events(mut supervisor: Supervisor, now_ms: i64, last_event_ms: i64) -> Vec<Event> {
     // Request a little more than is missing, because clocks are read at different moments. Sequence numbers show which
@@ -371,6 +378,7 @@ fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> Hea
     let hour = history.window(now_ms, 3_600_000, 60);
     let day = history.window(now_ms, 86_400_000, 24);
     let latest = history.latest(now_ms);
+    let lacks_gateway_metrics = latest.is_some_and(|latest| latest.get(Series::Clients).is_nan());
     let has_had_clients = had_clients_before || {
         let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
         [Series::Clients, Series::AcceptedConns, Series::StoredMessages, Series::ClusterClients, Series::ClusterSends]
@@ -379,7 +387,7 @@ fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> Hea
     };
     HealthSample {
         now_ms,
-        metrics_read_ms: metrics_read_ms.filter(|_| latest.is_none_or(|latest| !latest.get(Series::Clients).is_nan())),
+        metrics_read_ms: if lacks_gateway_metrics { None } else { metrics_read_ms },
         dropped_conns: to_u64(hour.sum(Series::DroppedConns)),
         timed_out_sends: to_u64(hour.sum(Series::TimedOutSends)),
         // Unknown until a new history has its first row.
@@ -421,8 +429,10 @@ fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
     let (first_index, first_free) = known.next()?;
     let (last_index, last_free) = known.next_back()?;
     let steps = (last_index - first_index) as f32;
-    (steps >= FORECAST_HOURS_MIN && first_free > last_free)
-        .then(|| to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
+    if steps < FORECAST_HOURS_MIN || first_free <= last_free {
+        return None;
+    }
+    Some(to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
 }
 
 /// Reads the webhook endpoints from the metrics of this process.

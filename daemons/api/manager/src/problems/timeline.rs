@@ -42,11 +42,16 @@ impl Timeline {
     /// Returns when the latest series of crashes began, and the number of its crashes in the known events.
     pub(crate) fn crash_streak(&self) -> Option<(i64, usize)> {
         let mut crashes = self.outages.iter().rev().filter(|outage| outage.is_crash()).map(|outage| outage.from_ms);
-        let last = crashes.next()?;
-        let streak = crashes.scan(last, |next, at_ms| {
-            (*next - at_ms < CRASH_GAP_MS_MAX).then(|| std::mem::replace(next, at_ms)).map(|_| at_ms)
-        });
-        Some(streak.fold((last, 1), |(_, count), at_ms| (at_ms, count + 1)))
+        let mut since_ms = crashes.next()?;
+        let mut count = 1;
+        for at_ms in crashes {
+            if since_ms - at_ms >= CRASH_GAP_MS_MAX {
+                break;
+            }
+            since_ms = at_ms;
+            count += 1;
+        }
+        Some((since_ms, count))
     }
 }
 

@@ -45,7 +45,9 @@ fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
         .map_err(|err| describe_error(url, &err))?
         .timeout(Some(ALERT_SMTP_TIMEOUT));
     // If the URL has a path, that path is used as the EHLO name instead of this machine's name.
-    if let Some(from) = envelope.from().filter(|_| url.path().len() < 2) {
+    if url.path().len() < 2
+        && let Some(from) = envelope.from()
+    {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         transport = transport.hello_name(ehlo_name(host.trim(), from.domain()));
     }
@@ -104,10 +106,9 @@ fn describe_error(url: &Url, err: &Error) -> String {
 }
 
 pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
-    let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"));
     let user = url.username().replace("%40", "@");
     let first_recipient = receiver.to.first().map_or("", String::as_str);
-    let from = mailbox(
+    let from = parse_mailbox(
         [receiver.from.as_str(), &user, first_recipient]
             .into_iter()
             .find(|from| from.contains('@'))
@@ -121,12 +122,16 @@ pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessag
     let id = format!("<{:032x}@{}>", u128::from_ne_bytes(random), from.email.domain());
     let mut mail = Message::builder().message_id(Some(id)).from(from).subject(&message.title);
     for address in &receiver.to {
-        mail = mail.to(mailbox(address)?);
+        mail = mail.to(parse_mailbox(address)?);
     }
     mail.header(ContentType::TEXT_PLAIN)
         .raw_header(auto_submitted)
         .body(message.text.clone())
         .map_err(|err| err.to_string())
+}
+
+fn parse_mailbox(text: &str) -> Result<Mailbox, String> {
+    text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"))
 }
 
 #[cfg(test)]

@@ -99,12 +99,18 @@ impl ChannelData {
     }
 
     fn next_user(&self) -> Option<&str> {
-        self.users.last().filter(|_| self.more_users).map(|user| user.uid.as_str())
+        if !self.more_users {
+            return None;
+        }
+        self.users.last().map(|user| user.uid.as_str())
     }
 
     /// Says what the user has read: `read up to 85 of 89`. `None`: unknown, or there are no messages.
     fn read_progress(&self, user: &Reader, t: ChannelTexts) -> Option<String> {
-        let read_seq = user.read_to_msg_seq.filter(|_| self.last_seq > 0)?;
+        if self.last_seq == 0 {
+            return None;
+        }
+        let read_seq = user.read_to_msg_seq?;
         let read_seq = t.count(read_seq.min(self.last_seq).into());
         let last_seq = t.count(self.last_seq.into());
         Some(if user.unread == Some(0) { t.read_all().to_owned() } else { t.read_up_to(read_seq, last_seq) })
@@ -117,15 +123,16 @@ impl ChannelData {
     /// Describes the retention limits of the channel.
     fn retention_text(&self, t: ChannelTexts) -> Option<String> {
         let limits = self.storage_info.as_ref()?.limits.unwrap_or_default();
-        let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
-        let labels: Vec<String> = [
-            nonzero(limits.max_age_s).map(|age| t.duration(age.saturating_mul(1000))),
-            nonzero(limits.max_count).map(|count| t.retention_count(t.count(count))),
-            nonzero(limits.max_bytes).map(|bytes| t.retention_bytes(t.bytes(bytes))),
-        ]
-        .into_iter()
-        .flatten()
-        .collect();
+        let mut labels: Vec<String> = Vec::new();
+        if let Some(age @ 1..) = limits.max_age_s {
+            labels.push(t.duration(age.saturating_mul(1000)));
+        }
+        if let Some(count @ 1..) = limits.max_count {
+            labels.push(t.retention_count(t.count(count)));
+        }
+        if let Some(bytes @ 1..) = limits.max_bytes {
+            labels.push(t.retention_bytes(t.bytes(bytes)));
+        }
         Some(if labels.is_empty() { t.retention_unlimited().to_owned() } else { labels.join(" · ") })
     }
 }
@@ -241,8 +248,8 @@ async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<R
         changes_after: None,
     };
     let reply = node.scan_list(scan).await?;
-    let user = |member: pb::Member| Reader { uid: member.uid, ..Reader::default() };
-    Ok((reply.members.into_iter().map(user).collect(), reply.more))
+    let users = reply.members.into_iter().map(|member| Reader { uid: member.uid, ..Reader::default() });
+    Ok((users.collect(), reply.more))
 }
 
 /// Creates the queries for the head, the row, and the length of each list.

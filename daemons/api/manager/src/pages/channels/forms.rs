@@ -177,9 +177,13 @@ pub(super) async fn ban(State(pages): State<Pages>, ChannelForm { form, name, t 
     } else {
         Action::UnbanChannel { channel }
     };
-    let restriction = match should_ban.then(|| restrictions::parse_restriction(&form)).transpose() {
-        Ok(restriction) => restriction,
-        Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
+    let restriction = if should_ban {
+        match restrictions::parse_restriction(&form) {
+            Ok(restriction) => Some(restriction),
+            Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
+        }
+    } else {
+        None
     };
     let result =
         store(&*pages.node, RestrictionKind::Ban, ChannelTarget::new_unvalidated(&name.id, name.kind.0), restriction)

@@ -116,7 +116,7 @@ async fn read_page(
         Some(reply) => reply,
         None => pages.monitor.channels(pb::ChannelsRequest { newest: false, ..request }).await?,
     };
-    let pair = parse_user_pair(search).filter(|_| after.is_empty() && [0, 1].contains(&kind));
+    let pair = if after.is_empty() && [0, 1].contains(&kind) { parse_user_pair(search) } else { None };
     let names = pair.into_iter().chain(reply.channels.into_iter().map(ChannelName::from_ref)).collect::<Vec<_>>();
     let partial = reply.partial;
     let hidden_demo_count = reply.demo_count;
@@ -162,34 +162,41 @@ fn decode_cursor(text: &str) -> Vec<u8> {
 
 /// Reads the data of all rows with one request.
 async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<ChannelRow>, NodeError> {
-    use pb::query::Kind;
-    let queries_for = |name: &ChannelName| {
-        let head = pb::HeadQuery { channel: Some(name.to_ref()), ..Default::default() };
-        let members = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(name.to_ref()) };
-        let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
-        [Kind::Head(head), Kind::Count(members), Kind::Row(row)].map(|query| pb::Query { kind: Some(query) })
-    };
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let responses = lookup_all(&*pages.node, names.iter().flat_map(queries_for).collect()).await?;
-    let row = |(name, responses): (ChannelName, &[pb::QueryResult])| {
-        let [head, members, row] = responses else { return None };
-        let channel_head = head.head.unwrap_or_default();
-        Some(ChannelRow {
-            members: if name.user_pair().is_some() { 2 } else { members.number },
-            messages: super::detail::message_count(&channel_head),
-            last_ms: channel_head.last_ms,
-            info: row
-                .value
-                .as_ref()
-                .and_then(|row| pb::ChannelInfoRow::decode(&**row).ok_or_report_row("channel row", &name.id))
-                .unwrap_or_default()
-                .without_expired(unix_ms()),
-            name,
-        })
-    };
-    Ok(names.into_iter().zip(responses.chunks(3)).filter_map(row).collect())
+    let responses = lookup_all(&*pages.node, names.iter().flat_map(row_queries).collect()).await?;
+    Ok(names
+        .into_iter()
+        .zip(responses.chunks(3))
+        .filter_map(|(name, responses)| channel_row(name, responses))
+        .collect())
+}
+
+/// Builds a row from the responses to [`row_queries`].
+fn channel_row(name: ChannelName, responses: &[pb::QueryResult]) -> Option<ChannelRow> {
+    let [head, members, row] = responses else { return None };
+    let channel_head = head.head.unwrap_or_default();
+    Some(ChannelRow {
+        members: if name.user_pair().is_some() { 2 } else { members.number },
+        messages: super::detail::message_count(&channel_head),
+        last_ms: channel_head.last_ms,
+        info: row
+            .value
+            .as_ref()
+            .and_then(|row| pb::ChannelInfoRow::decode(&**row).ok_or_report_row("channel row", &name.id))
+            .unwrap_or_default()
+            .without_expired(unix_ms()),
+        name,
+    })
+}
+
+fn row_queries(name: &ChannelName) -> [pb::Query; 3] {
+    use pb::query::Kind;
+    let head = pb::HeadQuery { channel: Some(name.to_ref()), ..Default::default() };
+    let members = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(name.to_ref()) };
+    let row = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: name.id.clone(), sub: name.kind.0.into() };
+    [Kind::Head(head), Kind::Count(members), Kind::Row(row)].map(|query| pb::Query { kind: Some(query) })
 }
 
 #[cfg(test)]

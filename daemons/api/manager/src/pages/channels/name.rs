@@ -21,9 +21,11 @@ impl ChannelName {
     /// Reads a channel from a URL or a form. The names of a pair may have any order.
     pub(super) fn parse(kind: &str, id: &str) -> Option<Self> {
         let kind = ChannelType(kind.parse().ok().filter(|kind| *kind > 0)?);
-        let pair = split_person_id(id).filter(|_| kind == ChannelType::PERSON);
-        let id = pair.map_or_else(|| id.to_owned(), |(a, b)| person_channel_id(a, b));
-        (!id.is_empty()).then_some(Self { id, kind })
+        let id = match split_person_id(id) {
+            Some((a, b)) if kind == ChannelType::PERSON => person_channel_id(a, b),
+            _ => id.to_owned(),
+        };
+        if id.is_empty() { None } else { Some(Self { id, kind }) }
     }
 
     pub(super) fn from_ref(channel: pb::ChannelRef) -> Self {
@@ -32,7 +34,10 @@ impl ChannelName {
 
     /// Returns the two users of a person channel, sorted by name.
     pub(super) fn user_pair(&self) -> Option<(&str, &str)> {
-        let (a, b) = split_person_id(&self.id).filter(|_| self.kind == ChannelType::PERSON)?;
+        if self.kind != ChannelType::PERSON {
+            return None;
+        }
+        let (a, b) = split_person_id(&self.id)?;
         Some(if a < b { (a, b) } else { (b, a) })
     }
 

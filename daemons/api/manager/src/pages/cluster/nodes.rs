@@ -88,10 +88,11 @@ pub(super) fn rows<'a>(
     problems: &'a [NodeProblem],
 ) -> Vec<NodeRow<'a>> {
     let missing = reports.missing();
-    let row = |node: &'a NodeState| {
+    let mut rows = Vec::new();
+    for node in &members.nodes {
         let metric = |name| metric_sum(reports.get(node.id)?, name);
         let notes = node.notes(unix_ms(), |ms| t.duration(ms));
-        NodeRow {
+        rows.push(NodeRow {
             node,
             role: role(t, members, node),
             clients: metric(CLIENTS_METRIC).map_or_else(|| "–".to_owned(), |count| t.count(count)),
@@ -100,9 +101,8 @@ pub(super) fn rows<'a>(
             problems: problems.iter().filter(|problem| problem.node == node.id).collect(),
             notes: notes.iter().map(|note| t.node_note(node.id, t.reason(note))).collect(),
             is_missing: missing.iter().any(|id| u32::from(*id) == node.id),
-        }
-    };
-    let mut rows: Vec<_> = members.nodes.iter().map(row).collect();
+        });
+    }
     rows.sort_by_key(|row| row.node.id);
     rows
 }

@@ -137,11 +137,6 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
             ..pb::Plugin::default()
         },
     };
-    let method_row = |entry: &pb::Calls| MethodRow {
-        stats: entry.clone(),
-        median: texts::format_us(t, entry.median_us),
-        p99: texts::format_us(t, entry.p99_us),
-    };
     let page = PluginPage {
         href: path(&["extensions", "plugins", &name]),
         heading: texts::plugin_heading(t, &entry),
@@ -150,7 +145,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
         } else {
             t.duration(u64::try_from(unix_ms() - entry.started_at_ms).unwrap_or(0))
         },
-        calls: entry.calls.iter().map(method_row).collect(),
+        calls: entry.calls.iter().map(|calls| method_row(t, calls)).collect(),
         log,
         users,
         fields: settings_form::fields(&entry),
@@ -162,6 +157,14 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
         ctx: &ctx,
     };
     ctx.render(&page, &[("all", &|| page.as_all().render())])
+}
+
+fn method_row(t: Lang, entry: &pb::Calls) -> MethodRow {
+    MethodRow {
+        stats: entry.clone(),
+        median: texts::format_us(t, entry.median_us),
+        p99: texts::format_us(t, entry.p99_us),
+    }
 }
 
 /// Finds the users of a plugin in one page of all bindings, which are sorted by user.
@@ -182,8 +185,10 @@ async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> FetchResult
     let visible: Vec<_> = bound.by_ref().take(PAGE_ROWS).collect();
     let last = if bound.next().is_some() {
         visible.last().map(|(member, _)| *member)
+    } else if page.more {
+        page.members.last()
     } else {
-        page.members.last().filter(|_| page.more)
+        None
     };
     let next = last.map_or("", |member| &member.uid);
     Ok(BoundUsers {

@@ -23,19 +23,25 @@ pub(super) struct Field {
 /// Returns the fields that a plugin defines, with their current values.
 pub(super) fn fields(plugin: &Plugin) -> Vec<Field> {
     let config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
-    let current_value = |key: &str| match config.get(key) {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
-    };
-    let field = |field: &wk_proto::plugin::v1::Field| Field {
+    plugin.template.iter().map(|field| form_field(field, &config)).collect()
+}
+
+fn form_field(field: &wk_proto::plugin::v1::Field, config: &Map<String, Value>) -> Field {
+    Field {
         name: format!("{PREFIX}{}", field.name),
         key: field.name.clone(),
         kind: field.r#type.clone(),
         label: if field.label.is_empty() { field.name.clone() } else { field.label.clone() },
-        value: current_value(&field.name),
-    };
-    plugin.template.iter().map(field).collect()
+        value: current_value(config, &field.name),
+    }
+}
+
+fn current_value(config: &Map<String, Value>, key: &str) -> String {
+    match config.get(key) {
+        None | Some(Value::Null) => String::new(),
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
+    }
 }
 
 /// Creates the JSON to store from a submitted form. `form_value` returns a form field by its name. Keys that the plugin

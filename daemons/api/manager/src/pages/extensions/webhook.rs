@@ -159,23 +159,14 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
     let found = match endpoints {
         Ok(endpoints) => endpoints.into_iter().find(|endpoint| endpoint.name == name),
         // The state is unknown, but the deliveries that this process remembers can be shown.
-        Err(error) => {
-            pages.config.webhook.endpoints.iter().any(|endpoint| endpoint.name == name).then(|| pb::Endpoint {
-                name: name.clone(),
-                error,
-                ..pb::Endpoint::default()
-            })
+        Err(error) if pages.config.webhook.endpoints.iter().any(|endpoint| endpoint.name == name) => {
+            Some(pb::Endpoint { name: name.clone(), error, ..pb::Endpoint::default() })
         }
+        Err(_) => None,
     };
     let Some(entry) = found else { return not_found(ctx).await };
     let deliveries = pages.webhooks.deliveries(Request::new(pb::DeliveriesRequest { name: name.clone() })).await;
     let deliveries = deliveries.map(|reply| reply.into_inner().deliveries).unwrap_or_default();
-    let delivery_row = |entry: pb::Delivery| DeliveryRow {
-        at_ms: i64::try_from(entry.at_ms).unwrap_or(0),
-        duration: texts::format_ms(t, entry.took_ms),
-        size: t.bytes(entry.bytes),
-        delivery: entry,
-    };
     let (heading, advice) = texts::webhook_heading(t, &entry, now_ms);
     let waited_ms = texts::elapsed_ms(now_ms, entry.oldest_ms);
     let row_limit = if ctx.query_param("all").is_empty() { DELIVERY_ROWS } else { usize::MAX };
@@ -190,7 +181,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
         retention: t.duration(entry.keep_for_ms),
         replay_progress: entry.replay.as_ref().map(|replay| t.webhook_replay_progress(t.count(replay.messages))),
         has_more: row_limit < deliveries.len(),
-        deliveries: deliveries.into_iter().take(row_limit).map(delivery_row).collect(),
+        deliveries: deliveries.into_iter().take(row_limit).map(|entry| delivery_row(t, entry)).collect(),
         dead_letters,
         cursor,
         dialog: Some(ctx.query_param("ask"))
@@ -204,6 +195,15 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
     ctx.render(&page, &[("all", &|| page.as_all().render())])
 }
 
+fn delivery_row(t: Lang, entry: pb::Delivery) -> DeliveryRow {
+    DeliveryRow {
+        at_ms: i64::try_from(entry.at_ms).unwrap_or(0),
+        duration: texts::format_ms(t, entry.took_ms),
+        size: t.bytes(entry.bytes),
+        delivery: entry,
+    }
+}
+
 /// Reads the dead letters after `cursor`, oldest first.
 async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> FetchResult<DeadLetterPage> {
     let request = cluster::DeadLettersRequest {
@@ -212,8 +212,11 @@ async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> 
         limit: DEAD_LETTER_ROWS,
     };
     let reply = fetch(async { Ok(pages.webhooks.dead(Request::new(request)).await?.into_inner()) }).await?;
-    let last = reply.letters.last().and_then(|dead_letter| dead_letter.key.as_ref()).filter(|_| reply.more);
-    let next = last.map(|key| format!("{}.{}", key.time_ms, key.number)).unwrap_or_default();
+    let last = reply.letters.last().and_then(|dead_letter| dead_letter.key.as_ref());
+    let next = match last {
+        Some(key) if reply.more => format!("{}.{}", key.time_ms, key.number),
+        _ => String::new(),
+    };
     Ok(DeadLetterPage {
         rows: reply.letters.into_iter().map(|dead_letter| dead_letter_row(t, dead_letter)).collect(),
         next,

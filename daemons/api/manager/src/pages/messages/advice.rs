@@ -35,21 +35,21 @@ pub(super) fn advice_for(t: Lang, refusal: &RefusedMessage) -> Option<Advice> {
     let channel_id = &*refusal.channel_id;
     let kind = refusal.channel_type;
     let channel = path(&["channels", &kind.to_string(), channel_id]);
-    let open = |text, href| Some(Advice::OpenPage(text, href));
-    match refusal_reason(refusal) {
+    let (text, href) = match refusal_reason(refusal) {
         _ if !refusal.by.is_empty() && refusal.by != BEFORE_SEND_HOOK => {
-            open(t.advice_plugin(), path(&["extensions", "plugins", &refusal.by]))
+            (t.advice_plugin(), path(&["extensions", "plugins", &refusal.by]))
         }
-        _ if from_uid.is_empty() || channel_id.is_empty() => None,
-        Reason::SUBSCRIBER_NOT_EXIST if kind != u32::from(ChannelType::PERSON.0) => Some(Advice::AddMember),
-        Reason::IN_BLACKLIST => open(t.advice_deny_list(), format!("{channel}?list=denied")),
-        Reason::NOT_IN_WHITELIST => open(t.advice_allow_list(), format!("{channel}?list=allowed")),
-        Reason::BAN | Reason::DISBAND => open(t.advice_channel(), channel),
-        Reason::SEND_BAN => open(t.advice_muted(), path(&["users", from_uid])),
-        Reason::NOT_ALLOW_SEND => open(t.advice_extensions(), "/web/extensions".to_owned()),
-        Reason::RATE_LIMIT | Reason::SYSTEM_ERROR => Some(Advice::Retry),
-        _ => None,
-    }
+        _ if from_uid.is_empty() || channel_id.is_empty() => return None,
+        Reason::SUBSCRIBER_NOT_EXIST if kind != u32::from(ChannelType::PERSON.0) => return Some(Advice::AddMember),
+        Reason::IN_BLACKLIST => (t.advice_deny_list(), format!("{channel}?list=denied")),
+        Reason::NOT_IN_WHITELIST => (t.advice_allow_list(), format!("{channel}?list=allowed")),
+        Reason::BAN | Reason::DISBAND => (t.advice_channel(), channel),
+        Reason::SEND_BAN => (t.advice_muted(), path(&["users", from_uid])),
+        Reason::NOT_ALLOW_SEND => (t.advice_extensions(), "/web/extensions".to_owned()),
+        Reason::RATE_LIMIT | Reason::SYSTEM_ERROR => return Some(Advice::Retry),
+        _ => return None,
+    };
+    Some(Advice::OpenPage(text, href))
 }
 
 #[cfg(test)]

@@ -18,11 +18,7 @@ pub(super) async fn resolve_channels(node: &dyn Node, params: &MessageQuery) -> 
         return Ok(vec![channel]);
     }
     let candidates = candidate_channels(params.channel.trim(), params.from.trim());
-    let head = |channel: &pb::ChannelRef| pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
-    let heads =
-        candidates.iter().map(|channel| pb::Query { kind: Some(pb::query::Kind::Head(head(channel))) }).collect();
-    let heads = lookup_all(node, heads).await?;
-    let has_messages = |response: &pb::QueryResult| response.head.as_ref().is_some_and(|head| head.last > 0);
+    let heads = lookup_all(node, candidates.iter().map(head_query).collect()).await?;
     Ok(candidates
         .into_iter()
         .zip(heads)
@@ -31,10 +27,21 @@ pub(super) async fn resolve_channels(node: &dyn Node, params: &MessageQuery) -> 
         .collect())
 }
 
+fn head_query(channel: &pb::ChannelRef) -> pb::Query {
+    let head = pb::HeadQuery { channel: Some(channel.clone()), ..pb::HeadQuery::default() };
+    pb::Query { kind: Some(pb::query::Kind::Head(head)) }
+}
+
+fn has_messages(response: &pb::QueryResult) -> bool {
+    response.head.as_ref().is_some_and(|head| head.last > 0)
+}
+
 /// Returns every channel that this name may mean. `sender`: sender of the wanted messages. Empty: unknown.
 pub(super) fn candidate_channels(name: &str, sender: &str) -> Vec<pb::ChannelRef> {
-    let uids =
-        split_person_id(name).or_else(|| name.split_once(' ')).or((!sender.is_empty()).then_some((name, sender)));
+    let mut uids = split_person_id(name).or_else(|| name.split_once(' '));
+    if uids.is_none() && !sender.is_empty() {
+        uids = Some((name, sender));
+    }
     let chat = uids.map(|(uid, other)| (ChannelType::PERSON, person_channel_id(uid.trim(), other.trim())));
     let id = |kind| if sender.is_empty() { name.to_owned() } else { internal_id(kind, name, sender).into_owned() };
     let others = (ChannelType::GROUP.0..=CHANNEL_TYPE_MAX).map(ChannelType).map(|kind| (kind, id(kind)));

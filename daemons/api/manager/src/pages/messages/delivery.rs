@@ -93,10 +93,13 @@ impl WebhookDelivery {
     /// Describes an endpoint. `None`: it does not get these events.
     fn for_endpoint(t: Lang, endpoint: &Endpoint, stored_ms: i64) -> Option<Self> {
         let is_subscribed = endpoint.events.iter().any(|event| [MSG_NOTIFY, MSG_OFFLINE].contains(&event.as_str()));
+        if !is_subscribed {
+            return None;
+        }
         // Events are delivered in order, so the message still waits unless the oldest waiting event is newer. Times are
         // in whole seconds.
         let is_pending = endpoint.oldest_ms > 0 && endpoint.oldest_ms <= stored_ms.unsigned_abs().saturating_add(999);
-        is_subscribed.then(|| Self {
+        Some(Self {
             text: if is_pending { t.backend_pending(&endpoint.name) } else { t.backend_notified(&endpoint.name) },
             href: path(&["extensions", "webhooks", &endpoint.name]),
             dead_letters: if endpoint.dead_letters == 0 {
@@ -126,18 +129,21 @@ pub(super) async fn load_delivery(pages: &Pages, t: Lang, message: &MessageInfo,
     let page = page.ok().and_then(|page| page.inspect_err(|err| tracing::debug!(%err, "receivers of a message")).ok());
     let last = page.as_ref().filter(|page| page.more == 1).and_then(|page| page.members.last());
     let next = last.map_or_else(String::new, |last| message.url_with("people", &last.uid));
-    let receiver = |reader: Reader| Receiver {
-        href: path(&["users", &reader.uid]),
-        state: ReceiverState::from_reader(&reader, message),
-        uid: reader.uid,
-    };
     let deliveries = endpoints.ok().map(|endpoints| {
         endpoints.iter().filter_map(|endpoint| WebhookDelivery::for_endpoint(t, endpoint, message.stored_ms)).collect()
     });
     Delivery {
-        receivers: page.map(|page| page.members.into_iter().map(receiver).collect()),
+        receivers: page.map(|page| page.members.into_iter().map(|reader| receiver_row(reader, message)).collect()),
         next,
         webhooks: deliveries,
+    }
+}
+
+fn receiver_row(reader: Reader, message: &MessageInfo) -> Receiver {
+    Receiver {
+        href: path(&["users", &reader.uid]),
+        state: ReceiverState::from_reader(&reader, message),
+        uid: reader.uid,
     }
 }
 

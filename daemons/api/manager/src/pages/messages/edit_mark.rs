@@ -30,12 +30,17 @@ impl EditMark {
     /// `None`: the message was not edited, or only by the end of its stream.
     pub(in crate::pages) fn from_message(message: &MessageResp) -> Option<Self> {
         let has_stream_text = message.change == MessageChange::StreamEnd || message.stream.is_some();
-        let at_ms = message.updated_at_ms.filter(|_| !has_stream_text)?;
+        if has_stream_text {
+            return None;
+        }
+        let at_ms = message.updated_at_ms?;
         // An author can write any name into the payload.
-        let revoker = |recall: Recall| {
-            if message.change == MessageChange::UserEdit { message.from_uid.clone() } else { recall.revoker }
+        let revoker = match Recall::parse(&message.payload) {
+            Some(_) if message.change == MessageChange::UserEdit => Some(message.from_uid.clone()),
+            Some(recall) => Some(recall.revoker),
+            None => None,
         };
-        Some(Self { change: message.change, revoker: Recall::parse(&message.payload).map(revoker), at_ms })
+        Some(Self { change: message.change, revoker, at_ms })
     }
 
     pub(in crate::pages) fn is_recall(&self) -> bool {

@@ -62,8 +62,7 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     else {
         return form.redirect_back(&t.message_not_recalled(t.message_unavailable()));
     };
-    let (login_uid, channel_id) =
-        split_person_id(channel).filter(|_| kind == ChannelType::PERSON.0).unwrap_or(("", channel));
+    let (login_uid, channel_id) = login_and_channel(kind, channel);
     let request = MessageUpdate {
         login_uid: login_uid.to_owned(),
         channel_id: channel_id.to_owned(),
@@ -101,8 +100,7 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
     let kind: u8 = form.field("kind").parse().unwrap_or(0);
     let Ok(message_id) = id.parse() else { return form.redirect_back(&t.message_not_deleted(id)) };
     let action = delete_action(&pages, message_id, kind, channel).await;
-    let pair = split_person_id(channel).filter(|_| kind == ChannelType::PERSON.0);
-    let (login_uid, channel_id) = pair.unwrap_or(("", channel));
+    let (login_uid, channel_id) = login_and_channel(kind, channel);
     let request = DeleteMessages {
         login_uid: login_uid.to_owned(),
         channel_id: channel_id.to_owned(),
@@ -141,5 +139,13 @@ async fn delete_action(pages: &Pages, message_id: i64, kind: u8, channel: &str) 
             id: id.into(),
         },
         _ => Action::DeleteMessages { channel: audit_channel, with: id.into() },
+    }
+}
+
+/// Returns the `login_uid` and `channel_id` of a request about this channel. Only a person channel has a `login_uid`.
+fn login_and_channel(kind: u8, channel: &str) -> (&str, &str) {
+    match split_person_id(channel) {
+        Some(uids) if kind == ChannelType::PERSON.0 => uids,
+        _ => ("", channel),
     }
 }

@@ -72,17 +72,18 @@ impl Filter<'_> {
     }
 
     fn matches(&self, message: &RefusedMessage) -> bool {
-        let channel_matches = || {
-            let kind = ChannelType(u8::try_from(message.channel_type).unwrap_or(0));
-            let id = internal_id(kind, &message.channel_id, &message.from_uid);
-            let is_same_channel =
-                |candidate: &pb::ChannelRef| candidate.r#type == message.channel_type && candidate.id == *id;
-            self.kind.is_none_or(|kind| kind == message.channel_type)
-                && candidate_channels(self.channel, &message.from_uid).iter().any(is_same_channel)
-        };
         (self.from.is_empty() || self.from == message.from_uid)
             && (self.client_msg_no.is_empty() || self.client_msg_no == message.client_msg_no)
-            && (self.channel.is_empty() || channel_matches())
+            && (self.channel.is_empty() || self.matches_channel(message))
+    }
+
+    fn matches_channel(&self, message: &RefusedMessage) -> bool {
+        let kind = ChannelType(u8::try_from(message.channel_type).unwrap_or(0));
+        let id = internal_id(kind, &message.channel_id, &message.from_uid);
+        let is_same_channel =
+            |candidate: &pb::ChannelRef| candidate.r#type == message.channel_type && candidate.id == *id;
+        self.kind.is_none_or(|kind| kind == message.channel_type)
+            && candidate_channels(self.channel, &message.from_uid).iter().any(is_same_channel)
     }
 }
 
@@ -245,16 +246,21 @@ async fn search_stored(
 }
 
 fn search_request(filter: &Filter<'_>, params: &MessageQuery) -> pb::SearchRequest {
-    // An id contains the time of its message, so a time can be expressed as a made-up id.
-    let cursor_at =
-        |ms: i64| pb::SearchCursor { message_id: first_id(ms - 1, NodeId(0), 0), ..pb::SearchCursor::default() };
     pb::SearchRequest {
         from_uid: filter.from.to_owned(),
         client_msg_no: filter.client_msg_no.to_owned(),
-        cursor: params.cursor().or_else(|| (filter.before_ms != i64::MAX).then(|| cursor_at(filter.before_ms))),
+        cursor: match params.cursor() {
+            None if filter.before_ms != i64::MAX => Some(cursor_before(filter.before_ms)),
+            cursor => cursor,
+        },
         limit: PAGE_ROWS,
         ..pb::SearchRequest::default()
     }
+}
+
+fn cursor_before(ms: i64) -> pb::SearchCursor {
+    // An id contains the time of its message, so a time can be expressed as a made-up id.
+    pb::SearchCursor { message_id: first_id(ms - 1, NodeId(0), 0), ..pb::SearchCursor::default() }
 }
 
 /// Returns the URL of the same search after a position.

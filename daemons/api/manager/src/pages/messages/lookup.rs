@@ -181,7 +181,11 @@ async fn find_by_id(
     let request = pb::SearchRequest {
         channel,
         message_id: requested_id.literal,
-        ids: (!requested_id.is_exact()).then_some(pb::IdRange { first: requested_id.first, last: requested_id.last }),
+        ids: if requested_id.is_exact() {
+            None
+        } else {
+            Some(pb::IdRange { first: requested_id.first, last: requested_id.last })
+        },
         cursor: after,
         limit: CANDIDATES_MAX,
         timeout_ms: u32::try_from(ID_SEARCH_TIMEOUT.as_millis()).unwrap_or(u32::MAX),

@@ -66,19 +66,22 @@ fn paginate(
     cutoff_s: Option<i64>,
     limit: usize,
 ) -> (Vec<MessageInfo>, Option<pb::SearchCursor>) {
-    let second = |message: &MessageInfo| message.stored_ms.div_euclid(1000);
     found.sort_by_key(|message| Reverse((message.stored_ms, message.id)));
-    let Some(cutoff_s) = cutoff_s.max(found.get(limit).map(second)) else { return (found, None) };
-    let complete_count = found.iter().filter(|message| second(message) > cutoff_s).count();
+    let Some(cutoff_s) = cutoff_s.max(found.get(limit).map(stored_second)) else { return (found, None) };
+    let complete_count = found.iter().filter(|message| stored_second(message) > cutoff_s).count();
     // If no message is newer than `cutoff_s`, show those found in that second and skip the rest of it, so that paging
     // always advances.
     let end_s = if complete_count > 0 { cutoff_s + 1 } else { cutoff_s };
-    found.retain(|message| second(message) >= end_s);
+    found.retain(|message| stored_second(message) >= end_s);
     // An id contains the time of its message, so a time can be expressed as a made-up id.
     (
         found,
         Some(pb::SearchCursor { message_id: first_id(end_s * 1000 - 1, NodeId(0), 0), ..pb::SearchCursor::default() }),
     )
+}
+
+fn stored_second(message: &MessageInfo) -> i64 {
+    message.stored_ms.div_euclid(1000)
 }
 
 #[cfg(test)]

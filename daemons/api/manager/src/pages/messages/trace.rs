@@ -78,23 +78,30 @@ fn previous_steps(step: Step) -> &'static [Step] {
 pub(super) fn restore_order(entries: &mut [TraceEntry]) {
     let original = entries.to_vec();
     for _ in 0..entries.len() {
-        let first = |step: &Step| entries.iter().filter(|entry| entry.step == *step).min_by_key(|entry| entry.at_us);
-        let too_early = |entry: &TraceEntry| {
-            let cause = previous_steps(entry.step).iter().find_map(first)?;
-            (cause.node != entry.node && cause.at_us > entry.at_us).then(|| (entry.node, cause.at_us - entry.at_us))
+        let Some((node, by_us)) = entries.iter().find_map(|entry| Some((entry.node, clock_skew_us(entries, entry)?)))
+        else {
+            return;
         };
-        let Some((node, by_us)) = entries.iter().find_map(too_early) else { return };
-        entries.iter_mut().filter(|entry| entry.node == node).for_each(|entry| entry.at_us += by_us);
+        for entry in entries.iter_mut().filter(|entry| entry.node == node) {
+            entry.at_us += by_us;
+        }
     }
     // The times contradict each other, because a step was repeated.
     entries.copy_from_slice(&original);
+}
+
+/// Returns by how much `entry` seems to precede its cause on another node, if it does.
+fn clock_skew_us(entries: &[TraceEntry], entry: &TraceEntry) -> Option<u64> {
+    let first = |step: &Step| entries.iter().filter(|entry| entry.step == *step).min_by_key(|entry| entry.at_us);
+    let cause = previous_steps(entry.step).iter().find_map(first)?;
+    if cause.node != entry.node && cause.at_us > entry.at_us { Some(cause.at_us - entry.at_us) } else { None }
 }
 
 /// Returns the reason if this step has refused the message.
 fn refusal(entry: &TraceEntry) -> Option<Reason> {
     let is_decision = matches!(entry.step, Step::Checked | Step::Decided | Step::Answered);
     let reason = Reason(u8::try_from(entry.value).unwrap_or(u8::MAX));
-    (is_decision && !reason.is_success()).then_some(reason)
+    if is_decision && !reason.is_success() { Some(reason) } else { None }
 }
 
 pub(super) fn trace_outcome(entries: &[TraceEntry]) -> TraceOutcome {
@@ -106,7 +113,7 @@ pub(super) fn trace_outcome(entries: &[TraceEntry]) -> TraceOutcome {
     TraceOutcome {
         is_traced: !entries.is_empty(),
         has_start: entries_of(Step::Accepted).next().is_some(),
-        refused: entries.iter().find_map(refusal).filter(|_| !is_acknowledged),
+        refused: if is_acknowledged { None } else { entries.iter().find_map(refusal) },
         responded_us: elapsed_us(Step::Answered),
         stored_us: elapsed_us(Step::Stored),
         received_us: elapsed_us(Step::Received),
@@ -124,21 +131,15 @@ pub(super) fn trace_rows(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<T
     let total_us = entries.iter().map(|entry| entry.at_us - start_us).max().unwrap_or(0).max(1);
     // One decimal is enough for the diagram.
     let percent = |us: u64| format!("{}.{}%", us * 1000 / total_us / 10, us * 1000 / total_us % 10);
-    let row = |entry: &TraceEntry| {
-        let earlier = |step: &Step| {
-            entries
-                .iter()
-                .filter(|other| other.step == *step && other.at_us <= entry.at_us)
-                .map(|other| other.at_us)
-                .max()
-        };
-        let from_us = previous_steps(entry.step).iter().find_map(earlier).unwrap_or(entry.at_us);
+    let mut rows = Vec::new();
+    for entry in &entries {
+        let from_us = step_start_us(&entries, entry);
         let class = match entry.step {
             _ if refusal(entry).is_some() => "bad",
             Step::Received => "wait",
             _ => "",
         };
-        TraceRow {
+        rows.push(TraceRow {
             process: if entry.step == Step::Received {
                 t.trace_devices().to_owned()
             } else {
@@ -149,9 +150,20 @@ pub(super) fn trace_rows(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<T
             x: percent((from_us - start_us).min(total_us * 99 / 100)),
             width: percent((entry.at_us - from_us).max(total_us / 100)),
             class,
+        });
+    }
+    rows
+}
+
+/// Returns when the step of `entry` began: at the last entry of the step before it.
+fn step_start_us(entries: &[TraceEntry], entry: &TraceEntry) -> u64 {
+    for step in previous_steps(entry.step) {
+        let earlier = entries.iter().filter(|other| other.step == *step && other.at_us <= entry.at_us);
+        if let Some(at_us) = earlier.map(|other| other.at_us).max() {
+            return at_us;
         }
-    };
-    entries.iter().map(row).collect()
+    }
+    entry.at_us
 }
 
 fn describe_step(t: Lang, entry: &TraceEntry, sender: &str) -> String {

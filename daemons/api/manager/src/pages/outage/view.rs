@@ -113,20 +113,32 @@ impl Details {
             Cause::NotReady | Cause::ServingNodeSilent => t.outage_no_answer_advice(status.serving_node),
         };
         // A removed node knows nothing current about the others.
-        let rows = status.nodes.iter().filter(|_| !status.removed).map(|node| node_row(t, status, node)).collect();
+        let rows = if status.removed {
+            Vec::new()
+        } else {
+            status.nodes.iter().map(|node| node_row(t, status, node)).collect()
+        };
         Self { rows, advice, events: cluster_event_rows(t, events) }
     }
 
     /// Says why the cluster daemon is not ready.
     pub(super) fn from_processes(t: Lang, processes: &Snapshot) -> Self {
-        let row = |instance: &InstanceStatus| StateRow {
-            severity: Severity::Critical,
-            name: instance.name.clone(),
-            address: String::new(),
-            text: t.reason_or(&instance.reason, &instance.why),
-        };
-        let rows = processes.instances.iter().filter(|instance| instance.name == "cluster@0").map(row).collect();
+        let rows = processes
+            .instances
+            .iter()
+            .filter(|instance| instance.name == "cluster@0")
+            .map(|instance| process_row(t, instance))
+            .collect();
         Self { rows, advice: t.outage_not_ready_advice().to_owned(), events: Vec::new() }
+    }
+}
+
+fn process_row(t: Lang, instance: &InstanceStatus) -> StateRow {
+    StateRow {
+        severity: Severity::Critical,
+        name: instance.name.clone(),
+        address: String::new(),
+        text: t.reason_or(&instance.reason, &instance.why),
     }
 }
 

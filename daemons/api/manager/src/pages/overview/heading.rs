@@ -45,20 +45,21 @@ pub(super) fn build_heading(
     last_hour: &LastHourStats<'_>,
     nodes: Option<&NodesReply>,
 ) -> Heading {
-    let plain = |title: &str, text: &str| Heading { title: title.into(), text: text.into(), ..Heading::default() };
-    let info = |title: &str, text: &str| Heading { severity: Severity::Info, ..plain(title, text) };
     let Some(status) = status else {
-        return Heading { severity: Severity::Critical, ..plain(t.status_unknown(), &supervisor_advice(t, nodes)) };
+        return Heading {
+            severity: Severity::Critical,
+            ..plain_heading(t.status_unknown(), &supervisor_advice(t, nodes))
+        };
     };
     if status.overall == "stopping" {
-        return info(t.node_is_stopping(), t.stopping_text());
+        return info_heading(t.node_is_stopping(), t.stopping_text());
     }
     if let Some(instance) = root_cause::worst_failing(status) {
         let root_cause::ProcessProblem { title, text, href } = root_cause::describe(t, instance);
         return Heading { severity: Severity::Critical, title, text, cause_href: Some(href), is_first_use: false };
     }
     if !status.admitted {
-        return info(t.node_is_starting(), t.starting_text());
+        return info_heading(t.node_is_starting(), t.starting_text());
     }
     if let Some(problem) = nodes
         .and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().min_by_key(|problem| !problem.is_urgent))
@@ -72,16 +73,16 @@ pub(super) fn build_heading(
         };
     }
     if last_hour.never_had_clients {
-        return Heading { is_first_use: true, ..plain(t.no_clients_yet(), t.no_clients_yet_text()) };
+        return Heading { is_first_use: true, ..plain_heading(t.no_clients_yet(), t.no_clients_yet_text()) };
     }
     if let Some(name) = last_hour.just_restarted {
-        return info(t.running_again(), &t.impact_pending(name));
+        return info_heading(t.running_again(), &t.impact_pending(name));
     }
     if last_hour.dropped_conns > 0 {
-        return info(t.running_again(), &t.clients_dropped(t.count(last_hour.dropped_conns)));
+        return info_heading(t.running_again(), &t.clients_dropped(t.count(last_hour.dropped_conns)));
     }
     if last_hour.timed_out_sends > 0 {
-        return info(t.running_again(), &t.sends_timed_out(t.count(last_hour.timed_out_sends)));
+        return info_heading(t.running_again(), &t.sends_timed_out(t.count(last_hour.timed_out_sends)));
     }
     let text = match last_hour.restarts.as_slice() {
         [] => t.never_restarted().to_owned(),
@@ -90,9 +91,17 @@ pub(super) fn build_heading(
         restarts => t.restarted_often(restarts.len()),
     };
     match nodes.map_or(1, |nodes| nodes.nodes.len()) {
-        0 | 1 => plain(&t.all_healthy(status.instances.len()), &text),
-        count => plain(&t.all_healthy_cluster(count), &text),
+        0 | 1 => plain_heading(&t.all_healthy(status.instances.len()), &text),
+        count => plain_heading(&t.all_healthy_cluster(count), &text),
     }
+}
+
+fn plain_heading(title: &str, text: &str) -> Heading {
+    Heading { title: title.into(), text: text.into(), ..Heading::default() }
+}
+
+fn info_heading(title: &str, text: &str) -> Heading {
+    Heading { severity: Severity::Info, ..plain_heading(title, text) }
 }
 
 #[cfg(test)]

@@ -107,10 +107,10 @@ impl Chart {
                     tag: root_cause::is_crash_looping(instance).then(|| t.crash_loop_tag()),
                     y: bar_y(index),
                     since_ms: timeline.and_then(|timeline| timeline.since_ms).unwrap_or(axis.from_ms),
-                    failures: timeline
-                        .filter(|_| root_cause::is_crash_looping(instance))
-                        .and_then(Timeline::crash_streak)
-                        .map_or_else(Vec::new, |(since_ms, _)| vec![(since_ms, to_ms)]),
+                    failures: match timeline.and_then(Timeline::crash_streak) {
+                        Some((since_ms, _)) if root_cause::is_crash_looping(instance) => vec![(since_ms, to_ms)],
+                        _ => Vec::new(),
+                    },
                     outages: outages.filter(|(_, end)| *end > axis.from_ms).collect(),
                 }
             })
@@ -197,17 +197,13 @@ pub(super) struct Tile {
 pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSample) -> Vec<Tile> {
     let window = history.window(sample.now_ms, axis.duration_ms(), TILE_POINTS);
     let latest = history.latest(sample.now_ms).unwrap_or_default();
-    let format_ms =
-        |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
     let format_count = |value| format_or_dash(value, |count| t.count(count));
     let format_bytes = |value| format_or_dash(value, |bytes| t.bytes(bytes));
-    let format_cpu = |cores: f32| format_or_dash(cores * 100.0, |percent| format!("{percent} %"));
     let totals = |series| window.values.iter().map(|values| values.sum_over_daemons(series)).collect::<Vec<_>>();
     let [sends, deliveries] = [(Series::ClusterSends, Series::Sends), (Series::ClusterDeliveries, Series::Deliveries)]
         .map(|pair| cluster_or_local(&latest, pair));
     let is_cluster = !latest.get(Series::ClusterDiskFree).is_nan();
     let disk = if is_cluster { Series::DatabaseSize } else { Series::NodeDiskUsage };
-    let caption = |available: bool, text: String| if available { text } else { String::new() };
     let known_bytes = |series| Some(latest.get(series)).filter(|bytes| !bytes.is_nan()).map(to_u64);
     let free = sample
         .free_bytes
@@ -216,12 +212,13 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSamp
     vec![
         Tile {
             name: t.time_to_sendack().to_owned(),
-            value: format_ms(latest.get(Series::AckP99)),
-            caption: caption(
-                !latest.get(Series::AckMedian).is_nan(),
-                t.median_time(format_ms(latest.get(Series::AckMedian))),
-            ),
-            line: ChartLine::auto_scaled(&window.series(Series::AckP99), format_ms),
+            value: format_as_ms(latest.get(Series::AckP99)),
+            caption: if latest.get(Series::AckMedian).is_nan() {
+                String::new()
+            } else {
+                t.median_time(format_as_ms(latest.get(Series::AckMedian)))
+            },
+            line: ChartLine::auto_scaled(&window.series(Series::AckP99), format_as_ms),
         },
         Tile {
             name: t.deliveries_per_second().to_owned(),
@@ -264,6 +261,14 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &HealthSamp
     ]
 }
 
+fn format_as_ms(seconds: f32) -> String {
+    if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) }
+}
+
+fn format_cpu(cores: f32) -> String {
+    format_or_dash(cores * 100.0, |percent| format!("{percent} %"))
+}
+
 /// Describes the disk like `df`: `191 GB free, 24 % of 252 GB used`. Space reserved for root counts neither as free nor
 /// as used. `disk`: used bytes, and the size of the disk.
 fn describe_disk(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
@@ -278,23 +283,28 @@ pub(super) fn recent_events(t: Lang, sample: &HealthSample, nodes: Option<&Nodes
     let crashes = sample.timelines.iter().flat_map(|(name, timeline)| {
         timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage))
     });
-    let crash = |(name, outage): (&String, &Outage)| EventRow {
-        at_ms: outage.from_ms,
-        severity: Severity::of_problem(outage.to_ms.is_none()),
-        process: name.clone(),
-        text: describe_outage(t, outage),
-        actor: String::new(),
-    };
     let lost_leases = nodes.iter().flat_map(|reply| &reply.nodes).filter_map(|node| {
         let expiries = node.lease_expiries.as_ref()?;
         let text = t.lost_lease(node.id, t.reason(expiries.last_cause.as_ref()?), expiries.count);
         Some(EventRow { at_ms: expiries.last_at_ms, severity: Severity::Warning, text, ..EventRow::default() })
     });
     let mut rows = cluster_event_rows(t, &sample.cluster_events);
-    rows.extend(crashes.map(crash).chain(lost_leases).chain(command_rows(t, &sample.events)));
+    rows.extend(crashes.map(|(name, outage)| crash_row(t, name, outage)));
+    rows.extend(lost_leases);
+    rows.extend(command_rows(t, &sample.events));
     rows.sort_by_key(|row| std::cmp::Reverse(row.at_ms));
     rows.truncate(RECENT_EVENTS_MAX);
     rows
+}
+
+fn crash_row(t: Lang, name: &str, outage: &Outage) -> EventRow {
+    EventRow {
+        at_ms: outage.from_ms,
+        severity: Severity::of_problem(outage.to_ms.is_none()),
+        process: name.to_owned(),
+        text: describe_outage(t, outage),
+        actor: String::new(),
+    }
 }
 
 /// Returns one row for each command, with its result.
@@ -303,7 +313,9 @@ fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
     // Row of each running operation. `None`: the operation is not shown.
     let mut running: BTreeMap<u64, Option<usize>> = BTreeMap::new();
     for event in events.iter().filter(|event| event.kind != "state" && event.kind != "supervisor") {
-        if let Some(details) = event.details.as_ref().filter(|_| event.kind == "operation") {
+        if event.kind == "operation"
+            && let Some(details) = &event.details
+        {
             match (details.code, running.remove(&details.op)) {
                 (Some(code), Some(index)) => {
                     if let Some(command) = index.and_then(|index| rows.get_mut(index)) {
@@ -390,20 +402,21 @@ pub(super) struct GettingStarted {
 impl GettingStarted {
     /// `host`: name and port with which the reader has opened this page.
     pub(super) fn new(config: &Config, status: Option<&Snapshot>, host: Option<&str>) -> Self {
-        let address = |label: &str| {
-            let addresses = status.into_iter().flat_map(|status| &status.addresses);
-            addresses
-                .filter_map(|address| address.split_once(' '))
-                .find(|(name, _)| *name == label)
-                .map(|(_, address)| address.to_owned())
-        };
         let demo = config.demo.as_ref().zip(host).map(|(demo, host)| {
             let name = host.rsplit_once(':').map_or(host, |(name, port)| if port.ends_with(']') { host } else { name });
             format!("http://{name}:{}/chatdemo/", demo.addr.port())
         });
         let [tcp, ws, ..] = config.client_addrs();
-        Self { demo, api: address("api").unwrap_or_default(), tcp, ws }
+        Self { demo, api: listen_address(status, "api").unwrap_or_default(), tcp, ws }
     }
+}
+
+fn listen_address(status: Option<&Snapshot>, label: &str) -> Option<String> {
+    let addresses = status.into_iter().flat_map(|status| &status.addresses);
+    addresses
+        .filter_map(|address| address.split_once(' '))
+        .find(|(name, _)| *name == label)
+        .map(|(_, address)| address.to_owned())
 }
 
 #[cfg(test)]

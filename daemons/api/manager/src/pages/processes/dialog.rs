@@ -65,20 +65,18 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
         }
         "kill" if super::can_kill(pages, &name) => Dialog::Kill { name },
         "scale" => {
-            let pool_size = |pool: &Pool| {
-                let daemon = Daemon::Worker(*pool).name();
-                let current = status
-                    .instances
-                    .iter()
-                    .filter(|entry| entry.wanted && entry.name.split('@').next() == Some(daemon));
-                (daemon, u32::try_from(current.count()).unwrap_or(1))
-            };
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            Dialog::Scale { pools: Pool::ALL.iter().map(pool_size).collect(), cores }
+            Dialog::Scale { pools: Pool::ALL.iter().map(|pool| pool_size(status, *pool)).collect(), cores }
         }
         "upgrade" => Dialog::Upgrade(plan_upgrade(pages, t, supervisor, status).await),
         _ => Dialog::Closed,
     }
+}
+
+fn pool_size(status: &Snapshot, pool: Pool) -> (&'static str, u32) {
+    let daemon = Daemon::Worker(pool).name();
+    let current = status.instances.iter().filter(|entry| entry.wanted && entry.name.split('@').next() == Some(daemon));
+    (daemon, u32::try_from(current.count()).unwrap_or(1))
 }
 
 async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status: &Snapshot) -> UpgradePlan {

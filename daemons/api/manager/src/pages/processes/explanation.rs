@@ -64,7 +64,6 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         return explanation;
     }
     let critical = Explanation { severity: Severity::Critical, ..explanation };
-    let snippet = |snippet: &str| format!("supervisor:\n  daemons:\n    {daemon}: {{{snippet}}}");
     let diagnosed = |summary: &str, advice, config_snippet| Explanation {
         summary: summary.to_owned(),
         advice,
@@ -75,16 +74,24 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
     match (exit_code, CrashCause::from_name(&reply.cause)) {
         (Some(78), _) => diagnosed(t.cause_config(), t.help_config(), String::new()),
         (Some(77), _) => diagnosed(t.cause_rights(), t.help_rights(), String::new()),
-        (_, Some(CrashCause::OutOfMemory)) => diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB")),
+        (_, Some(CrashCause::OutOfMemory)) => {
+            diagnosed(t.cause_oom(), t.help_oom(), config_snippet(daemon, "memoryMax: 1GB"))
+        }
         // The text contains the name of the program.
         (_, Some(CrashCause::Spawn)) => Explanation {
             details: t.reason_or(&instance.reason, reported_reason),
             ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new())
         },
-        (_, Some(CrashCause::StartTimeout)) => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
+        (_, Some(CrashCause::StartTimeout)) => {
+            diagnosed(t.cause_slow(), t.help_slow(), config_snippet(daemon, "startTimeout: 2m"))
+        }
         (_, Some(CrashCause::Hang)) => diagnosed(t.cause_hang(), t.help_log(), String::new()),
         _ => Explanation { advice: t.help_log(), ..critical },
     }
+}
+
+fn config_snippet(daemon: &str, snippet: &str) -> String {
+    format!("supervisor:\n  daemons:\n    {daemon}: {{{snippet}}}")
 }
 
 /// Returns the details in Chinese. Leaves out what the page already shows in the state sentence or in the list of

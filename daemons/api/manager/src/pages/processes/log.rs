@@ -31,27 +31,28 @@ impl LogRow {
     /// Parses `2026-12-20T20:10:31.090602Z  INFO wk_lifecycle::run: starting`. Lines in another format become only
     /// text.
     pub(super) fn parse(line: &str) -> Self {
-        let try_parse = || {
-            let (timestamp, rest) = line.split_once("Z ").filter(|(timestamp, _)| {
-                timestamp.len() == 26 && timestamp.is_ascii() && timestamp.as_bytes().get(10) == Some(&b'T')
-            })?;
-            let (level, rest) = rest.trim_start().split_once(' ')?;
-            let (module, text) =
-                rest.split_once(": ").filter(|(module, _)| module.starts_with("wk_")).unwrap_or(("", rest));
-            let class = match level {
-                "ERROR" => "bad-text",
-                "WARN" => "warn-text",
-                _ => "",
-            };
-            let time = format!(
-                "<time datetime=\"{}Z\" data-of=\"log\">{} UTC</time> ",
-                timestamp.get(..23)?,
-                timestamp.get(11..19)?
-            );
-            let text = if level == "INFO" { text.to_owned() } else { format!("{level} {text}") };
-            Some(Self { class, time, module: module.to_owned(), text })
+        Self::try_parse(line).unwrap_or_else(|| Self { text: line.to_owned(), ..Self::default() })
+    }
+
+    fn try_parse(line: &str) -> Option<Self> {
+        let (timestamp, rest) = line.split_once("Z ").filter(|(timestamp, _)| {
+            timestamp.len() == 26 && timestamp.is_ascii() && timestamp.as_bytes().get(10) == Some(&b'T')
+        })?;
+        let (level, rest) = rest.trim_start().split_once(' ')?;
+        let (module, text) =
+            rest.split_once(": ").filter(|(module, _)| module.starts_with("wk_")).unwrap_or(("", rest));
+        let class = match level {
+            "ERROR" => "bad-text",
+            "WARN" => "warn-text",
+            _ => "",
         };
-        try_parse().unwrap_or_else(|| Self { text: line.to_owned(), ..Self::default() })
+        let time = format!(
+            "<time datetime=\"{}Z\" data-of=\"log\">{} UTC</time> ",
+            timestamp.get(..23)?,
+            timestamp.get(11..19)?
+        );
+        let text = if level == "INFO" { text.to_owned() } else { format!("{level} {text}") };
+        Some(Self { class, time, module: module.to_owned(), text })
     }
 }
 

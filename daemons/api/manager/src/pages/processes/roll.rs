@@ -105,7 +105,6 @@ impl Roll {
 
     /// Creates the progress from the events of the operation.
     pub(super) fn new(op: &OpSummary, events: &[OpEvent], status: &Snapshot) -> Self {
-        let is_verified = |name: &str| events.iter().any(|event| event.instance == name && event.verified());
         let current =
             events.iter().rev().find(|event| !event.instance.is_empty()).map_or("", |event| event.instance.as_str());
         let is_running = op.state != "done";
@@ -114,18 +113,20 @@ impl Roll {
             .iter()
             .map(|instance| instance.name.as_str())
             .filter(|name| op.names.is_empty() || is_selected(name, &op.names));
-        let step = |name: &str| Step {
-            name: name.to_owned(),
-            class: if is_verified(name) {
+        let mut steps = Vec::new();
+        for name in targets {
+            let is_verified = events.iter().any(|event| event.instance == name && event.verified());
+            let class = if is_verified {
                 "done"
             } else if is_running && name == current {
                 "now"
             } else {
                 ""
-            },
-        };
+            };
+            steps.push(Step { name: name.to_owned(), class });
+        }
         let error = if op.code == 0 { String::new() } else { op.message.clone() };
-        Self { op: op.op, steps: targets.map(step).collect(), is_running, error, clients: None }
+        Self { op: op.op, steps, is_running, error, clients: None }
     }
 }
 

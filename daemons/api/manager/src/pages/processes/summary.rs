@@ -42,8 +42,10 @@ pub(super) fn remote_failure<'a>(
     local: &NodeProcesses,
     others: &'a [NodeProcesses],
 ) -> Option<(&'a NodeProcesses, &'a InstanceStatus)> {
-    let failure = others.iter().find_map(|node| Some((node, root_cause::worst_failing(&node.status)?)));
-    failure.filter(|_| root_cause::worst_failing(&local.status).is_none())
+    if root_cause::worst_failing(&local.status).is_some() {
+        return None;
+    }
+    others.iter().find_map(|node| Some((node, root_cause::worst_failing(&node.status)?)))
 }
 
 /// Returns the heading for the processes of all nodes, and the sentence below it.
@@ -67,14 +69,15 @@ pub(super) fn cluster_heading(t: Lang, local: &NodeProcesses, others: &[NodeProc
 
 /// Returns the severity of [`cluster_heading`].
 pub(super) fn cluster_severity(local: &NodeProcesses, others: &[NodeProcesses]) -> Severity {
-    let of_node = |node: &NodeProcesses| {
-        if node.is_unreachable || root_cause::worst_failing(&node.status).is_some() {
-            return Severity::Critical;
-        }
-        let wanted = node.status.instances.iter().filter(|instance| instance.wanted);
-        wanted.map(|instance| state_label(Lang::English, instance).0).max().unwrap_or(Severity::Warning)
-    };
-    others.iter().map(of_node).fold(of_node(local), Severity::max)
+    others.iter().map(node_severity).fold(node_severity(local), Severity::max)
+}
+
+fn node_severity(node: &NodeProcesses) -> Severity {
+    if node.is_unreachable || root_cause::worst_failing(&node.status).is_some() {
+        return Severity::Critical;
+    }
+    let wanted = node.status.instances.iter().filter(|instance| instance.wanted);
+    wanted.map(|instance| state_label(Lang::English, instance).0).max().unwrap_or(Severity::Warning)
 }
 
 /// Returns the heading and the sentence below it.
@@ -84,9 +87,8 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
     let ready = wanted().filter(|instance| is_working(instance.state())).count();
     let is_running = |kind: &str| status.ops.iter().any(|op| op.kind == kind && op.state == "running");
     let is_stopping = matches!(status.overall.as_str(), "down" | "stopping");
-    if let Some(problem) =
-        root_cause::worst_failing(status).filter(|_| !is_stopping).map(|instance| root_cause::describe(t, instance))
-    {
+    if !is_stopping && let Some(instance) = root_cause::worst_failing(status) {
+        let problem = root_cause::describe(t, instance);
         return (problem.title, problem.text);
     }
     let title = match status.overall.as_str() {
@@ -104,12 +106,14 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
 /// Returns the process that most needs an explanation. In order of preference: the cause of a problem, the process with
 /// the highest severity, the most recently restarted process, the first process.
 pub(crate) fn most_relevant(status: &Snapshot) -> Option<&InstanceStatus> {
-    let relevance = |instance: &&InstanceStatus| {
-        let restarted = if instance.restarts > 0 { u64::MAX - instance.last_restart_ms_ago } else { 0 };
-        (state_label(Lang::English, instance).0, restarted)
-    };
     // `max_by_key` returns the last of several equal items, so go through them in reverse.
-    root_cause::worst_failing(status).or_else(|| status.instances.iter().rev().max_by_key(relevance))
+    root_cause::worst_failing(status)
+        .or_else(|| status.instances.iter().rev().max_by_key(|instance| relevance(instance)))
+}
+
+fn relevance(instance: &InstanceStatus) -> (Severity, u64) {
+    let restarted = if instance.restarts > 0 { u64::MAX - instance.last_restart_ms_ago } else { 0 };
+    (state_label(Lang::English, instance).0, restarted)
 }
 
 /// Formats a processor load in thousandths of a core: `11 %`.

@@ -37,14 +37,8 @@ impl NodeProcesses {
     pub(super) fn remote(node: &NodeState, members: &NodesReply, reports: &NodeReplies<NodeReport>) -> Self {
         let reported = reports.get(node.id).and_then(|report| report.status.clone());
         let is_unreachable = reported.is_none() && is_unreachable(members, node.id);
-        let instance = |process: &Instance| InstanceStatus {
-            name: process.name.clone(),
-            state: process.state,
-            crash_loop: process.crash_loop,
-            wanted: true,
-            ..InstanceStatus::default()
-        };
-        let instances = node.processes.iter().filter(|_| !is_unreachable).map(instance).collect();
+        let instances =
+            if is_unreachable { Vec::new() } else { node.processes.iter().map(status_from_instance).collect() };
         Self {
             id: u16::try_from(node.id).unwrap_or(0),
             address: node.address.clone(),
@@ -59,6 +53,16 @@ impl NodeProcesses {
     pub(super) fn url(&self, name: &str) -> String {
         let url = path(&["processes", name]);
         if self.is_local { url } else { format!("{url}?node={}", self.id) }
+    }
+}
+
+fn status_from_instance(process: &Instance) -> InstanceStatus {
+    InstanceStatus {
+        name: process.name.clone(),
+        state: process.state,
+        crash_loop: process.crash_loop,
+        wanted: true,
+        ..InstanceStatus::default()
     }
 }
 
@@ -113,7 +117,7 @@ pub(super) fn rows(pages: &Pages, t: Lang, node: &NodeProcesses, axis: &Axis) ->
         let is_running = instance.pid != 0 && instance.up_ms > 0;
         let or_dash = |text: String| if is_running { text } else { "–".to_owned() };
         let timeline = timelines.get(instance.name.as_str());
-        let first_uptime_ms = Some(instance.up_ms).filter(|_| is_running && instance.generation <= 1);
+        let first_uptime_ms = if is_running && instance.generation <= 1 { Some(instance.up_ms) } else { None };
         ProcessRow {
             name: instance.name.clone(),
             is_last: index + 1 == status.instances.len(),
@@ -124,8 +128,9 @@ pub(super) fn rows(pages: &Pages, t: Lang, node: &NodeProcesses, axis: &Axis) ->
             crashes: instance.restarts,
             cpu: or_dash(summary::format_cpu(cpu)),
             memory: or_dash(t.bytes(instance.memory_bytes)),
-            memory_percent: (instance.memory_max > 0)
-                .then(|| (instance.memory_bytes * 100 / instance.memory_max).min(100)),
+            memory_percent: (instance.memory_bytes * 100)
+                .checked_div(instance.memory_max)
+                .map(|percent| percent.min(100)),
         }
     });
     rows.collect()

@@ -60,26 +60,30 @@ pub(super) async fn build_bundle(pages: &Pages, operator: &Operator) -> io::Resu
         read_events(supervisor()),
         read_logs(supervisor()),
     );
-    let text = |part: Result<String, String>| part.unwrap_or_else(|reason| format!("not known: {reason}\n"));
-    let versions = |hello: pb::HelloReply| {
-        format!(
-            "wk-api {}\nwksupervisor {}\nnode {}\n{}\n",
-            env!("CARGO_PKG_VERSION"),
-            hello.version,
-            hello.node_id,
-            rfc3339(unix_ms())
-        )
-    };
     let files = [
-        ("versions.txt", text(hello.map(versions))),
-        ("status.txt", text(status.map(|status| format!("{status:#?}\n")))),
-        ("settings.txt", text(settings.map(|reply| format_settings(&reply)))),
-        ("metrics.txt", text(metrics.map(|reply| reply.text))),
-        ("events.txt", text(events)),
-        ("logs.txt", text(logs.map(|lines| pseudonymize(&lines, &RandomState::new())))),
+        ("versions.txt", text_or_reason(hello.map(format_versions))),
+        ("status.txt", text_or_reason(status.map(|status| format!("{status:#?}\n")))),
+        ("settings.txt", text_or_reason(settings.map(|reply| format_settings(&reply)))),
+        ("metrics.txt", text_or_reason(metrics.map(|reply| reply.text))),
+        ("events.txt", text_or_reason(events)),
+        ("logs.txt", text_or_reason(logs.map(|lines| pseudonymize(&lines, &RandomState::new())))),
     ];
     let archive = tokio::task::spawn_blocking(move || pack_tar_gz(&files, unix_ms()));
     archive.await.map_err(io::Error::other)?
+}
+
+fn text_or_reason(part: Result<String, String>) -> String {
+    part.unwrap_or_else(|reason| format!("not known: {reason}\n"))
+}
+
+fn format_versions(hello: pb::HelloReply) -> String {
+    format!(
+        "wk-api {}\nwksupervisor {}\nnode {}\n{}\n",
+        env!("CARGO_PKG_VERSION"),
+        hello.version,
+        hello.node_id,
+        rfc3339(unix_ms())
+    )
 }
 
 /// Creates a `.tar.gz`.

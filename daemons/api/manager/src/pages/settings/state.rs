@@ -134,12 +134,15 @@ fn is_outdated(instance: &pb::InstanceStatus) -> bool {
 
 /// Describes the changes that a reload would make.
 pub(super) fn describe_changes(t: Lang, changes: &[pb::ConfigChange]) -> Vec<Change> {
-    let effect = |change: &pb::ConfigChange| match change.effect.as_str() {
+    changes.iter().map(|change| Change { key: change.key.clone(), effect: describe_effect(t, change) }).collect()
+}
+
+fn describe_effect(t: Lang, change: &pb::ConfigChange) -> String {
+    match change.effect.as_str() {
         "live" => t.settings_reload_live().to_owned(),
         "supervisor" => t.settings_reload_supervisor().to_owned(),
         _ => t.settings_reload_restart(change.daemons.join(", ")),
-    };
-    changes.iter().map(|change| Change { key: change.key.clone(), effect: effect(change) }).collect()
+    }
 }
 
 /// Returns the daemons that a reload with restart would restart. Includes those that an earlier reload has left running

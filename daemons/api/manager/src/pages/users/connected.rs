@@ -29,9 +29,11 @@ pub(super) async fn list_users(
     let after = after.to_owned();
     let request = ConnectionsRequest { sort, limit, prefix, after, ..ConnectionsRequest::default() };
     let replies = monitor.connections(request, MANAGER_PAGE_DEADLINE).await;
-    let is_complete = replies.unresponsive.is_empty();
+    if !replies.unresponsive.is_empty() {
+        return None;
+    }
     let conns = replies.into_values().into_iter().flat_map(|reply| reply.connections);
-    is_complete.then(|| group_by_uid(conns.collect(), users_max))
+    Some(group_by_uid(conns.collect(), users_max))
 }
 
 /// Returns the connections of one user. `None`: a gateway does not answer.

@@ -107,8 +107,11 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let replies = pages.monitor.connections(request, MANAGER_PAGE_DEADLINE).await;
     let missing = replies.missing();
     let replies = replies.into_values();
-    let total =
-        (missing.is_empty() || !replies.is_empty()).then(|| replies.iter().map(|reply| u64::from(reply.total)).sum());
+    let total = if missing.is_empty() || !replies.is_empty() {
+        Some(replies.iter().map(|reply| u64::from(reply.total)).sum())
+    } else {
+        None
+    };
     let mut found = merge_page(replies, descending, offset, PAGE_ROWS + 1);
     let has_more = found.len() > PAGE_ROWS as usize;
     let next_offset = offset + PAGE_ROWS;

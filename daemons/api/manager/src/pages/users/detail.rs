@@ -154,9 +154,6 @@ enum UserStatus {
 impl UserData {
     fn status(&self, now_ms: i64) -> UserStatus {
         let is_recent = |refused: &RefusedLogin| refused.last_ms > now_ms - RECENT_MS;
-        let is_blank = |stored: &StoredUser| {
-            stored.info.is_none() && !stored.has_row && stored.tokens.is_empty() && !stored.is_system
-        };
         match &self.conns {
             _ if self.stored.as_ref().and_then(|stored| stored.info.as_ref()).is_some_and(|info| info.ban) => {
                 UserStatus::Banned
@@ -176,6 +173,10 @@ impl UserData {
     }
 }
 
+fn is_blank(stored: &StoredUser) -> bool {
+    stored.info.is_none() && !stored.has_row && stored.tokens.is_empty() && !stored.is_system
+}
+
 /// Waits for an answer, at most for [`MANAGER_PAGE_DEADLINE`].
 async fn with_timeout<T>(call: impl Future<Output = Result<T, NodeError>>) -> Option<T> {
     timeout(MANAGER_PAGE_DEADLINE, call)
@@ -192,14 +193,17 @@ async fn load_connections(pages: &Pages, uid: &str) -> (Option<Vec<Connection>>,
     if from_gateway.is_some() {
         return (from_gateway, true);
     }
-    let from_worker = |conn: OnlineConn| Connection {
+    let online = pages.node.online_conns(vec![uid.to_owned()]).await.ok();
+    (online.map(|conns| conns.into_iter().filter(|conn| conn.uid == uid).map(connection_from_worker).collect()), false)
+}
+
+fn connection_from_worker(conn: OnlineConn) -> Connection {
+    Connection {
         conn: conn.conn,
         device_flag: conn.device_flag,
         device_level: conn.device_level,
         ..Connection::default()
-    };
-    let online = pages.node.online_conns(vec![uid.to_owned()]).await.ok();
-    (online.map(|conns| conns.into_iter().filter(|conn| conn.uid == uid).map(from_worker).collect()), false)
+    }
 }
 
 async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserData {
@@ -266,27 +270,34 @@ async fn load_conversations(pages: &Pages, uid: &str) -> Result<Vec<Conversation
         conversations::list_newest(&*pages.node, &pages.read_permits, uid).await?
     };
     entries.truncate(CONVERSATIONS_MAX);
-    // In a person channel, the deny list belongs to the other user.
-    let owner_and_title = |entry: &conversations::ConversationEntry| match person_peer(&entry.channel.id, uid) {
-        Some(peer) if entry.channel.kind == ChannelType::PERSON => (peer.to_owned(), peer.to_owned()),
-        _ => (entry.channel.id.to_string(), entry.channel.id.to_string()),
-    };
-    let deny_list_query = |entry: &conversations::ConversationEntry| {
-        let list = ChannelTarget::new_unvalidated(&owner_and_title(entry).0, entry.channel.kind.0)
-            .list_key(cluster::List::Deny);
-        cluster::Query {
-            kind: Some(cluster::query::Kind::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
-        }
-    };
-    let denied = lookup_all(&*pages.node, entries.iter().map(deny_list_query).collect()).await?;
-    let to_row = |(entry, denied): (&conversations::ConversationEntry, cluster::QueryResult)| ConversationRow {
-        title: owner_and_title(entry).1,
+    let denied = lookup_all(&*pages.node, entries.iter().map(|entry| deny_list_query(entry, uid)).collect()).await?;
+    Ok(entries.iter().zip(denied).map(|(entry, denied)| conversation_row(entry, uid, denied.number > 0)).collect())
+}
+
+fn conversation_row(entry: &conversations::ConversationEntry, uid: &str, is_denied: bool) -> ConversationRow {
+    ConversationRow {
+        title: peer_or_channel_id(entry, uid),
         href: path(&["channels", &entry.channel.kind.0.to_string(), &entry.channel.id]),
         unread: entry.position().unread_count(&entry.head),
         last_seq: entry.head.last,
-        is_denied: denied.number > 0,
-    };
-    Ok(entries.iter().zip(denied).map(to_row).collect())
+        is_denied,
+    }
+}
+
+fn deny_list_query(entry: &conversations::ConversationEntry, uid: &str) -> cluster::Query {
+    let list = ChannelTarget::new_unvalidated(&peer_or_channel_id(entry, uid), entry.channel.kind.0)
+        .list_key(cluster::List::Deny);
+    cluster::Query {
+        kind: Some(cluster::query::Kind::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
+    }
+}
+
+/// Returns the other user of a person channel, who owns its deny list, or else the id of the channel.
+fn peer_or_channel_id(entry: &conversations::ConversationEntry, uid: &str) -> String {
+    match person_peer(&entry.channel.id, uid) {
+        Some(peer) if entry.channel.kind == ChannelType::PERSON => peer.to_owned(),
+        _ => entry.channel.id.to_string(),
+    }
 }
 
 /// A connection in readable form.
@@ -364,21 +375,18 @@ pub(super) async fn show(
     let is_erasing = erasure.asked > 0 && !erasure.done;
     let status = if is_erasing { UserStatus::Erasing } else { data.status(now_ms) };
     let mut warnings = worker_warnings(t, &data.unresponsive_workers);
-    warnings.extend(data.gateway_down.then(|| t.gateway_unresponsive().to_owned()));
-    warnings
-        .extend((data.stored.is_none() || data.conversations.is_none()).then(|| t.profile_cluster_down().to_owned()));
+    if data.gateway_down {
+        warnings.push(t.gateway_unresponsive().to_owned());
+    }
+    if data.stored.is_none() || data.conversations.is_none() {
+        warnings.push(t.profile_cluster_down().to_owned());
+    }
     let conns = data.conns.unwrap_or_default();
     let stored = data.stored.unwrap_or_default();
     let info = stored.info.clone().unwrap_or_default();
     // During an erasure the user is banned. Do not show this ban.
     let info = if is_erasing { without_erasure_ban(info, now_ms) } else { info };
     let dialog = Dialog::from_query(&ctx, &uid, &conns);
-    let token = |(flag, row): &(u32, cluster::DeviceRow)| TokenRow {
-        flag: *flag,
-        device: device_name(t, *flag),
-        is_set: !row.token.is_empty(),
-        at_ms: row.updated_at_ms,
-    };
     let page = UserPage {
         ctx: &ctx,
         t,
@@ -388,7 +396,7 @@ pub(super) async fn show(
         heading: heading(t, &uid, status),
         warnings,
         notes: user_notes(t, &stored, &info, now_ms),
-        tokens: stored.tokens.iter().map(token).collect(),
+        tokens: stored.tokens.iter().map(|(flag, row)| token_row(t, *flag, row)).collect(),
         conns: conns.iter().map(|conn| ConnectionRow::new(t, conn, now_ms)).collect(),
         logouts: data
             .logouts
@@ -408,6 +416,10 @@ pub(super) async fn show(
         dialog,
     };
     ctx.render(&page, &[("all", &|| page.as_all().render())])
+}
+
+fn token_row(t: Lang, flag: u32, row: &cluster::DeviceRow) -> TokenRow {
+    TokenRow { flag, device: device_name(t, flag), is_set: !row.token.is_empty(), at_ms: row.updated_at_ms }
 }
 
 fn heading(t: Lang, uid: &str, status: UserStatus) -> String {
@@ -441,11 +453,21 @@ fn user_notes(t: Lang, stored: &StoredUser, info: &cluster::ChannelInfoRow, now_
         describe_restriction(t, kind, &restriction.clone().unwrap_or_default(), now_ms)
     };
     let mut notes = Vec::new();
-    notes.extend(info.ban.then(|| t.profile_ban_details(describe(RestrictionKind::Ban, &info.banned))));
-    notes.extend(info.send_ban.then(|| t.profile_mute_details(describe(RestrictionKind::Mute, &info.muted))));
-    notes.extend(stored.is_system.then(|| t.profile_is_system().to_owned()));
-    notes.extend((stored.deny_list_len > 0).then(|| t.profile_deny_list(t.count(stored.deny_list_len))));
-    notes.extend((stored.allow_list_len > 0).then(|| t.profile_allow_list(t.count(stored.allow_list_len))));
+    if info.ban {
+        notes.push(t.profile_ban_details(describe(RestrictionKind::Ban, &info.banned)));
+    }
+    if info.send_ban {
+        notes.push(t.profile_mute_details(describe(RestrictionKind::Mute, &info.muted)));
+    }
+    if stored.is_system {
+        notes.push(t.profile_is_system().to_owned());
+    }
+    if stored.deny_list_len > 0 {
+        notes.push(t.profile_deny_list(t.count(stored.deny_list_len)));
+    }
+    if stored.allow_list_len > 0 {
+        notes.push(t.profile_allow_list(t.count(stored.allow_list_len)));
+    }
     notes
 }
 

@@ -63,7 +63,9 @@ fn erased_items(t: Lang, report: &ErasureReport) -> Vec<String> {
         t.erased_devices(t.count(report.devices)),
         t.erased_positions(t.count(report.conversations)),
     ];
-    lines.extend(report.interrupted.then(|| t.erasure_interrupted().to_owned()));
+    if report.interrupted {
+        lines.push(t.erasure_interrupted().to_owned());
+    }
     lines
 }
 
@@ -71,9 +73,13 @@ fn erased_items(t: Lang, report: &ErasureReport) -> Vec<String> {
 fn retained_items(t: Lang, report: &ErasureReport) -> Vec<String> {
     let mut lines = vec![t.retained_others().to_owned()];
     lines.push(t.retained_deny_lists().to_owned());
-    lines.extend(report.barred.then(|| t.retained_restriction().to_owned()));
+    if report.barred {
+        lines.push(t.retained_restriction().to_owned());
+    }
     lines.push(t.retained_backups(format_minute(report.finished * 1000)));
-    lines.extend((report.last_backup > 0).then(|| t.retained_last_backup(format_minute(report.last_backup * 1000))));
+    if report.last_backup > 0 {
+        lines.push(t.retained_last_backup(format_minute(report.last_backup * 1000)));
+    }
     lines.extend([t.retained_audit_log().to_owned(), t.retained_elsewhere().to_owned()]);
     lines
 }
@@ -151,14 +157,15 @@ pub(super) async fn download_report(
 /// Creates the report as a text. It begins with a byte order mark, because some programs guess the encoding without
 /// one.
 fn report_text(t: Lang, node: u16, report: &ErasureReport) -> String {
-    let section = |title: &str, lines: Vec<String>| {
-        format!("\r\n{title}\r\n{}", lines.iter().map(|line| format!("- {line}\r\n")).collect::<String>())
-    };
     let times = t.erasure_report_times(format_minute(report.asked * 1000), format_minute(report.finished * 1000));
     let header = format!("\u{feff}{}\r\n{times}\r\n", t.erasure_report_title(inline_name(&report.uid), node));
     header
-        + &section(t.erased_heading(), erased_items(t, report))
-        + &section(t.retained_heading(), retained_items(t, report))
+        + &report_section(t.erased_heading(), erased_items(t, report))
+        + &report_section(t.retained_heading(), retained_items(t, report))
+}
+
+fn report_section(title: &str, lines: Vec<String>) -> String {
+    format!("\r\n{title}\r\n{}", lines.iter().map(|line| format!("- {line}\r\n")).collect::<String>())
 }
 
 #[cfg(test)]

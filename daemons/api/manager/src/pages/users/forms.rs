@@ -107,11 +107,10 @@ impl Dialog {
     pub(super) fn from_query(ctx: &PageContext, uid: &str, conns: &[Connection]) -> Option<Self> {
         let t = ctx.t;
         let dialog = ctx.query_param("ask");
-        ctx.can_change(RESOURCE_USERS)
-            .then(|| {
-                Self::new(t, &dialog, &inline_name(uid), conns, &ctx.query_param("conn"), &ctx.query_param("flag"))
-            })
-            .flatten()
+        if !ctx.can_change(RESOURCE_USERS) {
+            return None;
+        }
+        Self::new(t, &dialog, &inline_name(uid), conns, &ctx.query_param("conn"), &ctx.query_param("flag"))
     }
 
     fn new(t: Lang, dialog: &str, name: &str, conns: &[Connection], conn: &str, flag: &str) -> Option<Self> {
@@ -168,16 +167,18 @@ impl Dialog {
 
 /// Records the result of an action.
 fn audit_outcome(form: &PostedForm, action: &Action, result: Result<String, NodeError>) -> Response {
-    let failed = |err: NodeError| {
-        tracing::warn!(%err, ?action, "an order of an operator failed");
-        match err.code() {
-            Some(Code::DiskFull) => form.ctx.t.action_disk_full(),
-            Some(Code::Damaged) => form.ctx.t.action_damaged(),
-            _ => form.ctx.t.action_failed(),
-        }
-        .to_owned()
-    };
-    form.audit_and_redirect(action, &result.unwrap_or_else(failed))
+    form.audit_and_redirect(action, &result.unwrap_or_else(|err| report_failure(form, action, &err)))
+}
+
+/// Logs a failed action, and returns the text for the operator.
+fn report_failure(form: &PostedForm, action: &Action, err: &NodeError) -> String {
+    tracing::warn!(%err, ?action, "an order of an operator failed");
+    match err.code() {
+        Some(Code::DiskFull) => form.ctx.t.action_disk_full(),
+        Some(Code::Damaged) => form.ctx.t.action_damaged(),
+        _ => form.ctx.t.action_failed(),
+    }
+    .to_owned()
 }
 
 /// Ends one connection, removes the token of a device type, or ends all connections.
@@ -212,10 +213,12 @@ async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<Strin
     let selected: Vec<OnlineConn> =
         online.into_iter().filter(|conn| conn_id.is_empty() || conn.conn.to_string() == conn_id).collect();
     if form.field("tokens") == "on" {
-        // -1 stands for the usual device types, including devices that are offline.
-        let all_devices = conn_id.is_empty().then_some(-1);
-        let flags: BTreeSet<i32> =
-            selected.iter().filter_map(|conn| i32::try_from(conn.device_flag).ok()).chain(all_devices).collect();
+        let mut flags: BTreeSet<i32> =
+            selected.iter().filter_map(|conn| i32::try_from(conn.device_flag).ok()).collect();
+        if conn_id.is_empty() {
+            // -1 stands for the usual device types, including devices that are offline.
+            flags.insert(-1);
+        }
         let sign_out = |device_flag| pages.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag });
         try_join_all(flags.into_iter().map(sign_out)).await?;
     } else {
@@ -248,9 +251,13 @@ pub(super) async fn ban(
         "unmute" => (RestrictionKind::Mute, false, Action::Unmute { user }, t.unmute_done(inline_name(&uid))),
         _ => return form.redirect_back(t.form_expired()),
     };
-    let restriction = match should_restrict.then(|| parse_restriction(&form)).transpose() {
-        Ok(restriction) => restriction,
-        Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
+    let restriction = if should_restrict {
+        match parse_restriction(&form) {
+            Ok(restriction) => Some(restriction),
+            Err(reason) => return form.audit_and_redirect(&action, &t.restriction_invalid(reason)),
+        }
+    } else {
+        None
     };
     audit_outcome(
         &form,

@@ -90,19 +90,21 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let found =
         OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
     // Only needed for the number of online users.
-    let login_stats = OptionFuture::from(
-        (!include_offline && ctx.should_render("top")).then(|| monitor.login_reports(LoginsRequest::default())),
-    );
+    let needs_login_stats = !include_offline && ctx.should_render("top");
+    let login_stats = OptionFuture::from(needs_login_stats.then(|| monitor.login_reports(LoginsRequest::default())));
     let (found, login_stats) = join!(found, login_stats);
     let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();
     let mut warnings = Vec::new();
-    warnings.extend(gateway_down.then(|| t.gateway_unresponsive().to_owned()));
-    warnings.extend(cluster_down.then(|| t.cluster_unresponsive().to_owned()));
-    let next = users
-        .last()
-        .filter(|_| has_more)
-        .map(|user| next_page_url(&search, include_offline, &user.uid))
-        .unwrap_or_default();
+    if gateway_down {
+        warnings.push(t.gateway_unresponsive().to_owned());
+    }
+    if cluster_down {
+        warnings.push(t.cluster_unresponsive().to_owned());
+    }
+    let next = match users.last() {
+        Some(user) if has_more => next_page_url(&search, include_offline, &user.uid),
+        _ => String::new(),
+    };
     let online = login_stats.filter(|(_, unresponsive)| unresponsive.is_empty()).map(|(replies, _)| replies);
     let online = online
         .filter(|replies| !replies.is_empty())

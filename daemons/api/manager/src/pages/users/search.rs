@@ -42,7 +42,7 @@ async fn stored_users(
     users_max: usize,
 ) -> Option<(Vec<String>, bool)> {
     let table = Table::User.into();
-    let after = (!after.is_empty()).then(|| RowKey { table, id: after.to_owned(), sub: 0 });
+    let after = if after.is_empty() { None } else { Some(RowKey { table, id: after.to_owned(), sub: 0 }) };
     let limit = u32::try_from(users_max).unwrap_or(u32::MAX);
     let last_bucket = Some(u32::from(BUCKETS) - 1);
     let request = RowsRequest { table, bucket: 0, after, limit, prefix: prefix.to_owned(), last_bucket };
@@ -59,8 +59,8 @@ fn merge_pages(
 ) -> (Vec<ConnectedUser>, bool) {
     // After the end of an incomplete list, users may be missing. So the page ends there.
     let last_uids = [
-        connected.0.last().filter(|_| connected.1).map(|user| user.uid.clone()),
-        stored.0.last().filter(|_| stored.1).cloned(),
+        if connected.1 { connected.0.last().map(|user| user.uid.clone()) } else { None },
+        if stored.1 { stored.0.last().cloned() } else { None },
     ];
     let last_uid = last_uids.into_iter().flatten().min();
     let offline = stored.0.into_iter().map(|uid| (uid.clone(), ConnectedUser { uid, conns: Vec::new() }));

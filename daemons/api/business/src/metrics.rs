@@ -122,6 +122,52 @@ impl LastResponse {
     }
 }
 
+/// Events that a webhook endpoint has not accepted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WebhookBacklog {
+    /// Name of the endpoint.
+    pub name: String,
+    /// Waiting time of the oldest event. Unit: s.
+    pub lag_s: i64,
+    /// Why the endpoint is behind although it accepts its requests.
+    pub lag_cause: Option<Reason>,
+    /// Number of dead letters.
+    pub dead_letters: i64,
+}
+
+/// Latest backlog of each webhook endpoint. The webhooks write it, and problems and alerts read it.
+#[derive(Debug, Clone, Default)]
+pub struct WebhookBacklogs(Arc<Mutex<BTreeMap<String, WebhookBacklog>>>);
+
+impl WebhookBacklogs {
+    /// Records how long the oldest event of an endpoint has waited, and the cause if one is known.
+    pub fn set_lag(&self, name: &str, lag_s: i64, cause: Option<Reason>) {
+        self.update(name, |backlog| {
+            backlog.lag_s = lag_s;
+            backlog.lag_cause = cause;
+        });
+    }
+
+    /// Records the number of dead letters of an endpoint.
+    pub fn set_dead_letters(&self, name: &str, count: i64) {
+        self.update(name, |backlog| backlog.dead_letters = count);
+    }
+
+    /// Returns the backlogs of all endpoints that were measured, sorted by name.
+    #[must_use]
+    pub fn list(&self) -> Vec<WebhookBacklog> {
+        self.0.lock().values().cloned().collect()
+    }
+
+    fn update(&self, name: &str, change: impl FnOnce(&mut WebhookBacklog)) {
+        let mut backlogs = self.0.lock();
+        let backlog = backlogs
+            .entry(name.to_owned())
+            .or_insert_with(|| WebhookBacklog { name: name.to_owned(), ..WebhookBacklog::default() });
+        change(backlog);
+    }
+}
+
 /// All metrics of this daemon.
 #[derive(Debug, Clone)]
 pub struct ApiMetrics {
@@ -159,8 +205,8 @@ pub struct ApiMetrics {
     pub hook_seconds: Histogram,
     /// 1: the hook does not respond, and messages are sent without it.
     pub hook_down: IntGauge,
-    /// For each webhook endpoint: why it is behind although it accepts its requests.
-    pub webhook_lag_causes: Arc<Mutex<BTreeMap<String, Option<Reason>>>>,
+    /// Lag and dead letters of each webhook endpoint.
+    pub webhook_backlogs: WebhookBacklogs,
     /// Last response of the hook.
     pub hook_last_response: LastResponse,
     /// 1: the datasource has not sent the list of system accounts.
@@ -272,7 +318,7 @@ impl ApiMetrics {
             ),
             hook_down: metrics
                 .gauge("wk_api_hook_away", "1 while hooks.beforeSend does not respond and is not called for messages."),
-            webhook_lag_causes: Arc::default(),
+            webhook_backlogs: WebhookBacklogs::default(),
             hook_last_response: LastResponse::default(),
             datasource_last_response: LastResponse::default(),
             datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),

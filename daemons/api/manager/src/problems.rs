@@ -22,7 +22,6 @@ use wk_business::metrics::ApiMetrics;
 use wk_business::node::monitor::Monitor;
 use wk_business::plugins::PluginHost;
 use wk_rpc::NodeTableWatch;
-use wk_telemetry::Metrics;
 
 use crate::history::History;
 use crate::supervisor_client::SupervisorConnection;
@@ -34,8 +33,6 @@ pub struct Sources {
     pub config: Arc<Config>,
     pub node_table: NodeTableWatch,
     pub metrics: ApiMetrics,
-    /// Registry of [`Sources::metrics`].
-    pub registry: Metrics,
     pub plugins: PluginHost,
     pub history: History,
     pub supervisor: SupervisorConnection,

@@ -186,10 +186,10 @@ impl Api {
 
     /// Returns the parts from which problems are detected.
     pub(crate) fn problem_sources(&self, runtime_dir: &Path) -> Sources {
-        let ApiState { monitor, config, node_table, metrics, registry, plugins, metrics_history: history, .. } =
+        let ApiState { monitor, config, node_table, metrics, plugins, metrics_history: history, .. } =
             ApiState::clone(self);
         let supervisor = SupervisorConnection::new(runtime_dir);
-        Sources { monitor, config, node_table, metrics, registry, plugins, history, supervisor }
+        Sources { monitor, config, node_table, metrics, plugins, history, supervisor }
     }
 
     /// Returns the parts that erasures use.

@@ -93,13 +93,16 @@ impl RunningWebhooks {
                     .await
                     .map_or(message_backlog, |notices| notices.merge(message_backlog));
                 let lag_ms = if backlog.oldest_ms == 0 { 0 } else { unix_ms_u64().saturating_sub(backlog.oldest_ms) };
-                self.ctx.gauges.lag_seconds.at(index).set(i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX));
+                let lag_s = i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX);
+                self.ctx.gauges.lag_seconds.at(index).set(lag_s);
                 let cause = self.lag_cause(&running.endpoint, backlog);
-                self.ctx.metrics.webhook_lag_causes.lock().insert(running.endpoint.name().to_owned(), cause);
+                self.ctx.metrics.webhook_backlogs.set_lag(running.endpoint.name(), lag_s, cause);
                 // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge
                 // then keeps its value.
                 if let Ok(dead_letters) = self.ctx.cluster.list_dead_letters(running.endpoint.name(), None, 0).await {
-                    self.ctx.gauges.dead_letters.at(index).set(i64::try_from(dead_letters.count).unwrap_or(i64::MAX));
+                    let count = i64::try_from(dead_letters.count).unwrap_or(i64::MAX);
+                    self.ctx.gauges.dead_letters.at(index).set(count);
+                    self.ctx.metrics.webhook_backlogs.set_dead_letters(running.endpoint.name(), count);
                 }
             }
         }

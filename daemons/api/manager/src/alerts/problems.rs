@@ -231,6 +231,23 @@ mod tests {
     }
 
     #[test]
+    fn recorded_webhook_backlog_reaches_the_alert() {
+        let backlogs = wk_business::metrics::WebhookBacklogs::default();
+        backlogs.set_lag("main", 70, None);
+        backlogs.set_dead_letters("main", 2);
+        backlogs.set_lag("idle", 0, None);
+        let recorded: Vec<_> =
+            backlogs.list().into_iter().map(|backlog| (backlog.name, backlog.lag_s, backlog.dead_letters)).collect();
+        assert_eq!(recorded, [("idle".to_owned(), 0, 0), ("main".to_owned(), 70, 2)]);
+
+        let status = Snapshot { admitted: true, ..Snapshot::default() };
+        let sample = HealthSample { now_ms: 100_000, webhooks: backlogs.list(), ..HealthSample::default() };
+        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &sample);
+        let summary: Vec<_> = found.iter().map(|problem| (problem.key.as_str(), problem.since_ms)).collect();
+        assert_eq!(summary, [("webhook main", 30_000), ("dead letters main", 0)]);
+    }
+
+    #[test]
     fn unresponsive_supervisor_is_the_only_problem() {
         assert_eq!(
             collect_problems(Lang::Chinese, LOCAL_NODE, None, None, &HealthSample::default())

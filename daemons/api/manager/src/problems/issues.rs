@@ -70,7 +70,7 @@ pub fn collect_issues(
     issues.extend(disk_issues(t, sample, nodes.is_some_and(|reply| reply.nodes.len() > 1)));
     issues.extend(backup::backup_issue(t, sample));
     for webhook in &sample.webhooks {
-        let lag_cause = sample.webhook_lag_causes.get(&webhook.name).and_then(Option::as_ref);
+        let lag_cause = webhook.lag_cause.as_ref();
         if webhook.lag_s >= WEBHOOK_LAG_S_MAX || lag_cause.is_some() {
             let waited = t.duration(u64::try_from(webhook.lag_s).unwrap_or(0) * 1000);
             issues.push(extension_issue(
@@ -257,7 +257,9 @@ pub(crate) fn node_issue_href(key: &ProblemKey, node: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::state_cache::WebhookBacklog;
+    use wk_business::metrics::WebhookBacklog;
+
+    use super::super::state_cache::NodeHealth;
     use super::*;
 
     const EN: Lang = Lang::English;
@@ -280,8 +282,8 @@ mod tests {
         let dependent = instance("plugin-host@0", State::Degraded, "dependency not ready: worker.push@0 is backoff");
         let status = Snapshot { instances: vec![expiring_cert, dependent, looping], ..Default::default() };
         let webhooks = vec![
-            WebhookBacklog { name: "main".into(), lag_s: 7_200, dead_letters: 0 },
-            WebhookBacklog { name: "new".into(), lag_s: 59, dead_letters: 0 },
+            WebhookBacklog { name: "main".into(), lag_s: 7_200, ..WebhookBacklog::default() },
+            WebhookBacklog { name: "new".into(), lag_s: 59, ..WebhookBacklog::default() },
         ];
         let found = collect_issues(
             EN,

@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
+use wk_business::metrics::WebhookBacklog;
 use wk_business::node::report::metric_sum;
 use wk_config::OnTimeout;
 use wk_proto::Reason;
@@ -48,16 +49,6 @@ const DISK_FREE_METRIC: &str = "wk_cluster_disk_free_bytes";
 const FORECAST_HOURS_MIN: f32 = 22.0;
 /// Events are kept for the time span of the longest chart. Unit: ms.
 const EVENT_RETENTION_MS: i64 = 7 * 86_400_000;
-
-/// A webhook endpoint with waiting events or dead letters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WebhookBacklog {
-    pub name: String,
-    /// Waiting time of the oldest event. Unit: s.
-    pub(crate) lag_s: i64,
-    /// Number of dead letters.
-    pub(crate) dead_letters: i64,
-}
 
 /// A plugin that fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,8 +116,6 @@ pub struct HealthSample {
     /// Time until the disk is full, if usage continues to grow like this.
     pub(crate) full_in_ms: Option<u64>,
     pub webhooks: Vec<WebhookBacklog>,
-    /// For each endpoint: why it is behind although it accepts its requests.
-    pub(crate) webhook_lag_causes: BTreeMap<String, Option<Reason>>,
     pub(crate) plugins: Vec<FailingPlugin>,
     pub(crate) hook_failures: Vec<HookFailure>,
     /// The nodes that have answered, including this one.
@@ -143,7 +132,7 @@ impl HealthSample {
     /// Adds a webhook with waiting events, and a failing plugin.
     #[cfg(test)]
     pub(crate) fn with_failures(self, now_ms: i64, webhook: &str, lag_s: i64, plugin: &str, error: &str) -> Self {
-        let webhooks = vec![WebhookBacklog { name: webhook.to_owned(), lag_s, dead_letters: 0 }];
+        let webhooks = vec![WebhookBacklog { name: webhook.to_owned(), lag_s, ..WebhookBacklog::default() }];
         Self { now_ms, webhooks, plugins: vec![FailingPlugin { name: plugin.to_owned(), error: error.into() }], ..self }
     }
 
@@ -397,8 +386,7 @@ fn local_sample(sources: &Sources, now_ms: i64, had_clients_before: bool) -> Hea
         token_auth_disabled: config.is_release_mode && !config.monitoring.token_auth_on,
         free_bytes: latest.map(|latest| latest.get(Series::DiskFree)).filter(|free| !free.is_nan()).map(to_u64),
         full_in_ms: time_until_full(&day.series(Series::DiskFree), u64::from(day.step_s) * 1000),
-        webhooks: parse_webhook_metrics(&sources.registry.gather()),
-        webhook_lag_causes: sources.metrics.webhook_lag_causes.lock().clone(),
+        webhooks: sources.metrics.webhook_backlogs.list(),
         hook_failures: hook_failures(sources),
         ..HealthSample::default()
     }
@@ -433,26 +421,6 @@ fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
         return None;
     }
     Some(to_u64(last_free / ((first_free - last_free) / steps)).saturating_mul(step_ms))
-}
-
-/// Reads the webhook endpoints from the metrics of this process.
-fn parse_webhook_metrics(metrics: &str) -> Vec<WebhookBacklog> {
-    let mut webhooks: Vec<WebhookBacklog> = Vec::new();
-    for line in metrics.lines() {
-        let Some((series, rest)) = line.split_once("{endpoint=\"") else { continue };
-        let Some((name, value)) = rest.rsplit_once("\"} ") else { continue };
-        let value = value.parse().unwrap_or(0);
-        let index = webhooks.iter().position(|webhook| webhook.name == name).unwrap_or_else(|| {
-            webhooks.push(WebhookBacklog { name: name.to_owned(), lag_s: 0, dead_letters: 0 });
-            webhooks.len() - 1
-        });
-        match (series, webhooks.get_mut(index)) {
-            ("wk_api_webhook_lag_seconds", Some(webhook)) => webhook.lag_s = value,
-            ("wk_api_webhook_dead", Some(webhook)) => webhook.dead_letters = value,
-            _ => {}
-        }
-    }
-    webhooks
 }
 
 #[cfg(test)]
@@ -513,16 +481,6 @@ mod tests {
             (time_until_full(&gigabytes[1..], 1), time_until_full(&[5.0; 24], 1), time_until_full(&[], 1)),
             (None, None, None),
             "not yet a day, or no change"
-        );
-    }
-
-    #[test]
-    fn parses_webhook_backlog_from_metrics() {
-        let metrics = "# HELP x\nwk_api_webhook_lag_seconds{endpoint=\"main\"} 70\n\
-            wk_api_webhook_dead{endpoint=\"main\"} 2\nother 5\n";
-        assert_eq!(
-            parse_webhook_metrics(metrics),
-            [WebhookBacklog { name: "main".into(), lag_s: 70, dead_letters: 2 }]
         );
     }
 }

@@ -51,7 +51,7 @@ impl Handler for ItemDispatcher {
                 _ => false,
             };
             if !is_handled {
-                tracing::error!(sender = peer.name(), kind = ?item.kind, "item is not for an api");
+                tracing::error!(sender = peer.name(), kind = ?item.kind, "received an item of an unexpected kind");
             }
             peer.settle(item.position);
         }

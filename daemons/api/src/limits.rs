@@ -153,4 +153,7 @@ pub const DEMO_DOWNTIME_MAX_S: u64 = 5;
 /// warning is logged.
 pub const DEMO_BIND_WARN_AFTER: Duration = Duration::from_secs(10);
 
-const _: () = assert!(DEMO_VISITOR_SESSIONS_MAX * 5 < DEMO_SESSIONS_MAX, "one visitor shuts nobody out");
+const _: () = assert!(
+    DEMO_VISITOR_SESSIONS_MAX * 5 < DEMO_SESSIONS_MAX,
+    "one visitor must not be able to use up the demo sessions"
+);

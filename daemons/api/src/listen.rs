@@ -419,7 +419,7 @@ mod tests {
         let mut client = port.connect().await;
         client.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").await.unwrap();
         client.read_exact(&mut [0; 1]).await.unwrap();
-        assert!(!is_dropped.load(Ordering::Relaxed), "it was copied before it was sent");
+        assert!(!is_dropped.load(Ordering::Relaxed), "the body was buffered before it was sent");
         let mut rest = Vec::new();
         client.read_to_end(&mut rest).await.unwrap();
         let head = String::from_utf8_lossy(&rest[..200]).to_lowercase();
@@ -481,7 +481,7 @@ mod tests {
         }
         let mut backend = TcpStream::connect(addr).await.unwrap();
         assert!(get_root(&mut backend).await.ends_with("hello"));
-        assert_eq!(stalled[0].read(&mut [0; 1]).await.unwrap_or(0), 0, "the first one had to go");
+        assert_eq!(stalled[0].read(&mut [0; 1]).await.unwrap_or(0), 0, "the oldest stalled connection was evicted");
     }
 
     /// Connections stay open after an answer, as with browsers.

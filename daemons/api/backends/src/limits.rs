@@ -83,5 +83,5 @@ pub const WEBHOOK_BODY_BYTES_MAX: usize = 7 << 19;
 
 const _: () = assert!(
     WEBHOOK_BODY_READ_TIMEOUT.as_millis() < WEBHOOK_TOTAL_TIMEOUT.as_millis(),
-    "an answer is a part of its request"
+    "the body read timeout must be shorter than the total timeout"
 );

@@ -202,7 +202,7 @@ pub(crate) async fn erase_in_bucket(
     deleted: &mut DeletedCounts,
 ) -> Result<(), NodeError> {
     // An empty uid would match all users.
-    assert!(!uid.is_empty(), "a person has a name");
+    assert!(!uid.is_empty(), "the uid to erase must not be empty");
     let mut list_owners: BTreeSet<(String, u8)> = BTreeSet::new();
     for channel in bucket_channels(services.monitor, bucket).await? {
         let Ok(kind) = u8::try_from(channel.r#type) else { continue };
@@ -455,7 +455,7 @@ mod tests {
         }
         let short_ban = banned_until(61_000);
         let extended = with_erasure_ban(&short_ban, 1_000);
-        assert!(extended.clone().without_expired(ERASURE_BAN_MS).ban, "it does not end meanwhile");
+        assert!(extended.clone().without_expired(ERASURE_BAN_MS).ban, "the ban must not expire during the erasure");
         let extended_twice = with_erasure_ban(&extended, 5_000);
         assert_eq!(
             (without_erasure_ban(extended_twice.clone(), 60_000), without_erasure_ban(extended_twice, 61_000).ban),
@@ -474,7 +474,7 @@ mod tests {
         let key = pb::RowKey { table: pb::Table::Device.into(), id: "ann".into(), sub: 1 };
         assert_eq!(erase_device_change(key.clone(), None), Change::Delete(key.clone()));
         let Change::Put(pb::PutRow { value, .. }) = erase_device_change(key, Some(7)) else {
-            unreachable!("a row stays")
+            unreachable!("the device row must be overwritten, not deleted")
         };
         let retained = pb::DeviceRow::decode(&*value).unwrap();
         assert_eq!((retained.quit_ms, retained.token.as_str()), (7, ""));

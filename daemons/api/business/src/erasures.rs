@@ -41,7 +41,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RESCAN_INTERVAL: Duration = Duration::from_secs(600);
 /// A request for an erasure gets its response within this time, even if the work goes on.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-const _: () = assert!(RESPONSE_TIMEOUT.as_secs() < REQUEST_DEADLINE.as_secs(), "it is answered before it is given up");
+const _: () = assert!(
+    RESPONSE_TIMEOUT.as_secs() < REQUEST_DEADLINE.as_secs(),
+    "the response timeout must be shorter than the request deadline"
+);
 
 /// State and result of one erasure.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

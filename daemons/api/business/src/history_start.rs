@@ -178,7 +178,7 @@ mod tests {
         write(3);
         assert_eq!(read_all_ways(&cluster, "kim", "ben").await, [4; 6].map(|seq| vec![seq]));
         let [newest, oldest, .., by_id] = read_all_ways(&cluster, "ben", "kim").await;
-        assert_eq!((newest, oldest, by_id.len()), (vec![3, 4], vec![1, 2], 4), "what ben wrote stays for him");
+        assert_eq!((newest, oldest, by_id.len()), (vec![3, 4], vec![1, 2], 4), "ben still sees his own messages");
     }
 
     #[test]

@@ -287,7 +287,7 @@ const _: () =
     assert!(BODY_BYTES_MAX >= wk_types::limits::PAYLOAD_BYTES_MAX / 3 * 4 + 4096, "the largest payload fits in base64");
 const _: () = assert!(
     ONLINE_UIDS_MAX * (wk_types::limits::ID_BYTES_MAX + 32) * 4 < wk_rpc::limits::MESSAGE_BYTES_MAX,
-    "four connections of each user fit one answer"
+    "one reply must fit four connections for each user"
 );
 /// An incremental sync also returns the changes of this time before its `version`. It covers the difference between the
 /// clocks of the nodes, and the time between the timestamp of a change and its commit.

@@ -423,7 +423,7 @@ mod tests {
             admin,
             "a restart ends no session"
         );
-        assert_eq!(auth.verify_session(&auth.issue_token(&admin).0), None, "a token of a program is no session");
+        assert_eq!(auth.verify_session(&auth.issue_token(&admin).0), None, "an API token is not valid as a session");
         let token = auth.issue_token(&admin).0;
         assert!(auth.verify_token(&token).is_ok());
         assert!(auth.verify_token(&session).is_err());
@@ -436,10 +436,10 @@ mod tests {
         let external_token = auth.issue(&ann, SESSION_TTL, String::new()).0;
         let mut changed = config.clone();
         changed.auth.users = vec![Secret::new("ann:new:*")];
-        assert!(auth.verify_token(&token).is_ok(), "it ends with the password");
+        assert!(auth.verify_token(&token).is_ok(), "the token is valid with the old password");
         assert!(
             Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
-            "it ends with the password"
+            "a password change invalidates the token"
         );
         assert!(Authenticator::open(&changed, |_| String::new()).verify_token(&external_token).is_ok());
     }
@@ -455,7 +455,7 @@ mod tests {
         assert_eq!(
             auth.audit_log.read(|entry| entry.contains_text("refused"), i64::MAX, 9).len(),
             1,
-            "strangers do not fill the ledger"
+            "failed sign-ins must not flood the audit log"
         );
         let other_ip = IpAddr::from([10, 0, 0, 1]);
         let ann = auth.sign_in(other_ip, "ann", "pwd").await.unwrap();

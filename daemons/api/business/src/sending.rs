@@ -39,7 +39,8 @@ const NO_PERSIST: u8 = 1;
 /// Flag of a command message.
 pub const SYNC_ONCE: u8 = 4;
 
-const _: () = assert!(!SYSTEM_DEVICE_ID.is_empty(), "a ChannelSend with system_device stands for this device");
+const _: () =
+    assert!(!SYSTEM_DEVICE_ID.is_empty(), "ChannelSend.system_device needs a system device id that is not empty");
 
 /// Response of `/message/send`.
 #[derive(Debug, PartialEq, Eq)]

@@ -89,6 +89,6 @@ mod tests {
         for _ in 0..3 * SUCCESSES_PER_INCREASE {
             limiter.acquire().await.record_success();
         }
-        assert_eq!(limiter.semaphore.available_permits(), 3, "never more than at the beginning");
+        assert_eq!(limiter.semaphore.available_permits(), 3, "the permits never exceed their initial number");
     }
 }

@@ -82,7 +82,7 @@ async fn stream_text(demo: &Demo, event: MessageEvent, text: &str) {
             ..event.clone()
         };
         if let Err(err) = append(&*demo.api.node, event).await {
-            tracing::warn!(%err, "the demo's assistant stops in mid-sentence");
+            tracing::warn!(%err, "cannot append to the stream of the demo's assistant");
             return;
         }
         tokio::time::sleep(WORD_INTERVAL).await;

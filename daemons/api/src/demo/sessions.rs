@@ -228,7 +228,11 @@ mod tests {
         let old = Sessions::open(folder.path());
         let new = Sessions::open(folder.path());
         old.add("late", None, 1).unwrap();
-        assert_eq!(new.count_request("late", Instant::now()), Some(true), "the new process finds it");
+        assert_eq!(
+            new.count_request("late", Instant::now()),
+            Some(true),
+            "the new process sees a session that the old one added"
+        );
         new.add("first", None, 2).unwrap();
         old.remove("late").unwrap();
         let next = Sessions::open(folder.path());

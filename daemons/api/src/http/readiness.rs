@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(
             follower(ready, &[("worker.user@0", pb::State::Suspect)], true).0,
             "degraded",
-            "the node that serves is not heard"
+            "the serving node is unreachable"
         );
         assert_eq!(follower(ready, &[], false), ("degraded", "gateway".into()));
     }

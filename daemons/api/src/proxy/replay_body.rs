@@ -247,7 +247,7 @@ mod tests {
         }
         assert!(
             std::future::poll_fn(|cx| Pin::new(&mut first).poll_frame(cx)).await.unwrap().is_err(),
-            "its time is over"
+            "the response body has timed out"
         );
         assert_eq!(budget_kib.available_permits(), 3);
         drop((body, first));

@@ -61,7 +61,7 @@ pub(super) async fn stop(components: &Components, mut running: RunningTasks) {
     running.backends_stop.cancel();
     running.backends_tasks.close();
     running.backends_tasks.wait().await;
-    tracing::debug!(requests = components.request_limits.in_flight(), "requests are finished");
+    tracing::debug!(requests = components.request_limits.in_flight(), "finished draining requests");
     components.link_server.close(LINK_CLOSE_TIMEOUT).await;
     components.background_stop.cancel();
     components.tasks.close();

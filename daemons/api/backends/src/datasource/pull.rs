@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(
             pull_with(json!(["ann"]), json!([]), json!({"ban": 0})).await,
             ("ann, ".into(), false),
-            "it knows the channel: nobody is denied"
+            "the backend knows the channel, so its empty deny list applies"
         );
     }
 
@@ -378,7 +378,11 @@ mod tests {
         }
         pull_with(json!(["ann"]), unset.clone()).await;
         let reopened_row = team.read_info(&*cluster).await.unwrap().unwrap();
-        assert_eq!((reopened_row.disband, reopened_row.large), (false, false), "it knows the channel");
+        assert_eq!(
+            (reopened_row.disband, reopened_row.large),
+            (false, false),
+            "the backend knows the channel, so its flags apply"
+        );
         assert_eq!(
             (reopened_row.ban, &reopened_row.banned),
             (true, &closed_row.banned),

@@ -231,7 +231,7 @@ async fn retry_pages_through_many_dead_letters() {
     let first = retry(&service, None).await;
     assert!(first.next.is_some());
     let second = retry(&service, first.next).await;
-    assert_eq!((second.accepted, second.next), (5, None), "the refused one is not tried twice");
+    assert_eq!((second.accepted, second.next), (5, None), "the rejected dead letter is not retried twice");
     assert_eq!(store.dead_letters.lock().len(), 1);
 }
 

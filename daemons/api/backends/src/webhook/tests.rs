@@ -189,7 +189,7 @@ async fn isolated_failure_does_not_mark_the_endpoint_down() {
     };
     assert!(send(true, false).await.is_err());
     assert!(send(true, true).await.is_err());
-    assert!(endpoint.health().failing_since_ms > 0, "nothing was taken yet");
+    assert!(endpoint.health().failing_since_ms > 0, "the endpoint has not accepted any request yet");
     assert!(send(false, false).await.is_ok());
     assert!(send(true, true).await.is_err());
     assert!(send(false, false).await.is_ok());

@@ -70,7 +70,7 @@ impl ReadPermits {
 
     /// Waits until the unread messages of this many users may be added up.
     pub(super) async fn acquire_for_totals(&self, user_count: usize) -> SemaphorePermit<'_> {
-        let count = u32::try_from(user_count.min(CONCURRENT_UNREAD_TOTALS_MAX)).expect("the limit is small");
+        let count = u32::try_from(user_count.min(CONCURRENT_UNREAD_TOTALS_MAX)).expect("the limit fits in u32");
         self.0.totals.acquire_many(count).await.expect("the semaphore is never closed")
     }
 

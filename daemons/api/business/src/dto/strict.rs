@@ -226,7 +226,7 @@ mod tests {
         assert!(
             decode_error::<ClearMessages>(r#"{"before_seq":9,"from_uid":"x"}"#)
                 .starts_with("unknown name \"from_uid\""),
-            "it would limit more"
+            "an unknown field that would narrow the deletion must be rejected"
         );
         assert!(decode_error::<ChannelRetention>(r#"{"max_count":9,"maxAge":0}"#).contains("did you mean max_age?"));
     }

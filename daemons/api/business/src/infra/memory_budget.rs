@@ -421,7 +421,7 @@ mod tests {
             into_body(vec![0; kib << 10])
         };
         let small = budget.scope(build(10)).await;
-        assert_eq!(budget.kib_permits.available_permits(), 16 << 10, "a small one needs none");
+        assert_eq!(budget.kib_permits.available_permits(), 16 << 10, "a small response needs no permits");
         let large = budget.scope(build(2 << 10)).await;
         assert_eq!(budget.kib_permits.available_permits(), 14 << 10);
         let overdraft = budget.scope(build(15 << 10)).await;

@@ -255,7 +255,7 @@ mod tests {
         let caller = tokio::spawn(async move { pool.run(work).await });
         started_rx.await.unwrap();
         caller.abort();
-        assert!(dropped_rx.await.is_err(), "what the work held is dropped");
+        assert!(dropped_rx.await.is_err(), "cancelling the caller drops the future");
     }
 
     #[tokio::test]

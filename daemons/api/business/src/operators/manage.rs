@@ -182,7 +182,10 @@ mod tests {
         local
             .create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_NODE], true), "ann")
             .unwrap();
-        assert!(other.verify_session(&second).is_none(), "another one of the same name");
+        assert!(
+            other.verify_session(&second).is_none(),
+            "the session is not valid for a new operator with the same name"
+        );
         assert!(local.verify_session(&ann).is_some());
     }
 

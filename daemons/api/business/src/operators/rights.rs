@@ -179,7 +179,7 @@ mod tests {
         assert!(can_install("[operators:rw]"));
         assert!(can_install("[pluginInstall:rw]"));
         assert!(!can_install("[*:r,node:rw,people:rw,pluginUninstall:rw]"));
-        assert_eq!(writable(&Rights::parse("*")), [true; 6], "operators of the configuration go on");
+        assert_eq!(writable(&Rights::parse("*")), [true; 6], "the wildcard grants write access to every resource");
         assert_eq!(writable(&Rights::parse("[*:r]")), [false; 6]);
         assert_eq!(
             writable(&Rights::with_write_access(&[RESOURCE_NODE], true)),

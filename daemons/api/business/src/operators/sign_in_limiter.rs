@@ -104,14 +104,14 @@ mod tests {
             assert_eq!(limiter.try_attempt(after(second), origin("10.0.0.1")), Ok(()));
         }
         assert_eq!(limiter.try_attempt(after(20), origin("10.0.0.1")), Err(Duration::from_secs(40)));
-        assert_eq!(limiter.try_attempt(after(20), origin("10.0.0.2")), Ok(()), "others go on");
+        assert_eq!(limiter.try_attempt(after(20), origin("10.0.0.2")), Ok(()), "other addresses are not limited");
         let browser = SignInOrigin { browser: Some(1), ..origin("10.0.0.1") };
         assert_eq!(
             limiter.try_attempt(after(20), browser),
             Ok(()),
             "at the same address too, where they have signed in before"
         );
-        assert_eq!(limiter.try_attempt(after(60), origin("10.0.0.1")), Ok(()), "one attempt has become old");
+        assert_eq!(limiter.try_attempt(after(60), origin("10.0.0.1")), Ok(()), "one failed attempt has expired");
         limiter.record_success(origin("10.0.0.1"));
         assert_eq!(limiter.try_attempt(after(61), origin("10.0.0.1")), Ok(()));
         for _ in 0..4 {

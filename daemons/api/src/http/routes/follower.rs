@@ -227,7 +227,7 @@ mod tests {
         let request = Request::post("/message/update").body(Body::from(vec![0; CLIENT_EDIT_BYTES_MAX + 1])).unwrap();
         let response = router.oneshot(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
-        assert!(response.headers().contains_key("access-control-allow-origin"), "a web page may read why");
+        assert!(response.headers().contains_key("access-control-allow-origin"), "the error response has CORS headers");
     }
 
     #[tokio::test]

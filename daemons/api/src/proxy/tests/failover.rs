@@ -103,7 +103,7 @@ async fn waiting_clients_do_not_block_backends() {
     );
     assert!(
         client_wait >= crate::limits::CLIENT_PERMIT_TIMEOUT,
-        "a further client waits for its place, too: {client_wait:?}"
+        "another client also waits for a permit: {client_wait:?}"
     );
 }
 
@@ -216,12 +216,16 @@ async fn request_refused_by_quiescing_node_goes_to_next_node() {
     let next_node = ServingNode::start(1003, next_recorder.routes(Some("next")));
     let follower = Follower::for_node(&first);
     assert_eq!(follower.get("/").await, (200, "first".to_owned()));
-    assert_eq!(follower.post("/plugin/install", "").await.0, 503, "its own answer while it does not stop");
+    assert_eq!(
+        follower.post("/plugin/install", "").await.0,
+        503,
+        "a 503 from a serving node that is not stopping is passed on"
+    );
     first.request_gate.quiesce();
     assert_eq!(
         follower.post("/plugins/shop/order", "").await.0,
         503,
-        "the answer of a plugin that has had the request"
+        "a 503 from a plugin that received the request is passed on"
     );
     let (response, ()) = tokio::join!(follower.post("/plugin/install", "once"), async {
         tokio::time::sleep(Duration::from_millis(200)).await;

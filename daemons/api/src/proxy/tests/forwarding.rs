@@ -128,7 +128,11 @@ async fn response_streams_with_backpressure() {
     let mut response = follower.http.get(follower.url("/events")).send().await.unwrap();
     for event in [&b"one"[..], b"two"] {
         chunk_tx.send(Bytes::from_static(event)).await.unwrap();
-        assert_eq!(response.chunk().await.unwrap().as_deref(), Some(event), "before there is another one");
+        assert_eq!(
+            response.chunk().await.unwrap().as_deref(),
+            Some(event),
+            "each chunk is forwarded before the next one is sent"
+        );
     }
     drop(chunk_tx);
     // The client reads nothing during this time, and others are still served.
@@ -192,7 +196,7 @@ async fn probes_report_whether_forwarding_works() {
     assert_eq!(status, 503, "{text}");
     assert!(text.contains("no serving node"), "{text}");
     assert!(started.elapsed() < PROXY_TIMEOUT, "a load balancer waits: {:?}", started.elapsed());
-    assert_eq!(follower.get("/healthz").await.0, 200, "this process lives");
+    assert_eq!(follower.get("/healthz").await.0, 200, "the liveness probe still succeeds");
     follower.follow(Some(&serving_node));
     assert_eq!(
         (follower.get("/health").await.0, follower.get("/readyz").await.0),

@@ -46,7 +46,7 @@ impl OnReadPuller {
     pub async fn refresh(self: &Arc<Self>, channels: impl Iterator<Item = ChannelKey>, age_max: Duration) {
         let refreshes = join_all(channels.filter(is_pullable).map(|channel| self.refresh_one(channel, age_max)));
         if timeout(PULL_TIMEOUT, refreshes).await.is_err() {
-            tracing::debug!("a reader gets the stored members, because the datasource is slow");
+            tracing::debug!("the datasource is slow: using the stored members");
         }
     }
 

@@ -367,12 +367,12 @@ mod tests {
         let person = notice(2, ChannelType::PERSON, &["u2"], Some(now));
         let mut queue = waiting([group(1, &["a"]), person, group(3, &["x"]), group(1, &["b", "a"])]);
         let NextStep::Send(units) = take_next(RULES, &mut queue, now) else {
-            unreachable!("a person's message waits for nobody")
+            unreachable!("a personal message must be sent without the merge delay")
         };
         assert_eq!((units.len(), body_json(RULES, &units)["message_id"].as_i64()), (1, Some(2)));
         assert!(matches!(take_next(RULES, &mut queue, now), NextStep::Wait(deadline) if deadline == now + MERGE_DELAY));
         let NextStep::Send(units) = take_next(RULES, &mut queue, now + MERGE_DELAY) else {
-            unreachable!("the time is over")
+            unreachable!("the merge delay has passed")
         };
         assert_eq!(body_json(RULES, &units)["to_uids"], serde_json::json!(["a", "b"]));
         assert_eq!(queue.len(), 1);
@@ -441,7 +441,7 @@ mod tests {
             batch_size: None,
         };
         let (EncodeResult::Bodies(bodies), chunk_count) = rules.encode(&[&unit], 1, 7 << 19) else {
-            unreachable!("there is something to say")
+            unreachable!("the unit must be encoded to at least one body")
         };
         assert_eq!(bodies.len(), chunk_count, "{chunk_count}");
         assert!(bodies.iter().all(|body| body.len() < 7 << 19), "{chunk_count}");

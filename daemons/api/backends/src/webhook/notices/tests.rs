@@ -145,7 +145,7 @@ impl NoticeStore for MemoryStore {
             Some(pb::dead_letter::Content::Body(body)) if body.len() < 3 << 20 => {
                 serde_json::from_slice(&body).unwrap()
             }
-            _ => unreachable!("the cluster refuses this letter"),
+            _ => unreachable!("the cluster would reject this dead letter"),
         };
         self.dead_letters.lock().extend(dead_letters.into_iter().map(body));
         Ok(())
@@ -428,7 +428,7 @@ async fn failed_spool_write_is_retried() {
     let harness = Harness::start(RequestRules::Online, &store, &backend);
     harness.submit_online(1, 0);
     sleep(Duration::from_secs(3)).await;
-    assert!(harness.settled.lock().is_empty(), "its worker keeps it");
+    assert!(harness.settled.lock().is_empty(), "the notice must not be settled yet");
     store.is_failing.store(false, Ordering::Relaxed);
     harness.wait_until(|harness| harness.settled.lock().len() == 1).await;
     backend.is_down.store(false, Ordering::Relaxed);

@@ -198,7 +198,7 @@ fn read_until(conn: &mut std::net::TcpStream, end: &[u8]) -> Vec<u8> {
     while !received.ends_with(end) {
         let mut chunk = [0; 4096];
         let count = conn.read(&mut chunk).unwrap();
-        assert!(count > 0, "the client has gone after {received:?}");
+        assert!(count > 0, "the client disconnected after {received:?}");
         received.extend_from_slice(&chunk[..count]);
     }
     received
@@ -252,7 +252,7 @@ async fn slow_upload_may_use_the_total_timeout() {
     let (resume_tx, resume_rx) = std::sync::mpsc::sync_channel(1);
     let server = tokio::task::spawn_blocking(move || {
         let (mut conn, _) = listener.accept().unwrap();
-        assert!(conn.read(&mut [0; 16]).unwrap() > 0, "the client has gone");
+        assert!(conn.read(&mut [0; 16]).unwrap() > 0, "the client disconnected");
         started_tx.send(()).unwrap();
         resume_rx.recv().unwrap();
         read_until(&mut conn, b"]");

@@ -25,7 +25,7 @@ const STATUS_DESCRIPTIONS: [(&str, &str); 9] = [
 
 /// Returns the complete document for clients.
 pub(in crate::http::routes) fn finalize(document: &OpenApi) -> Value {
-    let mut document = serde_json::to_value(document).expect("names are texts, and nothing else can fail");
+    let mut document = serde_json::to_value(document).expect("the OpenAPI document has only string keys");
     let mut request_schemas = BTreeSet::new();
     for (path, item) in entries_mut(document.get_mut("paths")) {
         for (method, operation) in entries_mut(Some(item)) {

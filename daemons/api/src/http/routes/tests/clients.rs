@@ -394,7 +394,7 @@ async fn page_size_body_size_and_rate_are_limited() {
     assert_eq!(
         client_port.call_as("eve", "/message/syncack", &json!({"last_message_seq": 1})).await.0,
         200,
-        "others may ask"
+        "other users are not limited"
     );
 }
 
@@ -425,7 +425,7 @@ async fn requests_in_flight_are_limited_per_user() {
             (client_port.call_as("ann", path, &params).await.0, client_port.call_as("eve", path, &params).await.0)
         };
         tokio::select! {
-            _ = futures_util::future::join_all(stalled) => panic!("{path}: their bodies never come"),
+            _ = futures_util::future::join_all(stalled) => panic!("{path}: stalled requests must not complete"),
             statuses = others => assert_eq!(statuses, (503, 200), "{path}"),
         }
     }

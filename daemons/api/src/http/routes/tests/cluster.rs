@@ -198,7 +198,7 @@ async fn channels_are_filtered() {
     assert_eq!(
         (column(&first_page, "channel_id"), &first_page["more"]),
         (vec!["g3".to_owned()], &1.into()),
-        "the other one lies behind a banned one"
+        "the next match comes after a banned channel"
     );
     assert!(column(&get_json(&server, "/cluster/channels?subscriber_count_gte=1").await, "channel_id").is_empty());
     assert_eq!(

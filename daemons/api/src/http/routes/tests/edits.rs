@@ -164,7 +164,7 @@ async fn message_updates_are_paged_by_cursor() {
     let update = &page["updates"][0];
     assert_eq!((&update["message_idstr"], &update["payload"]), (&"101".into(), &"aG8=".into()));
     assert_eq!((&update["version"], &update["updated_at_ms"]), (&"2".into(), &TIME_MS.into()));
-    assert_eq!(update["channel_id"], "u2", "as it was asked for");
+    assert_eq!(update["channel_id"], "u2", "the channel id is the one from the request");
     let (status, response) =
         server.post("/channel/messageupdates", r#"{"channel_id":"g","channel_type":2,"update_cursor":"x"}"#).await;
     assert_eq!(status, 400, "{response}");
@@ -201,5 +201,5 @@ async fn message_responses_carry_content_epoch() {
             "{path}"
         );
     }
-    assert_eq!(epoch_headers("/message/send").await, (None, None), "sending costs no more than before");
+    assert_eq!(epoch_headers("/message/send").await, (None, None), "a send response has no epoch headers");
 }

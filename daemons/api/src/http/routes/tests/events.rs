@@ -59,7 +59,7 @@ async fn event_for_unknown_message_is_detected() {
     };
     assert_eq!((is_unknown("n1").await, is_unknown("mistyped").await), (false, true));
     server.node.should_fail.store(true, Ordering::Relaxed);
-    assert!(!is_unknown("mistyped").await, "it is not known");
+    assert!(!is_unknown("mistyped").await, "a failed lookup does not count as a missing message");
 }
 
 #[tokio::test]

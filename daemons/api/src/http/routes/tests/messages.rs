@@ -25,7 +25,7 @@ pub(super) fn fake_find(request: &pb::FindRequest) -> Result<pb::FindReply, Node
         (.., Some(client_msg_no)) => {
             [("n1", 3), ("n2", 2)].into_iter().find(|(known, _)| known == client_msg_no).map(|(_, seq)| seq)
         }
-        _ => unreachable!("a question names something"),
+        _ => unreachable!("the request must identify a message"),
     };
     let is_channel = |id: &str| request.channel.as_ref().is_some_and(|channel| channel.id == id);
     let is_empty = is_channel("none");

@@ -215,7 +215,11 @@ async fn gzip_body_error_names_the_encoding() {
     let (status, response) = post(b"\x1f\x8b\x08\0\0\0\0\0\0\x03").await;
     assert_eq!(status, 400, "{response}");
     assert!(response.contains("Compressed bodies are not supported"), "{response}");
-    assert_eq!(post(br#"{"uid":"u1","token":"t"}"#).await, (200, OK_BODY.into()), "it was plain all the same");
+    assert_eq!(
+        post(br#"{"uid":"u1","token":"t"}"#).await,
+        (200, OK_BODY.into()),
+        "a body that is not really compressed is accepted"
+    );
 }
 
 #[tokio::test]
@@ -340,7 +344,7 @@ async fn foreign_origin_is_forbidden_without_token() {
     assert_eq!(
         [get_status("", "/route", foreign_origin).await, get_status("", "/healthz", foreign_origin).await],
         [200, 200],
-        "clients are pages too"
+        "web pages may call the client routes"
     );
     assert_eq!(get_status("boss", "/user/systemuids", foreign_origin).await, 200, "a page that has the token");
 }
@@ -373,5 +377,5 @@ async fn body_memory_is_reserved_as_bytes_arrive() {
     assert_eq!(post(small()).await.status(), StatusCode::OK);
     assert_eq!(post(stalled_body(&largest)).await.status(), StatusCode::SERVICE_UNAVAILABLE);
     drop(pending);
-    assert_eq!(post(Body::from(largest)).await.status(), StatusCode::BAD_REQUEST, "there is room again");
+    assert_eq!(post(Body::from(largest)).await.status(), StatusCode::BAD_REQUEST, "the body budget was released");
 }

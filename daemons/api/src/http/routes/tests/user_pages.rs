@@ -25,7 +25,7 @@ pub(super) async fn submit_dialog(browser: &Browser, dialog_url: &str, extra_fie
 }
 
 async fn submit_dialog_on(browser: &Browser, page: &str, extra_fields: &str) -> String {
-    let dialog = page.split("<dialog").nth(1).unwrap_or_else(|| panic!("no question: {page}"));
+    let dialog = page.split("<dialog").nth(1).unwrap_or_else(|| panic!("no confirmation dialog: {page}"));
     let action = dialog.split("action=\"").nth(1).unwrap().split('"').next().unwrap();
     let hidden = dialog.split("type=\"hidden\" name=\"").skip(1).map(|rest| rest.split_once("\" value=\"").unwrap());
     let fields = hidden.map(|(name, rest)| (name, rest.split('"').next().unwrap()));

@@ -79,7 +79,7 @@ async fn processes_page_points_to_wkctl_without_supervisor() {
     assert_eq!(status, 200, "{page}");
     assert!(page.contains("This node runs on systemd units"), "{page}");
     assert!(page.contains("wkctl status"), "{page}");
-    assert!(!page.contains("ask=scale"), "nothing here can do that");
+    assert!(!page.contains("ask=scale"), "the page must not offer scaling");
     assert_eq!(browser.request(Method::GET, "/web/processes/%3Cscript%3E", &[], "").await.0, 404);
 }
 

@@ -173,7 +173,7 @@ mod tests {
         stats.set_last_error(Some(CallError::Timeout));
         assert_eq!(stats.recent_error(now).unwrap(), "plugin does not answer in time");
         let later = now + 2 * ERROR_DISPLAY_TIME;
-        assert_eq!(stats.recent_error(later), None, "nothing has been asked since");
+        assert_eq!(stats.recent_error(later), None, "an old error expires without further calls");
         stats.waiting = 2;
         assert_eq!(stats.recent_error(later).unwrap(), "plugin does not answer in time; 2 messages wait");
         stats.set_last_error(None);

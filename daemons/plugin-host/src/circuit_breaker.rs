@@ -88,7 +88,7 @@ mod tests {
         for _ in 0..9 {
             breaker.record(true, now);
         }
-        assert!(breaker.allow_call(now), "too few to judge");
+        assert!(breaker.allow_call(now), "too few calls to open the breaker");
         breaker.record(false, now);
         assert!(!breaker.allow_call(now));
         assert!(breaker.is_open());

@@ -200,7 +200,7 @@ mod tests {
         let (result, ()) = tokio::join!(conn.call("/x", Bytes::new(), deadline_in_1s()), respond);
         assert_eq!(result, Ok(Bytes::from_static(b"a")));
         assert_eq!(conn.call("/x", Bytes::new(), deadline_in_1s()).await, Err(CallError::Timeout));
-        assert!(!conn.complete_call(first_id + 1, Status::OK, Bytes::new()), "nobody waits any more");
+        assert!(!conn.complete_call(first_id + 1, Status::OK, Bytes::new()), "the call has already timed out");
         assert!(conn.inner.in_flight.lock().is_empty());
     }
 

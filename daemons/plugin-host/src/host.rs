@@ -239,7 +239,7 @@ impl Host {
         let data_dir = self.inner.params.data_root.join(&plugin_no);
         if let Err(err) = std::fs::create_dir_all(&data_dir) {
             tracing::warn!(plugin_no, folder = %data_dir.display(), %err,
-                "folder for the plugin's data cannot be made");
+                "cannot create the plugin's data folder");
         }
         let response = plugin_pb::StartupResp {
             node_id: self.inner.params.node.0.into(),

@@ -178,4 +178,4 @@ pub(crate) const INSTALL_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of redirects of a download.
 pub(crate) const INSTALL_REDIRECTS_MAX: usize = 5;
 
-const _: () = assert!(WRITE_BYTES_MAX < OUTBOX_BYTES_MAX.full(), "one write must fit what may wait");
+const _: () = assert!(WRITE_BYTES_MAX < OUTBOX_BYTES_MAX.full(), "one write must fit into the outbox");

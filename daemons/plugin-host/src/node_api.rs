@@ -58,7 +58,7 @@ impl NodeApi {
         loop {
             match self.0.call(request.clone(), deadline.saturating_duration_since(Instant::now())).await {
                 Err(HttpError::UnknownOutcome(reason)) if Instant::now() < deadline => {
-                    tracing::debug!(target, reason, "a plugin's request is repeated");
+                    tracing::debug!(target, reason, "retrying a plugin's request");
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 result => return result.map_err(|err| RequestError::new(err.to_string())),

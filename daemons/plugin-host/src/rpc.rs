@@ -98,7 +98,7 @@ impl HostService for Host {
             return Err(to_status(HostError::NotFound));
         }
         if let Err(err) = self.request_stop(&plugin_no).await {
-            tracing::warn!(plugin_no, %err, "plugin does not end when it is asked to");
+            tracing::warn!(plugin_no, %err, "stop request to the plugin failed");
         }
         self.programs().uninstall(&plugin_no, purge).await?;
         self.remove_plugin(&plugin_no).await.map_err(|err| to_status(err.into()))?;

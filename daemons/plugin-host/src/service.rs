@@ -167,7 +167,7 @@ async fn serve_plugins(
     context.wait_activated().await;
     let address = host.address();
     let listener = listen(host.address())?;
-    tracing::info!(%address, "plugins connect here");
+    tracing::info!(%address, "listening for plugins");
     let replay_retention = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
     host.tasks().spawn(persist_hook::manage_subscriptions(
         host.clone(),

@@ -120,7 +120,7 @@ mod tests {
         let listener = address.listen().unwrap();
         assert_eq!(address.listen().unwrap_err().kind(), io::ErrorKind::AddrInUse);
         address.unlink();
-        assert_eq!(address.listen().unwrap_err().kind(), io::ErrorKind::AddrInUse, "it is served");
+        assert_eq!(address.listen().unwrap_err().kind(), io::ErrorKind::AddrInUse, "another listener has the socket");
         drop(listener);
         drop(address.listen().unwrap());
         address.unlink();

@@ -19,7 +19,7 @@ pub const NAME_SEARCH_TIMEOUT: Duration = Duration::from_millis(800);
 pub const ID_SEARCH_TIMEOUT: Duration = Duration::from_millis(1_500);
 const _: () = assert!(
     ID_SEARCH_TIMEOUT.as_millis() < wk_business::limits::MANAGER_PAGE_DEADLINE.as_millis(),
-    "the page has time for the answer"
+    "the search must time out before the page does"
 );
 /// Rows of a list on one page. A link leads to the next ones.
 pub const PAGE_ROWS: usize = 20;

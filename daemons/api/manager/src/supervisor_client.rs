@@ -174,8 +174,8 @@ mod tests {
         let mut tracker = CpuTracker::default();
         let mut usage =
             |cpu_ms, up_ms| tracker.usage(&InstanceStatus { pid: 7, cpu_ms, up_ms, ..InstanceStatus::default() });
-        assert_eq!(usage(1000, 10_000), 100, "since its start");
-        assert_eq!(usage(1010, 10_500), 96, "too close");
+        assert_eq!(usage(1000, 10_000), 100, "the first value is the average since the start");
+        assert_eq!(usage(1010, 10_500), 96, "the previous sample is too recent to compare with");
         assert_eq!(usage(2000, 12_000), 500);
         assert_eq!(usage(2000, 14_000), 0);
         assert_eq!(usage(30, 100), 300, "another process");

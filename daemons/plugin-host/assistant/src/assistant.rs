@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use wk_plugin::{Error, Host, RecvPacket, Response, Result};
 
 use crate::answer::{Question, notify};
-use crate::counts::Verdict;
+use crate::counts::LimitDecision;
 use crate::failure::log;
 use crate::history::History;
 use crate::input::Input;
@@ -74,12 +74,12 @@ impl Assistant {
         match input {
             Input::Question(prompt) => {
                 match self.state.admit(&history.host, &history.packet.from_uid, settings).await {
-                    Verdict::Answer => {
+                    LimitDecision::Answer => {
                         history.locate().await;
                         self.question_tx.send(Question { history, prompt, _slot: slot }).await?;
                     }
-                    Verdict::Notify => notify(&history, &settings.sorry_limit).await,
-                    Verdict::Ignore => {}
+                    LimitDecision::Notify => notify(&history, &settings.sorry_limit).await,
+                    LimitDecision::Ignore => {}
                 }
             }
             Input::TooLong => notify(&history, &settings.sorry_long).await,

@@ -36,7 +36,7 @@ pub(crate) struct DailyLimits {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum LimitDecision {
     Answer,
     /// A limit is reached, and the user does not know it yet.
     Notify,
@@ -53,7 +53,7 @@ impl Counts {
     }
 
     /// Counts a question, unless a limit is reached.
-    pub(crate) fn admit(&mut self, uid: &str, limits: DailyLimits) -> Verdict {
+    pub(crate) fn admit(&mut self, uid: &str, limits: DailyLimits) -> LimitDecision {
         let mut uncounted = UserCount { is_notified: true, ..UserCount::default() };
         let user = if self.users.len() < COUNTED_USERS_MAX {
             self.users.entry(hash(uid)).or_default()
@@ -62,11 +62,15 @@ impl Counts {
         };
         let is_reached = |count: u32, limit: u32| limit > 0 && count >= limit;
         if is_reached(user.questions, limits.user) || is_reached(self.questions, limits.all) {
-            return if std::mem::replace(&mut user.is_notified, true) { Verdict::Ignore } else { Verdict::Notify };
+            return if std::mem::replace(&mut user.is_notified, true) {
+                LimitDecision::Ignore
+            } else {
+                LimitDecision::Notify
+            };
         }
         *user = UserCount { questions: user.questions.saturating_add(1), is_notified: false, ..*user };
         self.questions = self.questions.saturating_add(1);
-        Verdict::Answer
+        LimitDecision::Answer
     }
 
     /// Takes back a question that got no answer.
@@ -98,7 +102,7 @@ fn hash(uid: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Answer, Ignore, Notify};
+    use super::LimitDecision::{Answer, Ignore, Notify};
     use super::*;
 
     const LIMITS: DailyLimits = DailyLimits { user: 2, all: 3 };

@@ -26,8 +26,7 @@ pub(crate) struct Endpoint {
     needs_new_field: AtomicBool,
 }
 
-/// A failed attempt.
-struct Refusal {
+struct FailedAttempt {
     failure: Failure,
     /// `None`: there is no further attempt.
     retry_after: Option<Duration>,
@@ -66,7 +65,7 @@ impl Endpoint {
         let response = loop {
             match self.post(settings, &mut attempt).await {
                 Ok(response) => break response,
-                Err(Refusal { failure, retry_after }) => tokio::time::sleep(retry_after.ok_or(failure)?).await,
+                Err(FailedAttempt { failure, retry_after }) => tokio::time::sleep(retry_after.ok_or(failure)?).await,
             }
         };
         self.needs_new_field.fetch_or(attempt.uses_new_field, Ordering::Relaxed);
@@ -79,13 +78,13 @@ impl Endpoint {
         Ok(response)
     }
 
-    async fn post(&self, settings: &Settings, attempt: &mut Attempt<'_>) -> Result<Response, Refusal> {
+    async fn post(&self, settings: &Settings, attempt: &mut Attempt<'_>) -> Result<Response, FailedAttempt> {
         let request = self.client.post(self.url.clone()).header(ACCEPT, "text/event-stream, application/json");
         let mut response = request
             .json(&attempt.body(settings, &self.extra_body))
             .send()
             .await
-            .map_err(|err| Refusal { failure: err.into(), retry_after: attempt.after_outage(None) })?;
+            .map_err(|err| FailedAttempt { failure: err.into(), retry_after: attempt.after_outage(None) })?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -99,7 +98,7 @@ impl Endpoint {
         let status = response.status().as_u16();
         let body = String::from_utf8_lossy(&body);
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        Err(Refusal {
+        Err(FailedAttempt {
             failure: Failure::from_status(status, &body, settings.key()),
             retry_after: attempt.after_status(status, retry_after, &body),
         })

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use wk_plugin::Host;
 
 use crate::binding::Binding;
-use crate::counts::{Counts, DailyLimits, Verdict};
+use crate::counts::{Counts, DailyLimits, LimitDecision};
 use crate::endpoint::Endpoint;
 use crate::failure::{Failure, log};
 use crate::limits::{FAILURES_BEFORE_PROBLEM, SAVE_TIMEOUT};
@@ -121,10 +121,10 @@ impl State {
     }
 
     /// Counts a question and stores the counts. See [`Counts::admit`].
-    pub(crate) async fn admit(&self, host: &Host, uid: &str, settings: &Settings) -> Verdict {
+    pub(crate) async fn admit(&self, host: &Host, uid: &str, settings: &Settings) -> LimitDecision {
         let mut counts = self.counts().await;
         let verdict = counts.admit(uid, DailyLimits { user: settings.daily, all: settings.daily_all });
-        if verdict != Verdict::Ignore {
+        if verdict != LimitDecision::Ignore {
             save(&counts, &host.folder()).await;
         }
         verdict

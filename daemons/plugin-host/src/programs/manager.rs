@@ -53,7 +53,7 @@ impl ProgramManager {
     /// programs that are added later. Never returns.
     pub(crate) async fn run(self: &Arc<Self>, host: Host, socket: String, keep_watching: bool, urls: &[String]) {
         if let Err(err) = fs::create_dir_all(&self.config.programs_dir).await {
-            tracing::error!(folder = %self.config.programs_dir.display(), %err, "the folder of plugins cannot be made");
+            tracing::error!(folder = %self.config.programs_dir.display(), %err, "cannot create the plugins folder");
         }
         let runner = Arc::new(ProgramRunner { config: self.config.clone(), host: host.clone(), socket });
         self.host.set(host).ok();

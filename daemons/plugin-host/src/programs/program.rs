@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(status_of(pb::Status::Offline), (pb::Status::Starting, "it ended with code 2".into()));
         assert_eq!(status_of(pb::Status::Running), (pb::Status::Running, "it ended with code 2".into()));
         program.process.send_replace(Some(Process { pid: 7, started_at_ms: unix_ms() - HEALTHY_AFTER_MS }));
-        assert_eq!(status_of(pb::Status::Running), (pb::Status::Running, String::new()), "long ago");
+        assert_eq!(status_of(pb::Status::Running), (pb::Status::Running, String::new()), "an old crash is not shown");
         program.set_process(None);
         program.set_idle_reason("it is not executable".into());
         assert_eq!(status_of(pb::Status::Offline).1, "it is not executable");

@@ -234,7 +234,7 @@ impl ProgramRunner {
         }
         proc::signal_group(pid, Signal::TERM);
         if timeout(SIGTERM_TIMEOUT, child.wait()).await.is_err() {
-            tracing::warn!(pid, "plugin does not end: it is killed");
+            tracing::warn!(pid, "plugin did not exit in time: killing it");
             proc::signal_group(pid, Signal::KILL);
             child.wait().await.ok();
         }

@@ -87,8 +87,8 @@ mod tests {
         let notify = spawn_inotify(dir.path()).unwrap();
         let file = dir.path().join("a.wkp");
         std::fs::write(&file, "x").unwrap();
-        timeout(Duration::from_secs(30), notify.notified()).await.expect("word of a new file");
+        timeout(Duration::from_secs(30), notify.notified()).await.expect("a notification for the new file");
         std::fs::remove_file(&file).unwrap();
-        timeout(Duration::from_secs(30), notify.notified()).await.expect("word of a removal");
+        timeout(Duration::from_secs(30), notify.notified()).await.expect("a notification for the removed file");
     }
 }

@@ -71,7 +71,7 @@ async fn becomes_ready_serves_admin_calls_and_drains() {
 
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGTERM).unwrap();
     while let Ok(Some(response)) = timeout(TIMEOUT, ready.message()).await.unwrap() {
-        assert_ne!(response.status, SERVING, "readiness is taken back while draining");
+        assert_ne!(response.status, SERVING, "a draining host is not ready");
     }
     let (code, log) = wait_exit(child).await;
     assert_eq!(code, Some(0), "{log}");

@@ -113,7 +113,7 @@ async fn program_runs_while_its_file_exists() {
     fixture.wait_for_lines("a.wkp", 3).await;
     fixture.install_script("a.wkp", "echo two; (sleep 1000 & echo $!); touch $4/mine && touch $0.not; exec sleep 1000");
     let second = fixture.wait_until(|plugin| plugin.pid != 0 && plugin.pid != first.pid).await;
-    assert_eq!((second.restarts, is_alive(first.pid)), (0, false), "it was exchanged and did not crash");
+    assert_eq!((second.restarts, is_alive(first.pid)), (0, false), "a replacement does not count as a crash");
     let lines = fixture.wait_for_lines("a.wkp", 6).await;
     let dir = fixture.dir.path().display();
     assert_eq!(

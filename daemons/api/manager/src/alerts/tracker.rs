@@ -269,7 +269,7 @@ mod tests {
     fn start_and_end_are_each_notified_once() {
         let mut fixture = Fixture::new();
         fixture.advance(1, &["disk"]);
-        assert!(fixture.messages.is_empty(), "it may be over soon");
+        assert!(fixture.messages.is_empty(), "a short problem is not reported");
         fixture.advance(30, &["disk"]);
         fixture.advance(2, &[]);
         assert_eq!(fixture.messages, ["+disk"]);
@@ -333,11 +333,15 @@ mod tests {
         fixture.advance(3, &["disk"]);
         assert_eq!(fixture.messages, ["+disk"]);
         fixture.notify("new");
-        assert_eq!(fixture.messages, ["+disk", "+disk"], "who is new hears what there is");
+        assert_eq!(fixture.messages, ["+disk", "+disk"], "a new receiver is told of open problems");
         fixture.advance(6, &[]);
         assert_eq!(fixture.messages.last().unwrap(), "-disk");
         fixture.tracker.resume(fixture.now_ms, 1, ["a", "new", "newer"].map(str::to_owned).into());
-        assert_eq!(fixture.tracker.pending_for("newer", MINUTE_MS), None, "but not what there was");
+        assert_eq!(
+            fixture.tracker.pending_for("newer", MINUTE_MS),
+            None,
+            "a new receiver is not told of resolved problems"
+        );
     }
 
     #[test]

@@ -31,7 +31,7 @@ impl HistoryFile {
             Ok(ring) => (OpenOptions::new().write(true).open(&path).ok(), ring),
             Err(err) => {
                 if err.kind() != io::ErrorKind::NotFound {
-                    tracing::warn!(%err, path = %path.display(), "history of the node cannot be read and begins anew");
+                    tracing::warn!(%err, path = %path.display(), "cannot read the node's history: starting empty");
                 }
                 (None, Ring::default())
             }

@@ -64,7 +64,7 @@ impl PageCache {
             return Arc::clone(part);
         }
         let part: Arc<str> = render()
-            .inspect_err(|err| tracing::error!(%err, "a part of the overview could not be drawn"))
+            .inspect_err(|err| tracing::error!(%err, "a part of the overview could not be rendered"))
             .unwrap_or_default()
             .into();
         rendered.retain(|(cached_key, ..)| *cached_key != key);

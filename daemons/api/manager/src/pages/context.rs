@@ -514,7 +514,7 @@ impl PostedForm {
 
     /// Records an action with its result in the audit log.
     pub(crate) fn audit(&self, action: &Action, result: &str) {
-        tracing::info!(operator = &*self.ctx.operator.name, what = in_english(action), result, "order of an operator");
+        tracing::info!(operator = &*self.ctx.operator.name, what = in_english(action), result, "operator action");
         self.ctx.audit_log.record(&self.ctx.operator.name, action, result);
     }
 

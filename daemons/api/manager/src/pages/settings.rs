@@ -222,7 +222,7 @@ async fn download_bundle(State(pages): State<Pages>, ctx: PageContext) -> Respon
                 .into_response()
         }
         Err(err) => {
-            tracing::error!(%err, "support bundle could not be made");
+            tracing::error!(%err, "cannot create the support bundle");
             axum::http::StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }

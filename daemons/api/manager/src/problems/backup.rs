@@ -79,6 +79,6 @@ mod tests {
         assert_eq!(describe(Some(7), false), (Some(old), None));
         assert_eq!(describe(Some(0), false), (None, Some(none)), "on a test node this is only a note");
         assert!(describe(Some(9), true).1.is_some_and(|note| note.contains("24 h")));
-        assert_eq!(describe(None, true), (None, None), "the cluster daemon is away");
+        assert_eq!(describe(None, true), (None, None), "the cluster daemon does not answer");
     }
 }

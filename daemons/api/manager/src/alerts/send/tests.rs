@@ -189,7 +189,7 @@ async fn rejected_address_does_not_block_the_others() {
     assert!(undelivered.starts_with("nobody@example.com: "), "{undelivered}");
     assert!(undelivered.contains("550"), "{undelivered}");
     assert!(!undelivered.contains("ops@"), "{undelivered}");
-    assert_eq!(transcript.lock().matches("\r\n.\r\n").count(), 1, "ops@ has it");
+    assert_eq!(transcript.lock().matches("\r\n.\r\n").count(), 1, "the mail is delivered once, to ops@");
     let err = send(&mail_receiver(format!("smtp://{addr}"), &["nobody@example.com"]), &message()).await.unwrap_err();
     assert!(err.contains("550"), "{err}");
     assert!(err.contains("unknown"), "{err}");

@@ -168,7 +168,7 @@ pub(super) async fn show(
     let data = match timeout(MANAGER_PAGE_DEADLINE, read_channel(&pages, &request)).await {
         Ok(Ok(data)) => Some(data),
         Ok(Err(err)) => {
-            tracing::debug!(%err, "page of a channel");
+            tracing::debug!(%err, "cannot load the channel page");
             None
         }
         Err(_) => None,

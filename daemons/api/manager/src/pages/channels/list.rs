@@ -77,7 +77,7 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Respon
     {
         Ok(Ok(rows)) => Listing::Rows(rows),
         Ok(Err(err)) => {
-            tracing::debug!(%err, "list of channels");
+            tracing::debug!(%err, "cannot list channels");
             Listing::Unavailable
         }
         Err(_) => Listing::Unavailable,

@@ -181,7 +181,7 @@ pub(super) mod tests {
         assert_eq!(
             Replication::from_status(&pb::StatusReply::default()).health,
             Health::Leaderless,
-            "no log at all is no cluster"
+            "a node without Raft logs counts as leaderless"
         );
     }
 

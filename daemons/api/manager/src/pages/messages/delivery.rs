@@ -126,7 +126,9 @@ pub(super) async fn load_delivery(pages: &Pages, t: Lang, message: &MessageInfo,
     let channel = ChannelKey::new(&*message.channel.id, ChannelType(u8::try_from(message.channel.r#type).unwrap_or(0)));
     let page = timeout(MANAGER_PAGE_DEADLINE, readers::read_page(&*pages.node, &channel, after, PAGE_ROWS));
     let (page, endpoints) = join!(page, list_webhooks(pages));
-    let page = page.ok().and_then(|page| page.inspect_err(|err| tracing::debug!(%err, "receivers of a message")).ok());
+    let page = page
+        .ok()
+        .and_then(|page| page.inspect_err(|err| tracing::debug!(%err, "cannot read the receivers of a message")).ok());
     let last = page.as_ref().filter(|page| page.more == 1).and_then(|page| page.members.last());
     let next = last.map_or_else(String::new, |last| message.url_with("people", &last.uid));
     let deliveries = endpoints.ok().map(|endpoints| {

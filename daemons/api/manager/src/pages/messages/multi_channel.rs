@@ -104,13 +104,13 @@ mod tests {
         assert_eq!(
             paged(&[base_s, base_s + 9, base_s + 5, base_s + 5], None, 2),
             (vec![9], Some(5)),
-            "both of one second come next"
+            "messages of the same second stay on one page"
         );
         assert_eq!(
             paged(&[base_s, base_s + 9], Some(base_s + 3), 2),
             (vec![9], Some(3)),
-            "a conversation has others in between"
+            "the page ends at the cutoff"
         );
-        assert_eq!(paged(&[base_s, base_s, base_s], None, 2), (vec![0, 0, 0], Some(-1)), "it goes on in any case");
+        assert_eq!(paged(&[base_s, base_s, base_s], None, 2), (vec![0, 0, 0], Some(-1)), "paging always advances");
     }
 }

@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(
             before.disconnected_until(&ClientCounters::from_metrics(&metrics(90, 3), &status(1))),
             0,
-            "ten went by themselves"
+            "clients that left on their own are not counted"
         );
         assert_eq!(before.disconnected_until(&ClientCounters::from_metrics(&metrics(98, 5), &status(1))), 2);
         assert_eq!(

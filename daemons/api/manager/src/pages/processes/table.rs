@@ -156,6 +156,10 @@ mod tests {
             (axis.width(&6_840_000, &7_200_000), axis.width(&0, &7_200_000))
         );
         let timeline = Timeline { since_ms: Some(5_400_000), ..Timeline::default() };
-        assert_eq!(width(Some(&timeline), Some(5)), axis.width(&5_400_000, &7_200_000), "what is known counts");
+        assert_eq!(
+            width(Some(&timeline), Some(5)),
+            axis.width(&5_400_000, &7_200_000),
+            "the timeline takes precedence over the uptime"
+        );
     }
 }

@@ -217,8 +217,7 @@ mod tests {
         let uids: Vec<&str> = text.split(" uid=").skip(1).filter_map(|rest| rest.split([' ', '\n']).next()).collect();
         assert_eq!(uids.len(), 2, "{text}");
         assert!(uids[0] == uids[1], "{text}");
-        let command_line =
-            "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
+        let command_line = "api@0 INFO operator action operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
         let json = "api@0 {\"level\":\"INFO\",\"uid\":\"zoe\",\"took\":5}";
         let text = pseudonymize(&format!("{command_line}\n{json}"), &hasher);
         assert!(!text.contains("zoe"), "{text}");

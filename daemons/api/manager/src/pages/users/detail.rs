@@ -182,7 +182,7 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, NodeError>>) -> Op
     timeout(MANAGER_PAGE_DEADLINE, call)
         .await
         .ok()?
-        .inspect_err(|err| tracing::debug!(%err, "a part of a page is missing"))
+        .inspect_err(|err| tracing::debug!(%err, "cannot load a part of the user page"))
         .ok()
 }
 
@@ -507,7 +507,7 @@ mod tests {
         assert_eq!(
             UserData { stored: None, ..blank() }.status(now_ms),
             UserStatus::Offline,
-            "nobody is called unknown while the cluster is silent"
+            "a user is not reported as unknown while the cluster does not answer"
         );
         assert_eq!(heading(Lang::English, "ann", UserStatus::LoginRefused), "ann is offline, and a login was refused");
     }

@@ -172,7 +172,7 @@ fn audit_outcome(form: &PostedForm, action: &Action, result: Result<String, Node
 
 /// Logs a failed action, and returns the text for the operator.
 fn report_failure(form: &PostedForm, action: &Action, err: &NodeError) -> String {
-    tracing::warn!(%err, ?action, "an order of an operator failed");
+    tracing::warn!(%err, ?action, "operator action failed");
     match err.code() {
         Some(Code::DiskFull) => form.ctx.t.action_disk_full(),
         Some(Code::Damaged) => form.ctx.t.action_damaged(),

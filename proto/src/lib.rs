@@ -99,6 +99,7 @@ pub mod wkplugin {
 }
 
 mod bindings;
+mod database_query;
 mod error;
 pub mod events;
 mod locks;
@@ -109,6 +110,7 @@ mod restrictions;
 pub mod search_plugin;
 
 pub use bindings::Binding;
+pub use database_query::DatabaseQuery;
 pub use reason::v1::Reason;
 
 /// Beginning of the names of the spool's queues that hold the files of a daemon of the serving node.

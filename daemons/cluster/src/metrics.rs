@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use strum::VariantNames as _;
 use wk_cluster_control::lease::ExpiryCause;
 use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_proto::cluster::v1::request::Op;
 use wk_proto::cluster::v1::{LockTable, NodesReply, TroubleKind};
+use wk_rpc::requests::RequestKind;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, IntGaugeVec, Metrics as Registry};
-
-mod request_kind;
-
-use request_kind::RequestKind;
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
 const LATENCY_BUCKETS_MS: &[f64] =
@@ -342,7 +338,7 @@ impl Metrics {
                 "wk_cluster_requests_total",
                 "Requests of other daemons, by kind.",
                 "kind",
-                RequestKind::VARIANTS,
+                RequestKind::METRIC_LABELS,
             ),
             requests_in_flight: registry.gauge_vec(
                 "wk_cluster_requests_open",
@@ -452,7 +448,7 @@ impl Metrics {
     }
 
     pub fn count_request(&self, op: &Op) {
-        self.requests.at(RequestKind::from(op) as usize).inc();
+        self.requests.at(RequestKind::of(op) as usize).inc();
     }
 
     /// Counts refused work.

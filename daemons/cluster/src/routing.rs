@@ -4,7 +4,7 @@
 
 mod barrier;
 mod forwarder;
-mod route;
+mod read_set;
 pub mod split;
 mod waiters;
 
@@ -14,7 +14,8 @@ use wk_types::NodeId;
 
 pub use barrier::Barrier;
 pub use forwarder::Forwarder;
-pub use route::{ReadSet, Route, reads_global_settings, shard_of_query};
+pub use read_set::{groups_of, reads_global_settings};
+pub use wk_rpc::requests::{ReadSet, Route, Sharding};
 
 /// Leader of a shard's group, if it may be used. A node that is marked as down is never used, although it may still
 /// lead for a moment: its workers could write after the next owners of their buckets have read.

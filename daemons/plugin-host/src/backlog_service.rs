@@ -98,7 +98,7 @@ impl Resender for DeadLetterResender<'_> {
         };
         let request =
             cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() };
-        let records = self.cluster.find_messages(request).await?.records;
+        let records = self.cluster.call(request).await?.records;
         let entry = cluster::JournalEntry { channel: position.channel.clone(), records, ..Default::default() };
         let messages = self.subscription.consumer.decode_entry(&entry).unwrap_or_else(|| {
             Damaged::Row.report("message row", "it cannot be decoded");

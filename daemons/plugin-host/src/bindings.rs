@@ -36,7 +36,7 @@ impl Bindings {
         let mut after = String::new();
         loop {
             let page = cluster
-                .scan_list(pb::ScanRequest {
+                .call(pb::ScanRequest {
                     list: Some(Binding::list_key()),
                     after,
                     limit: BINDINGS_PAGE_SIZE,

@@ -33,7 +33,7 @@ pub(crate) async fn after_subscribing(host: &Host) -> Result<(), CallError> {
     let any_message = pb::SearchRequest { limit: 1, ..pb::SearchRequest::default() };
     // A search fails if there are too many channels, so an error is no reason to retry.
     if read(host, Row::IndexOwner).await? != Some(local_index(host))
-        && host.cluster().search_messages(any_message).await.is_ok_and(|reply| reply.messages.is_empty())
+        && host.cluster().call(any_message).await.is_ok_and(|reply| reply.messages.is_empty())
     {
         set_owner(host, &local_index(host)).await?;
     }

@@ -48,20 +48,20 @@ impl ClusterClient for ClusterDataClient {
     }
 
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send {
-        Self::scan_list(self, request)
+        self.call(request)
     }
 
     fn pending_updates(
         &self,
         buckets: Vec<u32>,
     ) -> impl Future<Output = Result<pb::PendingUpdatesReply, CallError>> + Send {
-        Self::pending_updates(self, buckets)
+        self.call(pb::PendingUpdatesRequest { buckets })
     }
 
     fn list_channels(
         &self,
         request: pb::ChannelsRequest,
     ) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
-        Self::list_channels(self, request)
+        self.call(request)
     }
 }

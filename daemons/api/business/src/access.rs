@@ -61,7 +61,7 @@ pub async fn authenticate_user(
     for (device_flag, value) in DeviceFlag::STANDARD.into_iter().zip(found) {
         let device = pb::DeviceRow::decode(&*value).ok_or_report_row("device row", uid);
         let Some(pb::DeviceRow { token: stored, quit_ms, .. }) = device else { continue };
-        let signed_out_ms = node.clock().limit_to_past(quit_ms, now_ms);
+        let signed_out_ms = node.status().clock.limit_to_past(quit_ms, now_ms);
         let signature_check =
             user_token_keys.verify_login(token, &LoginAttempt { uid, device_flag, signed_out_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
@@ -317,6 +317,7 @@ mod tests {
     use crate::direct_node::fixtures::{TestNode, test_node};
     use crate::dto::MessageSync;
     use crate::history::sync_for_view;
+    use crate::node::queries::propose;
 
     fn single_command(routing_id: &str, change: Change) -> Vec<pb::Command> {
         vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]
@@ -324,20 +325,15 @@ mod tests {
 
     async fn put_row(cluster: &TestNode, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
         let key = Some(pb::RowKey { table: table.into(), id: uid.to_owned(), sub });
-        cluster.propose(single_command(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
+        propose(cluster, single_command(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
     }
 
     /// Puts a user on a list of the channel, or takes the user off it.
     async fn set_membership(cluster: &TestNode, list: pb::List, channel: &ChannelKey, uid: &str, is_listed: bool) {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
         let members = pb::ListChange { list, members: vec![uid.to_owned()] };
-        cluster
-            .propose(single_command(
-                &channel.id,
-                if is_listed { Change::Add(members) } else { Change::Remove(members) },
-            ))
-            .await
-            .unwrap();
+        let change = if is_listed { Change::Add(members) } else { Change::Remove(members) };
+        propose(cluster, single_command(&channel.id, change)).await.unwrap();
     }
 
     fn error_code<T>(result: Result<T, ApiError>) -> Option<ErrorCode> {

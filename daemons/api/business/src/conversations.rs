@@ -113,7 +113,7 @@ impl<'a> ConversationPager<'a> {
             limit: CONVERSATIONS_PAGE_SIZE,
             only_with_settings: self.only_with_settings,
         };
-        let page = self.node.conversations(request).await?;
+        let page = self.node.call(request).await?;
         if page.conversations.len() > INLINE_CONVERSATIONS_MAX {
             move_to_pool().await;
         }
@@ -155,7 +155,7 @@ pub(crate) async fn next_sync_batch(
     if request.uid.len() > ID_BYTES_MAX {
         return Ok(Vec::new());
     }
-    let mut reply = memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await?;
+    let mut reply = memory_budget::read(|| node.call(request.clone()), reply_bytes).await?;
     if reply.entries.len() > INLINE_CONVERSATIONS_MAX {
         move_to_pool().await;
     }
@@ -215,7 +215,7 @@ fn unread_query(node: &dyn Node, uid: &str, channel: &ChannelKey, row: &pb::Conv
     pb::HeadQuery {
         count_after_seq: Some(row.read.max(row.deleted)),
         marked_seq: row.marked,
-        red_dot_only: node.has_exact_conversations(),
+        red_dot_only: node.status().exact_conversations,
         ..head_query(uid, channel, 0)
     }
 }
@@ -244,12 +244,10 @@ async fn read_remaining_messages<T: Sync>(
     let mut full_count = found.len();
     while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
         let read = || {
-            node.recent_messages(
-                rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect(),
-                next_message_limit(limit, bytes),
-            )
+            let channels = rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect();
+            node.call(pb::RecentRequest { channels, limit: next_message_limit(limit, bytes) })
         };
-        let page = memory_budget::read(read, |page: &Vec<pb::RecentMessages>| records_bytes(page)).await?;
+        let page = memory_budget::read(read, |reply: &pb::RecentReply| records_bytes(&reply.channels)).await?.channels;
         if page.is_empty() {
             return Err(CallError::Mismatch.into());
         }
@@ -350,7 +348,7 @@ pub(crate) async fn newest_views(
 }
 
 pub(crate) fn require_chat_state_level(node: &dyn Node, feature: &str) -> Result<(), ApiError> {
-    if node.feature_level() < LEVEL_CHAT_STATE {
+    if node.status().feature_level < LEVEL_CHAT_STATE {
         return Err(ApiError::Refused(level_required(feature, LEVEL_CHAT_STATE).into()));
     }
     Ok(())

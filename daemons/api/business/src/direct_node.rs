@@ -7,11 +7,13 @@ use wk_link::item::{Event, Sendack};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::client::ReplyResult;
-use wk_rpc::{CallError, Op};
+use wk_rpc::{CallError, ClusterClock, Op};
+use wk_types::features::LEVEL_RETENTION;
 use wk_types::{Bucket, MessageId};
 
 use crate::node::pending_events::EventOutcome;
-use crate::node::{Node, NodeError};
+use crate::node::queries::propose;
+use crate::node::{Announcement, Node, NodeError, NodeStatus};
 
 /// Carries out one request in a cluster.
 pub type Respond<C> = fn(&C, Op) -> Result<ReplyResult, pb::Error>;
@@ -38,81 +40,29 @@ impl<C> Deref for DirectNode<C> {
     }
 }
 
-/// Makes a request, and returns the reply of the same kind.
-macro_rules! call {
-    ($node:expr, $kind:ident($request:expr)) => {
-        match ($node.respond)(&$node.cluster, Op::$kind($request)) {
-            Ok(ReplyResult::$kind(reply)) => Ok(reply),
-            Ok(_) => Err(NodeError::from(CallError::Mismatch)),
-            Err(error) => Err(NodeError::from(CallError::from(error))),
-        }
-    };
-}
-
 #[tonic::async_trait]
 impl<C: std::fmt::Debug + Send + Sync + 'static> Node for DirectNode<C> {
-    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, NodeError> {
-        Ok(call!(self, Lookup(pb::LookupRequest { queries, partial: false }))?.results)
+    async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError> {
+        (self.respond)(&self.cluster, op).map_err(|error| CallError::from(error).into())
     }
-    async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
-        call!(self, Read(request))
+    fn status(&self) -> NodeStatus {
+        NodeStatus {
+            feature_level: LEVEL_RETENTION,
+            content_epoch: 0,
+            clock: ClusterClock::default(),
+            exact_conversations: false,
+            enforce_expire: false,
+        }
     }
-    async fn conversations(&self, request: pb::ConversationsRequest) -> Result<pb::ConversationsReply, NodeError> {
-        call!(self, Conversations(request))
-    }
-    async fn unread_totals(&self, request: pb::UnreadTotalsRequest) -> Result<pb::UnreadTotalsReply, NodeError> {
-        call!(self, UnreadTotals(request))
-    }
-    async fn sync_conversations(
-        &self,
-        request: pb::ConversationSyncRequest,
-    ) -> Result<pb::ConversationSyncReply, NodeError> {
-        call!(self, ConversationSync(request))
-    }
-    async fn recent_messages(
-        &self,
-        channels: Vec<pb::HeadQuery>,
-        limit: u32,
-    ) -> Result<Vec<pb::RecentMessages>, NodeError> {
-        Ok(call!(self, Recent(pb::RecentRequest { channels, limit }))?.channels)
-    }
-    async fn propose(&self, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        call!(self, Propose(pb::ProposeRequest { commands })).map(drop)
-    }
-    async fn find_messages(&self, _: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
-
-    async fn edit(&self, _: pb::EditRequest) -> Result<pb::EditReply, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
-    async fn edited_messages(&self, _: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
-    async fn delete_messages(&self, _: pb::FindRequest) -> Result<u64, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
-    async fn clear_messages(&self, _: pb::ClearRequest) -> Result<u64, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
-    fn announce_deletion(&self, _: &pb::ChannelRef) {}
+    fn announce(&self, _: Announcement<'_>) {}
     fn supports_events(&self) -> bool {
         false
     }
     async fn send_event(&self, _: Event<'_>) -> Result<EventOutcome, NodeError> {
         Err(NodeError::NoMessageId)
     }
-    async fn stored_events(&self, _: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
-        Err(NodeError::NoMessageId)
-    }
     async fn live_stream_state(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
-    }
-    async fn scan_list(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
-        call!(self, Scan(request))
-    }
-    async fn count_readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
-        call!(self, Readers(request))
     }
     async fn set_token(&self, _: worker::SetTokenRequest) -> Result<u32, NodeError> {
         Err(NodeError::NoMessageId)
@@ -124,10 +74,10 @@ impl<C: std::fmt::Debug + Send + Sync + 'static> Node for DirectNode<C> {
         Err(NodeError::NoMessageId)
     }
     async fn change_user(&self, _: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.propose(commands).await
+        propose(self, commands).await
     }
     async fn change_channel(&self, _: &str, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.propose(commands).await
+        propose(self, commands).await
     }
     async fn reload_system_uids(&self) -> Result<(), NodeError> {
         Ok(())

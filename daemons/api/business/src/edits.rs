@@ -29,8 +29,8 @@ use crate::history_start;
 use crate::infra::memory_budget;
 use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT_DEFAULT, UPDATES_LIMIT_MAX};
 use crate::message_ids::{find_record, message_not_found};
-use crate::node::queries::channel_ref;
-use crate::node::{Node, NodeError};
+use crate::node::queries::{channel_ref, propose};
+use crate::node::{Announcement, Node, NodeError};
 use crate::sending::SYNC_ONCE;
 use crate::sync_commands::SyncCommand;
 
@@ -145,12 +145,12 @@ pub async fn update(
     let channel = resolve_channel_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
     let requested_id = request.message_idstr.unwrap_or(request.message_id);
     let expected_version = validate_request(&request, requested_id)?;
-    if node.feature_level() < LEVEL_EDITS {
+    if node.status().feature_level < LEVEL_EDITS {
         let text = "升级后可用！ This feature is enabled 10 minutes after the upgrade. In a cluster, enable it with `wkctl \
          nodes upgrade`";
         return Err(coded_error(ErrorCode::Unavailable, text));
     }
-    if request.expected_content_epoch.0.is_some_and(|epoch| epoch != node.content_epoch()) {
+    if request.expected_content_epoch.0.is_some_and(|epoch| epoch != node.status().content_epoch) {
         return Err(coded_error(
             ErrorCode::ContentEpochConflict,
             "a backup was restored in the meantime: read the message again",
@@ -170,7 +170,7 @@ pub async fn update(
         payload: request.payload.0.into(),
         change: if author.is_some() { MessageChange::UserEdit } else { MessageChange::BackendEdit }.into(),
     };
-    let reply = node.edit(edit_request).await.map_err(to_unavailable(EDIT_FAILED))?;
+    let reply = node.call(edit_request).await.map_err(to_unavailable(EDIT_FAILED))?;
     match reply.result() {
         pb::EditResult::Done => {}
         pb::EditResult::Conflict => {
@@ -183,7 +183,7 @@ pub async fn update(
     let channel_id = &*channel.id;
     let channel_type = channel.kind;
     let receivers = Receivers::NONE;
-    node.announce_edit(&EditNotice {
+    node.announce(Announcement::Edit(&EditNotice {
         updated_at_ms,
         message_id,
         message_seq,
@@ -191,7 +191,7 @@ pub async fn update(
         channel_type,
         channel_id,
         receivers,
-    });
+    }));
     if let Some((client_msg_no, _)) = stream_to_close {
         close_stream(node, &channel, &client_msg_no).await.map_err(to_unavailable(EDIT_FAILED))?;
     }
@@ -210,10 +210,10 @@ pub async fn update(
 async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<(), NodeError> {
     let row = find_stream(node, client_msg_no).await?.filter(|row| row.channel == Some(channel_ref(channel)));
     if let Some(row) = row
-        && node.feature_level() >= LEVEL_MESSAGE_CHANGES
+        && node.status().feature_level >= LEVEL_MESSAGE_CHANGES
     {
-        node.propose(vec![pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no)]).await?;
-        node.announce_deletion(&channel_ref(channel));
+        propose(node, vec![pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no)]).await?;
+        node.announce(Announcement::Deletion(&channel_ref(channel)));
     }
     Ok(())
 }
@@ -305,7 +305,7 @@ pub async fn list_for_view(
 ) -> Result<UpdatedMessages, ApiError> {
     // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup
     // lacks.
-    let epoch = node.content_epoch();
+    let epoch = node.status().content_epoch;
     let client_cursor = request.update_cursor;
     let is_same_epoch = client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch);
     let cursor = if is_same_epoch { client_cursor.after_ms } else { None };
@@ -335,15 +335,12 @@ pub(crate) async fn read_edited(
 ) -> Result<EditedPage, ApiError> {
     let to_api_error = to_unavailable(READ_FAILED);
     let edited_request = pb::EditedRequest { channel: Some(channel_ref(channel)), after_ms, limit };
-    let reply = if node.feature_level() < LEVEL_EDITS {
+    let reply = if node.status().feature_level < LEVEL_EDITS {
         pb::EditedReply { last_ms: after_ms, ..pb::EditedReply::default() }
     } else {
-        memory_budget::read(
-            || node.edited_messages(edited_request.clone()),
-            |reply: &pb::EditedReply| reply.records.len(),
-        )
-        .await
-        .map_err(&to_api_error)?
+        memory_budget::read(|| node.call(edited_request.clone()), |reply: &pb::EditedReply| reply.records.len())
+            .await
+            .map_err(&to_api_error)?
     };
     let mut messages = decode_messages(channel, &reply.records).map_err(&to_api_error)?;
     let hidden_seq = history_start::hidden_seq(node, uid, channel).await.map_err(&to_api_error)?;

@@ -24,7 +24,7 @@ use crate::cluster::users::read_devices;
 use crate::cluster::{Services, bucket_channels, bucket_rows};
 use crate::infra::row_locks::lock_row;
 use crate::limits::{FIND_MESSAGES_MAX, QUERIES_PER_LOOKUP};
-use crate::node::queries::{channel_ref, lookup_all};
+use crate::node::queries::{channel_ref, clear_messages, delete_messages, lookup_all, propose};
 use crate::node::{Node, NodeError};
 use crate::plugins::bindings;
 use crate::restrictions::kick_all;
@@ -142,7 +142,7 @@ async fn erase_late_messages(
     deleted: &mut DeletedCounts,
 ) -> Result<bool, NodeError> {
     let mut has_hidden_history = false;
-    let channels = bucket_channels(services.monitor, bucket).await?;
+    let channels = bucket_channels(services.node, bucket).await?;
     for channels in channels.chunks(QUERIES_PER_LOOKUP / 2) {
         let heads = lookup_all(
             services.node,
@@ -168,7 +168,7 @@ async fn erase_late_messages(
             }
             if heads.iter().filter_map(|response| response.head.as_ref()).any(|head| head.has_reactions) {
                 let request = pb::EraseReactionsRequest { channel: Some(channel.clone()), uid: uid.to_owned() };
-                services.node.erase_reactions(request).await?;
+                services.node.call(request).await?;
             }
             let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.last_sent_seq > 0 || is_alone);
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {
@@ -177,7 +177,7 @@ async fn erase_late_messages(
         }
         has_hidden_history |= !hide_commands.is_empty();
         for commands in hide_commands.chunks(COMMAND_BATCH_SIZE) {
-            services.node.propose(commands.to_vec()).await?;
+            propose(services.node, commands.to_vec()).await?;
         }
     }
     Ok(has_hidden_history)
@@ -204,7 +204,7 @@ pub(crate) async fn erase_in_bucket(
     // An empty uid would match all users.
     assert!(!uid.is_empty(), "the uid to erase must not be empty");
     let mut list_owners: BTreeSet<(String, u8)> = BTreeSet::new();
-    for channel in bucket_channels(services.monitor, bucket).await? {
+    for channel in bucket_channels(services.node, bucket).await? {
         let Ok(kind) = u8::try_from(channel.r#type) else { continue };
         let messages = erase_in_channel(services, uid, &channel).await?;
         deleted.messages += messages;
@@ -213,7 +213,7 @@ pub(crate) async fn erase_in_bucket(
         let peer = if kind == ChannelType::PERSON.0 { person_peer(&channel.id, uid) } else { None };
         list_owners.insert((peer.map_or(channel.id.clone(), str::to_owned), kind));
     }
-    let users = bucket_rows(services.monitor, pb::Table::User, bucket).await?;
+    let users = bucket_rows(services.node, pb::Table::User, bucket).await?;
     list_owners.extend(users.into_iter().filter_map(|row| Some((row.key?.id, ChannelType::PERSON.0))));
     deleted.lists += remove_from_lists(services, uid, &list_owners.into_iter().collect::<Vec<_>>()).await?;
     Ok(())
@@ -226,7 +226,7 @@ async fn erase_in_channel(services: Services<'_>, uid: &str, channel: &pb::Chann
     let mut deleted = 0;
     for target in [channel.clone(), command_channel] {
         deleted += if is_alone {
-            services.node.clear_messages(pb::ClearRequest { channel: Some(target), before: None }).await?
+            clear_messages(services.node, pb::ClearRequest { channel: Some(target), before: None }).await?
         } else {
             erase_authored_messages(services, uid, target).await?
         };
@@ -270,7 +270,7 @@ async fn erase_authored_messages(services: Services<'_>, uid: &str, channel: pb:
         };
         let mut seqs: Vec<u32> = Vec::new();
         while seqs.len() < DELETE_BATCH_SIZE {
-            let reply = services.monitor.search_messages(search.clone()).await?;
+            let reply = services.node.call(search.clone()).await?;
             for found in &reply.messages {
                 let messages = StoredMessage::read_all(&found.record).map_err(|_| CallError::Mismatch)?;
                 let authored = messages.iter().filter(|stored| stored.message.from_uid == uid);
@@ -283,7 +283,7 @@ async fn erase_authored_messages(services: Services<'_>, uid: &str, channel: pb:
         }
         for seqs in seqs.chunks(FIND_MESSAGES_MAX) {
             let request = pb::FindRequest { channel: Some(channel.clone()), seqs: seqs.to_vec(), ..Default::default() };
-            deleted += services.node.delete_messages(request).await?;
+            deleted += delete_messages(services.node, request).await?;
         }
         if search.cursor.is_none() {
             return Ok(deleted);
@@ -346,7 +346,7 @@ async fn erase_user_rows(
     let mut commands = vec![user.clear_command(pb::List::Deny), user.clear_command(pb::List::Allow)];
     commands.push(user.command(Change::Delete(row(pb::Table::User, 0))));
     let signed_out_ms =
-        if services.config.clients.secret.is_empty() { None } else { Some(services.node.clock().now_ms()) };
+        if services.config.clients.secret.is_empty() { None } else { Some(services.node.status().clock.now_ms()) };
     commands.extend(
         devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))),
     );
@@ -395,7 +395,7 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
             return Ok(deleted);
         }
         for rows in rows.chunks(COMMAND_BATCH_SIZE) {
-            services.node.propose(rows.iter().map(|(channel, _)| leave_command(uid, channel)).collect()).await?;
+            propose(services.node, rows.iter().map(|(channel, _)| leave_command(uid, channel)).collect()).await?;
             deleted += rows.iter().filter(|(_, row)| row.membership() != pb::Membership::Left).count() as u64;
         }
     }
@@ -424,7 +424,7 @@ async fn remove_from_global_lists(services: Services<'_>, uid: &str) -> Result<u
     }
     let bindings = bindings::for_user(services.node, uid).await?;
     if !bindings.is_empty() {
-        services.node.propose(bindings.iter().map(|binding: &Binding| binding.to_command(false)).collect()).await?;
+        propose(services.node, bindings.iter().map(|binding: &Binding| binding.to_command(false)).collect()).await?;
     }
     Ok(u64::from(is_system) + bindings.len() as u64)
 }

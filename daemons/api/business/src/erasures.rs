@@ -178,7 +178,7 @@ impl Erasures {
         if uid == SYSTEM_UID {
             return Err(ApiError::bad_request("系统账号不能清除！ The system account cannot be erased"));
         }
-        if node.feature_level() < LEVEL_RETENTION {
+        if node.status().feature_level < LEVEL_RETENTION {
             return Err(ApiError::bad_request(
                 "升级后10分钟可用！ This feature is enabled 10 minutes after the upgrade, see docs/operate/upgrade.md",
             ));

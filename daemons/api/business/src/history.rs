@@ -13,7 +13,7 @@ use crate::events::open_streams::take_open_streams;
 use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
 use crate::infra::memory_budget;
 use crate::limits::{OPEN_STREAM_REFILL_MAX, READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
-use crate::node::queries::channel_ref;
+use crate::node::queries::{channel_ref, lookup};
 use crate::node::{Node, NodeError};
 use crate::{history_start, reactions};
 
@@ -275,7 +275,7 @@ fn resolve_query_channel(
 
 async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeError> {
     let query = pb::Query { kind: Some(pb::query::Kind::LastSeq(channel_ref(channel))) };
-    let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
+    let response = lookup(node, vec![query]).await?.pop().unwrap_or_default();
     match response.error {
         Some(error) => Err(CallError::from(error).into()),
         None => Ok(response.number),
@@ -339,13 +339,7 @@ async fn read_range(
         let last = rest.last;
         let from_newest = rest.from_newest;
         let read = || {
-            node.read_messages(pb::ReadRequest {
-                channel: Some(channel_ref(channel)),
-                first,
-                last,
-                limit,
-                newest: from_newest,
-            })
+            node.call(pb::ReadRequest { channel: Some(channel_ref(channel)), first, last, limit, newest: from_newest })
         };
         let reply = match memory_budget::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
             Err(err) if page_limit > 1 && is_too_large(&err) => {

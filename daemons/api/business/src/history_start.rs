@@ -107,6 +107,7 @@ mod tests {
     use crate::direct_node::fixtures::{TestNode, test_node};
     use crate::dto::{Conversation, MessageResp, MessageSync, decode};
     use crate::history;
+    use crate::node::queries::propose;
 
     fn seqs(messages: &[MessageResp]) -> Vec<u64> {
         messages.iter().map(|message| message.message_seq).collect()
@@ -173,7 +174,7 @@ mod tests {
             &person_channel,
             pb::ConversationChange { merge_mode: pb::MergeMode::Leave.into(), ..Default::default() },
         );
-        cluster.propose(vec![hide_command("kim", &person_channel, 3).unwrap(), marker_command("kim")]).await.unwrap();
+        propose(&cluster, vec![hide_command("kim", &person_channel, 3).unwrap(), marker_command("kim")]).await.unwrap();
         assert_eq!(read_all_ways(&cluster, "kim", "ben").await, [const { Vec::<u64>::new() }; 6]);
         write(3);
         assert_eq!(read_all_ways(&cluster, "kim", "ben").await, [4; 6].map(|seq| vec![seq]));

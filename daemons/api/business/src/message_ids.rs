@@ -50,8 +50,7 @@ pub(crate) async fn find_record(
         }
     })?;
     let request = pb::FindRequest { channel: Some(channel_ref(channel)), message_ids, ..pb::FindRequest::default() };
-    let reply =
-        memory_budget::read(|| node.find_messages(request.clone()), |reply: &pb::FindReply| reply.records.len());
+    let reply = memory_budget::read(|| node.call(request.clone()), |reply: &pb::FindReply| reply.records.len());
     Ok(reply.await.map_err(to_unavailable(error_text))?.records)
 }
 
@@ -97,7 +96,7 @@ async fn find_candidates(
         return Ok(Vec::new());
     }
     let request = pb::FindRequest { channel: Some(channel_ref(channel)), ranges, ..pb::FindRequest::default() };
-    let mut candidates = node.find_messages(request).await.map_err(|err| internal_error(error_text, &err))?.ids;
+    let mut candidates = node.call(request).await.map_err(|err| internal_error(error_text, &err))?.ids;
     candidates.sort_unstable();
     candidates.dedup();
     Ok(candidates)

@@ -146,11 +146,9 @@ async fn find(
     let mut found = Vec::new();
     let mut bytes = 0;
     while !rest.is_empty() && bytes < memory_budget::response_bytes_max() {
-        let reply = memory_budget::read(
-            || node.find_messages(find_request(channel, rest)),
-            |reply: &pb::FindReply| reply.records.len(),
-        )
-        .await?;
+        let reply =
+            memory_budget::read(|| node.call(find_request(channel, rest)), |reply: &pb::FindReply| reply.records.len())
+                .await?;
         bytes += reply.records.len();
         found.extend(decode_messages(channel, &reply.records)?);
         let processed = usize::try_from(reply.done).unwrap_or(usize::MAX).clamp(1, rest.len());

@@ -18,9 +18,11 @@ use wk_link::item::{ApiSendack, Body as _, ChannelSend, EditNotice, Encoder, Eve
 use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
-use wk_rpc::{CallError, ClusterClock, ClusterDataClient, IdAllocator};
+use wk_rpc::client::ReplyResult;
+use wk_rpc::requests::{Policy, Retry};
+use wk_rpc::{CallError, ClusterClock, ClusterDataClient, ClusterRequest, IdAllocator, Op};
 use wk_telemetry::trace::{self, Step};
-use wk_types::features::{LEVEL_CONVERSATIONS, LEVEL_RETENTION};
+use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
 
 use crate::limits::{CLUSTER_CALL_DEADLINE, CLUSTER_RETRY_DELAY, SEND_DEADLINE};
@@ -79,100 +81,40 @@ impl NodeError {
     }
 }
 
-/// Access to the rest of the node. It is a trait so that tests of routes can make it fail. Only test doubles use
-/// the default methods.
-#[tonic::async_trait]
-pub trait Node: Send + Sync + 'static {
-    /// Point reads. The responses are in the order of the queries.
-    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::QueryResult>, NodeError>;
-    /// Messages of a channel.
-    async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
-    /// Finds single messages of a channel by sequence, id or `client_msg_no`.
-    async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
-    /// Searches the texts of messages. Dropping the future ends the search.
-    async fn search_text(&self, _: cluster::TextSearchRequest) -> Result<cluster::TextSearchReply, NodeError> {
-        Err(CallError::NotSent.into())
-    }
-    /// Members of a list.
-    async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
-    /// Number of members who have read each of these messages.
-    async fn count_readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError>;
-    /// A page of the conversations of a user, in key order.
-    async fn conversations(
-        &self,
-        request: cluster::ConversationsRequest,
-    ) -> Result<cluster::ConversationsReply, NodeError>;
-    /// Counts the unread messages of users.
-    async fn unread_totals(
-        &self,
-        request: cluster::UnreadTotalsRequest,
-    ) -> Result<cluster::UnreadTotalsReply, NodeError>;
-    /// Compares the conversations of a user with their channels.
-    async fn sync_conversations(
-        &self,
-        request: cluster::ConversationSyncRequest,
-    ) -> Result<cluster::ConversationSyncReply, NodeError>;
-    /// Heads of channels, each with its newest messages above a floor. If the response reaches its size limit, it has
-    /// only the first channels, but at least one.
-    async fn recent_messages(
-        &self,
-        channels: Vec<cluster::HeadQuery>,
-        limit: u32,
-    ) -> Result<Vec<cluster::RecentMessages>, NodeError>;
-    /// Changes data that no worker owns: positions in conversations, sync records of offline commands and their
-    /// acknowledgement. These changes are idempotent.
-    async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
+/// State of the cluster according to its last reply, and the settings that say how its data is read.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeStatus {
     /// Feature level of the cluster, see [`wk_types::features`].
-    fn feature_level(&self) -> u32 {
-        LEVEL_RETENTION
-    }
-    /// Value of `conversation.exact`.
-    fn has_exact_conversations(&self) -> bool {
-        false
-    }
-    /// Value of `retention.enforceExpire`.
-    fn enforces_expire(&self) -> bool {
-        false
-    }
+    pub feature_level: u32,
     /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was
     /// ever restored.
-    fn content_epoch(&self) -> u64 {
-        0
-    }
-    /// Replaces the payload of a message.
-    async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError>;
-    /// Messages of a channel that were edited after a time.
-    async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
-    /// Sets or clears a reaction.
-    async fn react(&self, _: cluster::ReactRequest) -> Result<cluster::ReactReply, NodeError> {
-        Err(CallError::NotSent.into())
-    }
-    /// Removes all reactions of a user in a channel.
-    async fn erase_reactions(&self, _: cluster::EraseReactionsRequest) -> Result<(), NodeError> {
-        Err(CallError::NotSent.into())
-    }
-    /// Reactions of a channel that were changed after a position.
-    async fn reaction_changes(
-        &self,
-        _: cluster::ReactionChangesRequest,
-    ) -> Result<cluster::ReactionChangesReply, NodeError> {
-        Err(CallError::NotSent.into())
-    }
-    /// Reactions to a range of messages.
-    async fn message_reactions(
-        &self,
-        _: cluster::MessageReactionsRequest,
-    ) -> Result<cluster::MessageReactionsReply, NodeError> {
-        Err(CallError::NotSent.into())
-    }
-    /// Deletes single messages by sequence, id or `client_msg_no`. Returns how many were deleted.
-    async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
-    /// Deletes the oldest messages of a channel. Returns their number.
-    async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError>;
-    /// Tells the owner of a channel that streams may have been marked as deleted, so that it refuses their next event.
-    /// Later events use the same link, so they cannot overtake the notice. If it is lost, the owner notices the mark
-    /// when it reads the stream again.
-    fn announce_deletion(&self, channel: &cluster::ChannelRef);
+    pub content_epoch: u64,
+    pub clock: ClusterClock,
+    /// Value of `conversation.exact`.
+    pub exact_conversations: bool,
+    /// Value of `retention.enforceExpire`.
+    pub enforce_expire: bool,
+}
+
+/// A change of stored messages about which the owner of their channel is told.
+#[derive(Debug, Clone, Copy)]
+pub enum Announcement<'a> {
+    /// Streams may have been marked as deleted, so the owner must refuse their next event. Later events use the same
+    /// link, so they cannot overtake this. If it is lost, the owner notices the mark when it reads the stream again.
+    Deletion(&'a cluster::ChannelRef),
+    /// A message was edited, and the owner notifies the online clients. If this is lost, clients fetch the edit when
+    /// the chat is opened.
+    Edit(&'a EditNotice<'a>),
+}
+
+/// Access to the rest of the node. It is a trait so that tests of routes can make it fail.
+#[tonic::async_trait]
+pub trait Node: Send + Sync + 'static {
+    /// Carries out a request to the cluster daemon. Use `call`, which also knows the type of the reply.
+    async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError>;
+    fn status(&self) -> NodeStatus;
+    /// Tells the owner of a channel about a change, without waiting.
+    fn announce(&self, announcement: Announcement<'_>);
     /// Stores a token through the owner of the uid. Returns 200, or the reason of a refusal.
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError>;
     /// Deletes tokens and closes connections, through the owner of the uid.
@@ -185,19 +127,10 @@ pub trait Node: Send + Sync + 'static {
     async fn change_channel(&self, routing_id: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Makes every channel worker read the system accounts again. Returns when all of them have done so.
     async fn reload_system_uids(&self) -> Result<(), NodeError>;
-    /// State of the clocks, according to the last reply of the cluster daemon.
-    fn clock(&self) -> ClusterClock {
-        ClusterClock::default()
-    }
     /// False while a part of the node is of an earlier release, which does not support events.
     fn supports_events(&self) -> bool;
     /// Sends an event of a stream to the owner of its channel, and returns the outcome.
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError>;
-    /// Notifies online clients that a message was edited, without waiting. A lost notice does no harm, because clients
-    /// also fetch edits when a chat is opened.
-    fn announce_edit(&self, _notice: &EditNotice<'_>) {}
-    /// Stored state of streams.
-    async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
     /// Current state of streams, in the same order. If an entry has no keys, the stored state is current.
     async fn live_stream_state(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
     /// A fresh message id.
@@ -205,6 +138,15 @@ pub trait Node: Send + Sync + 'static {
     /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored
     /// or refused by the rules.
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError>;
+}
+
+impl dyn Node {
+    /// Sends a request of [`wk_rpc::requests`] to the cluster daemon, and returns its reply. Rows that a worker owns
+    /// must be changed through that worker instead.
+    pub async fn call<R: ClusterRequest>(&self, request: R) -> Result<R::Reply, NodeError> {
+        let result = self.execute(request.into_op()).await?;
+        R::unwrap_reply(result).ok_or(NodeError::Cluster(CallError::Mismatch))
+    }
 }
 
 /// The implementation for a running node.
@@ -230,6 +172,28 @@ pub struct LiveNode {
     pub admission: SendAdmission,
 }
 
+impl LiveNode {
+    /// Retries a request until it succeeds, is refused permanently, or the deadline passes. A cluster daemon that is
+    /// being replaced is back before the deadline, and so is the leader of a group. A request with an unknown outcome
+    /// is repeated too.
+    async fn execute_with_retries(&self, op: Op) -> Result<ReplyResult, NodeError> {
+        let deadline = self.owners.deadline(CLUSTER_CALL_DEADLINE);
+        loop {
+            match self.cluster_client.execute(op.clone()).await {
+                Ok(result) => return Ok(result),
+                Err(err) if err.code() == cluster::Code::DiskFull => return Err(NodeError::DiskFull),
+                Err(err) => {
+                    let backoff = err.retry_after().max(CLUSTER_RETRY_DELAY);
+                    if !err.is_retryable() || Instant::now() + backoff >= deadline {
+                        return Err(err.into());
+                    }
+                    sleep(backoff).await;
+                }
+            }
+        }
+    }
+}
+
 impl std::fmt::Debug for LiveNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LiveNode").finish_non_exhaustive()
@@ -238,133 +202,40 @@ impl std::fmt::Debug for LiveNode {
 
 #[tonic::async_trait]
 impl Node for LiveNode {
-    async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::QueryResult>, NodeError> {
-        with_retries(&self.owners, || self.cluster_client.lookup(queries.clone())).await
+    async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError> {
+        match Policy::of(&op).retry {
+            Retry::ByCaller => self.execute_with_retries(op).await,
+            Retry::ByClient | Retry::Never => Ok(self.cluster_client.execute(op).await?),
+        }
     }
 
-    async fn read_messages(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError> {
-        Ok(self.cluster_client.read_messages(request).await?)
+    fn status(&self) -> NodeStatus {
+        NodeStatus {
+            feature_level: self.cluster_client.feature_level(),
+            content_epoch: self.cluster_client.content_epoch(),
+            clock: self.cluster_client.clock(),
+            exact_conversations: self.exact_conversations,
+            enforce_expire: self.enforce_expire,
+        }
     }
 
-    async fn find_messages(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError> {
-        Ok(self.cluster_client.find_messages(request).await?)
-    }
-
-    async fn search_text(&self, request: cluster::TextSearchRequest) -> Result<cluster::TextSearchReply, NodeError> {
-        Ok(self.cluster_client.search_text(request).await?)
-    }
-
-    async fn scan_list(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError> {
-        Ok(self.cluster_client.scan_list(request).await?)
-    }
-
-    async fn count_readers(&self, request: cluster::ReadersRequest) -> Result<cluster::ReadersReply, NodeError> {
-        Ok(self.cluster_client.count_readers(request).await?)
-    }
-
-    async fn conversations(
-        &self,
-        request: cluster::ConversationsRequest,
-    ) -> Result<cluster::ConversationsReply, NodeError> {
-        Ok(self.cluster_client.list_conversations(request).await?)
-    }
-
-    async fn unread_totals(
-        &self,
-        request: cluster::UnreadTotalsRequest,
-    ) -> Result<cluster::UnreadTotalsReply, NodeError> {
-        Ok(self.cluster_client.unread_totals(request).await?)
-    }
-
-    async fn sync_conversations(
-        &self,
-        request: cluster::ConversationSyncRequest,
-    ) -> Result<cluster::ConversationSyncReply, NodeError> {
-        Ok(self.cluster_client.sync_conversations(request).await?)
-    }
-
-    async fn recent_messages(
-        &self,
-        channels: Vec<cluster::HeadQuery>,
-        limit: u32,
-    ) -> Result<Vec<cluster::RecentMessages>, NodeError> {
-        Ok(self.cluster_client.recent_messages(channels, limit).await?)
-    }
-
-    async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError> {
-        with_retries(&self.owners, || self.cluster_client.propose(commands.clone())).await.map(drop)
-    }
-
-    fn feature_level(&self) -> u32 {
-        self.cluster_client.feature_level()
-    }
-
-    fn has_exact_conversations(&self) -> bool {
-        self.exact_conversations
-    }
-
-    fn enforces_expire(&self) -> bool {
-        self.enforce_expire
-    }
-
-    fn content_epoch(&self) -> u64 {
-        self.cluster_client.content_epoch()
-    }
-
-    async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError> {
-        with_retries(&self.owners, || self.cluster_client.edit_message(request.clone())).await
-    }
-
-    async fn edited_messages(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError> {
-        Ok(self.cluster_client.edited_messages(request).await?)
-    }
-
-    async fn react(&self, request: cluster::ReactRequest) -> Result<cluster::ReactReply, NodeError> {
-        with_retries(&self.owners, || self.cluster_client.react(request.clone())).await
-    }
-
-    async fn erase_reactions(&self, request: cluster::EraseReactionsRequest) -> Result<(), NodeError> {
-        with_retries(&self.owners, || self.cluster_client.erase_reactions(request.clone())).await.map(drop)
-    }
-
-    async fn reaction_changes(
-        &self,
-        request: cluster::ReactionChangesRequest,
-    ) -> Result<cluster::ReactionChangesReply, NodeError> {
-        Ok(self.cluster_client.reaction_changes(request).await?)
-    }
-
-    async fn message_reactions(
-        &self,
-        request: cluster::MessageReactionsRequest,
-    ) -> Result<cluster::MessageReactionsReply, NodeError> {
-        Ok(self.cluster_client.message_reactions(request).await?)
-    }
-
-    async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(&self.owners, || self.cluster_client.delete_messages(request.clone())).await;
-        self.announce_deletion(&request.channel.unwrap_or_default());
-        outcome
-    }
-
-    async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        let outcome = with_retries(&self.owners, || self.cluster_client.clear_messages(request.clone())).await;
-        self.announce_deletion(&request.channel.unwrap_or_default());
-        outcome
-    }
-
-    fn announce_deletion(&self, channel: &cluster::ChannelRef) {
-        let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
-        let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
-        self.links.push(key.bucket(), Kind::MessagesDeleted, body, RetainUntil::Received, 0);
+    fn announce(&self, announcement: Announcement<'_>) {
+        match announcement {
+            Announcement::Deletion(channel) => {
+                let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
+                let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
+                self.links.push(key.bucket(), Kind::MessagesDeleted, body, RetainUntil::Received, 0);
+            }
+            Announcement::Edit(_) if self.links.is_congested() => {}
+            Announcement::Edit(notice) => {
+                let bucket = ChannelKey::new(notice.channel_id, notice.channel_type).bucket();
+                self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(notice), RetainUntil::Received, 0);
+            }
+        }
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
         Ok(self.owners.set_token(request).await?)
-    }
-
-    fn clock(&self) -> ClusterClock {
-        self.cluster_client.clock()
     }
 
     async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError> {
@@ -393,21 +264,6 @@ impl Node for LiveNode {
 
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
         self.pending_events.send(&self.links, event, self.owners.deadline(SEND_DEADLINE)).await
-    }
-
-    fn announce_edit(&self, notice: &EditNotice<'_>) {
-        if self.links.is_congested() {
-            return;
-        }
-        let bucket = ChannelKey::new(notice.channel_id, notice.channel_type).bucket();
-        self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(notice), RetainUntil::Received, 0);
-    }
-
-    async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
-        if self.cluster_client.feature_level() < LEVEL_CONVERSATIONS {
-            return Ok(vec![cluster::Events::default(); request.streams.len()]);
-        }
-        Ok(self.cluster_client.stream_events_with_limits(request).await?)
     }
 
     async fn live_stream_state(&self, request: cluster::EventsRequest) -> Vec<cluster::Events> {
@@ -451,30 +307,6 @@ impl Node for LiveNode {
                 _ => NodeError::SendFailed,
             }),
             Err(_) => Err(NodeError::SendDeadline),
-        }
-    }
-}
-
-/// Retries a call to the cluster until it succeeds, is refused permanently, or the deadline passes. A cluster daemon
-/// that is being replaced is back before the deadline, and so is the leader of a group. A call with an unknown outcome
-/// is repeated too.
-async fn with_retries<T, F>(owners: &Owners, call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
-where
-    T: Send,
-    F: Future<Output = Result<T, CallError>> + Send,
-{
-    let deadline = owners.deadline(CLUSTER_CALL_DEADLINE);
-    loop {
-        match call().await {
-            Ok(response) => return Ok(response),
-            Err(err) if err.code() == cluster::Code::DiskFull => return Err(NodeError::DiskFull),
-            Err(err) => {
-                let backoff = err.retry_after().max(CLUSTER_RETRY_DELAY);
-                if !err.is_retryable() || Instant::now() + backoff >= deadline {
-                    return Err(err.into());
-                }
-                sleep(backoff).await;
-            }
         }
     }
 }

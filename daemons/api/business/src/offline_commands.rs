@@ -19,7 +19,7 @@ use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::history;
 use crate::infra::memory_budget;
 use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
-use crate::node::queries::channel_ref;
+use crate::node::queries::{self, channel_ref};
 use crate::node::{Node, NodeError};
 
 const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
@@ -70,7 +70,7 @@ pub async fn acknowledge(node: &dyn Node, request: CommandSyncAck) -> Result<Sta
 }
 
 async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), NodeError> {
-    node.propose(vec![pb::Command { routing_id: uid, change: Some(change) }]).await
+    queries::propose(node, vec![pb::Command { routing_id: uid, change: Some(change) }]).await
 }
 
 /// Finds the command logs with messages above the user's position. Returns each log with its conversation.

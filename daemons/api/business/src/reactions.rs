@@ -85,7 +85,7 @@ impl<'a> ReactionChange<'a> {
             ..pb::Reaction::default()
         };
         let reply =
-            node.react(pb::ReactRequest { channel: Some(channel_ref(&view.channel)), reaction: Some(reaction) }).await;
+            node.call(pb::ReactRequest { channel: Some(channel_ref(&view.channel)), reaction: Some(reaction) }).await;
         // An unchanged reaction gets a notice too, because this may be the retry of a request that has notified nobody.
         let has_row = |reply: &pb::ReactReply| reply.reaction.as_ref().is_some_and(|stored| stored.seq != 0);
         if reply.as_ref().ok().is_none_or(has_row) {
@@ -120,7 +120,7 @@ pub fn check_list_request(request: &ListReactions) -> Result<ChannelView, ApiErr
 
 /// `POST /channel/reactions`. The result is empty only if the device has all changes.
 pub async fn list(node: &dyn Node, request: &ListReactions, view: &ChannelView) -> Result<Vec<Reaction>, ApiError> {
-    if node.feature_level() < LEVEL_CHAT_STATE {
+    if node.status().feature_level < LEVEL_CHAT_STATE {
         return Ok(Vec::new());
     }
     let mut query = pb::ReactionChangesRequest {
@@ -130,7 +130,7 @@ pub async fn list(node: &dyn Node, request: &ListReactions, view: &ChannelView) 
         limit: updates_limit(request.limit),
     };
     loop {
-        let page = node.reaction_changes(query.clone()).await.map_err(to_unavailable(READ_FAILED))?;
+        let page = node.call(query.clone()).await.map_err(to_unavailable(READ_FAILED))?;
         // A phone's only cursor is its newest row, so it could not get past a page of rows that are hidden from it.
         if page.reactions.is_empty()
             && let Some(next_seq) = page.next_seq
@@ -167,8 +167,7 @@ pub(crate) async fn add_to_page(
         last_message_seq: last.message_seq,
         limit: u32::try_from((PAGE_REACTIONS_MAX / page.len()).min(MESSAGE_REACTIONS_MAX)).unwrap_or(0),
     };
-    let reply =
-        memory_budget::read(|| node.message_reactions(request.clone()), pb::MessageReactionsReply::encoded_len).await?;
+    let reply = memory_budget::read(|| node.call(request.clone()), pb::MessageReactionsReply::encoded_len).await?;
     for stored in reply.reactions {
         if let Ok(index) = page.binary_search_by_key(&stored.message_seq, |message| message.message_seq) {
             let message = &mut page[index];

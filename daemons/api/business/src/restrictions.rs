@@ -169,12 +169,12 @@ pub async fn kick_all(monitor: &dyn Monitor, conns: impl Iterator<Item = &Online
 }
 
 /// `GET /user/bans`. `cursor`: `next` of the previous response; 0 starts with the newest.
-pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<UserRestrictionPage, ApiError> {
+pub async fn list_users(node: &dyn Node, cursor: i64) -> Result<UserRestrictionPage, ApiError> {
     if cursor < 0 {
         return Err(ApiError::bad_request("from must be the value of next in the previous response"));
     }
     let person_type = u32::from(ChannelType::PERSON.0);
-    let found = list(monitor, cursor, PAGE_SIZE, Some(person_type))
+    let found = list(node, cursor, PAGE_SIZE, Some(person_type))
         .await
         .map_err(|err| internal_error("读取封禁名单失败！", &err))?;
     let bans =
@@ -206,14 +206,14 @@ pub struct RestrictionPage {
 
 /// Reads the bans and mutes of at most `limit` users and channels. `channel_type`: only channels of this type.
 pub async fn list(
-    monitor: &dyn Monitor,
+    node: &dyn Node,
     cursor: i64,
     limit: u32,
     channel_type: Option<u32>,
 ) -> Result<RestrictionPage, NodeError> {
     let page = Some(pb::AgePage { cursor, newer: false });
-    let reply = monitor
-        .newest_rows(pb::NewestRequest {
+    let reply = node
+        .call(pb::NewestRequest {
             table: pb::Table::Restricted.into(),
             page,
             limit,

@@ -15,8 +15,7 @@ use crate::dto::{
 use crate::error::{ApiError, internal_error};
 use crate::limits::{CLOCK_SKEW_MAX, FIND_MESSAGES_MAX};
 use crate::message_ids::resolve_ids;
-use crate::node::monitor::Monitor;
-use crate::node::queries::{channel_ref, lookup_all};
+use crate::node::queries::{channel_ref, clear_messages, delete_messages, lookup_all, propose};
 use crate::node::{Node, NodeError};
 
 const DELETE_FAILED: &str = "删除消息失败！";
@@ -31,7 +30,7 @@ fn resolve_channel(
     channel_type: u8,
 ) -> Result<ChannelKey, ApiError> {
     let channel = resolve_channel_strict(login_uid, channel_id, channel_type)?;
-    if node.feature_level() < LEVEL_RETENTION {
+    if node.status().feature_level < LEVEL_RETENTION {
         return Err(ApiError::bad_request(
             "升级后10分钟可用！ This feature is enabled 10 minutes after the upgrade, see docs/operate/upgrade.md",
         ));
@@ -62,7 +61,7 @@ pub async fn delete(node: &dyn Node, request: DeleteMessages) -> Result<DeletedM
         client_msg_nos: request.client_msg_nos,
         ranges: Vec::new(),
     };
-    deletion_response(node.delete_messages(request).await)
+    deletion_response(delete_messages(node, request).await)
 }
 
 /// Refuses a time in the future. It would match all messages, and the caller has probably used a smaller unit than
@@ -102,7 +101,7 @@ pub async fn clear(node: &dyn Node, request: ClearMessages) -> Result<DeletedMes
             ));
         }
     };
-    deletion_response(node.clear_messages(pb::ClearRequest { channel: Some(channel_ref(&channel)), before }).await)
+    deletion_response(clear_messages(node, pb::ClearRequest { channel: Some(channel_ref(&channel)), before }).await)
 }
 
 /// Smallest limit for the age of messages: those of the last hour are never deleted by limits. Unit: s.
@@ -132,7 +131,7 @@ pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, A
         Change::Put(pb::PutRow { key: Some(key), value: row.encode_to_vec() })
     };
     let command = pb::Command { routing_id, change: Some(change) };
-    node.propose(vec![command]).await.map_err(|err| internal_error(SET_FAILED, &err))?;
+    propose(node, vec![command]).await.map_err(|err| internal_error(SET_FAILED, &err))?;
     Ok(Status::OK)
 }
 
@@ -149,7 +148,6 @@ fn row_key(channel: &ChannelKey) -> pb::RowKey {
 /// above.
 pub async fn get_limits(
     node: &dyn Node,
-    monitor: &dyn Monitor,
     ids: (&str, &str),
     channel_type: u8,
 ) -> Result<ChannelRetentionInfo, ApiError> {
@@ -160,8 +158,12 @@ pub async fn get_limits(
     let overrides = pb::RetentionRow::decode(&*row.unwrap_or_default())
         .ok_or_report_row("retention row", &channel.id)
         .ok_or_else(|| to_api_error(NodeError::MalformedRow))?;
-    let effective =
-        monitor.channel_disk_usage(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
+    let effective = node
+        .call(pb::ChannelUsageRequest { channel: Some(channel_ref(&channel)) })
+        .await
+        .map_err(to_api_error)?
+        .limits
+        .unwrap_or_default();
     let effective = pb::RetentionRow {
         max_age_s: Some(effective.max_age_s.unwrap_or(0)),
         max_count: Some(effective.max_count.unwrap_or(0)),

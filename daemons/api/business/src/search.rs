@@ -225,7 +225,7 @@ fn select_reasons(candidates: impl IntoIterator<Item = (IncompleteReason, bool)>
 /// Cancelling ends the search in the cluster.
 pub async fn run(node: &dyn Node, request: pb::TextSearchRequest) -> Result<pb::TextSearchReply, NodeError> {
     // Without an id the search cannot be cancelled, and ends at its time limit.
-    node.search_text(pb::TextSearchRequest { id: getrandom::u64().unwrap_or(0), ..request }).await
+    node.call(pb::TextSearchRequest { id: getrandom::u64().unwrap_or(0), ..request }).await
 }
 
 /// Like [`run`], for a user. The budget is charged only for the time in which the search had a thread.

@@ -74,7 +74,7 @@ pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) 
 /// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a
 /// sign-out counts as revoked.
 pub(crate) async fn sleep_to_next_second(node: &dyn Node) {
-    sleep(Duration::from_millis(1_001 - node.clock().now_ms().unsigned_abs() % 1_000)).await;
+    sleep(Duration::from_millis(1_001 - node.status().clock.now_ms().unsigned_abs() % 1_000)).await;
 }
 
 /// `POST /user/onlinestatus`: one entry per live connection, users in the order they were asked for.

@@ -169,7 +169,7 @@ impl Target {
         loop {
             let request =
                 pb::ScanRequest { list: Some(list.clone()), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
-            let page = self.with_retries(|| self.cluster.scan_list(request.clone())).await?;
+            let page = self.with_retries(|| self.cluster.call(request.clone())).await?;
             let last = if page.more { page.members.last().map(|member| member.uid.clone()) } else { None };
             members.extend(page.members.into_iter().map(|member| member.uid));
             let Some(last) = last else { return Ok(members) };
@@ -211,7 +211,7 @@ impl Target {
                 limit: CONVERSATIONS_PAGE_SIZE,
                 ..Default::default()
             };
-            let page = self.with_retries(|| self.cluster.list_conversations(request.clone())).await?;
+            let page = self.with_retries(|| self.cluster.call(request.clone())).await?;
             let more = page.more && !page.conversations.is_empty();
             all.extend(page.conversations);
             if !more {
@@ -239,14 +239,14 @@ impl Target {
     pub(super) async fn message_id_at(&self, channel: &pb::ChannelRef, seq: u64) -> Result<Option<i64>, TargetError> {
         let request =
             pb::ReadRequest { channel: Some(channel.clone()), first: seq, last: seq, limit: 1, newest: false };
-        let reply = self.with_retries(|| self.cluster.read_messages(request.clone())).await?;
+        let reply = self.with_retries(|| self.cluster.call(request.clone())).await?;
         let messages = StoredMessage::read_all(&reply.records).ok_or_report_row("message row", &channel.id);
         Ok(messages.and_then(|all| Some(all.first()?.message.message_id)))
     }
 
     /// Stores messages, or closes or opens a channel, depending on the request.
     pub(super) async fn import(&self, request: pb::ImportRequest) -> Result<pb::ImportReply, TargetError> {
-        self.with_retries(|| self.cluster.import_messages(request.clone())).await
+        self.with_retries(|| self.cluster.call(request.clone())).await
     }
 
     /// Closes channels for writing, even if they have messages that are not from the old server.
@@ -275,7 +275,7 @@ impl Target {
         while closed.len() < limit {
             let request =
                 pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };
-            let page = self.with_retries(|| self.cluster.list_channels(request.clone())).await?;
+            let page = self.with_retries(|| self.cluster.call(request.clone())).await?;
             for channel in page.channels {
                 let id = strip_cmd_suffix(&channel.id).to_owned();
                 if !closed.contains(&id) {
@@ -298,7 +298,7 @@ impl Target {
         loop {
             let request =
                 pb::ChannelsRequest { after, limit: ROWS_PAGE_SIZE, claimed: true, ..pb::ChannelsRequest::default() };
-            let page = self.with_retries(|| self.cluster.list_channels(request.clone())).await?;
+            let page = self.with_retries(|| self.cluster.call(request.clone())).await?;
             let with_heads: Vec<_> =
                 page.channels.iter().zip(self.channel_heads(page.channels.clone()).await?).collect();
             for chunk in with_heads.chunks(IMPORT_CONCURRENCY_MAX) {

@@ -2,7 +2,7 @@
 
 use wk_business::dto::{ChannelCreate, UpdateToken};
 use wk_business::error::ApiError;
-use wk_business::node::queries::channel_ref;
+use wk_business::node::queries::{channel_ref, clear_messages, propose};
 use wk_business::node::{Node, NodeError};
 use wk_business::{channels, users};
 use wk_proto::cluster::v1 as pb;
@@ -87,7 +87,7 @@ pub(super) async fn remove(node: &dyn Node, session_id: &str) -> Result<(), Node
     )
     .await?;
     for (channel, roles) in session_channels(session_id) {
-        node.clear_messages(pb::ClearRequest { channel: Some(channel_ref(&channel)), before: None }).await?;
+        clear_messages(node, pb::ClearRequest { channel: Some(channel_ref(&channel)), before: None }).await?;
         let leave_commands = roles.iter().map(|role| {
             let uid = make_id(role, session_id);
             let change = pb::ConversationChange {
@@ -99,7 +99,7 @@ pub(super) async fn remove(node: &dyn Node, session_id: &str) -> Result<(), Node
             pb::Command { routing_id: uid, change: Some(Change::Conversation(change)) }
         });
         for command in leave_commands {
-            node.propose(vec![command]).await?;
+            propose(node, vec![command]).await?;
         }
     }
     Ok(())

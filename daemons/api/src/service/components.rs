@@ -119,7 +119,7 @@ impl Components {
         register_in_flight_source(context, links.clone(), link_server.clone(), request_limits.clone(), &metrics);
         let owners = Owners::new(node_table.clone(), metrics.owner_retries.clone());
         let id_allocator = start_id_allocator(context, &cluster, &tasks, &background_stop);
-        let monitor = Arc::new(live_monitor(context, &config, &cluster, &owners, &metrics));
+        let monitor = Arc::new(live_monitor(context, &config, &owners, &metrics));
         let node: Arc<dyn Node> = Arc::new(LiveNode {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
@@ -188,15 +188,8 @@ impl Components {
     }
 }
 
-fn live_monitor(
-    context: &Context,
-    config: &Arc<Config>,
-    cluster: &ClusterDataClient,
-    owners: &Owners,
-    metrics: &ApiMetrics,
-) -> LiveMonitor {
+fn live_monitor(context: &Context, config: &Arc<Config>, owners: &Owners, metrics: &ApiMetrics) -> LiveMonitor {
     LiveMonitor {
-        cluster_client: cluster.clone(),
         owners: owners.clone(),
         reporter: Reporter::new(Arc::clone(config), context.node_table(), context.runtime_dir()),
         local_name: context.instance(),

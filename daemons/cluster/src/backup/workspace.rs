@@ -16,7 +16,7 @@ use super::{BackupError, file_error};
 use crate::dispatch::Dispatcher;
 use crate::limits::CATCH_UP_TIMEOUT;
 use crate::read_pool::{Priority, ReadPool};
-use crate::routing::ReadSet;
+use crate::routing::{ReadSet, groups_of};
 
 /// Temporary copy of the state, in the folder of this daemon.
 const TEMP_FOLDER: &str = "backup";
@@ -112,7 +112,7 @@ impl Workspace {
         let is_unconfirmed = |group: &_| shard_of_group(*group).is_some_and(|shard| unconfirmed.contains(&shard));
         let log_tail = rescue.then(|| LogTail {
             log: dispatcher.shards.groups().log_backend(),
-            groups: read_set.groups().filter(is_unconfirmed).collect(),
+            groups: groups_of(&read_set).filter(is_unconfirmed).collect(),
             shard_count: dispatcher.shards.shard_count(),
         });
         let db = dispatcher.shards.db().clone();
@@ -145,7 +145,7 @@ impl Workspace {
 
 /// Shards of which this node may lack acknowledged data.
 async fn find_unconfirmed(dispatcher: &Dispatcher, read_set: &ReadSet) -> Vec<u16> {
-    let groups = read_set.groups().filter_map(|id| dispatcher.shards.shard_group(id));
+    let groups = groups_of(read_set).filter_map(|id| dispatcher.shards.shard_group(id));
     let outdated = groups.filter(|group| dispatcher.damage.is_outdated(group));
     let mut shards: BTreeSet<u16> = outdated.filter_map(|group| shard_of_group(group.id())).collect();
     if let Some(barrier) = dispatcher.barrier_if_needed() {

@@ -20,6 +20,7 @@ use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_rpc::requests::{Class, Policy};
 use wk_store::DataDb;
 use wk_types::Bucket;
 use wk_types::features::LEVEL_RETENTION;
@@ -109,19 +110,8 @@ impl Dispatcher {
         op: Option<&Op>,
         permit: mpsc::OwnedPermit<pb::Reply>,
     ) -> PendingResponse {
-        let in_flight = match op {
-            Some(
-                Op::Append(_)
-                | Op::Propose(_)
-                | Op::Clear(_)
-                | Op::Delete(_)
-                | Op::Import(_)
-                | Op::Edit(_)
-                | Op::React(_)
-                | Op::EraseReactions(_),
-            ) => self.metrics.writes_in_flight(),
-            _ => self.metrics.others_in_flight(),
-        };
+        let is_write = op.is_some_and(|op| Policy::of(op).class == Class::Write);
+        let in_flight = if is_write { self.metrics.writes_in_flight() } else { self.metrics.others_in_flight() };
         if matches!(op, Some(Op::Lookup(_))) {
             self.shards.conditions().check_clock();
         }
@@ -219,7 +209,7 @@ impl Dispatcher {
             Op::Events(request) => self.submit_read(&self.read_pool, responder, move |db| {
                 stream_events::read(db, request).map(ReplyResult::Events)
             }),
-            other_op => self.submit_read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, other_op)),
+            other_op => self.submit_read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, &other_op)),
         }
         None
     }

@@ -31,7 +31,7 @@ use crate::limits::{
 };
 use crate::response::into_outcome;
 use crate::routing::split::{self, Part};
-use crate::routing::{Barrier, ReadSet, Route};
+use crate::routing::{Barrier, ReadSet, Route, Sharding};
 
 type Outcome = Result<ReplyResult, Refusal>;
 
@@ -68,7 +68,7 @@ impl Dispatcher {
 
     async fn read_everywhere(self: &Arc<Self>, op: Op, deadline: Instant) -> Outcome {
         let shard_count = self.shards.shard_count();
-        let shards = match Route::of(&op, shard_count) {
+        let shards = match Route::of(&op, Sharding::new(shard_count)) {
             Route::Read(read_set) => split::shards_to_read(&op, shard_count, read_set.messages),
             Route::Journal(shard) => vec![shard],
             _ => return Err(Refusal::rejected("request is not a read")),

@@ -6,7 +6,7 @@ use wk_proto::cluster::v1::request::Op;
 
 use super::Dispatcher;
 use crate::response::PendingResponse;
-use crate::routing::Route;
+use crate::routing::{Route, Sharding, groups_of};
 
 impl Dispatcher {
     /// Answers a read that needs such a group. Any other request is returned.
@@ -15,8 +15,10 @@ impl Dispatcher {
         if !self.damage.has_damage() || !self.is_sole_voter() || matches!(op, Op::LoadCursors(_)) {
             return Some((op, responder));
         }
-        let Route::Read(read_set) = Route::of(&op, self.shards.shard_count()) else { return Some((op, responder)) };
-        let groups = read_set.groups().filter_map(|id| self.shards.shard_group(id));
+        let Route::Read(read_set) = Route::of(&op, Sharding::new(self.shards.shard_count())) else {
+            return Some((op, responder));
+        };
+        let groups = groups_of(&read_set).filter_map(|id| self.shards.shard_group(id));
         let outdated: Vec<_> = groups.filter(|group| self.damage.is_outdated(group)).collect();
         let Some(stall) = outdated.first().and_then(|group| group.stall()) else { return Some((op, responder)) };
         let shards = outdated.iter().filter_map(|group| shard_of_group(group.id())).collect();

@@ -6,11 +6,12 @@ use wk_cluster_state::error::Refusal;
 use wk_cluster_state::limits::QUERIES_PER_LOOKUP_MAX;
 use wk_cluster_state::messages::stored_query::query_stored;
 use wk_cluster_state::messages::{channel_heads, read as channel_read};
-use wk_cluster_state::metadata::{dead_letters, read as shard_read, spool};
+use wk_cluster_state::metadata::{read as shard_read, spool};
 use wk_cluster_state::query::{self, AgeCache};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_rpc::requests::{self, Class, Policy};
 use wk_store::DataDb;
 
 use crate::limits::SEARCH_QUEUE_TIMEOUT;
@@ -41,24 +42,12 @@ pub(super) fn has_channel_head_query(request: &pb::LookupRequest) -> bool {
 
 /// Whether a read goes through all shards. If nodes divide such a read, each must limit it to its own part.
 pub(super) fn is_list(op: &Op) -> bool {
-    use Op::{Channels, LoadCursors, Newest, Search, Spool, TextSearch, UnreadTotals};
-    matches!(op, Search(_) | TextSearch(_) | Newest(_) | Channels(_) | LoadCursors(_) | Spool(_) | UnreadTotals(_))
+    Policy::of(op).class == Class::List
 }
 
 /// Answers a request that reads many rows. Messages never wait for it.
-pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
-    match op {
-        Op::Conversations(request) => shard_read::conversations(db, &request).map(ReplyResult::Conversations),
-        Op::PendingUpdates(request) => shard_read::pending_updates(db, &request).map(ReplyResult::PendingUpdates),
-        Op::Recent(request) => channel_heads::read_recent(db, &request).map(ReplyResult::Recent),
-        Op::Rows(request) => query::list_rows(db, &request).map(ReplyResult::Rows),
-        Op::DeadLetters(request) => dead_letters::read(db, &request).map(ReplyResult::DeadLetters),
-        Op::ReactionChanges(request) => query::reactions::list_changes(db, &request).map(ReplyResult::ReactionChanges),
-        Op::MessageReactions(request) => {
-            query::reactions::list_for_messages(db, &request).map(ReplyResult::MessageReactions)
-        }
-        _ => Err(Refusal::rejected("request is not a read")),
-    }
+pub(super) fn slow_read(db: &DataDb, op: &Op) -> Result<ReplyResult, Refusal> {
+    requests::run_query(db, op).unwrap_or_else(|| Err(Refusal::rejected("request is not a read")))
 }
 
 /// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.

@@ -23,7 +23,7 @@ use crate::limits::{
     BARRIER_TIMEOUT, CLAIM_LEADERSHIP_TIMEOUT, CURSORS_PER_SAVE_MAX, LEADER_POLL_INTERVAL, PARTIAL_BARRIER_TIMEOUT,
 };
 use crate::response::{PendingResponse, into_outcome};
-use crate::routing::{Barrier, ReadSet, Route, reads_global_settings, shard_of_query};
+use crate::routing::{Barrier, ReadSet, Route, Sharding, groups_of, reads_global_settings};
 
 /// Read for which this node has all replicas.
 struct LocalRead {
@@ -46,14 +46,14 @@ impl Dispatcher {
     ) -> Option<PendingWork> {
         let this = Arc::clone(self);
         let barrier = Arc::clone(barrier);
-        let work = match Route::of(&op, self.shards.shard_count()) {
+        let work = match Route::of(&op, Sharding::new(self.shards.shard_count())) {
             Route::Local => return self.execute(op, responder, is_backlogged),
             Route::Journal(shard) if self.can_read(&[shard]) => return self.execute(op, responder, is_backlogged),
             Route::Read(read_set) if self.leaves_out_shards(&op) => {
                 async move { responder.finish(this.read_working_shards(op, read_set).await) }.boxed()
             }
             Route::Read(read_set)
-                if reads_global_settings(&op) && read_set.groups().any(|group| self.shards.is_stopped(group)) =>
+                if reads_global_settings(&op) && groups_of(&read_set).any(|group| self.shards.is_stopped(group)) =>
             {
                 return self.execute(op, responder, is_backlogged);
             }
@@ -132,7 +132,7 @@ impl Dispatcher {
         {
             let responder = self.new_responder(0, Some(&op), permit);
             let shard_count = self.shards.shard_count();
-            match Route::within(&op, shard_count, Some(&shards)) {
+            match Route::of(&op, Sharding { count: shard_count, scope: Some(&shards) }) {
                 Route::Journal(shard) if self.can_read(&[shard]) => self.execute_to_end(op, responder, false).await,
                 Route::Read(read_set) => {
                     let responder = responder.with_pin(self.shards.pin_replicas());
@@ -178,7 +178,7 @@ impl Dispatcher {
         self.submit_read(&self.read_pool, responder, move |db| {
             let mut reply = reads::lookup(db, &request)?;
             for (query, answer) in request.queries.iter().zip(&mut reply.results) {
-                if shards.contains(&shard_of_query(query, shard_count)) {
+                if shards.contains(&Sharding::new(shard_count).of_query(query)) {
                     *answer = pb::QueryResult { error: Some(refusal.to_proto()), ..pb::QueryResult::default() };
                 }
             }
@@ -267,7 +267,7 @@ impl Dispatcher {
         {
             let responder = self.new_responder(0, Some(&op), permit).with_pin(self.shards.pin_replicas());
             let shard_count = self.shards.shard_count();
-            let groups = match (&op, Route::of(&op, shard_count)) {
+            let groups = match (&op, Route::of(&op, Sharding::new(shard_count))) {
                 // These also read the state of streams, which is kept in other shards.
                 (Op::Delete(_) | Op::Clear(_), Route::ChannelLeader(shard)) => {
                     barrier.unleased_groups(&ReadSet::with_all_metadata(shard_count, vec![shard]))
@@ -293,7 +293,8 @@ impl Dispatcher {
 
 impl ForwardHandler for Dispatcher {
     fn serve_forwarded(self: Arc<Self>, request: pb::Request) -> BoxFuture<'static, pb::Reply> {
-        match request.op.filter(|op| matches!(Route::of(op, 1), Route::Split | Route::ChannelLeader(_))) {
+        match request.op.filter(|op| matches!(Route::of(op, Sharding::new(1)), Route::Split | Route::ChannelLeader(_)))
+        {
             Some(op) => self.run_as_leader(op).boxed(),
             None => {
                 let error = Some(Refusal::rejected("request cannot be forwarded").to_proto());

@@ -23,7 +23,7 @@ use wk_store::GroupId;
 use wk_types::NodeId;
 
 use super::waiters::Waiters;
-use super::{ReadSet, usable_leader};
+use super::{ReadSet, groups_of, usable_leader};
 use crate::groups::Shards;
 use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL, PARTIAL_LOOKUP_ROUND_TRIPS};
 use crate::metrics::ClusterMetrics;
@@ -47,7 +47,7 @@ impl Barrier {
 
     /// Groups of a read that this node does not lead with a valid lease. Without any, a read can run at once.
     pub fn unleased_groups(&self, read_set: &ReadSet) -> Vec<GroupId> {
-        read_set.groups().filter(|id| !self.shards.has_lease(*id)).collect()
+        groups_of(read_set).filter(|id| !self.shards.has_lease(*id)).collect()
     }
 
     /// Adds the time that the network needs to a timeout that is too short for it.

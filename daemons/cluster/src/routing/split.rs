@@ -10,8 +10,7 @@ use wk_cluster_state::query;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-
-use super::route::{shard_of_channel, shard_of_key, shard_of_query, sorted};
+use wk_rpc::requests::{Sharding, sorted};
 
 /// Outcome of a read for some shards.
 #[derive(Debug)]
@@ -23,19 +22,19 @@ pub struct Part {
 
 /// Shard of each item, for a request that has a list of independent items.
 fn item_shards(op: &Op, shard_count: u16) -> Option<Vec<u16>> {
-    let shard = |channel: &Option<pb::ChannelRef>| shard_of_channel(channel.as_ref(), shard_count);
+    let shards = Sharding::new(shard_count);
     Some(match op {
-        Op::Lookup(request) => request.queries.iter().map(|query| shard_of_query(query, shard_count)).collect(),
-        Op::Recent(request) => request.channels.iter().map(|head| shard(&head.channel)).collect(),
-        Op::Current(request) => request.messages.iter().map(|copy| shard(&copy.channel)).collect(),
-        Op::Changed(request) => request.keys.iter().map(|key| shard_of_key(key, shard_count)).collect(),
+        Op::Lookup(request) => request.queries.iter().map(|query| shards.of_query(query)).collect(),
+        Op::Recent(request) => request.channels.iter().map(|head| shards.of_channel(&head.channel)).collect(),
+        Op::Current(request) => request.messages.iter().map(|copy| shards.of_channel(&copy.channel)).collect(),
+        Op::Changed(request) => request.keys.iter().map(|key| shards.of_channel_key(key)).collect(),
         _ => return None,
     })
 }
 
 /// Shards by which a read is split. `messages`: the shards whose messages it needs.
 pub fn shards_to_read(op: &Op, shard_count: u16, messages: Vec<u16>) -> Vec<u16> {
-    item_shards(op, shard_count).map_or(messages, |shards| sorted(shards.into_iter()))
+    item_shards(op, shard_count).map_or(messages, sorted)
 }
 
 /// The request with only the items of these shards. Lists and searches stay as they are, and get a scope instead.
@@ -188,7 +187,7 @@ mod tests {
         let query =
             |id: &str| pb::Query { kind: Some(pb::query::Kind::LastSeq(pb::ChannelRef { id: id.into(), r#type: 2 })) };
         let queries = vec![query("a"), query("b")];
-        let [first, second] = [0, 1].map(|index| shard_of_query(&queries[index], 1024));
+        let [first, second] = [0, 1].map(|index| Sharding::new(1024).of_query(&queries[index]));
         let found = pb::QueryResult { number: 7, ..pb::QueryResult::default() };
         let merged = |partial| {
             let reply = ReplyResult::Lookup(pb::LookupReply { results: vec![found.clone()] });

@@ -97,7 +97,7 @@ impl Journal for SimulatedJournal {
             let request = pb::JournalRequest { wait_ms: 0, ..request.clone() };
             let group = request.group;
             let bare = request.without_messages;
-            let mut reply = self.in_real_time(async move { client.read_journal(request).await }).await?;
+            let mut reply = self.in_real_time(async move { client.call(request).await }).await?;
             if bare {
                 let stored_at_s = self.stored_at_s.lock();
                 for entry in &mut reply.entries {

@@ -174,8 +174,7 @@ async fn fetch_page(
     // Messages get the id from the query.
     let requested = cluster::ChannelRef { id: query.channel_id.clone(), r#type: query.channel_type };
     while request.limit > 0 && bytes < PAGE_BYTES_MAX {
-        let reply =
-            host.cluster().read_messages(request.clone()).await.map_err(|err| RequestError::new(err.to_string()))?;
+        let reply = host.cluster().call(request.clone()).await.map_err(|err| RequestError::new(err.to_string()))?;
         let page = StoredMessage::read_all(&reply.records).ok_or_report(Damaged::Row, "message row");
         let page = page.ok_or_else(|| RequestError::new("a stored message cannot be read"))?;
         let converted = page.iter().map(|stored| to_plugin_message(&requested, stored));

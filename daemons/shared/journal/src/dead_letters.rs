@@ -42,7 +42,7 @@ impl DeadLetterStore for ClusterDataClient {
     }
 
     async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
-        self.find_messages(request).await
+        self.call(request).await
     }
 
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {

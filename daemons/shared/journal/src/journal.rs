@@ -48,7 +48,7 @@ pub(crate) fn no_quorum() -> CallError {
 #[tonic::async_trait]
 impl Journal for ClusterDataClient {
     async fn read(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, CallError> {
-        self.read_journal(request).await
+        self.call(request).await
     }
 
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {

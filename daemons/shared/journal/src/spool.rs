@@ -225,7 +225,7 @@ impl Spool {
             after: after.map(|position| self.key(position)),
             all_nodes: true,
         };
-        let reply = self.cluster.read_spool(request).await?;
+        let reply = self.cluster.call(request).await?;
         let row = |row: pb::SpoolRow| {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);

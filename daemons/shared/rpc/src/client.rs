@@ -6,9 +6,10 @@
 //! Guarantees: if the stream ends after a request was sent, the call returns [`CallError::UnknownOutcome`]. A call that
 //! returns [`CallError::NotSent`] was never sent.
 //!
-//! Not included: retries (except for reads whose stream has ended), delays to collect batches, and an order between
-//! calls. A caller that needs at most one append in flight for each channel has to ensure that itself.
+//! Not included: retries other than [`Retry::ByClient`], delays to collect batches, and an order between calls. A
+//! caller that needs at most one append in flight for each channel has to ensure that itself.
 
+pub use calls::{lookup_results, read_all_events};
 pub use clock::ClusterClock;
 
 mod calls;
@@ -31,6 +32,7 @@ use wk_proto::cluster::v1::Code;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::{CALLS_IN_FLIGHT_MAX, FAILOVER_DEADLINE};
+use crate::requests::{ClusterRequest, Policy, Retry, Timeout};
 use crate::table::NodeTableWatch;
 use pending::PendingCalls;
 
@@ -171,15 +173,60 @@ impl ClusterDataClient {
         Self { shared, table, _driver: Arc::new(DriverGuard(task)) }
     }
 
-    /// Sends one request and waits for its response, both within `timeout`. Waits for the connection if there is none.
+    /// Sends a request and returns its reply, with the timeout and the retry that [`crate::requests`] declares for it.
     ///
     /// # Errors
     /// [`CallError`]. After [`CallError::UnknownOutcome`] a write must be retried unchanged or looked up, never
-    /// changed.
+    /// changed. A cluster daemon of a release without this request refuses it with [`Code::Rejected`].
     ///
     /// # Cancel safety
     /// A cancelled call frees its slot. The request may still be carried out.
-    pub async fn call(&self, op: Op, timeout: Duration) -> Result<ReplyResult, CallError> {
+    pub async fn call<R: ClusterRequest>(&self, request: R) -> Result<R::Reply, CallError> {
+        let result = self.execute(request.into_op()).await?;
+        R::unwrap_reply(result).ok_or(CallError::Mismatch)
+    }
+
+    /// Like [`Self::call`], for a request of any type.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn execute(&self, op: Op) -> Result<ReplyResult, CallError> {
+        let policy = Policy::of(&op);
+        let timeout = match policy.timeout {
+            Timeout::OrFailover(timeout) if self.table.get().cluster_node_id().0 != 0 => timeout.max(FAILOVER_DEADLINE),
+            Timeout::OrFailover(timeout) | Timeout::Fixed(timeout) => timeout,
+        };
+        if policy.retry == Retry::ByClient {
+            return self.send_with_retries(op, timeout).await;
+        }
+        let mut search_guard = CancelSearchOnDrop { client: self, id: None };
+        if let Op::TextSearch(request) = &op {
+            search_guard.id = Some(request.id);
+        }
+        let result = self.send_once(op, timeout).await;
+        if result.is_ok() {
+            search_guard.id = None;
+        }
+        result
+    }
+
+    /// Repeats a request whose stream ends before the response, until `timeout` has passed.
+    async fn send_with_retries(&self, op: Op, timeout: Duration) -> Result<ReplyResult, CallError> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.send_once(op.clone(), remaining).await {
+                Err(CallError::UnknownOutcome) if Instant::now() < deadline => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Sends one request and waits for its response, both within `timeout`. Waits for the connection if there is none.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn send_once(&self, op: Op, timeout: Duration) -> Result<ReplyResult, CallError> {
         let deadline = Instant::now() + timeout;
         let shared = &*self.shared;
         let _permit = match shared.permits.try_acquire() {
@@ -204,11 +251,6 @@ impl ClusterDataClient {
         if let SubmitResult::Submitted(id) = self.shared.try_submit(&mut Some((op, oneshot::channel().0))) {
             drop(CallGuard { shared: &self.shared, id });
         }
-    }
-
-    /// Returns the deadline of a read. `single_node`: its deadline when there are no other nodes.
-    fn read_deadline(&self, single_node: Duration) -> Duration {
-        if self.table.get().cluster_node_id().0 == 0 { single_node } else { single_node.max(FAILOVER_DEADLINE) }
     }
 
     /// Waits until a stream to the cluster is open.
@@ -352,5 +394,20 @@ struct CallGuard<'a> {
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.shared.state.lock().pending.take(self.id);
+    }
+}
+
+/// Cancels a text search that has not returned a reply.
+struct CancelSearchOnDrop<'a> {
+    client: &'a ClusterDataClient,
+    id: Option<u64>,
+}
+
+impl Drop for CancelSearchOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(id) = self.id else { return };
+        // `all_channels` takes the request to every node that may run a part of the search.
+        let request = pb::TextSearchRequest { id, cancel: true, all_channels: true, ..Default::default() };
+        self.client.send_best_effort(Op::TextSearch(request));
     }
 }

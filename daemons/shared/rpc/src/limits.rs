@@ -32,6 +32,8 @@ pub const FAILOVER_DEADLINE: Duration = Duration::from_secs(12);
 pub const ID_LEASE_DEADLINE: Duration = wk_types::limits::ID_LEASE_DURATION;
 /// Deadline of a search in all channels. The cluster ends the search after 5 s.
 pub const SEARCH_DEADLINE: Duration = Duration::from_secs(8);
+/// Additional time for the response to a long poll.
+pub const LONG_POLL_MARGIN: Duration = Duration::from_secs(2);
 
 const _: () = assert!(
     wk_types::limits::BATCH_BYTES_MAX * 2 < HTTP2_WINDOW_BYTES as usize,

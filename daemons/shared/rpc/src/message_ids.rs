@@ -90,7 +90,7 @@ impl IdAllocator {
                 last: shared.generator.last(),
                 created_count: generated_count,
             };
-            match cluster.alloc_ids(request).await {
+            match cluster.call(request).await {
                 Ok(reply) => {
                     if let Some(pb::IdLease { first, end }) = reply.lease {
                         self.renew(IdLease { first, end });

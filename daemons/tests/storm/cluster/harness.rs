@@ -430,7 +430,7 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
         };
         let channel = Some(pb::ChannelRef { id, r#type });
         let request = pb::ReadRequest { channel, first: 1, last: 0, limit: READ_LIMIT, newest: false };
-        let ReplyResult::Read(reply) = client.call(Op::Read(request), CLUSTER_TIMEOUT).await? else {
+        let ReplyResult::Read(reply) = client.send_once(Op::Read(request), CLUSTER_TIMEOUT).await? else {
             bail!("unexpected reply to a read")
         };
         ensure!(

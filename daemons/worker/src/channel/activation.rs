@@ -126,7 +126,7 @@ impl Activation {
     async fn take_recovered_buckets(&self, damaged_pages: &mut Vec<DamagedPage>) -> Vec<u16> {
         let mut recovered = Vec::new();
         for page in std::mem::take(damaged_pages) {
-            match self.cluster.read_journal(page.request.clone()).await {
+            match self.cluster.call(page.request.clone()).await {
                 Err(err) if err.code() == Code::Damaged => damaged_pages.push(page),
                 _ => recovered.extend(page.buckets),
             }
@@ -243,7 +243,7 @@ async fn replay_group(
             without_messages: false,
             changes: false,
         };
-        let reply = match cluster.read_journal(request.clone()).await {
+        let reply = match cluster.call(request.clone()).await {
             Err(err) if err.code() == Code::Damaged => {
                 tracing::error!(%err, shard = group, "the journal of a shard is damaged, so its messages are refused");
                 let buckets = start_indexes.iter().map(|(bucket, _)| *bucket).collect();

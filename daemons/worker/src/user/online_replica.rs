@@ -177,7 +177,7 @@ async fn read_rows(cluster: &ClusterDataClient, bucket: Bucket) -> Result<Vec<On
     loop {
         let request =
             pb::SpoolRequest { queue: queue_name(bucket), limit: ONLINE_ROWS_PER_READ, after, all_nodes: false };
-        let page = cluster.read_spool(request).await?;
+        let page = cluster.call(request).await?;
         entries.extend(page.rows.iter().filter_map(decode_row));
         after = page.rows.last().and_then(|row| row.key.clone());
         if !page.more || after.is_none() {

@@ -65,7 +65,7 @@ impl ChannelTarget<'_> {
                 limit: SCAN_PAGE_MEMBERS,
                 changes_after: None,
             };
-            let page = node.scan_list(request).await?;
+            let page = node.call(request).await?;
             let last = if page.more { page.members.last().map(|member| member.uid.clone()) } else { None };
             for member in page.members {
                 if member.updated_at_ms >= since_ms {

@@ -61,7 +61,7 @@ pub async fn read_list(
         let after = members.last().map_or_else(String::new, |member| member.uid.clone());
         let request =
             pb::ScanRequest { list: Some(target.list_key(list)), after, limit: SCAN_PAGE_MEMBERS, changes_after: None };
-        let page = node.scan_list(request).await.map_err(|err| internal_error(error_text, &err))?;
+        let page = node.call(request).await.map_err(|err| internal_error(error_text, &err))?;
         let more = page.more && !page.members.is_empty();
         members.extend(page.members);
         if !more {

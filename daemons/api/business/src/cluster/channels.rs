@@ -203,10 +203,9 @@ pub async fn list_on_node(
             read_page_by_age(services, filter.channel_type.into(), paging).await.map_err(to_api_error)?;
         (found, Some(total), more)
     } else {
-        let mut found =
-            bucket_channels(services.monitor, Bucket::for_key(strip_cmd_suffix(&filter.channel_id)).index())
-                .await
-                .map_err(to_api_error)?;
+        let mut found = bucket_channels(services.node, Bucket::for_key(strip_cmd_suffix(&filter.channel_id)).index())
+            .await
+            .map_err(to_api_error)?;
         found.retain(|channel| {
             channel.id == filter.channel_id && [0, channel.r#type].contains(&filter.channel_type.into())
         });
@@ -234,10 +233,7 @@ async fn read_page_by_age(
     let age_page = Some(pb::AgePage { cursor: paging.cursor, newer: paging.newer });
     let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX);
     let type_filter = Some(channel_type).filter(|kind| *kind != 0);
-    match services
-        .monitor
-        .newest_rows(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() })
-        .await
+    match services.node.call(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() }).await
     {
         Ok(reply) => {
             let keys = reply.rows.into_iter().filter_map(|row| row.key);
@@ -253,7 +249,7 @@ async fn read_page_by_age(
                 by_age: age_page,
                 ..Default::default()
             };
-            let reply = services.monitor.channels(request).await?;
+            let reply = services.node.call(request).await?;
             Ok((reply.channels, reply.total.unwrap_or_default(), !reply.next.is_empty()))
         }
         Err(err) => Err(err),

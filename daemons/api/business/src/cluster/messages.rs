@@ -91,7 +91,7 @@ async fn resolve_cursor_id(
         limit: CURSOR_CANDIDATES_MAX,
         ..Default::default()
     };
-    let reply = services.monitor.search_messages(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let reply = services.node.call(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let ids: Vec<i64> = reply.messages.iter().filter_map(|found| candidate_id(found, seq)).collect();
     match ids.as_slice() {
         [id] => Ok(*id),
@@ -121,8 +121,7 @@ async fn find_in_any_type(
     let id = filter.channel.clone().unwrap_or_default().id;
     let limit = usize::try_from(filter.limit).unwrap_or(usize::MAX);
     let mut data = Vec::new();
-    let mut channels =
-        paging::bucket_channels(services.monitor, Bucket::for_key(strip_cmd_suffix(&id)).index()).await?;
+    let mut channels = paging::bucket_channels(services.node, Bucket::for_key(strip_cmd_suffix(&id)).index()).await?;
     channels.retain(|channel| channel.id == id);
     let has_several = channels.len() > 1;
     for channel in channels {
@@ -148,7 +147,7 @@ async fn find(
     let newer = filter.newer;
     let mut data = Vec::new();
     loop {
-        let reply = services.monitor.search_messages(filter.clone()).await?;
+        let reply = services.node.call(filter.clone()).await?;
         filter.limit = filter.limit.saturating_sub(u32::try_from(reply.messages.len()).unwrap_or(u32::MAX));
         let found = reply.messages.iter().filter_map(to_entry);
         if newer {
@@ -174,7 +173,7 @@ async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -
     let request =
         pb::FindRequest { channel: filter.channel.clone(), seqs: vec![position.seq], ..pb::FindRequest::default() };
     let found = if filter.channel.is_some() && position.seq > 0 {
-        services.node.find_messages(request).await?.records
+        services.node.call(request).await?.records
     } else {
         Vec::new().into()
     };

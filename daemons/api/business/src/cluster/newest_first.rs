@@ -38,7 +38,7 @@ impl<'a> NewestFirstReader<'a> {
             if collector.is_full() {
                 return Ok(None);
             }
-            match self.services.monitor.newest_rows(request).await {
+            match self.services.node.call(request).await {
                 Ok(reply) => {
                     self.has_started = true;
                     let page = request.page.map(|page| pb::AgePage { cursor: reply.next_cursor, ..page });
@@ -56,7 +56,7 @@ impl<'a> NewestFirstReader<'a> {
         }
         match &mut self.fallback_scan {
             Some(fallback_scan) => {
-                fallback_scan.next_batch(|bucket| bucket_rows(self.services.monitor, self.table, bucket)).await
+                fallback_scan.next_batch(|bucket| bucket_rows(self.services.node, self.table, bucket)).await
             }
             None => Ok(None),
         }

@@ -10,8 +10,8 @@ pub(super) use wk_types::hash::list_sort_key as sort_key_for;
 
 use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::limits::{LIST_BUCKET_CONCURRENCY, LIST_PAGE_SIZE_MAX, LIST_SCANNED_ROWS_MAX, ROWS_PAGE_SIZE};
+use crate::node::Node;
 use crate::node::NodeError;
-use crate::node::monitor::Monitor;
 
 /// Default number of entries on a page.
 const DEFAULT_PAGE_SIZE: usize = 20;
@@ -115,12 +115,12 @@ impl BucketScan {
 }
 
 /// All rows of a table in one bucket.
-pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -> Result<Vec<pb::PutRow>, NodeError> {
+pub async fn bucket_rows(node: &dyn Node, table: pb::Table, bucket: u16) -> Result<Vec<pb::PutRow>, NodeError> {
     let mut rows: Vec<pb::PutRow> = Vec::new();
     loop {
         let after = rows.last().and_then(|row| row.key.clone());
-        let page = monitor
-            .rows(pb::RowsRequest {
+        let page = node
+            .call(pb::RowsRequest {
                 table: table.into(),
                 bucket: bucket.into(),
                 after,
@@ -137,12 +137,12 @@ pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -
 }
 
 /// All channels of one bucket, each once.
-pub async fn bucket_channels(monitor: &dyn Monitor, bucket: u16) -> Result<Vec<pb::ChannelRef>, NodeError> {
+pub async fn bucket_channels(node: &dyn Node, bucket: u16) -> Result<Vec<pb::ChannelRef>, NodeError> {
     let mut channels = Vec::new();
     let mut after = Vec::new();
     loop {
-        let page = monitor
-            .channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE_SIZE, ..Default::default() })
+        let page = node
+            .call(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE_SIZE, ..Default::default() })
             .await?;
         channels.extend(page.channels);
         if page.next.is_empty() {

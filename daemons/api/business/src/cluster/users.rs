@@ -108,8 +108,8 @@ pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Store
     loop {
         let bucket = Bucket::for_key(uid).index().into();
         let page = services
-            .monitor
-            .rows(pb::RowsRequest {
+            .node
+            .call(pb::RowsRequest {
                 table,
                 bucket,
                 after: Some(after.clone()),
@@ -248,7 +248,7 @@ async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<V
     let mut entries = Vec::new();
     let mut scan = BucketScan::default();
     while entries.len() < min_count
-        && let Some(found) = scan.next_batch(|bucket| bucket_rows(services.monitor, pb::Table::User, bucket)).await?
+        && let Some(found) = scan.next_batch(|bucket| bucket_rows(services.node, pb::Table::User, bucket)).await?
     {
         for uid in found.into_iter().filter_map(|row| Some(row.key?.id)) {
             if entries.len() < min_count {

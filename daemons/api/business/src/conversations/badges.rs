@@ -32,8 +32,8 @@ pub async fn unread_totals(
 }
 
 async fn read_totals(node: &dyn Node, uids: Vec<String>) -> Result<Vec<UnreadTotal>, NodeError> {
-    let request = pb::UnreadTotalsRequest { uids: uids.clone(), red_dot_only: node.has_exact_conversations() };
-    let totals = node.unread_totals(request).await?.totals;
+    let request = pb::UnreadTotalsRequest { uids: uids.clone(), red_dot_only: node.status().exact_conversations };
+    let totals = node.call(request).await?.totals;
     if totals.len() != uids.len() {
         return Err(CallError::Mismatch.into());
     }

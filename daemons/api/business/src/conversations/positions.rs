@@ -16,7 +16,7 @@ use super::{
 };
 use crate::dto::{ClearUnread, DeleteConversation, SetUnread, Status};
 use crate::error::{ApiError, GENERIC_FAILURE, account_write_error};
-use crate::node::queries::{channel_ref, conversation_query, lookup_all};
+use crate::node::queries::{self, channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
 
 /// State of a chat after its read position has moved.
@@ -105,13 +105,13 @@ async fn move_read_position(
     let (head, row) = read_head_and_row(node, uid, channel, unread).await?;
     let read_seq = match request.read_to_msg_seq {
         Some(seen_seq) => seen_seq.min(head.last),
-        None if node.has_exact_conversations() && unread > 0 => head.newest_start_seq.saturating_sub(1),
+        None if node.status().exact_conversations && unread > 0 => head.newest_start_seq.saturating_sub(1),
         None => read_seq_for_unread(&head, request.unread),
     };
     let Some(mode) = merge_mode(node, uid, channel, row.as_ref(), caller).await? else { return Ok(None) };
     let mut row = row.unwrap_or_default();
     let mut change = pb::ConversationChange { read: Some(read_seq), ..Default::default() };
-    let may_raise = request.mark_unread && node.has_exact_conversations();
+    let may_raise = request.mark_unread && node.status().exact_conversations;
     if may_raise && read_seq < ReadPosition::from(&row).reported_read_seq(&head) {
         require_chat_state_level(node, "mark_unread")?;
         change.mark =
@@ -160,7 +160,7 @@ async fn read_head_and_row(
     if channel.is_cmd() {
         return Ok((pb::Head::default(), None));
     }
-    let red_dot_only = node.has_exact_conversations();
+    let red_dot_only = node.status().exact_conversations;
     let head = pb::HeadQuery { newest_count, red_dot_only, ..head_query(uid, channel, u32::MAX) };
     let queries = vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }, conversation_query(uid, channel)];
     let mut responses = lookup_all(node, queries).await.map_err(to_api_error)?.into_iter();
@@ -185,7 +185,7 @@ pub(super) async fn propose(
         ..values
     };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };
-    node.propose(vec![command]).await.map_err(to_api_error)
+    queries::propose(node, vec![command]).await.map_err(to_api_error)
 }
 
 fn to_api_error(err: NodeError) -> ApiError {

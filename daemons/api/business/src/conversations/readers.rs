@@ -98,8 +98,7 @@ async fn count_readers_in(
         message_seqs: request.message_seqs,
         excluded_uid: request.login_uid,
     };
-    let reply =
-        node.count_readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
+    let reply = node.call(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     Ok(ReaderCounts { status: 200, messages: reply.messages.into_iter().map(to_read_count).collect() })
 }
 
@@ -162,9 +161,8 @@ async fn scan_members(
         Recipients::Members(embedded_uid) => embedded_uid,
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(channel)) };
-    let reply = node
-        .scan_list(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit, changes_after: None })
-        .await?;
+    let reply =
+        node.call(pb::ScanRequest { list: Some(list), after: after.to_owned(), limit, changes_after: None }).await?;
     let uids = reply.members.into_iter().map(|member| member.uid).collect();
     Ok((insert_embedded_uid(uids, embedded_uid.filter(|embedded_uid| *embedded_uid > after), reply.more), reply.more))
 }

@@ -115,7 +115,7 @@ pub(super) async fn select_page(
         only_unread: filter != Filter::All,
         since_ms,
         include_removed: request.include_removed && since_ms > 0,
-        red_dot_only: node.has_exact_conversations(),
+        red_dot_only: node.status().exact_conversations,
         excluded_types: excluded_types.clone(),
         ..pb::ConversationSyncRequest::default()
     };

@@ -105,7 +105,7 @@ fn check_limit(active: &[(ChannelKey, pb::Conversation)], channel: &ChannelKey) 
 }
 
 fn without_ended_mute(node: &dyn Node, row: pb::Conversation) -> pb::Conversation {
-    if row.muted_until > node.clock().now_ms() / 1000 { row } else { pb::Conversation { muted_until: 0, ..row } }
+    if row.muted_until > node.status().clock.now_ms() / 1000 { row } else { pb::Conversation { muted_until: 0, ..row } }
 }
 
 fn to_response(uid: &str, channel: &ChannelKey, row: &pb::Conversation) -> ConversationSettings {

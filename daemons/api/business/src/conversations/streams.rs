@@ -50,7 +50,7 @@ async fn omit_open_streams(
     }
     // A phone counts the message when it arrives, at the end of the stream.
     for message in open.iter().filter(|message| message.message_seq > u64::from(conversation.readed_to_msg_seq)) {
-        let is_counted = message.header.red_dot == 1 || !node.has_exact_conversations();
+        let is_counted = message.header.red_dot == 1 || !node.status().exact_conversations;
         conversation.unread = conversation.unread.saturating_sub(is_counted.into());
     }
     conversation.describe_newest_message();

@@ -51,8 +51,8 @@ pub(super) async fn sync_page(
     let Some(limit) = parse_message_limit(request.msg_count) else { return Ok(Page::default()) };
     let _permit = permits.acquire(uid).await;
     // Taken before the read, so that a change during the read is newer than the version.
-    let now_ms = node.clock().now_ms();
-    let filter = Filter::new(&request, node.has_exact_conversations(), now_ms);
+    let now_ms = node.status().clock.now_ms();
+    let filter = Filter::new(&request, node.status().exact_conversations, now_ms);
     let page = select_page(node, permits, conversations_max, &request, filter, limit).await;
     let Page { items: mut entries, has_more } = page.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     entries.retain(is_returned);
@@ -64,7 +64,7 @@ pub(super) async fn sync_page(
     conversations.retain(|conversation| !conversation.recents.is_empty());
     conversations.extend(removed.into_iter().filter_map(|entry| to_removal(uid, entry)));
     for conversation in &mut conversations {
-        if node.has_exact_conversations() {
+        if node.status().exact_conversations {
             conversation.version = response_version(request.page, now_ms);
         }
         if request.login_uid == request.uid {

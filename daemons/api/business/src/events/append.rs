@@ -19,8 +19,8 @@ use crate::infra::text::fnv1a64;
 use crate::limits::DIAGNOSTIC_TIMEOUT;
 use crate::message_ids::resolve_ids;
 use crate::message_lookup::find_by_client_msg_no;
-use crate::node::queries::channel_ref;
-use crate::node::{Node, NodeError};
+use crate::node::queries::{channel_ref, lookup, propose};
+use crate::node::{Announcement, Node, NodeError};
 
 const APPEND_FAILED: &str = "追加事件失败！";
 /// Types of `stream.…` events, without this prefix. Only such events extend or end a text.
@@ -58,11 +58,11 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<AcceptedEv
     };
     let id = request.event_id.trim();
     let channel = ChannelKey::new(internal_id(kind, &request.channel_id, &from_uid), kind);
-    if node.enforces_expire() {
+    if node.status().enforce_expire {
         // The cluster daemon deletes expired messages without telling the owner, which would keep storing their text.
         let stream = find_stream(node, client_msg_no).await.map_err(|err| internal_error(APPEND_FAILED, &err))?;
         if stream.is_some_and(|stream| stream.deleted) {
-            node.announce_deletion(&channel_ref(&channel));
+            node.announce(Announcement::Deletion(&channel_ref(&channel)));
         }
     }
     let message_id = match request.message_idstr.unwrap_or(request.message_id).primary_range() {
@@ -175,7 +175,7 @@ fn refusal_error(refusal: EventRefusal) -> ApiError {
 /// Finds the channel, sender and id of a stream message by its `client_msg_no`. `None`: there is no such message.
 pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
     let query = pb::Query { kind: Some(pb::query::Kind::Row(pb::StreamRow::key(client_msg_no))) };
-    let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
+    let response = lookup(node, vec![query]).await?.pop().unwrap_or_default();
     match response.error {
         Some(error) => Err(wk_rpc::CallError::from(error).into()),
         None => Ok(response.value.and_then(|value| {
@@ -208,8 +208,8 @@ pub async fn register_stream(
         deleted: false,
     };
     let mut commands = vec![row.put_command(client_msg_no)];
-    if needs_idle_timeout && node.feature_level() >= LEVEL_MESSAGE_CHANGES {
+    if needs_idle_timeout && node.status().feature_level >= LEVEL_MESSAGE_CHANGES {
         commands.push(change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
     }
-    node.propose(commands).await
+    propose(node, commands).await
 }

@@ -22,7 +22,7 @@ use wk_types::features::LEVEL_MESSAGE_CHANGES;
 
 use crate::infra::text::fnv1a64;
 use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE_SIZE, IDLE_STREAMS_PERIOD};
-use crate::node::queries::lookup_all;
+use crate::node::queries::{lookup_all, propose, stored_events};
 use crate::node::{Node, NodeError};
 
 /// Revision of each open stream by its `client_msg_no`, and the time at which that revision was first seen.
@@ -45,7 +45,7 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
     let mut activity = Activity::new();
     loop {
         sleep((timeout / 10).clamp(IDLE_STREAMS_PERIOD.0, IDLE_STREAMS_PERIOD.1)).await;
-        if node.feature_level() >= LEVEL_MESSAGE_CHANGES {
+        if node.status().feature_level >= LEVEL_MESSAGE_CHANGES {
             match sweep(&*node, &activity, timeout).await {
                 Ok(current) => activity = current,
                 Err(err) => tracing::debug!(%err, "open streams were not checked"),
@@ -59,7 +59,7 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
     let mut after = String::new();
     loop {
         let page = node
-            .scan_list(pb::ScanRequest {
+            .call(pb::ScanRequest {
                 list: Some(open_streams_key()),
                 after,
                 limit: IDLE_STREAMS_PAGE_SIZE,
@@ -93,7 +93,7 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
             .await;
         client_msg_nos.retain(|client_msg_no| !activity.contains_key(client_msg_no));
         if !client_msg_nos.is_empty() {
-            node.propose(vec![change_open_streams(pb::command::Change::Remove, client_msg_nos)]).await?;
+            propose(node, vec![change_open_streams(pb::command::Change::Remove, client_msg_nos)]).await?;
         }
         if !page.more {
             return Ok(activity);
@@ -126,7 +126,7 @@ async fn load_open_streams(
         .collect();
     let states = rows
         .into_iter()
-        .zip(node.stored_events(pb::EventsRequest { streams, values_max: Some(0), public: false }).await?);
+        .zip(stored_events(node, pb::EventsRequest { streams, values_max: Some(0), public: false }).await?);
     Ok(states
         .filter(|(_, events)| !events.has_ended())
         .map(|((client_msg_no, row), events)| (client_msg_no, row, events))

@@ -20,7 +20,8 @@ pub(crate) async fn take_open_streams(
     channel: &ChannelKey,
     messages: &mut Vec<MessageResp>,
 ) -> Result<Vec<MessageResp>, NodeError> {
-    let lacks_text = |message: &MessageResp| awaits_text(message) && !is_abandoned(message, node.clock().now_ms());
+    let lacks_text =
+        |message: &MessageResp| awaits_text(message) && !is_abandoned(message, node.status().clock.now_ms());
     let is_open = |message: &mut MessageResp| lacks_text(message) && !message.stream.as_deref().is_some_and(has_ended);
     let open = messages.extract_if(.., is_open).collect();
     // These have ended without a text, or between the reads of the message and of its stream.
@@ -48,9 +49,7 @@ async fn reload_payload(node: &dyn Node, channel: &ChannelKey, message: &mut Mes
     let seq = message.message_seq;
     let request =
         pb::ReadRequest { channel: Some(channel_ref(channel)), first: seq, last: seq, limit: 1, newest: true };
-    let reply =
-        memory_budget::read(|| node.read_messages(request.clone()), |reply: &pb::ReadReply| reply.records.len())
-            .await?;
+    let reply = memory_budget::read(|| node.call(request.clone()), |reply: &pb::ReadReply| reply.records.len()).await?;
     if let Some(current) = decode_messages(channel, &reply.records)?.pop() {
         message.payload = current.payload;
         message.version = current.version;

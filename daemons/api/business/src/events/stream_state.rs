@@ -18,7 +18,7 @@ use crate::error::{ApiError, internal_error};
 use crate::events::SETTING_STREAM;
 use crate::infra::memory_budget;
 use crate::limits::{EVENTS_BYTES_MAX, EVENTS_LIMIT_DEFAULT, EVENTS_LIMIT_MAX, STREAMS_PER_QUERY};
-use crate::node::queries::channel_ref;
+use crate::node::queries::{channel_ref, stored_events};
 use crate::node::{Node, NodeError};
 
 /// Selects the stream messages of a channel.
@@ -134,7 +134,7 @@ fn stream_ref(channel: &ChannelKey, client_msg_no: &str) -> pb::StreamRef {
 
 /// Reads the current state of streams. Streams that have not ended are read from the owner of their channel.
 async fn read_current_state(node: &dyn Node, request: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
-    let mut states = node.stored_events(request.clone()).await?;
+    let mut states = stored_events(node, request.clone()).await?;
     let mut open: Vec<usize> =
         states.iter().enumerate().filter(|(_, events)| !events.all_keys_terminal()).map(|(index, _)| index).collect();
     if open.is_empty() {
@@ -158,7 +158,7 @@ async fn read_current_state(node: &dyn Node, request: pb::EventsRequest) -> Resu
         _ => false,
     });
     if !open.is_empty() {
-        for (index, events) in open.iter().zip(node.stored_events(request_for(&open)).await?) {
+        for (index, events) in open.iter().zip(stored_events(node, request_for(&open)).await?) {
             if let Some(stored) = states.get_mut(*index) {
                 *stored = events;
             }
@@ -267,14 +267,13 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     let client_msg_no = request.client_msg_no.trim();
     let read = async {
         let channel = resolve_channel(node, &request).await?;
-        let stored = node
-            .stored_events(pb::EventsRequest {
-                streams: vec![stream_ref(&channel, client_msg_no)],
-                ..pb::EventsRequest::default()
-            })
-            .await?
-            .pop()
-            .unwrap_or_default();
+        let stored = stored_events(
+            node,
+            pb::EventsRequest { streams: vec![stream_ref(&channel, client_msg_no)], ..pb::EventsRequest::default() },
+        )
+        .await?
+        .pop()
+        .unwrap_or_default();
         Ok(if is_text_replaced(node, &channel, client_msg_no, &stored).await? { pb::Events::default() } else { stored })
     };
     let stored = read.await.map_err(|err: NodeError| internal_error("加载事件失败！", &err))?;
@@ -320,9 +319,7 @@ async fn is_text_replaced(
     }
     let request =
         pb::FindRequest { channel: stream.channel, message_ids: vec![stream.message_id], ..pb::FindRequest::default() };
-    let found =
-        memory_budget::read(|| node.find_messages(request.clone()), |reply: &pb::FindReply| reply.records.len())
-            .await?;
+    let found = memory_budget::read(|| node.call(request.clone()), |reply: &pb::FindReply| reply.records.len()).await?;
     Ok(decode_messages(channel, &found.records)?
         .first()
         .is_some_and(|message| is_overwritten_by_edit(message, &fields)))

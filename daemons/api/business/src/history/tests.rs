@@ -186,7 +186,7 @@ fn corrupt_records_fail_to_decode() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let channel = group("g1");
     let request = pb::ReadRequest { channel: Some(channel_ref(&channel)), first: 1, limit: 2, ..Default::default() };
-    let records = runtime.block_on(cluster_with_log(2, 2).read_messages(request)).unwrap().records;
+    let records = runtime.block_on(<dyn Node>::call(&cluster_with_log(2, 2), request)).unwrap().records;
     assert_eq!(decode_messages(&channel, &records).unwrap().len(), 2);
     assert!(matches!(
         decode_messages(&channel, &records[..records.len() - 1]),

@@ -7,7 +7,6 @@ use wk_proto::api::v1::{NodeReport, ReportRequest};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::gateway::v1 as gateway;
 use wk_proto::worker::v1 as worker;
-use wk_rpc::ClusterDataClient;
 use wk_telemetry::{IntCounter, Metrics};
 use wk_types::InstanceName;
 
@@ -52,16 +51,6 @@ pub trait Monitor: Send + Sync + 'static {
     async fn raft_groups(&self) -> Result<cluster::StatusReply, NodeError>;
     /// Entries of one of these logs.
     async fn raft_log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError>;
-    /// Rows of a table in one bucket. With `last_bucket`, rows of many buckets, sorted by id.
-    async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError>;
-    /// Channels, selected like the rows in [`Monitor::rows`].
-    async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError>;
-    /// The newest rows of a table, or channels with messages.
-    async fn newest_rows(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError>;
-    /// Size of the messages of a channel, and the limits that apply to it.
-    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ChannelUsageReply, NodeError>;
-    /// Messages of all channels.
-    async fn search_messages(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError>;
     /// Metrics of every process of this node that responds.
     async fn metrics(&self) -> Vec<ProcessMetrics>;
 }
@@ -69,8 +58,6 @@ pub trait Monitor: Send + Sync + 'static {
 /// The implementation for a running node.
 #[derive(Clone)]
 pub struct LiveMonitor {
-    /// Client of the cluster daemon.
-    pub cluster_client: ClusterDataClient,
     /// Control calls to the other daemons.
     pub owners: Owners,
     pub reporter: Reporter,
@@ -144,26 +131,6 @@ impl Monitor for LiveMonitor {
 
     async fn raft_log(&self, request: cluster::LogRequest) -> Result<cluster::LogReply, NodeError> {
         Ok(self.owners.raft_log(request).await?)
-    }
-
-    async fn rows(&self, request: cluster::RowsRequest) -> Result<cluster::RowsReply, NodeError> {
-        Ok(self.cluster_client.list_rows(request).await?)
-    }
-
-    async fn channels(&self, request: cluster::ChannelsRequest) -> Result<cluster::ChannelsReply, NodeError> {
-        Ok(self.cluster_client.list_channels(request).await?)
-    }
-
-    async fn newest_rows(&self, request: cluster::NewestRequest) -> Result<cluster::NewestReply, NodeError> {
-        Ok(self.cluster_client.newest_rows(request).await?)
-    }
-
-    async fn channel_disk_usage(&self, channel: cluster::ChannelRef) -> Result<cluster::ChannelUsageReply, NodeError> {
-        Ok(self.cluster_client.channel_disk_usage(channel).await?)
-    }
-
-    async fn search_messages(&self, request: cluster::SearchRequest) -> Result<cluster::SearchReply, NodeError> {
-        Ok(self.cluster_client.search_messages(request).await?)
     }
 
     async fn metrics(&self) -> Vec<ProcessMetrics> {

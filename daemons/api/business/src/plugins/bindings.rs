@@ -9,6 +9,7 @@ use wk_proto::cluster::v1 as pb;
 use crate::dto::{PluginBinding, PluginBindingRequest, Status};
 use crate::error::{ApiError, GENERIC_FAILURE, internal_error};
 use crate::limits::SCAN_PAGE_MEMBERS;
+use crate::node::queries::propose;
 use crate::node::{Node, NodeError};
 
 /// `POST /plugin/bind` and `/plugin/unbind`.
@@ -20,7 +21,7 @@ pub async fn set_binding(node: &dyn Node, request: PluginBindingRequest, add: bo
         return Err(ApiError::bad_request("plugin_no is invalid"));
     }
     let binding = Binding { uid: request.uid, plugin_no: request.plugin_no };
-    node.propose(vec![binding.to_command(add)]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+    propose(node, vec![binding.to_command(add)]).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     Ok(Status::OK)
 }
 
@@ -44,7 +45,7 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
             limit: SCAN_PAGE_MEMBERS,
             changes_after: None,
         };
-        let page = node.scan_list(request).await?;
+        let page = node.call(request).await?;
         let bindings = page.members.iter().filter_map(|member| Binding::parse(&member.uid));
         let count_before = found.len();
         found.extend(bindings.filter(|binding| binding.uid == uid));
@@ -66,7 +67,7 @@ pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<Plu
             limit: SCAN_PAGE_MEMBERS,
             changes_after: None,
         };
-        let page = node.scan_list(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+        let page = node.call(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
         let Some(last) = page.members.last().map(|member| member.uid.clone()) else { break };
         let bindings = page.members.into_iter().filter_map(|member| Some((Binding::parse(&member.uid)?, member)));
         let matching = bindings.filter(|(binding, _)| {

@@ -13,7 +13,7 @@ use tokio::join;
 use tokio::time::timeout;
 use wk_business::dto::RequestedId;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::Node;
 use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest};
 use wk_types::channel::split_person_id;
 use wk_types::{BUCKETS, ChannelType};
@@ -90,10 +90,8 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let mut is_incomplete = false;
     let mut is_substring = false;
     if !search.is_empty() {
-        let (users, channels) = join!(
-            users::find_by_prefix(&*pages.monitor, &search, "", HITS_MAX),
-            find_channels(&*pages.monitor, &search)
-        );
+        let (users, channels) =
+            join!(users::find_by_prefix(pages.services(), &search, "", HITS_MAX), find_channels(&*pages.node, &search));
         let node_table = pages.node_table.get();
         let processes = node_table.instances().map(|row| row.name.to_string()).filter(|name| name.starts_with(&search));
         (has_more, is_incomplete) = (users.has_more, users.gateway_down || users.cluster_down || channels.is_none());
@@ -109,7 +107,7 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
             hits.extend(message_hit(t, &search));
         }
         if hits.is_empty() && !is_incomplete {
-            let substring_hits = find_substring(&*pages.monitor, &search, HITS_MAX).await;
+            let substring_hits = find_substring(pages.services(), &search, HITS_MAX).await;
             hits.extend(substring_hits.users.into_iter().map(|uid| user_hit(t, uid)));
             hits.extend(substring_hits.channels.into_iter().map(|channel| channel_hit(t, channel)));
             (is_substring, has_more) = (true, substring_hits.is_partial);
@@ -168,11 +166,11 @@ fn user_hits(t: Lang, found: FoundUsers) -> impl Iterator<Item = Hit> {
 }
 
 /// Returns channels whose id begins with `prefix`, and whether there are more. `None`: the cluster does not answer.
-async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<ChannelRef>, bool)> {
+async fn find_channels(node: &dyn Node, prefix: &str) -> Option<(Vec<ChannelRef>, bool)> {
     let limit = u32::try_from(HITS_MAX).unwrap_or(u32::MAX);
     let last_bucket = Some(u32::from(BUCKETS) - 1);
     let request = ChannelsRequest { limit, prefix: prefix.to_owned(), last_bucket, ..ChannelsRequest::default() };
-    let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
+    let reply = timeout(MANAGER_PAGE_DEADLINE, node.call(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "channels cannot be listed")).ok()?;
     let has_more = !reply.next.is_empty();
     Some((reply.channels, has_more))

@@ -264,7 +264,7 @@ pub(super) async fn offload_to_pool(State(api): State<Api>, request: Request, ne
     };
     let mut response = result.unwrap_or_else(|_| ApiError::Unavailable("server is stopping").into_response());
     let headers = response.headers_mut();
-    headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.content_epoch()));
+    headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.status().content_epoch));
     // Let web pages of other origins read these headers.
     headers
         .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch, X-WK-Truncated"));

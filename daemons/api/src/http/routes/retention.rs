@@ -46,5 +46,5 @@ pub(super) async fn set(State(api): State<Api>, StrictJson(request): StrictJson<
 pub(super) async fn limits(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["channel_id", "channel_type", "login_uid"])?;
     let uid_and_channel = (query.first("login_uid"), query.first("channel_id"));
-    ok(&retention::get_limits(&*api.node, &*api.monitor, uid_and_channel, query.strict_number("channel_type")?).await?)
+    ok(&retention::get_limits(&*api.node, uid_and_channel, query.strict_number("channel_type")?).await?)
 }

@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::timeout;
 use wk_business::dto::MigrationState;
 use wk_business::error::{ApiError, Problem, json_response};
+use wk_business::node::queries::lookup;
 use wk_business::node::{NodeError, diagnostics};
 use wk_lifecycle::NodeLease;
 use wk_proto::cluster::v1 as pb;
@@ -37,7 +38,7 @@ pub(super) struct Health {
 pub(super) async fn health(State(api): State<Api>) -> Response {
     let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
     let query = pb::Query { kind: Some(pb::query::Kind::Row(row)) };
-    let message = match timeout(HEALTH_DEADLINE, api.node.lookup(vec![query])).await {
+    let message = match timeout(HEALTH_DEADLINE, lookup(&*api.node, vec![query])).await {
         Ok(Ok(results)) => match results.first().and_then(|result| result.error.as_ref()) {
             Some(error) => cluster_error_text(error.code()),
             None => return json_response(StatusCode::OK, &Health { status: "ok", message: None }),

@@ -16,14 +16,15 @@ use tower::ServiceExt as _;
 use wk_business::config::MonitoringSettings;
 use wk_business::error::Problem;
 use wk_business::limits;
-use wk_business::node::NodeError;
 use wk_business::node::pending_events::EventOutcome;
-use wk_link::item::{Body as _, ChannelSend, EditNotice, Event, EventRefusal, Sendack};
+use wk_business::node::{Announcement, NodeError, NodeStatus};
+use wk_link::item::{Body as _, ChannelSend, Event, EventRefusal, Sendack};
 use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_manager::pages::action_text;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1 as worker;
-use wk_rpc::Table;
+use wk_rpc::client::ReplyResult;
+use wk_rpc::{CallError, ClusterClock, Op, Table};
 use wk_types::{Bucket, Reason};
 
 use super::*;
@@ -82,18 +83,16 @@ struct FakeNode {
     system_uid_reloads: AtomicI64,
     /// Time at which the members of all lists were added. Unit: ms since 1970.
     members_added_ms: AtomicI64,
+    /// Simulates a table that is too large for the cluster daemon to sort.
+    refuses_to_sort: AtomicBool,
 }
 
 impl FakeNode {
     fn fail_if_set(&self) -> Result<(), NodeError> {
         if self.should_fail.load(Ordering::Relaxed) { Err(NodeError::SendDeadline) } else { Ok(()) }
     }
-}
 
-#[tonic::async_trait]
-impl Node for FakeNode {
-    async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::QueryResult>, NodeError> {
-        self.fail_if_set()?;
+    async fn lookup(&self, queries: Vec<pb::Query>) -> Vec<pb::QueryResult> {
         if self.is_unresponsive.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
@@ -105,17 +104,16 @@ impl Node for FakeNode {
             Some(pb::query::Kind::LastSeq(_)) => pb::QueryResult { number: 2, ..Default::default() },
             _ => pb::QueryResult::default(),
         };
-        Ok(queries.into_iter().map(resolve).collect())
+        queries.into_iter().map(resolve).collect()
     }
 
-    async fn read_messages(&self, request: pb::ReadRequest) -> Result<pb::ReadReply, NodeError> {
-        self.fail_if_set()?;
+    fn read(&self, request: pb::ReadRequest) -> pb::ReadReply {
         let on_next_read = self.on_next_read.lock().take();
         if let Some(callback) = on_next_read {
             callback();
         }
         if request.channel.unwrap_or_default().id == "empty" {
-            return Ok(pb::ReadReply::default());
+            return pb::ReadReply::default();
         }
         let mut records = BytesMut::new();
         let message = Message {
@@ -131,116 +129,117 @@ impl Node for FakeNode {
             payload: b"hi",
         };
         StoredMessage::encode_from_row(&mut records, 2, &encode_row(9, &encode_message(&message)));
-        Ok(pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2, has_reactions: false })
+        pb::ReadReply { count: 1, records: records.to_vec().into(), last_seq: 2, has_reactions: false }
     }
 
-    async fn find_messages(&self, request: pb::FindRequest) -> Result<pb::FindReply, NodeError> {
-        self.fail_if_set()?;
-        messages::fake_find(&request)
-    }
-
-    fn feature_level(&self) -> u32 {
-        wk_types::features::LEVEL_NEWEST
-    }
-
-    fn content_epoch(&self) -> u64 {
-        self.content_epoch.load(Ordering::Relaxed)
-    }
-
-    async fn edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, NodeError> {
-        self.fail_if_set()?;
-        let reply = edits::fake_edit(&request);
-        self.edits.lock().push(request);
-        Ok(reply)
-    }
-
-    fn announce_edit(&self, notice: &EditNotice<'_>) {
-        self.announced_edits.lock().push((
-            notice.channel_id.into(),
-            notice.message_id,
-            notice.message_seq,
-            notice.version,
-        ));
-    }
-
-    async fn edited_messages(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
-        self.fail_if_set()?;
-        Ok(edits::fake_edited_messages(&request))
-    }
-
-    fn announce_deletion(&self, _: &pb::ChannelRef) {}
-
-    async fn delete_messages(&self, request: pb::FindRequest) -> Result<u64, NodeError> {
-        self.fail_if_set()?;
-        Ok((request.seqs.len() + request.message_ids.len() + request.client_msg_nos.len()) as u64)
-    }
-
-    async fn clear_messages(&self, request: pb::ClearRequest) -> Result<u64, NodeError> {
-        self.fail_if_set()?;
-        Ok(match request.before {
-            Some(pb::clear_request::Before::Seq(seq)) => seq,
-            Some(pb::clear_request::Before::Second(second)) => second.cast_unsigned(),
-            None => u64::MAX,
-        })
-    }
-
-    async fn scan_list(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
-        self.fail_if_set()?;
+    fn scan(&self, request: &pb::ScanRequest) -> pb::ScanReply {
         if request.list.as_ref().is_some_and(|list| list.list() == pb::List::Plugins) {
-            return Ok(plugins::fake_scan(&self.writes.lock(), &request));
+            return plugins::fake_scan(&self.writes.lock(), request);
         }
         let updated_at_ms = self.members_added_ms.load(Ordering::Relaxed).max(1500);
         let member = |uid: &str| pb::Member { uid: uid.into(), created_at_ms: 0, updated_at_ms };
         // Two pages of one member each.
-        Ok(if request.after.is_empty() {
+        if request.after.is_empty() {
             pb::ScanReply { members: vec![member("u1")], more: true, changes: Vec::new() }
         } else {
             pb::ScanReply { members: vec![member("u2")], more: false, changes: Vec::new() }
-        })
+        }
     }
 
-    async fn sync_conversations(&self, _: pb::ConversationSyncRequest) -> Result<pb::ConversationSyncReply, NodeError> {
-        self.fail_if_set()?;
-        Ok(pb::ConversationSyncReply::default())
-    }
-
-    async fn count_readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {
-        self.fail_if_set()?;
-        let members = if request.excluded_uid.is_empty() { 3 } else { 2 };
-        let read_by = |message_seq| pb::ReadCount { message_seq, read: 1, unread: members - 1 };
-        Ok(pb::ReadersReply {
-            messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect(),
-        })
-    }
-
-    async fn unread_totals(&self, request: pb::UnreadTotalsRequest) -> Result<pb::UnreadTotalsReply, NodeError> {
-        self.fail_if_set()?;
-        Ok(pb::UnreadTotalsReply { totals: vec![pb::UnreadTotal::default(); request.uids.len()] })
-    }
-
-    async fn conversations(&self, _: pb::ConversationsRequest) -> Result<pb::ConversationsReply, NodeError> {
-        self.fail_if_set()?;
-        Ok(pb::ConversationsReply::default())
-    }
-
-    async fn recent_messages(
-        &self,
-        channels: Vec<pb::HeadQuery>,
-        _: u32,
-    ) -> Result<Vec<pb::RecentMessages>, NodeError> {
-        self.fail_if_set()?;
-        Ok(channels.iter().map(|_| pb::RecentMessages::default()).collect())
-    }
-
-    async fn propose(&self, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        self.fail_if_set()?;
+    fn propose(&self, commands: Vec<pb::Command>) {
         for command in &commands {
             if let Some(pb::command::Change::Put(pb::PutRow { key: Some(key), value })) = &command.change {
                 self.rows.lock().insert((key.id.clone(), key.sub), value.clone());
             }
         }
         self.writes.lock().push(("cluster", String::new(), commands));
-        Ok(())
+    }
+}
+
+fn fake_clear(request: &pb::ClearRequest) -> pb::RemovedReply {
+    let messages = match request.before {
+        Some(pb::clear_request::Before::Seq(seq)) => seq,
+        Some(pb::clear_request::Before::Second(second)) => second.cast_unsigned(),
+        None => u64::MAX,
+    };
+    pb::RemovedReply { messages }
+}
+
+fn fake_readers(request: pb::ReadersRequest) -> pb::ReadersReply {
+    let members = if request.excluded_uid.is_empty() { 3 } else { 2 };
+    let read_by = |message_seq| pb::ReadCount { message_seq, read: 1, unread: members - 1 };
+    pb::ReadersReply { messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect() }
+}
+
+#[tonic::async_trait]
+impl Node for FakeNode {
+    async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError> {
+        self.fail_if_set()?;
+        Ok(match op {
+            Op::Lookup(request) => ReplyResult::Lookup(pb::LookupReply { results: self.lookup(request.queries).await }),
+            Op::Read(request) => ReplyResult::Read(self.read(request)),
+            Op::Find(request) => ReplyResult::Find(messages::fake_find(&request)?),
+            Op::Edit(request) => {
+                let reply = edits::fake_edit(&request);
+                self.edits.lock().push(request);
+                ReplyResult::Edit(reply)
+            }
+            Op::Edited(request) => ReplyResult::Edited(edits::fake_edited_messages(&request)),
+            Op::Delete(request) => {
+                let count = request.seqs.len() + request.message_ids.len() + request.client_msg_nos.len();
+                ReplyResult::Delete(pb::RemovedReply { messages: count as u64 })
+            }
+            Op::Clear(request) => ReplyResult::Clear(fake_clear(&request)),
+            Op::Scan(request) => ReplyResult::Scan(self.scan(&request)),
+            Op::ConversationSync(_) => ReplyResult::ConversationSync(pb::ConversationSyncReply::default()),
+            Op::Conversations(_) => ReplyResult::Conversations(pb::ConversationsReply::default()),
+            Op::Readers(request) => ReplyResult::Readers(fake_readers(request)),
+            Op::UnreadTotals(request) => {
+                let totals = vec![pb::UnreadTotal::default(); request.uids.len()];
+                ReplyResult::UnreadTotals(pb::UnreadTotalsReply { totals })
+            }
+            Op::Recent(request) => {
+                let channels = vec![pb::RecentMessages::default(); request.channels.len()];
+                ReplyResult::Recent(pb::RecentReply { channels })
+            }
+            Op::Events(request) => {
+                ReplyResult::Events(pb::EventsReply { events: vec![pb::Events::default(); request.streams.len()] })
+            }
+            Op::Propose(request) => {
+                self.propose(request.commands);
+                ReplyResult::Propose(pb::ProposeReply::default())
+            }
+            Op::Rows(request) => ReplyResult::Rows(cluster::fake_rows(&request)),
+            Op::Channels(request) => ReplyResult::Channels(cluster::fake_channels(&request)),
+            Op::Newest(_) if self.refuses_to_sort.load(Ordering::Relaxed) => {
+                let error = pb::Error { code: pb::Code::TooLarge.into(), ..pb::Error::default() };
+                return Err(CallError::from(error).into());
+            }
+            Op::Newest(request) => ReplyResult::Newest(cluster::fake_newest(&request)),
+            Op::ChannelUsage(_) => {
+                let limits = Some(pb::RetentionRow::default());
+                ReplyResult::ChannelUsage(pb::ChannelUsageReply { bytes: 340, limits })
+            }
+            Op::Search(request) => ReplyResult::Search(cluster::fake_search(&request)),
+            _ => return Err(CallError::NotSent.into()),
+        })
+    }
+
+    fn status(&self) -> NodeStatus {
+        NodeStatus {
+            feature_level: wk_types::features::LEVEL_NEWEST,
+            content_epoch: self.content_epoch.load(Ordering::Relaxed),
+            clock: ClusterClock::default(),
+            exact_conversations: false,
+            enforce_expire: false,
+        }
+    }
+
+    fn announce(&self, announcement: Announcement<'_>) {
+        if let Announcement::Edit(notice) = announcement {
+            let edit = (notice.channel_id.into(), notice.message_id, notice.message_seq, notice.version);
+            self.announced_edits.lock().push(edit);
+        }
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
@@ -300,14 +299,6 @@ impl Node for FakeNode {
             id: event.id.into(),
             from_uid: "bot".into(),
         })
-    }
-
-    async fn stored_events(
-        &self,
-        pb::EventsRequest { streams, .. }: pb::EventsRequest,
-    ) -> Result<Vec<pb::Events>, NodeError> {
-        self.fail_if_set()?;
-        Ok(vec![pb::Events::default(); streams.len()])
     }
 
     async fn live_stream_state(&self, _: pb::EventsRequest) -> Vec<pb::Events> {

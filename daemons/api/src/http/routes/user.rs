@@ -140,7 +140,7 @@ pub(super) async fn unmute(
     responses((status = 200, body = UserRestrictionPage), (status = 400, body = Problem)))]
 pub(super) async fn bans(State(api): State<Api>, query: Query) -> HandlerResult {
     query.check_names(&["from"])?;
-    ok(&restrictions::list_users(&*api.monitor, query.strict_number("from")?).await?)
+    ok(&restrictions::list_users(&*api.node, query.strict_number("from")?).await?)
 }
 
 /// Erases a user's messages, tokens, list entries and read positions. If `done` is false in the response, the erasure

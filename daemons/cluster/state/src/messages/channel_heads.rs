@@ -1,5 +1,6 @@
 //! Newest messages and counts of channels, from which conversations are built.
 
+use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
@@ -142,6 +143,14 @@ pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::Recen
         }
     }
     Ok(reply)
+}
+
+impl DatabaseQuery<DataDb, Refusal> for pb::RecentRequest {
+    type Reply = pb::RecentReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        read_recent(db, self)
+    }
 }
 
 /// Number of channel rows per batch read. One batch costs less than single reads.

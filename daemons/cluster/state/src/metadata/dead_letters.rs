@@ -5,6 +5,7 @@
 use bytes::{BufMut, BytesMut};
 use prost::Message;
 use wk_link::codec::Reader;
+use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
 use wk_store::keys::{meta, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
@@ -192,6 +193,14 @@ pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLet
     let usage = db.get(Cf::Meta, counter_key(endpoint))?.map_or(Ok(Usage::default()), |value| Usage::decode(&value))?;
     (reply.count, reply.bytes) = (usage.count, usage.bytes);
     Ok(reply)
+}
+
+impl DatabaseQuery<DataDb, Refusal> for pb::DeadLettersRequest {
+    type Reply = pb::DeadLettersReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        read(db, self)
+    }
 }
 
 #[cfg(test)]

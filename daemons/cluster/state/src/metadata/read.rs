@@ -1,6 +1,7 @@
 //! Reads of metadata. All calls block: point reads may run anywhere, scans belong on a reader thread.
 
 use bytes::Bytes;
+use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
@@ -89,6 +90,14 @@ pub fn conversations(db: &DataDb, request: &pb::ConversationsRequest) -> Result<
     Ok(pb::ConversationsReply { conversations, more: row_count > limit })
 }
 
+impl DatabaseQuery<DataDb, Refusal> for pb::ConversationsRequest {
+    type Reply = pb::ConversationsReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        conversations(db, self)
+    }
+}
+
 /// Passes the type and id of the channel, and the row of each conversation after `after` to `visit`, until it returns
 /// false.
 pub(super) fn scan_conversations(
@@ -157,6 +166,14 @@ pub fn pending_updates(db: &DataDb, request: &pb::PendingUpdatesRequest) -> Resu
         }
     }
     Ok(reply)
+}
+
+impl DatabaseQuery<DataDb, Refusal> for pb::PendingUpdatesRequest {
+    type Reply = pb::PendingUpdatesReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        pending_updates(db, self)
+    }
 }
 
 /// Checks the maximum number of rows in an answer.

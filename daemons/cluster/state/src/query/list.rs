@@ -1,5 +1,6 @@
 //! Lists the channels of a bucket, and the rows of a table.
 
+use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
@@ -155,6 +156,14 @@ pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply
     })?;
     result?;
     Ok(reply)
+}
+
+impl DatabaseQuery<DataDb, Refusal> for pb::RowsRequest {
+    type Reply = pb::RowsReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        list_rows(db, self)
+    }
 }
 
 pub(super) fn parse_bucket(index: u32) -> Result<Bucket, Refusal> {

@@ -1,5 +1,6 @@
 //! Reads the reactions of a channel: by change, by message, or by user.
 
+use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
 use wk_store::keys::{IdxKey, idx_decode, idx_reaction_change};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError};
@@ -50,6 +51,14 @@ pub fn list_changes(db: &DataDb, request: &pb::ReactionChangesRequest) -> Result
     Ok(reply)
 }
 
+impl DatabaseQuery<DataDb, Refusal> for pb::ReactionChangesRequest {
+    type Reply = pb::ReactionChangesReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        list_changes(db, self)
+    }
+}
+
 /// Current reactions to a range of messages. The caller bounds the reply with the range and the limit.
 pub fn list_for_messages(
     db: &DataDb,
@@ -75,6 +84,14 @@ pub fn list_for_messages(
         Ok(ScanStep::Next)
     })?;
     Ok(reply)
+}
+
+impl DatabaseQuery<DataDb, Refusal> for pb::MessageReactionsRequest {
+    type Reply = pb::MessageReactionsReply;
+
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+        list_for_messages(db, self)
+    }
 }
 
 /// Sequences of up to [`ROWS_PER_READ_MAX`] messages, from `first_seq` on, that have a row of this user. Trimmed

@@ -257,7 +257,7 @@ impl Inner {
         let mut has_more = self.is_enabled(level);
         while has_more {
             let request = pb::SpoolRequest { queue: self.queue.clone(), limit: READ_ROWS, after, all_nodes: false };
-            let page = self.cluster.read_spool(request).await?;
+            let page = self.cluster.call(request).await?;
             page.rows.iter().for_each(|row| chunks::assemble(&mut contents, row));
             after = page.rows.last().and_then(|row| row.key.clone());
             has_more = page.more;

@@ -48,7 +48,7 @@ fn alloc(owner: u64) -> Op {
 /// Returns the first id of the lease, which the fake server sets to `owner`.
 async fn alloc_ids(cluster: &ClusterDataClient, owner: u64) -> Result<i64, CallError> {
     cluster
-        .alloc_ids(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
+        .call(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
         .await
         .map(|reply| reply.lease.expect("a lease").first)
 }
@@ -69,7 +69,7 @@ async fn calls_return_responses_refusals_and_timeouts() {
         other => unreachable!("{other:?}"),
     }
     // The server gets the request and does not answer, so the outcome is unknown.
-    assert!(matches!(cluster.call(alloc(7), Duration::from_millis(500)).await, Err(CallError::UnknownOutcome)));
+    assert!(matches!(cluster.send_once(alloc(7), Duration::from_millis(500)).await, Err(CallError::UnknownOutcome)));
     assert_eq!(cluster.in_flight(), 0);
     let results = futures_util::future::join_all((1..500).map(|n| alloc_ids(&cluster, n * 2))).await;
     for (n, first) in (1..500_i64).zip(results) {
@@ -81,7 +81,7 @@ async fn calls_return_responses_refusals_and_timeouts() {
 async fn call_without_cluster_fails_with_not_sent() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = ClusterDataClient::connect(table::watch(dir.path().join("node.sock"), "test", 1));
-    let outcome = cluster.call(alloc(2), Duration::from_millis(30)).await;
+    let outcome = cluster.send_once(alloc(2), Duration::from_millis(30)).await;
     assert!(matches!(outcome, Err(CallError::NotSent)), "{outcome:?}");
 }
 
@@ -97,7 +97,7 @@ async fn restart_fails_pending_calls_and_serves_new_ones() {
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
-        async move { cluster.call(alloc(7), TEST_TIMEOUT).await }
+        async move { cluster.send_once(alloc(7), TEST_TIMEOUT).await }
     });
     wait_for_ignored_request(&first_ignored).await;
     first.shutdown().await;
@@ -106,7 +106,7 @@ async fn restart_fails_pending_calls_and_serves_new_ones() {
     let outcome = tokio::time::timeout(TEST_TIMEOUT, pending_call).await.unwrap().unwrap();
     assert!(matches!(outcome, Err(CallError::UnknownOutcome)), "{outcome:?}");
     // The next call waits for the new process.
-    assert_eq!(cluster.call(alloc(4), TEST_TIMEOUT).await.map(|_| ()).map_err(|e| e.to_string()), Ok(()));
+    assert_eq!(cluster.send_once(alloc(4), TEST_TIMEOUT).await.map(|_| ()).map_err(|e| e.to_string()), Ok(()));
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn read_is_retried_after_restart() {
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     let pending_call = tokio::spawn({
         let cluster = cluster.clone();
-        async move { cluster.read_messages(ReadRequest::default()).await }
+        async move { cluster.call(ReadRequest::default()).await }
     });
     wait_for_ignored_request(&first_ignored).await;
     let (_, second_ignored) = start_cluster(&new);
@@ -131,7 +131,7 @@ async fn read_is_retried_after_restart() {
     assert!(response.is_ok(), "{response:?}");
     // No response comes, so the deadline passes.
     second_ignored.send_replace(0);
-    assert!(matches!(cluster.read_messages(ReadRequest::default()).await, Err(CallError::UnknownOutcome)));
+    assert!(matches!(cluster.call(ReadRequest::default()).await, Err(CallError::UnknownOutcome)));
 }
 
 #[tokio::test]

@@ -97,13 +97,13 @@ async fn write_text(
         if cluster.feature_level() < LEVEL_MESSAGE_CHANGES {
             Ok(())
         } else {
-            cluster.edit_message(edit_request(0, &[])).await.map(drop)
+            cluster.call(edit_request(0, &[])).await.map(drop)
         }
     };
     for _ in 0..EDIT_ATTEMPTS_MAX {
         let request =
             pb::ReadRequest { channel: stream.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
-        let page = cluster.read_messages(request).await?;
+        let page = cluster.call(request).await?;
         let stored = StoredMessage::read_all(&page.records).map_err(|_| CallError::Mismatch)?;
         let Some(&StoredMessage { timestamp_s, message, last_edit, .. }) = stored.first() else { return Ok(None) };
         if !is_streaming_message(&message) {
@@ -121,7 +121,7 @@ async fn write_text(
         if version > 0 {
             // Repeat the last edit, which changes nothing. The response shows whether the node itself made it, and not
             // a backend.
-            let repeated = cluster.edit_message(edit_request(version - 1, message.payload)).await?;
+            let repeated = cluster.call(edit_request(version - 1, message.payload)).await?;
             let own_edit = Some(&repeated).filter(|reply| reply.result() == EditResult::Done);
             if own_edit.is_none() || new_payload.is_none() {
                 return Ok(Some(to_completed(message.payload, own_edit)));
@@ -131,7 +131,7 @@ async fn write_text(
             record_end().await?;
             return Ok((!failed || has_content(message.payload)).then(|| to_completed(message.payload, None)));
         };
-        let reply = cluster.edit_message(edit_request(version, new_payload)).await?;
+        let reply = cluster.call(edit_request(version, new_payload)).await?;
         match reply.result() {
             EditResult::Done => return Ok(Some(to_completed(new_payload, Some(&reply)))),
             EditResult::Conflict => {}
@@ -179,7 +179,7 @@ async fn find_by_client_msg_no(
         client_msg_nos: vec![stream.client_msg_no.clone()],
         ..Default::default()
     };
-    let found = cluster.find_messages(request).await?;
+    let found = cluster.call(request).await?;
     let stored = StoredMessage::read_all(&found.records).map_err(|_| CallError::Mismatch)?;
     let backend_message = stored.iter().find(|stored| stored.message.client_seq == 0);
     Ok(backend_message.map(|stored| (stored.message.message_id, stored.message_seq)))

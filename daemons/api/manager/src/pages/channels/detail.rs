@@ -204,7 +204,8 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
     let node = &*pages.node;
     let name = request.name;
     let users = read_users(node, request);
-    let storage_info = async { Ok(pages.monitor.channel_disk_usage(name.to_ref()).await.ok()) };
+    let storage_info =
+        async { Ok(pages.node.call(pb::ChannelUsageRequest { channel: Some(name.to_ref()) }).await.ok()) };
     let (responses, (users, more_users), storage_info, messages) =
         tokio::try_join!(lookup_all(node, lookup_queries(name)), users, storage_info, read_messages(pages, request))?;
     let mut responses = responses.into_iter();
@@ -247,7 +248,7 @@ async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<R
         limit: PAGE_ROWS,
         changes_after: None,
     };
-    let reply = node.scan_list(scan).await?;
+    let reply = node.call(scan).await?;
     let users = reply.members.into_iter().map(|member| Reader { uid: member.uid, ..Reader::default() });
     Ok((users.collect(), reply.more))
 }

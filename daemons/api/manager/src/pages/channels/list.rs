@@ -114,7 +114,7 @@ async fn read_page(
     let sorted_by_id = newest.is_none();
     let reply = match newest {
         Some(reply) => reply,
-        None => pages.monitor.channels(pb::ChannelsRequest { newest: false, ..request }).await?,
+        None => pages.node.call(pb::ChannelsRequest { newest: false, ..request }).await?,
     };
     let pair = if after.is_empty() && [0, 1].contains(&kind) { parse_user_pair(search) } else { None };
     let names = pair.into_iter().chain(reply.channels.into_iter().map(ChannelName::from_ref)).collect::<Vec<_>>();
@@ -140,7 +140,7 @@ async fn read_newest_first(
     pages: &Pages,
     request: pb::ChannelsRequest,
 ) -> Result<Option<pb::ChannelsReply>, NodeError> {
-    match pages.monitor.channels(request).await {
+    match pages.node.call(request).await {
         Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Overloaded) => Ok(None),
         reply => reply.map(Some),
     }

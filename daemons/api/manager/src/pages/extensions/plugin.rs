@@ -175,7 +175,7 @@ async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> FetchResult
         limit: SCAN_PAGE_MEMBERS,
         changes_after: None,
     };
-    let scan = tokio::time::timeout(MANAGER_PAGE_DEADLINE, pages.node.scan_list(request));
+    let scan = tokio::time::timeout(MANAGER_PAGE_DEADLINE, pages.node.call(request));
     let page = scan.await.map_err(|_| "cluster".to_owned())?.map_err(|err| err.to_string())?;
     let mut bound = page
         .members

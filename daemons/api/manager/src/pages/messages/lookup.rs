@@ -162,7 +162,7 @@ async fn find_in_channel(pages: &Pages, channel: &pb::ChannelRef, search_text: &
         client_msg_nos: vec![search_text.to_owned()],
         ..pb::FindRequest::default()
     };
-    match pages.node.find_messages(request).await {
+    match pages.node.call(request).await {
         Ok(reply) => parse_message(channel, &reply.records).map_or(SearchResult::NotFound, SearchResult::Message),
         Err(err) => {
             tracing::debug!(%err, "a message could not be looked up");
@@ -191,7 +191,7 @@ async fn find_by_id(
         timeout_ms: u32::try_from(ID_SEARCH_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
         ..pb::SearchRequest::default()
     };
-    let reply = match pages.monitor.search_messages(request).await {
+    let reply = match pages.node.call(request).await {
         Ok(reply) => reply,
         Err(err) => return result_from_error(&err),
     };
@@ -243,7 +243,7 @@ pub(super) async fn search(
         // conversations.
         let remaining_ms = if can_use_conversations { remaining_ms / 2 } else { remaining_ms }.max(SEARCH_MS_MIN);
         request.timeout_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
-        let reply = match pages.monitor.search_messages(request.clone()).await {
+        let reply = match pages.node.call(request.clone()).await {
             Err(err) if can_use_conversations && result_from_error(&err) == SearchResult::NeedsChannel => {
                 return multi_channel::search_conversations(pages, &request, deadline).await;
             }
@@ -261,7 +261,7 @@ pub(super) async fn search(
 /// Returns whether there are too many channels to check each. The cluster daemon knows their number without counting.
 async fn has_many_channels(pages: &Pages) -> bool {
     let request = pb::NewestRequest { page: Some(pb::AgePage::default()), limit: 1, ..pb::NewestRequest::default() };
-    let result = timeout(CHANNEL_COUNT_TIMEOUT, pages.monitor.newest_rows(request)).await;
+    let result = timeout(CHANNEL_COUNT_TIMEOUT, pages.node.call(request)).await;
     result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.total > CHANNELS_MAX))
 }
 

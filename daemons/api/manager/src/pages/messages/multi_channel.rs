@@ -51,7 +51,7 @@ pub(super) async fn search_channels(
             timeout_ms: u32::try_from(remaining_ms).unwrap_or(u32::MAX).max(1),
             ..request.clone()
         };
-        let reply = pages.monitor.search_messages(request).await?;
+        let reply = pages.node.call(request).await?;
         found.extend(reply.messages.iter().filter_map(MessageInfo::from_search_hit));
         cutoff_s = cutoff_s.max(reply.next.map(|cursor| time_ms(cursor.message_id).div_euclid(1000)));
     }

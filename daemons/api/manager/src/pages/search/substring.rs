@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 
 use tokio::join;
 use tokio::time::{Instant, timeout_at};
+use wk_business::cluster::Services;
+use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest, RowsRequest, Table};
 use wk_proto::gateway::v1::ConnectionsRequest;
@@ -25,13 +27,13 @@ pub(super) struct SubstringHits {
 }
 
 /// Returns the first names that contain this text, about `limit` of each kind.
-pub(super) async fn find_substring(monitor: &dyn Monitor, text: &str, limit: usize) -> SubstringHits {
+pub(super) async fn find_substring(services: Services<'_>, text: &str, limit: usize) -> SubstringHits {
     let deadline = Instant::now() + NAME_SEARCH_TIMEOUT;
     let lowercase = text.to_lowercase();
     let ((mut users, users_truncated), (channels, channels_truncated), online) = join!(
-        scan_users(monitor, &lowercase, limit, deadline),
-        scan_channels(monitor, &lowercase, limit, deadline),
-        find_online_users(monitor, text, &lowercase, limit, deadline)
+        scan_users(services.node, &lowercase, limit, deadline),
+        scan_channels(services.node, &lowercase, limit, deadline),
+        find_online_users(services.monitor, text, &lowercase, limit, deadline)
     );
     users.extend(online);
     SubstringHits { users, channels, is_partial: users_truncated || channels_truncated }
@@ -42,19 +44,14 @@ fn contains_lowercase(name: &str, lowercase: &str) -> bool {
 }
 
 /// Finds users with a token. Also returns true if the search stopped before all users were read.
-async fn scan_users(
-    monitor: &dyn Monitor,
-    lowercase: &str,
-    limit: usize,
-    deadline: Instant,
-) -> (BTreeSet<String>, bool) {
+async fn scan_users(node: &dyn Node, lowercase: &str, limit: usize, deadline: Instant) -> (BTreeSet<String>, bool) {
     let table = Table::User.into();
     let mut after = None;
     let mut found = BTreeSet::new();
     loop {
         let last_bucket = Some(u32::from(BUCKETS) - 1);
         let request = RowsRequest { table, after, limit: PAGE_SIZE, last_bucket, ..RowsRequest::default() };
-        let Ok(Ok(reply)) = timeout_at(deadline, monitor.rows(request)).await else { return (found, true) };
+        let Ok(Ok(reply)) = timeout_at(deadline, node.call(request)).await else { return (found, true) };
         after = reply.rows.last().and_then(|row| row.key.clone());
         found.extend(
             reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).filter(|uid| contains_lowercase(uid, lowercase)),
@@ -65,12 +62,7 @@ async fn scan_users(
     }
 }
 
-async fn scan_channels(
-    monitor: &dyn Monitor,
-    lowercase: &str,
-    limit: usize,
-    deadline: Instant,
-) -> (Vec<ChannelRef>, bool) {
+async fn scan_channels(node: &dyn Node, lowercase: &str, limit: usize, deadline: Instant) -> (Vec<ChannelRef>, bool) {
     let mut after = Vec::new();
     let mut found = Vec::new();
     loop {
@@ -80,7 +72,7 @@ async fn scan_channels(
             last_bucket: Some(u32::from(BUCKETS) - 1),
             ..ChannelsRequest::default()
         };
-        let Ok(Ok(reply)) = timeout_at(deadline, monitor.channels(request)).await else { return (found, true) };
+        let Ok(Ok(reply)) = timeout_at(deadline, node.call(request)).await else { return (found, true) };
         found.extend(reply.channels.into_iter().filter(|channel| contains_lowercase(&channel.id, lowercase)));
         after = reply.next;
         if after.is_empty() || found.len() >= limit {

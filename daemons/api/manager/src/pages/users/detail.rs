@@ -216,7 +216,7 @@ async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserDa
                 .map(|conversations| (!conversations.is_empty(), conversations));
         }
         let request = cluster::ConversationsRequest { uid: uid.to_owned(), limit: 1, ..Default::default() };
-        Ok((!pages.node.conversations(request).await?.conversations.is_empty(), Vec::new()))
+        Ok((!pages.node.call(request).await?.conversations.is_empty(), Vec::new()))
     };
     let (conns, stored, conversations, (replies, unresponsive_workers)) =
         join!(conns, with_timeout(load_stored(pages, uid)), with_timeout(conversations), refused);

@@ -5,7 +5,7 @@ use axum::response::Response;
 use futures_util::future::OptionFuture;
 use tokio::join;
 use wk_base::clock::unix_ms;
-use wk_business::node::monitor::Monitor;
+use wk_business::cluster::Services;
 use wk_proto::worker::v1::LoginsRequest;
 
 use super::connected::{self, ConnectedUser};
@@ -81,17 +81,18 @@ impl UserRow {
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
-    let monitor = &*pages.monitor;
+    let services = pages.services();
     let t = ctx.t;
     let search = ctx.query_param("q");
     let after = ctx.query_param("after");
     // A search includes users who are offline.
     let include_offline = !search.is_empty() || !ctx.query_param("all").is_empty();
     let found =
-        OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
+        OptionFuture::from(ctx.should_render("list").then(|| read_users(services, include_offline, &search, &after)));
     // Only needed for the number of online users.
     let needs_login_stats = !include_offline && ctx.should_render("top");
-    let login_stats = OptionFuture::from(needs_login_stats.then(|| monitor.login_reports(LoginsRequest::default())));
+    let login_stats =
+        OptionFuture::from(needs_login_stats.then(|| services.monitor.login_reports(LoginsRequest::default())));
     let (found, login_stats) = join!(found, login_stats);
     let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();
     let mut warnings = Vec::new();
@@ -131,11 +132,11 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
 }
 
 /// Reads a page of users. `include_offline`: includes those who are offline.
-async fn read_users(monitor: &dyn Monitor, include_offline: bool, search: &str, after: &str) -> FoundUsers {
+async fn read_users(services: Services<'_>, include_offline: bool, search: &str, after: &str) -> FoundUsers {
     if include_offline {
-        return find_by_prefix(monitor, search, after, PAGE_ROWS).await;
+        return find_by_prefix(services, search, after, PAGE_ROWS).await;
     }
-    let found = connected::list_users(monitor, search, after, PAGE_ROWS).await;
+    let found = connected::list_users(services.monitor, search, after, PAGE_ROWS).await;
     let gateway_down = found.is_none();
     let (users, has_more) = found.unwrap_or_default();
     FoundUsers { users, has_more, gateway_down, cluster_down: false }

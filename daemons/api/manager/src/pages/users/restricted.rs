@@ -78,7 +78,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let t = ctx.t;
     let cursor = ctx.query_param("from").parse().unwrap_or(0);
     let (found, error) =
-        match timeout(MANAGER_PAGE_DEADLINE, restrictions::list(&*pages.monitor, cursor, PAGE_ROWS, None)).await {
+        match timeout(MANAGER_PAGE_DEADLINE, restrictions::list(&*pages.node, cursor, PAGE_ROWS, None)).await {
             Ok(Ok(found)) => (found, None),
             _ => (Default::default(), Some(t.restricted_unavailable())),
         };

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use tokio::join;
 use tokio::time::timeout;
+use wk_business::cluster::Services;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::Node;
 use wk_proto::cluster::v1::{RowKey, RowsRequest, Table};
 use wk_types::BUCKETS;
 
@@ -24,9 +25,11 @@ pub struct FoundUsers {
 }
 
 /// Returns the first users after `after` whose uid begins with `prefix`.
-pub async fn find_by_prefix(monitor: &dyn Monitor, prefix: &str, after: &str, limit: usize) -> FoundUsers {
-    let (connected, stored) =
-        join!(connected::list_users(monitor, prefix, after, limit), stored_users(monitor, prefix, after, limit));
+pub async fn find_by_prefix(services: Services<'_>, prefix: &str, after: &str, limit: usize) -> FoundUsers {
+    let (connected, stored) = join!(
+        connected::list_users(services.monitor, prefix, after, limit),
+        stored_users(services.node, prefix, after, limit)
+    );
     let gateway_down = connected.is_none();
     let cluster_down = stored.is_none();
     let (users, has_more) = merge_pages(connected.unwrap_or_default(), stored.unwrap_or_default(), limit);
@@ -35,18 +38,13 @@ pub async fn find_by_prefix(monitor: &dyn Monitor, prefix: &str, after: &str, li
 
 /// Returns users with a token, and whether there are more. `None`: the cluster does not answer, or is too old to sort
 /// them.
-async fn stored_users(
-    monitor: &dyn Monitor,
-    prefix: &str,
-    after: &str,
-    users_max: usize,
-) -> Option<(Vec<String>, bool)> {
+async fn stored_users(node: &dyn Node, prefix: &str, after: &str, users_max: usize) -> Option<(Vec<String>, bool)> {
     let table = Table::User.into();
     let after = if after.is_empty() { None } else { Some(RowKey { table, id: after.to_owned(), sub: 0 }) };
     let limit = u32::try_from(users_max).unwrap_or(u32::MAX);
     let last_bucket = Some(u32::from(BUCKETS) - 1);
     let request = RowsRequest { table, bucket: 0, after, limit, prefix: prefix.to_owned(), last_bucket };
-    let reply = timeout(MANAGER_PAGE_DEADLINE, monitor.rows(request)).await.ok()?;
+    let reply = timeout(MANAGER_PAGE_DEADLINE, node.call(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "users cannot be listed")).ok()?;
     Some((reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).collect(), reply.more))
 }

@@ -55,7 +55,8 @@ impl ClientPort {
     }
 
     async fn propose(&self, routing_id: &str, change: Change) {
-        self.node.propose(vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]).await.unwrap();
+        let command = pb::Command { routing_id: routing_id.to_owned(), change: Some(change) };
+        wk_business::node::queries::propose(&*self.node, vec![command]).await.unwrap();
     }
 
     async fn put_row(&self, table: pb::Table, (id, sub): (&str, u32), value: Vec<u8>) {

@@ -163,8 +163,8 @@ fn column(list: &serde_json::Value, name: &str) -> Vec<String> {
 #[tokio::test]
 async fn lists_are_paged_newest_first() {
     for refuses_to_sort in [false, true] {
-        let (server, monitor) = server_with_monitor("");
-        monitor.refuses_to_sort.store(refuses_to_sort, Ordering::Relaxed);
+        let (server, _) = server_with_monitor("");
+        server.node.refuses_to_sort.store(refuses_to_sort, Ordering::Relaxed);
         assert_user_paging(&server).await;
     }
 }

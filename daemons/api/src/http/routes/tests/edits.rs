@@ -142,7 +142,7 @@ async fn message_updates_are_paged_by_cursor() {
         assert_eq!(status, 200, "{body}");
         serde_json::from_str::<serde_json::Value>(&body).unwrap()
     };
-    let epoch = server.api.node.content_epoch();
+    let epoch = server.api.node.status().content_epoch;
     let cursor = format!("{}.{epoch}", TIME_MS + 1);
     let reset = serde_json::json!({"updates": [], "next_update_cursor": cursor, "more": false, "reset_required": true});
     assert_eq!(list_updates(r#""login_uid":"u1""#).await, reset);

@@ -17,8 +17,6 @@ pub(super) struct FakeMonitor {
     kicks: Mutex<Vec<worker::KickRequest>>,
     /// Simulates gateways that do not list their connections.
     pub(super) is_old_release: AtomicBool,
-    /// Simulates a table that is too large for the cluster daemon to sort.
-    pub(super) refuses_to_sort: AtomicBool,
     /// Channels whose tags were dropped.
     pub(super) dropped_tags: Mutex<Vec<String>>,
 }
@@ -127,30 +125,6 @@ impl Monitor for FakeMonitor {
 
     async fn raft_log(&self, request: pb::LogRequest) -> Result<pb::LogReply, NodeError> {
         Ok(cluster::fake_log(&request))
-    }
-
-    async fn rows(&self, request: pb::RowsRequest) -> Result<pb::RowsReply, NodeError> {
-        Ok(cluster::fake_rows(&request))
-    }
-
-    async fn channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, NodeError> {
-        Ok(cluster::fake_channels(&request))
-    }
-
-    async fn newest_rows(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, NodeError> {
-        if self.refuses_to_sort.load(Ordering::Relaxed) {
-            Err(wk_rpc::CallError::from(pb::Error { code: pb::Code::TooLarge.into(), ..pb::Error::default() }).into())
-        } else {
-            Ok(cluster::fake_newest(&request))
-        }
-    }
-
-    async fn channel_disk_usage(&self, _: pb::ChannelRef) -> Result<pb::ChannelUsageReply, NodeError> {
-        Ok(pb::ChannelUsageReply { bytes: 340, limits: Some(pb::RetentionRow::default()) })
-    }
-
-    async fn search_messages(&self, request: pb::SearchRequest) -> Result<pb::SearchReply, NodeError> {
-        Ok(cluster::fake_search(&request))
     }
 
     async fn drain_node(&self, _: pb::DrainRequest) -> Result<(), tonic::Status> {

@@ -152,11 +152,13 @@ fn check_user(run_as: &RunAs) -> Finding {
 /// Checks that the user of the node can read the file. The caller can read it, otherwise the configuration would not be
 /// loaded.
 fn check_config_readable(run_as: &RunAs, file: &Path) -> Option<Finding> {
+    if !file.exists() || run_as.account.can_access(file, Permission::Read) {
+        return None;
+    }
     let name = &run_as.account.name;
     let display_path = file.display();
     let advice = format!("chgrp {name} {display_path} && chmod g+r {display_path}, and g+x on its folders");
-    (file.exists() && !run_as.account.can_access(file, Permission::Read))
-        .then(|| error("configuration", format!("{display_path} cannot be read by {name}"), advice))
+    Some(error("configuration", format!("{display_path} cannot be read by {name}"), advice))
 }
 
 #[cfg(test)]

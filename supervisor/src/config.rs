@@ -186,7 +186,7 @@ const INHERITED_ENV_VARS: [&str; 21] = [
 /// Folder of the plugin socket, if it is configured with a folder.
 fn plugin_socket_dir(config: &wk_config::Config) -> Option<PathBuf> {
     let folder = Path::new(&config.plugin.socket_path).parent()?;
-    (!folder.as_os_str().is_empty()).then(|| folder.to_path_buf())
+    if folder.as_os_str().is_empty() { None } else { Some(folder.to_path_buf()) }
 }
 
 impl Config {
@@ -279,7 +279,7 @@ impl Config {
     pub fn reload(&self) -> Result<Self, LoadError> {
         let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?;
         // A file that had no keys cannot have lost any. The settings differ then because a file with a secret changed.
-        if self.key_sources.is_empty() || self.key_sources.values().any(|source| matches!(source, Source::File(_))) {
+        if self.key_sources.is_empty() || self.has_keys_from_file() {
             config = config.reject_if_emptied(&self.settings)?;
         }
         let is_from_start = |problem: &Problem| match &problem.source {
@@ -341,13 +341,16 @@ impl Config {
 
     /// Returns [`LoadError::EmptyFile`] if the file has no keys left and the configuration differs from `previous`.
     fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
-        let is_from_file = |source: &Source| matches!(source, Source::File(_));
         match &self.source.file {
-            Some(file) if !self.key_sources.values().any(is_from_file) && self.settings != *previous => {
+            Some(file) if !self.has_keys_from_file() && self.settings != *previous => {
                 Err(LoadError::EmptyFile(file.clone()))
             }
             _ => Ok(self),
         }
+    }
+
+    fn has_keys_from_file(&self) -> bool {
+        self.key_sources.values().any(|source| matches!(source, Source::File(_)))
     }
 
     /// Notice about the certificate that the daemons will read at a reload.
@@ -423,8 +426,11 @@ pub(crate) fn socket_paths(runtime_dir: &Path, name: wk_types::InstanceName, gen
 /// tries it and restores the old limit.
 pub fn can_open_files(files: u64) -> bool {
     let old = getrlimit(Resource::Nofile);
-    let try_raise = || setrlimit(Resource::Nofile, Rlimit { maximum: Some(files), ..old }).is_ok();
-    old.maximum.is_none_or(|max| files <= max) || (try_raise() && setrlimit(Resource::Nofile, old).is_ok())
+    if old.maximum.is_none_or(|max| files <= max) {
+        return true;
+    }
+    let raised = Rlimit { maximum: Some(files), ..old };
+    setrlimit(Resource::Nofile, raised).is_ok() && setrlimit(Resource::Nofile, old).is_ok()
 }
 
 fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
@@ -442,7 +448,9 @@ fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
         };
         list.push(PublicAddr { daemon, name, label, key, addr: addr.0 });
     }
-    if let Some(addr) = config.clients_addr().filter(|_| !config.clients.tls) {
+    if let Some(addr) = config.clients_addr()
+        && !config.clients.tls
+    {
         list.push(PublicAddr {
             daemon: Daemon::Api,
             name: "clients",
@@ -464,9 +472,16 @@ fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
 }
 
 fn peer_addr(cluster: &wk_config::Cluster) -> Option<PublicAddr> {
-    let daemon = Daemon::Cluster;
-    let addr = cluster.addr.0;
-    cluster.is_multi_node().then_some(PublicAddr { daemon, name: "peer", label: "cluster", key: "cluster.addr", addr })
+    if !cluster.is_multi_node() {
+        return None;
+    }
+    Some(PublicAddr {
+        daemon: Daemon::Cluster,
+        name: "peer",
+        label: "cluster",
+        key: "cluster.addr",
+        addr: cluster.addr.0,
+    })
 }
 
 fn access_policy(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadError> {
@@ -500,8 +515,8 @@ pub(crate) fn node_spec(config: &wk_config::Config) -> NodeSpec {
         daemon_spec.hard_stop_timeout = policy.hard_stop_timeout.or(daemon_spec.hard_stop_timeout);
         daemon_spec.policy = policy.clone();
     }
-    if let Some(cluster) =
-        spec.daemons.get_mut(&Daemon::Cluster).filter(|_| wk_ctl::awaits_first_start(&config.data_path()))
+    if let Some(cluster) = spec.daemons.get_mut(&Daemon::Cluster)
+        && wk_ctl::awaits_first_start(&config.data_path())
     {
         cluster.start_timeout_max = cluster.start_timeout_max.max(FIRST_START_TIMEOUT_MAX);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use wk_config::{Config, Effect};
+use wk_config::{Config, Effect, Reload};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::hash::fnv1a64;
 use wk_types::{Daemon, Pool};
@@ -86,18 +86,22 @@ pub fn fingerprints(config: &Config) -> BTreeMap<Daemon, u64> {
     for ((key, value), reload) in config.to_map().into_iter().zip(config.reloads().into_values()) {
         // Hash the value as JSON, because fingerprints are compared with those that an earlier supervisor stored.
         let hash = fnv1a64(&[key.as_bytes(), Value::String(value).to_string().as_bytes()].join(&0));
-        let is_read_in_process = |daemon| match daemon {
-            Daemon::Worker(_) if config.workers.one_process => {
-                Pool::ALL.into_iter().any(|pool| reload.is_read_by(Daemon::Worker(pool)))
-            }
-            _ => reload.is_read_by(daemon),
-        };
-        for (_, sum) in sums.iter_mut().filter(|(daemon, _)| is_read_in_process(**daemon)) {
+        for (_, sum) in sums.iter_mut().filter(|(daemon, _)| is_read_in_process(config, reload, **daemon)) {
             // The order of the keys does not matter, because each occurs once.
             *sum = sum.wrapping_add(hash);
         }
     }
     sums
+}
+
+/// Whether the process of a daemon reads a key. All worker pools may share one process.
+fn is_read_in_process(config: &Config, reload: Reload, daemon: Daemon) -> bool {
+    match daemon {
+        Daemon::Worker(_) if config.workers.one_process => {
+            Pool::ALL.into_iter().any(|pool| reload.is_read_by(Daemon::Worker(pool)))
+        }
+        _ => reload.is_read_by(daemon),
+    }
 }
 
 #[cfg(test)]

@@ -97,9 +97,11 @@ impl Console {
     }
 
     fn enqueue(&mut self, level: Level, text: &str) {
-        let gap_notice = || format!("{} lines are missing here: nobody read this output", self.dropped_lines);
-        if self.dropped_lines > 0 && self.out.push(Level::Warn, gap_notice()) {
-            self.dropped_lines = 0;
+        if self.dropped_lines > 0 {
+            let gap_notice = format!("{} lines are missing here: nobody read this output", self.dropped_lines);
+            if self.out.push(Level::Warn, gap_notice) {
+                self.dropped_lines = 0;
+            }
         }
         self.dropped_lines += u64::from(!self.out.push(level, text.to_owned()));
     }

@@ -25,8 +25,9 @@ use crate::engine::control_sockets::SocketKind;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::observe::snapshot::Snapshot;
 use crate::os::blocking::run_blocking;
-use crate::process_table::{self, InstanceView, NodeState, OpKind, Refusal, State, severity};
+use crate::process_table::{self, NodeState, OpKind, Refusal, State, severity};
 use crate::roles::Actor;
+use responses::is_selected;
 use state::BoxStream;
 
 mod ancestry;
@@ -72,29 +73,25 @@ impl ControlState {
     /// Asks the daemons for the state of their components. With `deep`, also adds the components to `instances`.
     /// Returns whether a component of a ready daemon does not work.
     async fn check_components(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
-        // Only ask ready daemons that may have something to report, such as a full disk, closed channels or overload.
-        let should_query = |i: &pb::InstanceStatus| {
-            let reporters = [Daemon::Cluster, Daemon::Gateway, Daemon::Api, Daemon::Worker(Pool::Channel)];
-            i.state() == node::State::Ready && reporters.iter().any(|daemon| i.name.starts_with(daemon.name()))
-        };
         // Ask all daemons in parallel, so that several that do not answer cost only one timeout.
-        let queries = instances.iter_mut().filter(|i| i.pid != 0 && (deep || should_query(i))).map(|instance| async {
-            let Ok(name) = instance.name.parse() else { return false };
-            let (health_socket, _) = self.config.socket_paths(name, instance.generation);
-            let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
-            // Without a response there are no components to show. The state of the daemon gives the reason.
-            let response = tokio::time::timeout(ADMIN_CALL_TIMEOUT, client.components(ComponentsRequest {})).await;
-            let Ok(Ok(reply)) = response else { return false };
-            let list = reply.into_inner().components.into_iter();
-            instance.components = list
-                .map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why, reason: c.reason })
-                .collect();
-            let degraded = responses::apply_component_health(instance);
-            if !deep {
-                instance.components.clear();
-            }
-            degraded
-        });
+        let queries =
+            instances.iter_mut().filter(|i| i.pid != 0 && (deep || may_report_problems(i))).map(|instance| async {
+                let Ok(name) = instance.name.parse() else { return false };
+                let (health_socket, _) = self.config.socket_paths(name, instance.generation);
+                let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
+                // Without a response there are no components to show. The state of the daemon gives the reason.
+                let response = tokio::time::timeout(ADMIN_CALL_TIMEOUT, client.components(ComponentsRequest {})).await;
+                let Ok(Ok(reply)) = response else { return false };
+                let list = reply.into_inner().components.into_iter();
+                instance.components = list
+                    .map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why, reason: c.reason })
+                    .collect();
+                let degraded = responses::apply_component_health(instance);
+                if !deep {
+                    instance.components.clear();
+                }
+                degraded
+            });
         futures_util::future::join_all(queries).await.contains(&true)
     }
 
@@ -121,6 +118,16 @@ impl ControlState {
             .await
             .map(responses::command_response)
     }
+}
+
+/// Whether an instance is ready and may have something to report, such as a full disk, closed channels or overload.
+fn may_report_problems(instance: &pb::InstanceStatus) -> bool {
+    let reporters = [Daemon::Cluster, Daemon::Gateway, Daemon::Api, Daemon::Worker(Pool::Channel)];
+    instance.state() == node::State::Ready && reporters.iter().any(|daemon| instance.name.starts_with(daemon.name()))
+}
+
+fn is_worker_instance(name: &str) -> bool {
+    name.parse().is_ok_and(|name: InstanceName| matches!(name.daemon, Daemon::Worker(_)))
 }
 
 /// Turns a scale request into a general request for an operation.
@@ -288,9 +295,9 @@ impl Supervisor for ControlService {
     async fn signal(&self, request: Request<pb::SignalRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let request = request.into_inner();
-        let is_worker =
-            |name: &String| name.parse().is_ok_and(|name: InstanceName| matches!(name.daemon, Daemon::Worker(_)));
-        if actor.operator.is_some() && (request.names.is_empty() || !request.names.iter().all(is_worker)) {
+        if actor.operator.is_some()
+            && (request.names.is_empty() || !request.names.iter().all(|name| is_worker_instance(name)))
+        {
             return Err(reasons::only_workers_killable().into_status(tonic::Code::PermissionDenied));
         }
         let restart_delay = request.back_after_ms.map(|ms| Duration::from_millis(ms).min(RESTART_DELAY_MAX));
@@ -325,19 +332,16 @@ impl Supervisor for ControlService {
     async fn logs(&self, request: Request<pb::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
         let snapshot = self.0.snapshot.borrow().clone();
-        let matches_name = |name: &String, v: &InstanceView| names::matches_instance(name, &v.name.to_string());
-        let is_unknown =
-            |name: &&String| *name != "supervisor" && !snapshot.instances.iter().any(|v| matches_name(name, v));
-        if let Some(name) = request.names.iter().find(is_unknown) {
-            let known = names::valid_names(snapshot.instances.iter().map(|v| v.name));
-            return Err(Status::not_found(names::unknown_name_message(name, &known)));
+        for name in request.names.iter().filter(|name| *name != "supervisor") {
+            if !snapshot.instances.iter().any(|v| names::matches_instance(name, &v.name.to_string())) {
+                let known = names::valid_names(snapshot.instances.iter().map(|v| v.name));
+                return Err(Status::not_found(names::unknown_name_message(name, &known)));
+            }
         }
-        let is_selected =
-            |v: &&InstanceView| request.names.is_empty() || request.names.iter().any(|n| matches_name(n, v));
         let mut logs: Vec<_> = snapshot
             .instances
             .iter()
-            .filter(is_selected)
+            .filter(|v| is_selected(&request.names, v.name))
             .map(|v| (v.name.to_string(), self.0.config.log_path(v.name)))
             .collect();
         if request.names.iter().any(|n| n == "supervisor") {

@@ -300,7 +300,9 @@ impl Engine {
         // Handle the end of a process last, because its other messages are older.
         let (exits, others): (Vec<Msg>, Vec<Msg>) =
             std::iter::once(first).chain(more).partition(|msg| matches!(msg, Msg::ProcessExited(..)));
-        others.into_iter().chain(exits).for_each(|msg| self.on_message(msg));
+        for msg in others.into_iter().chain(exits) {
+            self.on_message(msg);
+        }
     }
 
     fn on_message(&mut self, msg: Msg) {

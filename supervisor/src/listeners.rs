@@ -50,7 +50,7 @@ pub struct BindError {
 
 impl BindError {
     pub(crate) fn new(public_addr: PublicAddr, source: io::Error) -> Self {
-        let port_owner = (source.kind() == io::ErrorKind::AddrInUse).then(|| port_owner(public_addr.addr)).flatten();
+        let port_owner = if source.kind() == io::ErrorKind::AddrInUse { port_owner(public_addr.addr) } else { None };
         Self { public_addr, source, port_owner }
     }
 }
@@ -90,27 +90,18 @@ impl Listeners {
     /// # Errors
     /// The first address that cannot be used.
     pub fn reconfigure(&mut self, addrs: &[PublicAddr]) -> Result<(), BindError> {
-        let is_unchanged = |open: &PublicAddr| addrs.contains(open);
         let added: Vec<PublicAddr> =
             addrs.iter().filter(|w| self.entries.iter().all(|(a, _)| a != *w)).copied().collect();
         let removed: Vec<&TcpListener> =
-            self.entries.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
-        let on_same_port = |addr: SocketAddr| {
-            removed.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()))
-        };
-        let bind = |addr| match on_same_port(addr).next() {
-            None => bind(addr),
-            Some(_) => on_same_port(addr)
-                .try_for_each(|old| set_reuse_port(old, true))
-                .and_then(|()| bind_socket(addr, true))
-                .map(TcpListener::from),
-        };
-        let opened = Self::open_with(bind, &added, &mut PassedFds::default());
+            self.entries.iter().filter(|(a, _)| !addrs.contains(a)).filter_map(|(_, l)| l.as_ref()).collect();
+        let opened = Self::open_with(|addr| bind_beside(addr, &removed), &added, &mut PassedFds::default());
         if opened.is_err() {
-            removed.iter().for_each(|old| set_reuse_port(old, false).unwrap_or_default());
+            for old in &removed {
+                set_reuse_port(old, false).unwrap_or_default();
+            }
         }
         let opened = opened?;
-        self.entries.retain(|(a, _)| is_unchanged(a));
+        self.entries.retain(|(a, _)| addrs.contains(a));
         self.entries.extend(opened.entries);
         self.entries.sort_by_key(|(a, _)| addrs.iter().position(|w| w == a));
         Ok(())
@@ -147,17 +138,23 @@ impl Listeners {
         if records.is_empty() {
             return Self::default();
         }
-        let mut recover_one = |addr: &PublicAddr| {
+        let mut entries = Vec::new();
+        for addr in addrs {
             let record = records.iter().find(|r| r.key == addr.key && r.configured_addr == addr.addr.to_string());
-            let stored =
+            let mut listener =
                 passed_fds.take_listener(addr).filter(|l| record.is_none_or(|r| socket_inode(l) == Some(r.inode)));
-            let copied = || copy(addr.daemon, record?.inode).map(TcpListener::from);
+            if listener.is_none()
+                && let Some(record) = record
+            {
+                listener = copy(addr.daemon, record.inode).map(TcpListener::from);
+            }
             // An address that is new in the configuration has no socket yet.
-            let rebind =
-                || if is_daemon_running(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
-            stored.or_else(copied).or_else(rebind)
-        };
-        Self { entries: addrs.iter().map(|addr| (*addr, recover_one(addr))).collect() }
+            if listener.is_none() && (record.is_none() || !is_daemon_running(addr.daemon)) {
+                listener = bind(addr.addr).ok();
+            }
+            entries.push((*addr, listener));
+        }
+        Self { entries }
     }
 
     /// Open listeners by configuration key.
@@ -172,11 +169,17 @@ impl Listeners {
 
     /// Records of the listeners for the next supervisor.
     pub fn records(&self) -> Vec<ListenerRecord> {
-        let record = |(addr, listener): &(PublicAddr, Option<TcpListener>)| {
-            let inode = listener.as_ref().and_then(socket_inode)?;
-            Some(ListenerRecord { key: addr.key.to_owned(), configured_addr: addr.addr.to_string(), inode })
-        };
-        self.entries.iter().filter_map(record).collect()
+        let mut records = Vec::new();
+        for (addr, listener) in &self.entries {
+            if let Some(inode) = listener.as_ref().and_then(socket_inode) {
+                records.push(ListenerRecord {
+                    key: addr.key.to_owned(),
+                    configured_addr: addr.addr.to_string(),
+                    inode,
+                });
+            }
+        }
+        records
     }
 
     /// Duplicates the listeners for a new process of a daemon. The daemon's previous process must have ended.
@@ -200,9 +203,12 @@ impl Listeners {
 
     /// Addresses to show to users, with the port that the kernel chose: "tcp 0.0.0.0:5100".
     pub fn addresses(&self) -> Vec<String> {
-        let local_addr =
-            |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
-        self.entries.iter().map(|(a, l)| format!("{} {}", a.label, local_addr(a, l))).collect()
+        let mut addresses = Vec::new();
+        for (addr, listener) in &self.entries {
+            let bound = listener.as_ref().and_then(|l| l.local_addr().ok());
+            addresses.push(format!("{} {}", addr.label, bound.unwrap_or(addr.addr)));
+        }
+        addresses
     }
 }
 
@@ -210,6 +216,19 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind_socket(addr, false)?;
     socket.listen(LISTEN_BACKLOG)?;
     Ok(socket.into())
+}
+
+/// Binds an address. If some of the `old` listeners have its port, shares the port with them and does not listen yet.
+fn bind_beside(addr: SocketAddr, old: &[&TcpListener]) -> io::Result<TcpListener> {
+    let on_same_port: Vec<_> =
+        old.iter().filter(|l| l.local_addr().is_ok_and(|local| local.port() == addr.port())).collect();
+    if on_same_port.is_empty() {
+        return bind(addr);
+    }
+    for listener in on_same_port {
+        set_reuse_port(listener, true)?;
+    }
+    bind_socket(addr, true).map(TcpListener::from)
 }
 
 /// Sets `SO_REUSEPORT`. Sockets of the same user can share a port if they all set it.

@@ -120,15 +120,15 @@ impl NodeDirs {
 
     /// Creates the folders of the sockets and instance locks.
     pub fn create_folders(dir: &Path) -> Result<(), NodeDirsError> {
-        let create_dir = |path: &Path, mode| {
-            DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))
-        };
         // Other users may have nodes in the base folder, so everyone may write to it, as to /tmp. Everything below it
         // is private.
         if let Some(base) = dir.parent() {
             create_dir(base, 0o1777)?;
         }
-        [dir, &dir.join("h"), &dir.join("s"), &dir.join("l")].into_iter().try_for_each(|path| create_dir(path, 0o700))
+        for path in [dir, &dir.join("h"), &dir.join("s"), &dir.join("l")] {
+            create_dir(path, 0o700)?;
+        }
+        Ok(())
     }
 
     /// Uses the folders again after an exec, with the locks that stayed held.
@@ -203,6 +203,10 @@ impl NodeDirs {
     pub fn save_epoch(&self, epoch: u64) -> Result<(), NodeDirsError> {
         self.epoch_file.save(epoch).map_err(io_error("replace", self.epoch_file.path()))
     }
+}
+
+fn create_dir(path: &Path, mode: u32) -> Result<(), NodeDirsError> {
+    DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))
 }
 
 fn take_lock(path: &Path) -> Result<File, NodeDirsError> {

@@ -184,11 +184,14 @@ pub fn is_allowed_for_manager(path: &str, allow_kill: bool) -> bool {
 /// Lowest role that may call `path` (`/wk.supervisor.v1.Supervisor/Start`). `None`: nobody may.
 #[must_use]
 pub fn required_role(path: &str) -> Option<Role> {
-    let find = |table: &[(&str, Role)], call| table.iter().find(|(name, _)| *name == call).map(|(_, role)| *role);
     match supervisor_method(path) {
-        Some(method) => Some(find(&METHOD_ROLES, method).unwrap_or(Role::Admin)),
-        None => find(&FORWARDED_CALLS, path),
+        Some(method) => Some(find_role(&METHOD_ROLES, method).unwrap_or(Role::Admin)),
+        None => find_role(&FORWARDED_CALLS, path),
     }
+}
+
+fn find_role(table: &[(&str, Role)], call: &str) -> Option<Role> {
+    table.iter().find(|(name, _)| *name == call).map(|(_, role)| *role)
 }
 
 /// Name of a call for people: `Start` for the supervisor, and `Nodes/Drain` for a daemon.

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::service::Routes;
@@ -142,7 +142,7 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
     let invocation = Invocation::current().map_err(io_error("find our own binary"))?;
     let handover = reexec::take_inherited(env, &mut passed_fds).map_err(io_error("state of the previous binary"))?;
     // After an exec, the caller that waited for the first start is gone.
-    let notify_fd = options.detach_notify_fd.filter(|_| handover.is_none());
+    let notify_fd = if handover.is_none() { options.detach_notify_fd } else { None };
     let detach_pipe = notify_fd.map(sys::take_inherited_fd).transpose().map_err(io_error("--detach-notify-fd"))?;
     if detach_pipe.is_some() {
         // Leave the caller's terminal. This fails only if the caller has made this process a group leader already.
@@ -233,12 +233,15 @@ fn prepare(
     if !initial_state.terminated.is_empty() {
         console.print_line(&format!("ended stray processes: {}", initial_state.terminated.join(", ")));
     }
-    let bind = |kind: SocketKind| kind.bind(&config).map_err(io_error(kind.path(&config).display().to_string()));
     let sockets = match sockets {
         Some(sockets) => sockets,
-        None => [bind(SocketKind::Control)?, bind(SocketKind::NodeTable)?],
+        None => [bind_socket(SocketKind::Control, &config)?, bind_socket(SocketKind::NodeTable, &config)?],
     };
     Ok((config, (node_dirs, initial_state), sockets, log))
+}
+
+fn bind_socket(kind: SocketKind, config: &Config) -> Result<UnixListener, ServiceError> {
+    kind.bind(config).map_err(io_error(kind.path(config).display().to_string()))
 }
 
 /// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are
@@ -291,7 +294,6 @@ fn serve(
     let filter = env.get("WK_LOG").unwrap_or_else(|| config.settings.log_filter());
     let log_guard =
         wk_telemetry::init_logging(filter, LogFormat::Text).map_err(|e| io_error("log filter")(io::Error::other(e)))?;
-    let dup_socket = |socket: &UnixListener| socket.as_fd().try_clone_to_owned().map_err(io_error("copy a socket"));
     let reexec_context =
         ReexecContext { invocation, control: dup_socket(&control)?, node_table: dup_socket(&node_socket)? };
     let (commands_tx, commands) = mpsc::channel(COMMANDS_MAX);
@@ -360,6 +362,10 @@ fn serve(
     Ok(code)
 }
 
+fn dup_socket(socket: &UnixListener) -> Result<OwnedFd, ServiceError> {
+    socket.as_fd().try_clone_to_owned().map_err(io_error("copy a socket"))
+}
+
 fn spawn_control_thread(
     [control, node_socket]: [UnixListener; 2],
     state: ControlState,
@@ -372,11 +378,7 @@ fn spawn_control_thread(
         .build()
         .map_err(io_error("start the control thread"))?;
     let serve = async move {
-        let (stop_tx, stop) = tokio::sync::watch::channel(false);
-        let stopped = |mut stop: tokio::sync::watch::Receiver<bool>| async move {
-            // An error means that the sender is gone, which is also a request to stop.
-            drop(stop.wait_for(|s| *s).await);
-        };
+        let (stop_tx, stop) = watch::channel(false);
         let hub = state.events.clone();
         let inner = SupervisorServer::new(ControlService(state.clone()));
         let policy = Arc::new(state.config.access_policy.clone());
@@ -429,4 +431,10 @@ fn spawn_control_thread(
         .name("control".into())
         .spawn(move || runtime.block_on(serve))
         .map_err(io_error("start the control thread"))
+}
+
+/// Waits for the request to stop.
+async fn stopped(mut stop: watch::Receiver<bool>) {
+    // An error means that the sender is gone, which is also a request to stop.
+    drop(stop.wait_for(|s| *s).await);
 }

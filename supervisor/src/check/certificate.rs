@@ -48,22 +48,25 @@ fn check_readable(file: &Path, run_as: &RunAs) -> Option<Finding> {
             "put it into /etc/wukongim",
         ));
     }
-    let is_unreadable = file.exists() && !run_as.account.can_access(file, Permission::Read);
+    if !file.exists() || run_as.account.can_access(file, Permission::Read) {
+        return None;
+    }
     let advice = "copy it for that user after each renewal (docs/operate/tls.md)";
-    is_unreadable.then(|| error(SUBJECT, format!("{display_path} cannot be read by {name}"), advice))
+    Some(error(SUBJECT, format!("{display_path} cannot be read by {name}"), advice))
 }
 
 /// Reports a key that every user of the machine can read.
 fn check_key_mode(key: &Path) -> Option<Finding> {
     let mode = fs::metadata(key).ok()?.permissions().mode();
+    if mode & 0o004 == 0 {
+        return None;
+    }
     let display_path = key.display();
-    (mode & 0o004 != 0).then(|| {
-        warning(
-            SUBJECT,
-            format!("everybody on this machine can read the key in {display_path}"),
-            format!("chmod o-r {display_path}"),
-        )
-    })
+    Some(warning(
+        SUBJECT,
+        format!("everybody on this machine can read the key in {display_path}"),
+        format!("chmod o-r {display_path}"),
+    ))
 }
 
 /// Checks that the certificate contains the names that `/route` gives to clients, because clients compare them.
@@ -73,8 +76,10 @@ fn check_host_names(config: &wk_config::Config, cert_pair: &CertPair) -> Vec<Fin
         ("external.wssAddr", config.wss_addr, &external.wss_addr),
         ("external.tlsAddr", config.tls_addr, &external.tls_addr),
     ];
-    let check_address = |(key, listener, advertised): (&str, Option<wk_config::ListenAddr>, &String)| {
-        let listener = listener?.0.ip();
+    let mut findings = Vec::new();
+    for (key, listener, advertised) in advertised {
+        let Some(listener) = listener else { continue };
+        let listener = listener.0.ip();
         let host = match (host_of(advertised), external.ip.as_str()) {
             ("", "") if listener.is_unspecified() => None,
             ("", "") => Some(listener.to_string()),
@@ -83,21 +88,21 @@ fn check_host_names(config: &wk_config::Config, cert_pair: &CertPair) -> Vec<Fin
         };
         let advice = format!("set {key} to a name in the certificate");
         match host {
-            None => Some(warning(
+            None => findings.push(warning(
                 SUBJECT,
                 "/route tells clients an IP address of this machine, but certificates are usually issued for host \
                  names",
                 advice,
             )),
-            Some(host) if !cert_pair.matches_host(&host) => Some(warning(
+            Some(host) if !cert_pair.matches_host(&host) => findings.push(warning(
                 SUBJECT,
                 format!("/route tells clients {host}, which the certificate does not cover"),
                 advice,
             )),
-            Some(_) => None,
+            Some(_) => {}
         }
-    };
-    advertised.into_iter().filter_map(check_address).collect()
+    }
+    findings
 }
 
 /// Host of `wss://host:port/path` or `host:port`.

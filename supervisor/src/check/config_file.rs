@@ -73,7 +73,7 @@ pub(super) fn load_and_check(
 /// Reports the warnings of a start. With `--production`, the production risks among them are errors.
 fn warning_findings(config: &Config) -> Vec<Finding> {
     let is_production = config.source.production;
-    let open_demo = config.settings.open_demo_risk().filter(|_| is_production);
+    let open_demo = if is_production { config.settings.open_demo_risk() } else { None };
     let risks: BTreeSet<String> =
         config.settings.production_risks().iter().chain(&open_demo).map(ToString::to_string).collect();
     let level = if is_production { Level::Error } else { Level::Warning };

@@ -126,20 +126,23 @@ pub(super) fn check_runtime_owner(run_as: &RunAs, dir: &Path) -> Option<Finding>
 pub(super) fn check_security_settings(config: &Config) -> Option<Finding> {
     let missing =
         RestoreMarker::read(&config.data_dir).ok()??.missing_security_settings(&config.settings.security_settings());
+    if missing.is_empty() {
+        return None;
+    }
     let text = format!("the restored data were protected by settings that are missing: {}", missing.join(", "));
-    let advice = "set them as in wukongim.restored.yaml, or restore with --other-settings";
-    (!missing.is_empty()).then(|| error("data", text, advice))
+    Some(error("data", text, "set them as in wukongim.restored.yaml, or restore with --other-settings"))
 }
 
 /// Whether `fsGroup` of Kubernetes has made the folder writable for its group. The folder then has the setgid bit and a
 /// group of this process, to which only the containers of this pod belong. Kubernetes restores this mode at each mount.
 fn is_shared_only_with_pod(dir: &Path, env: &Env) -> bool {
-    let is_own_group = |gid: u32| {
-        let groups = rustix::process::getgroups().unwrap_or_default();
-        groups.into_iter().chain([rustix::process::getegid()]).any(|own| own.as_raw() == gid)
-    };
     env.is_kubernetes()
         && fs::metadata(dir).is_ok_and(|meta| meta.mode() & 0o2002 == 0o2000 && is_own_group(meta.gid()))
+}
+
+fn is_own_group(gid: u32) -> bool {
+    let groups = rustix::process::getgroups().unwrap_or_default();
+    groups.into_iter().chain([rustix::process::getegid()]).any(|own| own.as_raw() == gid)
 }
 
 /// Returns the mode of a folder if other users can replace files in it. Folders of root are accepted, because root
@@ -147,5 +150,9 @@ fn is_shared_only_with_pod(dir: &Path, env: &Env) -> bool {
 fn mode_if_writable_by_others(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir).ok()?;
     let mode = meta.permissions().mode() & 0o7777;
-    (mode & 0o022 != 0 && mode & 0o1000 == 0 && meta.uid() != 0).then_some(mode)
+    let is_sticky = mode & 0o1000 != 0;
+    if mode & 0o022 == 0 || is_sticky || meta.uid() == 0 {
+        return None;
+    }
+    Some(mode)
 }

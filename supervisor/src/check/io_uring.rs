@@ -33,11 +33,10 @@ struct KernelSupport {
 
 impl KernelSupport {
     fn detect() -> Self {
-        let read = |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
         Self {
-            release: parse_release(&read("osrelease")),
-            disabled: read("io_uring_disabled").trim().parse().unwrap_or(0),
-            group: read("io_uring_group").trim().parse().ok(),
+            release: parse_release(&read_kernel_setting("osrelease")),
+            disabled: read_kernel_setting("io_uring_disabled").trim().parse().unwrap_or(0),
+            group: read_kernel_setting("io_uring_group").trim().parse().ok(),
             caller_has_access: sys::has_io_uring(),
         }
     }
@@ -66,6 +65,10 @@ impl KernelSupport {
             _ => None,
         }
     }
+}
+
+fn read_kernel_setting(name: &str) -> String {
+    fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default()
 }
 
 /// Parses a kernel release: `6.1.0-13-amd64` is 6.1.
@@ -111,20 +114,27 @@ fn check_memlock(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: 
         return None;
     }
     let needed = rings as u64 * IO_URING_LOCKED_BYTES_MAX;
-    let caller_limit = || rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX);
-    let limit = run_as.memlock_limit(MEMLOCK_DEFAULT_BYTES).unwrap_or_else(caller_limit);
-    let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-    let text = format!("{rings} rings of the gateway lock {} of memory, twice that during a reexec", mib(needed));
+    let limit = run_as.memlock_limit(MEMLOCK_DEFAULT_BYTES).unwrap_or_else(caller_memlock_limit);
+    let text =
+        format!("{rings} rings of the gateway lock {} of memory, twice that during a reexec", format_mib(needed));
     if limit >= needed * 2 {
         return Some(passed("limits", text));
     }
-    let text = format!("{text}; {} are allowed", mib(limit));
+    let text = format!("{text}; {} are allowed", format_mib(limit));
     let advice = "LimitMEMLOCK=infinity in the unit, or ulimit -l unlimited";
     Some(if reactor == Reactor::IoUring && limit < needed {
         error("limits", text, advice)
     } else {
         warning("limits", text, advice)
     })
+}
+
+fn caller_memlock_limit() -> u64 {
+    rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX)
+}
+
+fn format_mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
 #[cfg(test)]

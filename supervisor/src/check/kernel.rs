@@ -18,9 +18,7 @@ pub(super) fn check_processor() -> Finding {
 
 /// Checks the open file limit. Every connection needs a descriptor.
 pub(super) fn check_open_files(run_as: &RunAs) -> Finding {
-    let caller_limit =
-        || rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT);
-    let limit = run_as.nofile_limit().unwrap_or_else(caller_limit);
+    let limit = run_as.nofile_limit().unwrap_or_else(caller_nofile_limit);
     if limit >= OPEN_FILES_WARN_BELOW {
         return passed(
             "limits",
@@ -34,10 +32,13 @@ pub(super) fn check_open_files(run_as: &RunAs) -> Finding {
     )
 }
 
+fn caller_nofile_limit() -> u64 {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT)
+}
+
 /// Checks optional kernel features, and says what each missing one means (row 79 of `supervisor/tests/faults.md`).
 pub(super) fn check_kernel() -> Vec<Finding> {
     let upgrade = "run Linux 5.10 or newer";
-    let require = |ok: bool, label: &str, if_missing: Finding| if ok { passed("kernel", label) } else { if_missing };
     let has_pidfd = sys::has_pidfd();
     let has_pidfd_info = has_pidfd && sys::has_pidfd_info();
     vec![
@@ -61,4 +62,8 @@ pub(super) fn check_kernel() -> Vec<Finding> {
             ),
         ),
     ]
+}
+
+fn require(is_present: bool, feature: &str, if_missing: Finding) -> Finding {
+    if is_present { passed("kernel", feature) } else { if_missing }
 }

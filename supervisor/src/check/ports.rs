@@ -62,13 +62,10 @@ pub fn is_port_of_units(finding: &Finding) -> bool {
 /// Port of the chat demo, which the api opens itself.
 fn demo_addr(config: &Config) -> Option<PublicAddr> {
     let demo = &config.settings.demo;
-    demo.on.then_some(PublicAddr {
-        daemon: Daemon::Api,
-        name: "demo",
-        label: "chat demo",
-        key: "demo.addr",
-        addr: demo.addr.0,
-    })
+    if !demo.on {
+        return None;
+    }
+    Some(PublicAddr { daemon: Daemon::Api, name: "demo", label: "chat demo", key: "demo.addr", addr: demo.addr.0 })
 }
 
 /// Turns an error into a warning: the node also runs without this port.
@@ -121,9 +118,7 @@ fn port_in_use(prefix: &str, public_addr: &PublicAddr, holders: &[PortHolder]) -
     if holders.iter().any(|holder| holder.is_own) {
         return passed("ports", format!("{} {}, held by this node", public_addr.label, public_addr.addr));
     }
-    let is_daemon_unit = |h: &&PortHolder| h.unit.as_deref().is_some_and(|u| u.starts_with("wk-"));
-    let daemon_holder = holders.iter().find(is_daemon_unit);
-    if let Some(holder) = daemon_holder {
+    if let Some(holder) = holders.iter().find(|holder| holder.is_daemon_unit()) {
         let unit = holder.unit.as_deref().unwrap_or_default();
         let text = format!("{prefix} is in use (held by pid {}, {} of the native set)", holder.pid, unit);
         return error("ports", text, STOP_UNITS_ADVICE);
@@ -147,6 +142,10 @@ fn port_in_use(prefix: &str, public_addr: &PublicAddr, holders: &[PortHolder]) -
 }
 
 impl PortHolder {
+    fn is_daemon_unit(&self) -> bool {
+        self.unit.as_deref().is_some_and(|unit| unit.starts_with("wk-"))
+    }
+
     fn describe(&self) -> String {
         let unit = self.unit.as_ref().map_or_else(String::new, |u| format!(" of {u}"));
         format!("pid {}, {}{unit}", self.pid, self.comm)

@@ -45,10 +45,9 @@ impl Account {
             .ok()
             .flatten()
             .ok_or_else(|| format!("User={name} of {} does not exist", unit.path.display()))?;
-        let group = |name: &str| Group::from_name(name).ok().flatten().map(|g| g.gid);
         let primary = match unit.value("Group") {
             Some(name) => {
-                group(name).ok_or_else(|| format!("Group={name} of {} does not exist", unit.path.display()))?
+                group_id(name).ok_or_else(|| format!("Group={name} of {} does not exist", unit.path.display()))?
             }
             None => user.gid,
         };
@@ -56,7 +55,7 @@ impl Account {
             .ok()
             .and_then(|n| nix::unistd::getgrouplist(&n, primary).ok())
             .unwrap_or_default();
-        let supplementary = unit.values("SupplementaryGroups").into_iter().filter_map(group);
+        let supplementary = unit.values("SupplementaryGroups").into_iter().filter_map(group_id);
         let gids = std::iter::once(primary).chain(member_of).chain(supplementary).map(Gid::as_raw).collect();
         Ok(Self { uid: user.uid.as_raw(), gids, name: name.to_owned() })
     }
@@ -95,6 +94,10 @@ impl Account {
         };
         granted & bits == bits
     }
+}
+
+fn group_id(name: &str) -> Option<Gid> {
+    Group::from_name(name).ok().flatten().map(|group| group.gid)
 }
 
 /// User and unit with which the supervisor will run.
@@ -157,22 +160,12 @@ impl RunAs {
     /// Reason why the sandbox of the unit forbids writing below a path, and what to add to the unit.
     pub(super) fn write_restriction(&self, path: &Path) -> Option<(String, String)> {
         let unit = self.unit.as_ref()?;
-        let is_within = |list: &[PathBuf]| list.iter().any(|dir| path.starts_with(dir));
         let writable: Vec<PathBuf> = unit
             .values("ReadWritePaths")
             .iter()
             .map(|p| p.trim_start_matches(['-', '+']).into())
             .chain(self.systemd_dirs())
             .collect();
-        let is_under = |list: &[&str]| is_within(&list.iter().map(PathBuf::from).collect::<Vec<_>>());
-        let advice = || {
-            format!(
-                "ReadWritePaths={} in a drop-in (systemctl edit {}), or a folder below {}",
-                path.display(),
-                unit_name(unit),
-                join_paths(&self.systemd_dirs())
-            )
-        };
         if self.is_hidden(path) {
             return Some((
                 "is hidden by ProtectHome= of the unit".into(),
@@ -180,10 +173,19 @@ impl RunAs {
             ));
         }
         let strict = unit.value("ProtectSystem") == Some("strict");
-        let is_writable = is_within(&writable)
-            || is_under(&["/dev", "/proc", "/sys"])
-            || (unit.value("PrivateTmp") == Some("yes") && is_under(&["/tmp", "/var/tmp"]));
-        (strict && !is_writable).then(|| ("is read-only by ProtectSystem=strict of the unit".into(), advice()))
+        let is_writable = is_within(path, &writable)
+            || is_within(path, &["/dev", "/proc", "/sys"])
+            || (unit.value("PrivateTmp") == Some("yes") && is_within(path, &["/tmp", "/var/tmp"]));
+        if !strict || is_writable {
+            return None;
+        }
+        let advice = format!(
+            "ReadWritePaths={} in a drop-in (systemctl edit {}), or a folder below {}",
+            path.display(),
+            unit_name(unit),
+            join_paths(&self.systemd_dirs())
+        );
+        Some(("is read-only by ProtectSystem=strict of the unit".into(), advice))
     }
 
     /// Whether the sandbox of the unit hides this path because it is in a home folder.
@@ -238,6 +240,10 @@ impl RunAs {
             || ambient
             || (self.account.uid == 0 && unit.value("CapabilityBoundingSet").is_none())
     }
+}
+
+fn is_within(path: &Path, dirs: &[impl AsRef<Path>]) -> bool {
+    dirs.iter().any(|dir| path.starts_with(dir))
 }
 
 fn join_paths(list: &[PathBuf]) -> String {

@@ -13,13 +13,16 @@ const SUBJECT: &str = "secret";
 /// The caller has read these files, so their paths are no secrets that were set by mistake, and may be shown.
 pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let working_dir = config.env.working_dir().unwrap_or(Path::new(""));
-    let check_source = |source: &Source| match source {
-        Source::Env(variable) if variable.ends_with("_FILE") => {
-            check_readable(variable, &working_dir.join(config.env.get(variable)?.trim()), run_as)
+    let mut findings = Vec::new();
+    for source in config.key_sources.values() {
+        if let Source::Env(variable) = source
+            && variable.ends_with("_FILE")
+            && let Some(file) = config.env.get(variable)
+        {
+            findings.extend(check_readable(variable, &working_dir.join(file.trim()), run_as));
         }
-        _ => None,
-    };
-    config.key_sources.values().filter_map(check_source).collect()
+    }
+    findings
 }
 
 fn check_readable(variable: &str, file: &Path, run_as: &RunAs) -> Option<Finding> {
@@ -29,7 +32,9 @@ fn check_readable(variable: &str, file: &Path, run_as: &RunAs) -> Option<Finding
         let text = format!("{variable}: {path} is hidden by ProtectHome= of the unit");
         return Some(error(SUBJECT, text, "put it into /etc/wukongim"));
     }
-    let is_unreadable = file.exists() && !run_as.account.can_access(file, Permission::Read);
+    if !file.exists() || run_as.account.can_access(file, Permission::Read) {
+        return None;
+    }
     let advice = format!("chgrp {name} {path} && chmod g+r {path}, and g+x on its folders");
-    is_unreadable.then(|| error(SUBJECT, format!("{variable}: {path} cannot be read by {name}"), advice))
+    Some(error(SUBJECT, format!("{variable}: {path} cannot be read by {name}"), advice))
 }

@@ -10,19 +10,24 @@ const SYSTEMD_DEFAULT: Duration = Duration::from_secs(90);
 /// Returns the file that sets `TimeoutStopSec=` for a unit, and the timeout. A timeout of `None` means that systemd
 /// waits forever.
 pub(super) fn for_unit(unit: Option<&Unit>) -> (String, Option<Duration>) {
-    let configured = unit.and_then(|unit| {
-        let parse = |(file, value): (&std::path::Path, &str)| Some((file.display().to_string(), parse_timeout(value)?));
-        unit.assignments_of("Service", &["TimeoutStopSec", "TimeoutSec"]).filter_map(parse).last()
-    });
-    configured.unwrap_or_else(|| ("systemd's default".to_owned(), Some(SYSTEMD_DEFAULT)))
+    let mut last_valid = ("systemd's default".to_owned(), Some(SYSTEMD_DEFAULT));
+    let Some(unit) = unit else { return last_valid };
+    for (file, value) in unit.assignments_of("Service", &["TimeoutStopSec", "TimeoutSec"]) {
+        if let Some(timeout) = parse_timeout(value) {
+            last_valid = (file.display().to_string(), timeout);
+        }
+    }
+    last_valid
 }
 
 /// Parses `90`, `1min 30s` or `infinity`.
 fn parse_timeout(value: &str) -> Option<Option<Duration>> {
-    let seconds = |text: &str| text.parse().ok().map(Duration::from_secs);
     match value {
         "infinity" | "0" => Some(None),
-        _ => seconds(value).or_else(|| humantime::parse_duration(value).ok()).map(Some),
+        _ => match value.parse() {
+            Ok(seconds) => Some(Some(Duration::from_secs(seconds))),
+            Err(_) => humantime::parse_duration(value).ok().map(Some),
+        },
     }
 }
 

@@ -62,32 +62,46 @@ impl LogFollower {
                 LogFormat::Json => merged.extend(to_json(process, header, &lines)),
             }
         }
+        if !has_new_lines {
+            return None;
+        }
         // The sort is stable, so the lines of an entry stay together.
         merged.sort_by_key(|(time, _)| *time);
-        has_new_lines.then(|| merged.into_iter().map(|(_, line)| line).collect())
+        Some(merged.into_iter().map(|(_, line)| line).collect())
     }
 }
 
 /// Converts the lines of one log to objects, each with the time by which it is sorted. Consecutive lines without a
 /// time, such as the text of a panic, become one object.
 fn to_json(process: &str, last_header: &mut EntryHeader, lines: &[String]) -> Vec<(Duration, String)> {
-    let is_plain = |line: &str| !line.starts_with("{\"timestamp\":") && text_header(line).is_none();
-    let convert = |lines: &[String]| {
-        let text = lines.join("\n");
+    let mut objects = Vec::new();
+    for chunk in lines.chunk_by(|a, b| is_plain(a) && is_plain(b)) {
+        let text = chunk.join("\n");
         let sort_time = last_header.update(&text).time;
-        let object = entry::add_logger(&text, process).or_else(|| {
-            let (time, level, message) = text_header(&text).unwrap_or((entry::now(), Level::Warn, &text));
-            (!message.trim().is_empty()).then(|| Entry::new(time, level, process, message).to_json())
-        });
-        Some((sort_time, object?))
-    };
-    lines.chunk_by(|a, b| is_plain(a) && is_plain(b)).filter_map(convert).collect()
+        if let Some(object) = entry::add_logger(&text, process) {
+            objects.push((sort_time, object));
+            continue;
+        }
+        let (time, level, message) = text_header(&text).unwrap_or((entry::now(), Level::Warn, &text));
+        if !message.trim().is_empty() {
+            objects.push((sort_time, Entry::new(time, level, process, message).to_json()));
+        }
+    }
+    objects
+}
+
+/// Whether a line has no header, neither in JSON nor in the text format.
+fn is_plain(line: &str) -> bool {
+    !line.starts_with("{\"timestamp\":") && text_header(line).is_none()
 }
 
 /// Splits a line in the text format into time, level and the rest.
 fn text_header(line: &str) -> Option<(Duration, Level, &str)> {
+    if line.starts_with('{') {
+        return None;
+    }
     let EntryHeader { time, level } = EntryHeader::default().update(line);
-    let (_, rest) = line.split_once(' ').filter(|_| !line.starts_with('{'))?;
+    let (_, rest) = line.split_once(' ')?;
     Some((time, level?, rest.trim_start().split_once(' ')?.1))
 }
 

@@ -37,14 +37,13 @@ impl ControlState {
 
     fn instance_metrics(&self, view: &InstanceView) -> String {
         let usage = self.sampler.sample(view.pid, view.incarnation, view.state).usage;
-        let flag = |on: bool| u8::from(on).to_string();
         let backoff = format!("{:.3}", view.next_attempt.unwrap_or_default().as_secs_f64());
         let mut rows = vec![
             (
                 "wk_supervisor_instance_ready",
                 "gauge",
                 "1 while the instance is ready.",
-                flag(view.state == State::Ready),
+                u8::from(view.state == State::Ready).to_string(),
             ),
             (
                 "wk_supervisor_instance_restarts",
@@ -56,7 +55,7 @@ impl ControlState {
                 "wk_supervisor_instance_crash_loop",
                 "gauge",
                 "1 while the instance is in a crash loop.",
-                flag(view.crash_loop),
+                u8::from(view.crash_loop).to_string(),
             ),
             (
                 "wk_supervisor_backoff_seconds",

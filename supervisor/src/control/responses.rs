@@ -8,6 +8,7 @@ use wk_ctl::event_format::state_name;
 use wk_ctl::names;
 use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
+use wk_types::InstanceName;
 
 use super::ControlState;
 use crate::engine::Explanation;
@@ -25,8 +26,11 @@ const BACKOFF_DELAYS_SHOWN: u32 = 6;
 /// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that
 /// require it are not affected. If a working component has a warning, the warning is shown and the daemon stays ready.
 pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool {
+    if instance.state() != node::State::Ready {
+        return false;
+    }
     let worst = instance.components.iter().filter(|c| !c.why.is_empty()).min_by_key(|c| c.serving);
-    let Some(component) = worst.filter(|_| instance.state() == node::State::Ready) else { return false };
+    let Some(component) = worst else { return false };
     instance.why.clone_from(&component.why);
     instance.reason.clone_from(&component.reason);
     let degraded = !component.serving;
@@ -36,19 +40,21 @@ pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool 
     degraded
 }
 
+/// Whether the names in a request select an instance. An empty list selects all.
+pub(super) fn is_selected(patterns: &[String], name: InstanceName) -> bool {
+    patterns.is_empty() || patterns.iter().any(|pattern| names::matches_instance(pattern, &name.to_string()))
+}
+
 impl ControlState {
     /// Builds the status of the node. CPU and memory values are measured now, or taken from a recent measurement.
     pub(super) fn status(&self, snapshot: &Snapshot, names: &[String]) -> pb::Snapshot {
-        let is_selected = |v: &&InstanceView| {
-            names.is_empty() || names.iter().any(|n| names::matches_instance(n, &v.name.to_string()))
-        };
         let age = snapshot.taken_at.elapsed();
         pb::Snapshot {
             up_ms: millis(self.started_at.elapsed()),
             instances: snapshot
                 .instances
                 .iter()
-                .filter(is_selected)
+                .filter(|v| is_selected(names, v.name))
                 .map(|v| self.instance_status(snapshot, v, age))
                 .collect(),
             ops: snapshot.node_status.ops.iter().filter(|o| o.state != "done").cloned().collect(),
@@ -105,17 +111,12 @@ impl ControlState {
 
     pub(super) fn why_reply(&self, snapshot: &Snapshot, explanation: &Explanation) -> pb::WhyReply {
         let Some(view) = explanation.chain.first() else { return pb::WhyReply::default() };
-        let to_chain_entry = |v: &InstanceView| pb::WhyLink {
-            name: v.name.to_string(),
-            state: state_name(v.state.into()),
-            why: v.reason.to_string(),
-        };
         let next_crash = view.weighted_crashes + 1;
         pb::WhyReply {
             code: 0,
             message: String::new(),
             instance: Some(self.instance_status(snapshot, view, Duration::ZERO)),
-            chain: explanation.chain.iter().map(to_chain_entry).collect(),
+            chain: explanation.chain.iter().map(why_link).collect(),
             last_exit: view
                 .last_exit
                 .as_ref()
@@ -131,6 +132,10 @@ impl ControlState {
             cause: view.failure.map_or_else(String::new, |cause| cause.name().to_owned()),
         }
     }
+}
+
+fn why_link(view: &InstanceView) -> pb::WhyLink {
+    pb::WhyLink { name: view.name.to_string(), state: state_name(view.state.into()), why: view.reason.to_string() }
 }
 
 /// Graph of requirements. Each daemon has the state of its worst slot.

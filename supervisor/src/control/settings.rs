@@ -9,7 +9,6 @@ use tokio::time::timeout;
 use wk_base::clock::millis;
 use wk_base::error::error_chain;
 use wk_config::Effect;
-use wk_ctl::names;
 use wk_proto::lifecycle::v1::SetLogFilterRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::reasons;
@@ -17,6 +16,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 use super::ControlState;
+use super::responses::is_selected;
 use crate::config::Config;
 use crate::config_diff::diff;
 use crate::limits::ADMIN_CALL_TIMEOUT;
@@ -31,19 +31,18 @@ const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);
 /// All keys of the configuration.
 pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let mut defaults: BTreeMap<_, _> = wk_config::Config::default().entries().into_iter().collect();
-    let setting = |(key, value): (String, String)| pb::Setting {
-        value,
-        default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
-        source: config.source_of(&key),
-        waits: config.pending_keys.contains(&key),
-        overruled: config
-            .overridden
-            .get(&key.to_ascii_lowercase())
-            .map(|value| redact_secrets(value))
-            .unwrap_or_default(),
-        key,
-    };
-    let settings = shown_values(&config.settings).into_iter().map(setting).collect();
+    let mut settings = Vec::new();
+    for (key, value) in shown_values(&config.settings) {
+        let overridden = config.overridden.get(&key.to_ascii_lowercase());
+        settings.push(pb::Setting {
+            value,
+            default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
+            source: config.source_of(&key),
+            waits: config.pending_keys.contains(&key),
+            overruled: overridden.map(|value| redact_secrets(value)).unwrap_or_default(),
+            key,
+        });
+    }
     pb::SettingsReply { settings, file: config.file_path(), ..Default::default() }
 }
 
@@ -101,14 +100,15 @@ fn shown_values(settings: &wk_config::Config) -> Vec<(String, String)> {
 
 /// Hides user, password and query in addresses, because they may be secret. A value may be a list.
 pub(super) fn redact_secrets(value: &str) -> String {
-    let part = |part: &str| {
-        let Some((scheme, rest)) = part.split_once("://") else { return part.to_owned() };
-        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-        let host = authority.rsplit_once('@').map_or_else(|| authority.to_owned(), |(_, host)| format!("***@{host}"));
-        let path = path.split_once('?').map_or_else(|| path.to_owned(), |(path, _)| format!("{path}?***"));
-        format!("{scheme}://{host}{path}")
-    };
-    value.split(' ').map(part).collect::<Vec<_>>().join(" ")
+    value.split(' ').map(redact_address).collect::<Vec<_>>().join(" ")
+}
+
+fn redact_address(text: &str) -> String {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let host = authority.rsplit_once('@').map_or_else(|| authority.to_owned(), |(_, host)| format!("***@{host}"));
+    let path = path.split_once('?').map_or_else(|| path.to_owned(), |(path, _)| format!("{path}?***"));
+    format!("{scheme}://{host}{path}")
 }
 
 /// Log filter for a level. It suppresses the verbose output of third-party libraries.
@@ -133,13 +133,10 @@ impl ControlState {
         let for_ms = millis(duration);
         let running: Vec<(InstanceName, u64)> = {
             let snapshot = self.snapshot.borrow();
-            let is_selected = |name: InstanceName| {
-                names.is_empty() || names.iter().any(|pattern| names::matches_instance(pattern, &name.to_string()))
-            };
             snapshot
                 .instances
                 .iter()
-                .filter(|v| v.pid != 0 && is_selected(v.name))
+                .filter(|v| v.pid != 0 && is_selected(&names, v.name))
                 .map(|v| (v.name, v.generation))
                 .collect()
         };
@@ -155,22 +152,27 @@ impl ControlState {
                 (name.to_string(), succeeded)
             }
         });
-        let (succeeded, failed): (Vec<_>, Vec<_>) =
-            join_all(calls).await.into_iter().partition(|(_, succeeded)| *succeeded);
-        let join_names =
-            |results: Vec<(String, bool)>| results.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+        let mut succeeded = Vec::new();
+        let mut failed = Vec::new();
+        for (name, has_succeeded) in join_all(calls).await {
+            if has_succeeded {
+                succeeded.push(name);
+            } else {
+                failed.push(name);
+            }
+        }
         if succeeded.is_empty() {
-            return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", join_names(failed))));
+            return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", failed.join(", "))));
         }
         let mut details = pb::EventDetails {
             command: pb::CommandKind::LogLevel.into(),
             level: level.clone(),
-            names: succeeded.iter().map(|(name, _)| name.clone()).collect(),
+            names: succeeded.clone(),
             ..Default::default()
         };
-        let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), join_names(succeeded));
+        let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), succeeded.join(", "));
         if !failed.is_empty() {
-            let reason = reasons::no_answer_from(join_names(failed));
+            let reason = reasons::no_answer_from(failed.join(", "));
             (details.reason, details.result) = (reason.to_field(), reason.text);
             text = format!("{text}; {}", details.result);
         }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::timeout;
-use wk_ctl::names;
 use wk_proto::cluster::v1::NodesRequest;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_types::{Daemon, Exit, features};
 
 use super::ControlState;
+use super::responses::is_selected;
 use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
 use crate::process_table::{OpKind, Refusal, State};
@@ -22,12 +22,11 @@ const PROGRAM_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 impl ControlState {
     /// Refuses an operation that would replace the running cluster daemon by a program that cannot read its data.
     pub(super) async fn check_data_compat(&self, op_kind: OpKind, patterns: &[String]) -> Result<(), Refusal> {
-        let is_selected = |name: &str| patterns.is_empty() || patterns.iter().any(|n| names::matches_instance(n, name));
         let snapshot = self.snapshot.borrow().clone();
         let mut running =
             snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
         let Some(cluster) =
-            running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(&i.name.to_string()))
+            running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(patterns, i.name))
         else {
             return Ok(());
         };
@@ -75,5 +74,8 @@ async fn query_program(program: &Path, flag: &str) -> Option<String> {
             .await
             .ok()?
             .ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }

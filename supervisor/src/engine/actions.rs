@@ -97,14 +97,14 @@ impl Engine {
     /// instance.
     fn log_tails(&self, failed: &[InstanceName]) -> Vec<String> {
         let mut daemons = BTreeSet::new();
-        let shown: Vec<InstanceName> = failed.iter().filter(|name| daemons.insert(name.daemon)).copied().collect();
-        let tail = |name: &InstanceName| {
+        let mut lines = Vec::new();
+        for name in failed.iter().filter(|name| daemons.insert(name.daemon)) {
             let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
-            log_files::tail(&self.config.log_path(*name), self.children.log_start(*name))
-                .into_iter()
-                .map(move |line| format!("{prefix}{line}"))
-        };
-        shown.iter().flat_map(tail).collect()
+            for line in log_files::tail(&self.config.log_path(*name), self.children.log_start(*name)) {
+                lines.push(format!("{prefix}{line}"));
+            }
+        }
+        lines
     }
 
     fn on_op_end(&mut self, op: u64, result: OpResult) {
@@ -121,10 +121,8 @@ impl Engine {
         let details =
             pb::EventDetails { op, code: Some(result.code()), result: result.message.clone(), ..Default::default() };
         self.send_event(new_event(None, "operation", cause, text, details));
-        if let Some(timing) = result
-            .timing
-            .as_ref()
-            .filter(|_| request.as_ref().is_some_and(crate::process_table::Request::is_whole_node))
+        if let Some(timing) = &result.timing
+            && request.as_ref().is_some_and(crate::process_table::Request::is_whole_node)
         {
             self.start_history.add(timing.clone());
         }

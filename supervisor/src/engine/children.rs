@@ -277,7 +277,9 @@ impl Children {
         let Some(cgroups) = &self.cgroups else { return };
         let Some(spec) = config.spec.daemons.get(&name.daemon) else { return };
         let leaf = cgroups.leaf(name);
-        if let Some(Err(err)) = leaf.is_populated().then(|| cgroups.restore_limits(&leaf, &spec.policy)) {
+        if leaf.is_populated()
+            && let Err(err) = cgroups.restore_limits(&leaf, &spec.policy)
+        {
             tracing::warn!(%name, %err, "limits of an adopted process not set");
         }
     }

@@ -151,7 +151,9 @@ impl Engine {
             return Err(Refusal::new(Exit::Temporary, "the supervisor is ending"));
         }
         let stops_node = request.kind == OpKind::Stop && request.is_whole_node();
-        if let Some(wait) = self.address_wait().filter(|_| !stops_node) {
+        if let Some(wait) = self.address_wait()
+            && !stops_node
+        {
             return Err(Refusal::new(Exit::Temporary, format!("the start {wait}; `wkctl stop` cancels it")));
         }
         if let OpKind::Scale(daemon, slots) = request.kind {
@@ -173,10 +175,7 @@ impl Engine {
         }
         if self.operations.request(id).is_none() {
             self.operations.insert(id, &request, actor);
-            let names = match request.kind {
-                OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
-                _ => request.params.names.clone(),
-            };
+            let names = super::operation_log::target_names(&request);
             let targets = if names.is_empty() { "everything".to_owned() } else { names.join(", ") };
             let cause = EventCause::for_op(request.kind);
             let text = format!("operation {id}: {} {targets}", request.kind.name());

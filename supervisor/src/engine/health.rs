@@ -49,7 +49,7 @@ pub(crate) async fn watch_readiness(
             return std::future::pending().await;
         }
         // Before the first response only the start timeout applies, because the process may still be reading its files.
-        let lost = was_up.then(|| *lost_since.get_or_insert_with(|| CpuWatch::start(pid)));
+        let lost = if was_up { Some(*lost_since.get_or_insert_with(|| CpuWatch::start(pid))) } else { None };
         // Usually the connection is lost because the process has ended, and then this task is dropped during the delay.
         sleep(HEALTH_RETRY_DELAY).await;
         match lost {

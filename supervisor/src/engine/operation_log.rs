@@ -8,7 +8,7 @@ use wk_base::clock::{micros, millis};
 use wk_proto::supervisor::v1 as pb;
 
 use crate::limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
-use crate::process_table::Request;
+use crate::process_table::{OpKind, Request};
 use crate::roles::Actor;
 
 /// Interval between two lines of progress.
@@ -28,6 +28,31 @@ struct Entry {
 /// All operations that run, wait, or ended recently.
 #[derive(Debug, Default)]
 pub(super) struct OperationLog(BTreeMap<u64, Entry>);
+
+impl Entry {
+    /// `blockers`: what the operation waits for, if it runs.
+    fn summary(&self, op: u64, blockers: Option<Vec<String>>) -> pb::OpSummary {
+        let state = if self.result.is_some() {
+            "done"
+        } else if blockers.is_some() {
+            "running"
+        } else {
+            "waiting"
+        };
+        pb::OpSummary {
+            op,
+            kind: self.request.kind.name().into(),
+            names: target_names(&self.request),
+            state: state.into(),
+            age_ms: millis(self.started_at.elapsed()),
+            code: self.result.as_ref().map_or(0, |(result, _)| result.code),
+            message: self.result.as_ref().map_or_else(String::new, |(result, _)| result.message.clone()),
+            took_ms: self.result.as_ref().map_or(0, |(_, duration)| millis(*duration)),
+            actor: self.actor.clone(),
+            held_up_by: blockers.unwrap_or_default(),
+        }
+    }
+}
 
 impl OperationLog {
     /// Adds a new operation. Does nothing if it is already known.
@@ -65,8 +90,10 @@ impl OperationLog {
 
     /// Finished operation with this idempotency key.
     pub(super) fn find_by_idempotency_key(&self, key: &str) -> Option<u64> {
-        let is_match = |e: &Entry| !key.is_empty() && e.request.params.idempotency_key == key && e.result.is_some();
-        self.0.iter().find(|(_, e)| is_match(e)).map(|(id, _)| *id)
+        if key.is_empty() {
+            return None;
+        }
+        self.0.iter().find(|(_, e)| e.request.params.idempotency_key == key && e.result.is_some()).map(|(id, _)| *id)
     }
 
     /// Time since the operation was requested.
@@ -110,32 +137,14 @@ impl OperationLog {
     /// One summary per operation, latest last. `blockers_for` returns what a running operation waits for, and `None`
     /// for others.
     pub(super) fn list(&self, blockers_for: impl Fn(u64) -> Option<Vec<String>>) -> Vec<pb::OpSummary> {
-        let summary = |(id, e): (&u64, &Entry)| {
-            let blockers = blockers_for(*id);
-            let names = match e.request.kind {
-                crate::process_table::OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
-                _ => e.request.params.names.clone(),
-            };
-            pb::OpSummary {
-                op: *id,
-                kind: e.request.kind.name().into(),
-                names,
-                state: if e.result.is_some() {
-                    "done"
-                } else if blockers.is_some() {
-                    "running"
-                } else {
-                    "waiting"
-                }
-                .into(),
-                age_ms: millis(e.started_at.elapsed()),
-                code: e.result.as_ref().map_or(0, |(result, _)| result.code),
-                message: e.result.as_ref().map_or_else(String::new, |(result, _)| result.message.clone()),
-                took_ms: e.result.as_ref().map_or(0, |(_, duration)| millis(*duration)),
-                actor: e.actor.clone(),
-                held_up_by: blockers.unwrap_or_default(),
-            }
-        };
-        self.0.iter().map(summary).collect()
+        self.0.iter().map(|(op, entry)| entry.summary(*op, blockers_for(*op))).collect()
+    }
+}
+
+/// Targets of a request as they are shown to users. Empty: the whole node.
+pub(super) fn target_names(request: &Request) -> Vec<String> {
+    match request.kind {
+        OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
+        _ => request.params.names.clone(),
     }
 }

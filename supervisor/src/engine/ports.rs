@@ -75,7 +75,9 @@ impl Ports {
         }
         self.listeners.reconfigure(new)?;
         if old != new {
-            old.iter().for_each(|addr| systemd.remove_fd(&PassedFds::listener_fd_name(addr.name)));
+            for addr in old {
+                systemd.remove_fd(&PassedFds::listener_fd_name(addr.name));
+            }
             self.store_in_systemd(systemd);
         }
         Ok(())

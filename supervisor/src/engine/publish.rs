@@ -1,6 +1,5 @@
 //! Publishes the engine's state for the control thread: status, node table, events.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,7 +7,7 @@ use tokio::sync::watch;
 use wk_base::clock::micros;
 use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
-use wk_types::{Daemon, InstanceName};
+use wk_types::InstanceName;
 
 use super::Engine;
 use crate::limits::ADOPT_CONFIRM_TIMEOUT;
@@ -80,10 +79,9 @@ impl Engine {
         // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what
         // was published.
         if self.save_epoch() && !is_frozen {
-            let path_text = |path: PathBuf| path.display().to_string();
             let mut table = self.process_table.node_table(now, u32::from(self.config.node_id()), |name, generation| {
                 let (health, link) = self.config.socket_paths(name, generation);
-                (path_text(link), path_text(health))
+                (link.display().to_string(), health.display().to_string())
             });
             table.settings.clone_from(&self.config.shared_settings_hash);
             self.published.set_node_table(table);
@@ -120,11 +118,15 @@ impl Engine {
         let config = &self.config;
         let blockers_for =
             |id| self.process_table.ops().iter().find(|o| o.id() == id).map(|o| self.process_table.blockers(now, o));
-        let to_override = |(daemon, slots): (Daemon, u16)| pb::Override {
-            daemon: daemon.name().into(),
-            slots: slots.into(),
-            configured: config.slots.get(&daemon).copied().unwrap_or(1).into(),
-        };
+        let mut overrides = Vec::new();
+        for (daemon, slots) in self.process_table.slot_overrides() {
+            let configured = config.slots.get(&daemon).copied().unwrap_or(1);
+            overrides.push(pb::Override {
+                daemon: daemon.name().into(),
+                slots: slots.into(),
+                configured: configured.into(),
+            });
+        }
         pb::Snapshot {
             node_id: config.node_id().into(),
             supervisor_pid: std::process::id(),
@@ -138,7 +140,7 @@ impl Engine {
             data_dir: config.data_dir.display().to_string(),
             runtime_dir: config.runtime_dir.display().to_string(),
             ops: self.operations.list(blockers_for),
-            overrides: self.process_table.slot_overrides().into_iter().map(to_override).collect(),
+            overrides,
             waiting_keys: config.pending_keys.clone(),
             config_refused: config.refusal_reason.clone().unwrap_or_default(),
             risks: config.settings.production_risks().into_iter().map(Into::into).collect(),

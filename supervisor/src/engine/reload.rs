@@ -41,7 +41,9 @@ impl Engine {
         match self.reload(loaded.map(|config| *config), false, false, None) {
             Ok(reply) => {
                 self.console.print_line(&format!("reload: {}", reply.message));
-                reply.warnings.iter().for_each(|warning| self.console.print_line(&format!("warning: {warning}")));
+                for warning in &reply.warnings {
+                    self.console.print_line(&format!("warning: {warning}"));
+                }
             }
             Err(refusal) => self
                 .console
@@ -106,15 +108,14 @@ impl Engine {
         self.check_opened_ports(&new, apply || dry_run)?;
         new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
-        warnings.extend(new.source.file.is_none().then(|| NO_FILE_WARNING.to_owned()));
+        if new.source.file.is_none() {
+            warnings.push(NO_FILE_WARNING.to_owned());
+        }
         let mut stale = self.stale_instances(&new);
-        let roll_request = |stale: &[InstanceName]| Request::new(OpKind::Roll, daemon_names(stale));
-        let reason = self
-            .process_table
-            .disconnect_reason(&roll_request(&stale), &parse_values(&new.json))
-            .filter(|_| !stale.is_empty());
-        let disconnects =
-            reason.map(|reason| format!("; clients will have to connect again: {reason}")).unwrap_or_default();
+        let disconnects = match self.process_table.disconnect_reason(&roll_request(&stale), &parse_values(&new.json)) {
+            Some(reason) if !stale.is_empty() => format!("; clients will have to connect again: {reason}"),
+            _ => String::new(),
+        };
         if dry_run {
             let message = format!("{}{disconnects}; nothing was changed", summary(&changes, &stale));
             return Ok(pb::ReloadReply {
@@ -220,6 +221,10 @@ impl Engine {
 fn daemon_names(instances: &[InstanceName]) -> Vec<String> {
     let daemons: BTreeSet<Daemon> = instances.iter().map(|name| name.daemon).collect();
     daemons.iter().map(|daemon| daemon.name().to_owned()).collect()
+}
+
+fn roll_request(stale: &[InstanceName]) -> Request {
+    Request::new(OpKind::Roll, daemon_names(stale))
 }
 
 fn summary(changes: &[Change], stale: &[InstanceName]) -> Reason {

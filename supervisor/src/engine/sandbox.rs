@@ -42,9 +42,12 @@ fn writable_folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
 
 /// Places whose existing files may be written, but where none may be created.
 fn writable_files(daemon: Daemon) -> Vec<&'static Path> {
+    let mut files = vec![Path::new("/dev/null")];
     // The store writes to `/proc` to name its threads.
-    let proc_path = (daemon == Daemon::Cluster).then_some("/proc");
-    ["/dev/null"].into_iter().chain(proc_path).map(Path::new).collect()
+    if daemon == Daemon::Cluster {
+        files.push(Path::new("/proc"));
+    }
+    files
 }
 
 /// Whether Landlock can be used here.
@@ -61,7 +64,6 @@ fn empty_ruleset() -> io::Result<RulesetCreated> {
 /// Builds rules that only allow writing in `folders`, and to existing files below `files`. Creates missing folders.
 pub(crate) fn build_ruleset(folders: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
     let mut rules = empty_ruleset()?;
-    let path_error = |path: &Path, e: &dyn std::error::Error| io::Error::other(format!("{}: {e}", path.display()));
     for path in folders {
         let folder = PathFd::new(path).or_else(|_| {
             fs::create_dir_all(path).map_err(|e| path_error(path, &e))?;
@@ -76,4 +78,8 @@ pub(crate) fn build_ruleset(folders: &[PathBuf], files: &[&Path]) -> io::Result<
         rules = rules.add_rule(PathBeneath::new(file, AccessFs::WriteFile)).map_err(|e| path_error(path, &e))?;
     }
     Ok(rules.into())
+}
+
+fn path_error(path: &Path, error: &dyn std::error::Error) -> io::Error {
+    io::Error::other(format!("{}: {error}", path.display()))
 }

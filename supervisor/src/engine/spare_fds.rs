@@ -30,6 +30,9 @@ impl SpareFds {
 
 /// Opens up to `count` descriptors. Their numbers are at least [`RESERVED_LOW_FDS`], like those passed to a child.
 fn open_fds(count: usize) -> Vec<OwnedFd> {
-    let Some(null) = (count > 0).then(|| File::open("/dev/null").ok()).flatten() else { return Vec::new() };
+    if count == 0 {
+        return Vec::new();
+    }
+    let Ok(null) = File::open("/dev/null") else { return Vec::new() };
     (0..count).map_while(|_| rustix::io::fcntl_dupfd_cloexec(&null, RESERVED_LOW_FDS).ok()).collect()
 }

@@ -133,26 +133,31 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, FailureCau
 
 /// Environment as `KEY=value`: inherited variables, and those that every daemon expects from its supervisor.
 fn environment(request: &SpawnRequest<'_>, fds: &[(String, OwnedFd)]) -> Vec<OsString> {
-    let inherited = request.config.child_env.iter().map(|(key, value)| format!("{key}={value}").into());
-    let killed_var = request.last_was_killed.then(|| "WK_LAST_END=killed".into());
+    let mut vars: Vec<OsString> =
+        request.config.child_env.iter().map(|(key, value)| format!("{key}={value}").into()).collect();
+    if request.last_was_killed {
+        vars.push("WK_LAST_END=killed".into());
+    }
     // A backup includes the configuration file.
-    let file = request.config.source.file.as_ref().filter(|_| request.marker.name.daemon == Daemon::Cluster);
-    let file = file.and_then(|file| std::path::absolute(file).ok()).map(|file| {
+    if request.marker.name.daemon == Daemon::Cluster
+        && let Some(file) = &request.config.source.file
+        && let Ok(file) = std::path::absolute(file)
+    {
         let mut var = OsString::from("WK_CONFIG_FILE=");
         var.push(file);
-        var
-    });
+        vars.push(var);
+    }
     let names: Vec<&str> = fds.iter().map(|(n, _)| n.as_str()).collect();
     let mut runtime = OsString::from("WK_RUNTIME=");
     runtime.push(&request.config.runtime_dir);
-    let supervisor_vars = [
+    vars.extend([
         runtime,
         format!("WK_INSTANCE={}", request.marker.identity()).into(),
         format!("WK_SLOTS={}", request.slots).into(),
         format!("WK_LISTEN_FDS={}", fds.len()).into(),
         format!("WK_LISTEN_FDNAMES={}", names.join(":")).into(),
-    ];
-    inherited.chain(killed_var).chain(file).chain(supervisor_vars).collect()
+    ]);
+    vars
 }
 
 fn c_string(text: &OsStr) -> Result<CString, FailureCause> {

@@ -1,7 +1,5 @@
 //! Starts a daemon's process when the table asks for it. Each start is a *generation*.
 
-use std::io;
-
 use wk_ctl::marker::EnvMarker;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::InstanceName;
@@ -60,16 +58,22 @@ impl Engine {
     }
 
     fn try_spawn(&mut self, name: InstanceName, generation: u64) -> Result<ProcessEvent, FailureCause> {
-        let transient = |step| move |e: io::Error| spawn::transient_error(step, &e);
         let started_at = self.now();
-        let marker = EnvMarker { name, generation, incarnation: spawn::nonce().map_err(transient("random number"))? };
+        let marker = EnvMarker {
+            name,
+            generation,
+            incarnation: spawn::nonce().map_err(|e| spawn::transient_error("random number", &e))?,
+        };
         self.state_files.record_spawn_intent(&marker);
         let request = SpawnRequest {
             config: &self.config,
             marker: &marker,
             slots: self.process_table.active_slots(name.daemon),
             last_was_killed: self.process_table.was_killed(name),
-            listeners: self.ports.dup_for_daemon(name.daemon).map_err(transient("copy listeners"))?,
+            listeners: self
+                .ports
+                .dup_for_daemon(name.daemon)
+                .map_err(|e| spawn::transient_error("copy listeners", &e))?,
             cgroups: self.children.cgroups(),
         };
         let spawned = spawn::spawn(request)?;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use wk_base::file::ignore_not_found;
 use wk_config::Env;
 
-use crate::config::{Config, LoadError};
+use crate::config::Config;
 
 /// Folder against which daemons of the first release resolved relative paths.
 ///
@@ -29,24 +29,27 @@ pub(crate) fn link_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> 
 }
 
 fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
-    let stores = |config: &Config| [config.data_dir.join("cluster"), config.raft_dir.clone()];
-    let configured = stores(config);
+    let configured = store_paths(config);
     if configured.iter().all(|path| path.exists()) {
         return Ok(());
     }
     // Load the configuration again without a working folder, so that relative paths stay as the operator wrote them. An
     // invalid configuration is reported elsewhere.
-    let unresolved = Config::load(&config.source, &Env::from_pairs(config.env.iter()));
-    let unresolved = unresolved.map_or_else(|_: LoadError| Vec::new(), |config| stores(&config).to_vec());
-    let missing = configured
-        .iter()
-        .zip(unresolved)
-        .filter(|(configured, unresolved)| unresolved.is_relative() && !configured.exists());
-    let mut candidates = missing
-        .map(|(configured, unresolved)| (configured, legacy_dir.join(unresolved).components().collect::<PathBuf>()));
-    candidates.try_for_each(|(configured, actual)| {
-        if has_store(&actual) && actual != *configured { create_link(configured, &actual) } else { Ok(()) }
-    })
+    let Ok(unresolved) = Config::load(&config.source, &Env::from_pairs(config.env.iter())) else { return Ok(()) };
+    for (configured, unresolved) in configured.iter().zip(store_paths(&unresolved)) {
+        if !unresolved.is_relative() || configured.exists() {
+            continue;
+        }
+        let actual: PathBuf = legacy_dir.join(unresolved).components().collect();
+        if has_store(&actual) && actual != *configured {
+            create_link(configured, &actual)?;
+        }
+    }
+    Ok(())
+}
+
+fn store_paths(config: &Config) -> [PathBuf; 2] {
+    [config.data_dir.join("cluster"), config.raft_dir.clone()]
 }
 
 /// Ensures that `<dataDir>/raft` is the raft log or a link to it. With the link, a store still finds its log after
@@ -54,7 +57,9 @@ fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
 fn link_raft_log(config: &Config) -> io::Result<()> {
     let default_dir = config.data_dir.join("raft");
     let configured = &config.raft_dir;
-    stale_raft_link(config).map_or(Ok(()), fs::remove_file)?;
+    if let Some(link) = stale_raft_link(config) {
+        fs::remove_file(link)?;
+    }
     if default_dir == *configured {
         return Ok(());
     }
@@ -82,7 +87,7 @@ pub(crate) fn stale_raft_link(config: &Config) -> Option<PathBuf> {
     let link = config.data_dir.join("raft");
     let cluster_dir = config.data_dir.join("cluster");
     let has_never_run = !cluster_dir.join("identity").exists() || cluster_dir.join("creating").exists();
-    (has_never_run && link.is_symlink() && !has_store(&link)).then_some(link)
+    if has_never_run && link.is_symlink() && !has_store(&link) { Some(link) } else { None }
 }
 
 /// Folder of the raft log, if the node has one that is not in `storage.raftDir`. Changes nothing.
@@ -113,7 +118,9 @@ fn has_store(path: &Path) -> bool {
 }
 
 fn create_link(configured: &Path, actual: &Path) -> io::Result<()> {
-    configured.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(parent) = configured.parent() {
+        fs::create_dir_all(parent)?;
+    }
     symlink(actual, configured)?;
     tracing::warn!(now = %configured.display(), old = %actual.display(),
         "created a link to the store in its old folder");

@@ -191,11 +191,12 @@ fn read_last_events(path: &Path, bytes: u64) -> Vec<pb::Event> {
 /// Appends one line. A file over its size limit is renamed to `.1` first. If the file was moved away, a new one is
 /// created.
 fn append(path: &Path, event: &pb::Event) -> io::Result<()> {
-    let open = || OpenOptions::new().read(true).create(true).append(true).open(path);
-    let mut file = open()?;
+    let mut options = OpenOptions::new();
+    options.read(true).create(true).append(true);
+    let mut file = options.open(path)?;
     if file.metadata()?.len() >= EVENT_FILE_BYTES_MAX {
         fs::rename(path, path.with_extension("jsonl.1"))?;
-        file = open()?;
+        file = options.open(path)?;
     }
     // If the writer was killed or the disk was full, the last line is incomplete. Then begin a new line.
     let mut last = [b'\n'];

@@ -64,10 +64,14 @@ impl Sampler {
 /// Whether the program file was replaced since the process started. False if it cannot be read, because the process may
 /// be ending.
 pub fn has_binary_changed(pid: u32, exe: &Path) -> bool {
-    let file_id = |path: &Path| fs::metadata(path).ok().map(|m| (m.dev(), m.ino()));
     let running = file_id(Path::new(&format!("/proc/{pid}/exe")));
     let installed = file_id(exe);
     running.is_some() && installed.is_some() && running != installed
+}
+
+/// Device and inode of a file.
+fn file_id(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()))
 }
 
 fn read_sample(pid: u32) -> Sample {

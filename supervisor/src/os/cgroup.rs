@@ -69,11 +69,7 @@ impl Cgroups {
     /// The reason why no control groups can be used, as text. Then processes are tracked by other means.
     pub fn open(mode: &CgroupMode) -> Result<Self, String> {
         let base = mode.base_dir()?;
-        let error_context = |step: &'static str| {
-            let base = base.display().to_string();
-            move |e: io::Error| format!("{step} {base}: {e}")
-        };
-        fs::create_dir_all(&base).map_err(error_context("create"))?;
+        fs::create_dir_all(&base).map_err(|e| format!("create {}: {e}", base.display()))?;
         if !base.join("cgroup.kill").exists() {
             return Err(format!("{} is not a group of version 2 with cgroup.kill (Linux 5.14)", base.display()));
         }
@@ -159,11 +155,16 @@ impl Cgroups {
             settings.extend(limits.memory_max.map(|max| ("memory.max", max.0.to_string())));
             settings.push(("memory.oom.group", "1".into()));
         }
-        settings.extend(limits.pids_max.filter(|_| has_controller("pids")).map(|max| ("pids.max", max.to_string())));
-        settings.extend(
-            limits.cpu_weight.filter(|_| has_controller("cpu")).map(|weight| ("cpu.weight", weight.to_string())),
-        );
-        settings.into_iter().try_for_each(|(file, value)| fs::write(leaf.dir.join(file), value))
+        if has_controller("pids") {
+            settings.extend(limits.pids_max.map(|max| ("pids.max", max.to_string())));
+        }
+        if has_controller("cpu") {
+            settings.extend(limits.cpu_weight.map(|weight| ("cpu.weight", weight.to_string())));
+        }
+        for (file, value) in settings {
+            fs::write(leaf.dir.join(file), value)?;
+        }
+        Ok(())
     }
 }
 

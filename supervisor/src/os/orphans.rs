@@ -38,14 +38,19 @@ pub fn kill(orphans: &[u32]) {
 
 /// Reaps dead orphans. The exit status of a watched process is left for its watcher.
 pub fn reap(is_known: impl Fn(u32) -> bool) -> usize {
-    let is_zombie = |pid: &u32| proc::stat(*pid).is_some_and(|stat| stat.state == 'Z');
-    let reaped = unknown_children(is_known).into_iter().filter(is_zombie).filter(|pid| {
-        let done = proc::open_pidfd(*pid)
+    let mut reaped = 0;
+    for pid in unknown_children(is_known) {
+        if proc::stat(pid).is_none_or(|stat| stat.state != 'Z') {
+            continue;
+        }
+        let done = proc::open_pidfd(pid)
             .map(|(raw, _)| waitid(WaitId::Pid(raw), WaitIdOptions::EXITED | WaitIdOptions::NOHANG));
         tracing::debug!(pid, ?done, "orphan reaped");
-        matches!(done, Some(Ok(Some(_))))
-    });
-    reaped.count()
+        if matches!(done, Some(Ok(Some(_)))) {
+            reaped += 1;
+        }
+    }
+    reaped
 }
 
 /// Whether any orphan is alive.
@@ -55,10 +60,16 @@ pub fn any_alive(is_known: impl Fn(u32) -> bool) -> bool {
 
 /// Kills every process with this marker. Returns their number.
 pub fn kill_marked(identity: &str) -> usize {
-    let is_marked = |pid: &u32| marker::has_marker(*pid, identity);
-    // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
-    let try_kill = |pid: &u32| {
-        proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok())
-    };
-    proc::processes().map(|process| process.pid().unsigned_abs()).filter(is_marked).filter(try_kill).count()
+    let mut killed = 0;
+    for pid in proc::processes().map(|process| process.pid().unsigned_abs()) {
+        // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
+        if marker::has_marker(pid, identity)
+            && let Some((_, fd)) = proc::open_pidfd(pid)
+            && marker::has_marker(pid, identity)
+            && pidfd_send_signal(&fd, Signal::KILL).is_ok()
+        {
+            killed += 1;
+        }
+    }
+    killed
 }

@@ -78,11 +78,9 @@ impl Program {
             *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, RESERVED_LOW_FDS)
                 .map_err(|e| LaunchError::new("descriptors", e))?;
         }
-        let pointers =
-            |texts: &[CString]| texts.iter().map(|t| t.as_ptr()).chain([std::ptr::null()]).collect::<Vec<_>>();
         let setup = ChildSetup {
-            args: pointers(&self.args),
-            env: pointers(&self.env),
+            args: null_terminated(&self.args),
+            env: null_terminated(&self.env),
             oom_score: self.oom_score.to_string(),
             ignored_signals: &IGNORED_SIGNALS,
             program: &self,
@@ -104,7 +102,8 @@ impl Program {
         };
         let error = io::Error::last_os_error();
         mask.thread_set_mask().map_err(|e| LaunchError::new("signal mask", e))?;
-        let Some(pid) = (pid > 0).then(|| Pid::from_raw(pid)).flatten() else {
+        let pid = if pid > 0 { Pid::from_raw(pid) } else { None };
+        let Some(pid) = pid else {
             return Err(LaunchError::new("clone", error));
         };
         // SAFETY: the kernel has just opened this pidfd for us, and nothing else owns it.
@@ -118,6 +117,11 @@ impl Program {
             }
         }
     }
+}
+
+/// List of pointers in the form that `execve` takes.
+fn null_terminated(texts: &[CString]) -> Vec<*const libc::c_char> {
+    texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect()
 }
 
 /// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers
@@ -159,15 +163,13 @@ impl ChildSetup<'_> {
     /// Makes system calls only: it neither allocates nor takes a lock. Returns only on failure.
     #[expect(unsafe_code, reason = "sigaction, dup2 and execve have no safe wrappers that do not allocate")]
     fn prepare(&self) -> Result<(), (&'static str, Errno)> {
-        let step_error = |step: &'static str| move |e: Errno| (step, e);
-        let last_errno = || Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::INVAL);
         for signal in self.ignored_signals {
             // SAFETY: the default action is valid for every signal.
             unsafe { libc::signal(*signal, libc::SIG_DFL) };
         }
-        rustix::process::setsid().map_err(step_error("setsid"))?;
+        rustix::process::setsid().map_err(|e| ("setsid", e))?;
         if let Some(cgroup_procs) = &self.program.cgroup_procs {
-            rustix::io::write(cgroup_procs, b"0").map_err(step_error("control group"))?;
+            rustix::io::write(cgroup_procs, b"0").map_err(|e| ("control group", e))?;
         }
         if let Ok(oom_score) =
             rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
@@ -177,7 +179,7 @@ impl ChildSetup<'_> {
         }
         if let Some(max) = self.program.files_max {
             let limit = Rlimit { current: Some(max), maximum: Some(max) };
-            rustix::process::setrlimit(Resource::Nofile, limit).map_err(step_error("limit of descriptors"))?;
+            rustix::process::setrlimit(Resource::Nofile, limit).map_err(|e| ("limit of descriptors", e))?;
         }
         if let Some(parent) = self.program.parent_pid {
             let result = nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGTERM);
@@ -194,7 +196,7 @@ impl ChildSetup<'_> {
                 return Err(("landlock", last_errno()));
             }
         }
-        rustix::process::chdir(c"/").map_err(step_error("chdir"))?;
+        rustix::process::chdir(c"/").map_err(|e| ("chdir", e))?;
         for (raw_fd, fd) in &self.program.fds {
             // SAFETY: the child has its own descriptor table, and does not use the replaced descriptors afterwards.
             if unsafe { libc::dup2(fd.as_raw_fd(), *raw_fd) } < 0 {
@@ -206,6 +208,11 @@ impl ChildSetup<'_> {
         unsafe { libc::execve(self.program.path.as_ptr(), self.args.as_ptr(), self.env.as_ptr()) };
         Err((EXEC_STEP, last_errno()))
     }
+}
+
+/// Error of the last system call. Does not allocate.
+fn last_errno() -> Errno {
+    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::INVAL)
 }
 
 /// Takes over a descriptor that the caller of this program has opened (`--detach-notify-fd`), and closes it on exec.

@@ -28,8 +28,10 @@ type DropIn = (String, String);
 
 /// Drop-in that depends only on the version of systemd.
 pub fn version_drop_in(version: u32) -> Option<DropIn> {
-    (version >= NEWER_VERSION)
-        .then(|| (format!("{SUPERVISOR_UNIT}.d/50-{NEWER_VERSION}.conf"), NEWER_SYSTEMD_SETTINGS.to_owned()))
+    if version < NEWER_VERSION {
+        return None;
+    }
+    Some((format!("{SUPERVISOR_UNIT}.d/50-{NEWER_VERSION}.conf"), NEWER_SYSTEMD_SETTINGS.to_owned()))
 }
 
 /// Drop-ins that follow from the configuration: the target starts all configured workers, the sockets listen on the

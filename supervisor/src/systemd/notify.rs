@@ -139,7 +139,7 @@ pub fn extend_timeout(env: &Env) {
 pub fn watchdog_interval(env: &Env) -> Option<Duration> {
     let is_for_us = env.get("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
     let interval = Duration::from_micros(env.get("WATCHDOG_USEC")?.parse().ok()?);
-    (is_for_us && !interval.is_zero()).then_some(interval)
+    if is_for_us && !interval.is_zero() { Some(interval) } else { None }
 }
 
 fn connect(path: &str) -> io::Result<UnixDatagram> {

@@ -131,8 +131,13 @@ pub fn scan_processes(
 
 /// All processes of the node with runtime folder `dir`.
 pub(crate) fn find_processes(dir: &Path) -> Vec<(MarkedProcess, Process)> {
-    let with_process = |s: MarkedProcess| verify(dir, &s.marker, s.pid, None).ok().map(|process| (s, process));
-    MarkerScan::scan().for_node(dir).into_iter().filter_map(with_process).collect()
+    let mut found = Vec::new();
+    for marked in MarkerScan::scan().for_node(dir) {
+        if let Ok(process) = verify(dir, &marked.marker, marked.pid, None) {
+            found.push((marked, process));
+        }
+    }
+    found
 }
 
 /// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the
@@ -174,19 +179,21 @@ fn has_args(pid: u32, args: &[&str]) -> bool {
 fn await_pending_spawns(dir: &Path, intents: &[SpawnIntent]) {
     let deadline = Instant::now() + SPAWN_INTENT_TIMEOUT;
     for intent in intents {
-        let is_visible = || {
-            MarkerScan::scan()
-                .for_node(dir)
-                .iter()
-                .any(|s| s.marker.name.to_string() == intent.name && s.marker.incarnation == intent.incarnation)
-        };
         while lock_is_held(&dir.join("l").join(format!("{}.lock", intent.name)))
-            && !is_visible()
+            && !shows_marker(dir, intent)
             && Instant::now() < deadline
         {
             std::thread::park_timeout(SPAWN_INTENT_TIMEOUT / 100);
         }
     }
+}
+
+/// Whether the process of an intent can be found by its marker.
+fn shows_marker(dir: &Path, intent: &SpawnIntent) -> bool {
+    MarkerScan::scan()
+        .for_node(dir)
+        .iter()
+        .any(|s| s.marker.name.to_string() == intent.name && s.marker.incarnation == intent.incarnation)
 }
 
 fn lock_is_held(path: &Path) -> bool {

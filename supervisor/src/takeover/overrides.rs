@@ -36,7 +36,9 @@ impl Overrides {
     fn read(path: PathBuf) -> Self {
         let text = read_text_or_report(&path).unwrap_or_default();
         let parsed: Result<BTreeMap<String, Entry>, _> = serde_json::from_str(&text);
-        if let Some(err) = parsed.as_ref().err().filter(|_| !text.is_empty()) {
+        if let Err(err) = &parsed
+            && !text.is_empty()
+        {
             if !err.is_data() {
                 Damaged::File.increment();
             }
@@ -47,22 +49,25 @@ impl Overrides {
 
     /// Pool sizes that replace the configured ones.
     pub fn effective(&self, configured: &BTreeMap<Daemon, u16>) -> BTreeMap<Daemon, u16> {
-        let valid = |(name, entry): (&String, &Entry)| {
-            let daemon = name.parse::<Daemon>().ok()?;
+        let mut sizes = BTreeMap::new();
+        for (name, entry) in &self.entries {
+            let Ok(daemon) = name.parse::<Daemon>() else { continue };
             let is_unchanged = configured.get(&daemon) == Some(&entry.configured);
             let is_in_range = matches!(daemon, Daemon::Worker(_)) && (1..=SLOTS_MAX).contains(&entry.slots);
-            (is_unchanged && is_in_range).then_some((daemon, entry.slots))
-        };
-        self.entries.iter().filter_map(valid).collect()
+            if is_unchanged && is_in_range {
+                sizes.insert(daemon, entry.slots);
+            }
+        }
+        sizes
     }
 
     /// Writes the file if anything has changed. Removes it if no size is overridden. Both survive a power failure.
     pub fn save(&mut self, slots: &BTreeMap<Daemon, u16>, configured: &BTreeMap<Daemon, u16>) -> io::Result<()> {
-        let entry = |(daemon, slots): (&Daemon, &u16)| {
+        let mut current = BTreeMap::new();
+        for (daemon, slots) in slots {
             let configured = configured.get(daemon).copied().unwrap_or(1);
-            (daemon.name().to_owned(), Entry { slots: *slots, configured })
-        };
-        let current: BTreeMap<String, Entry> = slots.iter().map(entry).collect();
+            current.insert(daemon.name().to_owned(), Entry { slots: *slots, configured });
+        }
         if current == self.entries {
             return Ok(());
         }

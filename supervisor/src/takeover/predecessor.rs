@@ -1,6 +1,7 @@
 //! State with which a supervisor starts: an empty node, or the node of an earlier supervisor that was killed.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use wk_base::clock::monotonic_us;
@@ -87,18 +88,7 @@ pub fn recover_state(
         &passed_fds.take_child_pidfds(),
         &wait_policy,
     );
-    let sockets = |w: &WatchedProcess| {
-        let name = w.marker.name;
-        let generation = w.marker.generation;
-        let links = config
-            .spec
-            .daemons_in_process(name.daemon)
-            .map(move |daemon| config.socket_paths(InstanceName { daemon, ..name }, generation).1);
-        links
-            .chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)])
-            .collect::<Vec<_>>()
-    };
-    let adopted_sockets: Vec<_> = scan.alive.iter().flat_map(sockets).collect();
+    let adopted_sockets: Vec<_> = scan.alive.iter().flat_map(|process| sockets_of(config, process)).collect();
     let has_cluster_daemon = scan.alive.iter().any(|process| process.marker.name.daemon == Daemon::Cluster);
     NodeDirs::remove_stale_sockets(node_dirs.runtime_dir(), |path| {
         adopted_sockets.iter().any(|socket| socket == path) || has_cluster_daemon && tunnel_socket::matches(path)
@@ -107,6 +97,17 @@ pub fn recover_state(
         Some(saved) => resume(config, node_dirs, passed_fds, saved, scan, is_reexec),
         None => start_fresh(config, node_dirs, scan),
     }
+}
+
+/// Paths of all sockets of a process.
+fn sockets_of(config: &Config, process: &WatchedProcess) -> Vec<PathBuf> {
+    let name = process.marker.name;
+    let generation = process.marker.generation;
+    let links = config
+        .spec
+        .daemons_in_process(name.daemon)
+        .map(|daemon| config.socket_paths(InstanceName { daemon, ..name }, generation).1);
+    links.chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)]).collect()
 }
 
 /// Handles a start without a usable registry. Running processes of this node are found by their marker and adopted. The

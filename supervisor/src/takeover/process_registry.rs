@@ -131,7 +131,8 @@ fn decode(line: &str) -> Option<RegistryLine> {
 /// Returns the JSON of a line, if its checksum is correct.
 fn verify_checksum(line: &str) -> Option<&str> {
     let (checksum, json) = line.split_once(' ')?;
-    (u64::from_str_radix(checksum, 16).ok()? == fnv1a64(json.as_bytes())).then_some(json)
+    let checksum = u64::from_str_radix(checksum, 16).ok()?;
+    if checksum == fnv1a64(json.as_bytes()) { Some(json) } else { None }
 }
 
 /// The registry file, and its present content.

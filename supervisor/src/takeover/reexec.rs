@@ -60,25 +60,25 @@ impl Invocation {
     /// Executes the binary that is now at this path. `handover_fd`: the memfd. Returns only if it fails,
     /// and then everything is as before.
     pub fn exec(&self, handover_fd: i32, env: &Env) -> io::Error {
-        let execute = || -> io::Result<Infallible> {
-            let binary = CString::new(self.binary.as_os_str().as_bytes())?;
-            let args = self.args.iter().map(|arg| CString::new(arg.as_bytes())).collect::<Result<Vec<_>, _>>()?;
-            let handover_fd = handover_fd.to_string();
-            let vars = variables(env).chain([(HANDOVER_FD_VAR, handover_fd.as_str())]);
-            let vars =
-                vars.map(|(name, value)| CString::new(format!("{name}={value}"))).collect::<Result<Vec<_>, _>>()?;
-            // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the
-            // handlers.
-            SigSet::all().thread_block()?;
-            // `Command::exec` would reset SIGPIPE, so that it ends the process, and would not undo this after a
-            // failure.
-            Ok(nix::unistd::execve(&binary, &args, &vars)?)
-        };
-        let Err(error) = execute();
+        let Err(error) = self.try_exec(handover_fd, env);
         if let Err(err) = unblock_signals() {
             tracing::error!(%err, "after a failed exec");
         }
         error
+    }
+
+    fn try_exec(&self, handover_fd: i32, env: &Env) -> io::Result<Infallible> {
+        let binary = CString::new(self.binary.as_os_str().as_bytes())?;
+        let args = self.args.iter().map(|arg| CString::new(arg.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+        let handover_fd = handover_fd.to_string();
+        let vars = variables(env).chain([(HANDOVER_FD_VAR, handover_fd.as_str())]);
+        let vars = vars.map(|(name, value)| CString::new(format!("{name}={value}"))).collect::<Result<Vec<_>, _>>()?;
+        // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the
+        // handlers.
+        SigSet::all().thread_block()?;
+        // `Command::exec` would reset SIGPIPE, so that it ends the process, and would not undo this after a
+        // failure.
+        Ok(nix::unistd::execve(&binary, &args, &vars)?)
     }
 }
 

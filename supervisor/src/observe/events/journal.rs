@@ -107,18 +107,17 @@ fn is_started_by_systemd(env: &Env, output: Option<&str>) -> bool {
 fn encode_entry(event: &pb::Event) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1024);
     let daemon = event.instance.split_once('@').map_or("", |(daemon, _)| daemon);
-    let number = |n: u64| if n == 0 { String::new() } else { n.to_string() };
     let (id, priority) = id_and_priority(event);
     for (name, value) in [
         ("MESSAGE", message(event).as_str()),
         ("PRIORITY", &priority.to_string()),
         ("MESSAGE_ID", id),
         ("SYSLOG_IDENTIFIER", SYSLOG_IDENTIFIER),
-        ("WK_SEQ", &number(event.seq)),
+        ("WK_SEQ", &empty_if_zero(event.seq)),
         ("WK_KIND", &event.kind),
         ("WK_DAEMON", daemon),
         ("WK_INSTANCE", &event.instance),
-        ("WK_GENERATION", &number(event.generation)),
+        ("WK_GENERATION", &empty_if_zero(event.generation)),
         ("WK_FROM", &event.from),
         ("WK_TO", &event.to),
         ("WK_CAUSE", &event.cause),
@@ -127,6 +126,10 @@ fn encode_entry(event: &pb::Event) -> Vec<u8> {
         put_field(&mut bytes, name, value);
     }
     bytes
+}
+
+fn empty_if_zero(number: u64) -> String {
+    if number == 0 { String::new() } else { number.to_string() }
 }
 
 /// Text of an entry for users.

@@ -63,24 +63,23 @@ pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, wri
 
 /// Logs of the daemons and the supervisor that are over the limit.
 fn oversized_logs(dir: &Path, bytes_max: u64) -> Vec<PathBuf> {
-    let is_node_log = |path: &PathBuf| {
-        let name = path.file_name().and_then(|n| n.to_str()?.strip_suffix(".log"));
-        name.is_some_and(|name| name == "supervisor" || name.parse::<InstanceName>().is_ok())
-    };
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     paths
-        .filter(is_node_log)
+        .filter(|path| is_node_log(path))
         .filter(|path| fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() > bytes_max))
         .collect()
+}
+
+fn is_node_log(path: &Path) -> bool {
+    let name = path.file_name().and_then(|n| n.to_str()?.strip_suffix(".log"));
+    name.is_some_and(|name| name == "supervisor" || name.parse::<InstanceName>().is_ok())
 }
 
 /// Moves the last `bytes_max` bytes of a log to `<name>.log.1` and replaces an older one. `writer`: the process that
 /// writes to the log, if any.
 fn rotate(path: &Path, bytes_max: u64, writer: Option<&LogWriter>) -> io::Result<()> {
-    let with_suffix =
-        |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
-    let old = with_suffix(".1");
-    let moved = with_suffix(".1.new");
+    let old = with_suffix(path, ".1");
+    let moved = with_suffix(path, ".1.new");
     fs::rename(path, &moved)?;
     if let Some(writer) = writer {
         recreate_log(writer)?;
@@ -95,6 +94,12 @@ fn rotate(path: &Path, bytes_max: u64, writer: Option<&LogWriter>) -> io::Result
     } else {
         fs::rename(&moved, &old)
     }
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut text = path.as_os_str().to_owned();
+    text.push(suffix);
+    text.into()
 }
 
 /// Copies the last `bytes_max` bytes of a log.

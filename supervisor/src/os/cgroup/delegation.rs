@@ -86,8 +86,11 @@ fn move_processes(base: &Path, leaf: &Path) -> io::Result<()> {
 /// Groups that may be the delegated one, as seen from a process of the unit.
 fn candidates(current: &Path) -> Vec<PathBuf> {
     let is_leaf = [SYSTEMD_LEAF, SELF_CREATED_LEAF, CONTROL_LEAF].iter().any(|leaf| current.ends_with(leaf));
-    let parent = current.parent().filter(|_| is_leaf);
-    [Some(current), parent].into_iter().flatten().map(Path::to_path_buf).collect()
+    let mut groups = vec![current.to_path_buf()];
+    if is_leaf && let Some(parent) = current.parent() {
+        groups.push(parent.to_path_buf());
+    }
+    groups
 }
 
 fn is_delegated(dir: &Path) -> bool {

@@ -40,7 +40,11 @@ pub(super) struct NotifyState {
 impl NotifyState {
     /// Returns `STOPPING=1` on the first call only.
     pub(super) fn on_stopping(&mut self) -> Option<String> {
-        (!std::mem::replace(&mut self.stopping, true)).then(|| "STOPPING=1\n".to_owned())
+        if self.stopping {
+            return None;
+        }
+        self.stopping = true;
+        Some("STOPPING=1\n".to_owned())
     }
 
     /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that
@@ -52,7 +56,8 @@ impl NotifyState {
 
     /// The `READY=1` that systemd expects after `RELOADING=1`.
     pub(super) fn on_reloaded(&mut self) -> Option<String> {
-        (std::mem::take(&mut self.reloading) && !self.stopping).then(|| READY_MESSAGE.to_owned())
+        let was_reloading = std::mem::take(&mut self.reloading);
+        if was_reloading && !self.stopping { Some(READY_MESSAGE.to_owned()) } else { None }
     }
 
     /// Messages to send now.
@@ -77,9 +82,9 @@ impl NotifyState {
 
     /// When to call [`Self::update`] again.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        let status = self.status_sent_at.filter(|_| self.status_pending).map(|at| at + SEND_INTERVAL);
-        let extension = self.extended_at.filter(|_| self.in_transition).map(|at| at + SEND_INTERVAL);
-        [status, extension].into_iter().flatten().min()
+        let status = if self.status_pending { self.status_sent_at } else { None };
+        let extension = if self.in_transition { self.extended_at } else { None };
+        [status, extension].into_iter().flatten().min().map(|sent_at| sent_at + SEND_INTERVAL)
     }
 
     /// Requests more time while a start or stop makes progress, waits for other machines, or is limited by one of the
@@ -91,8 +96,8 @@ impl NotifyState {
         self.extended_at = Some(now);
         let instances: Vec<_> = snapshot.instances.iter().map(|i| (i.name, i.generation, i.state)).collect();
         let has_changed = std::mem::replace(&mut self.last_states, instances) != self.last_states;
-        (has_changed || has_deadline || snapshot.instances.iter().any(|i| i.waits_externally))
-            .then(extend_timeout_message)
+        let waits_externally = snapshot.instances.iter().any(|i| i.waits_externally);
+        if has_changed || has_deadline || waits_externally { Some(extend_timeout_message()) } else { None }
     }
 }
 
@@ -106,11 +111,10 @@ fn status_text(snapshot: &Snapshot) -> String {
         NodeState::Stopping => "stopping".to_owned(),
         _ => format!("{ready}/{} ready", wanted.count()),
     };
-    let is_pending = |i: &&crate::process_table::InstanceView| !matches!(i.state, State::Ready | State::Down);
     let waiting: Vec<String> = snapshot
         .instances
         .iter()
-        .filter(is_pending)
+        .filter(|i| !matches!(i.state, State::Ready | State::Down))
         .map(|i| match i.uptime.as_secs() {
             0 => format!("{} ({})", i.name, state_name(i.state.into())),
             uptime_s => format!("{} ({} {uptime_s} s)", i.name, state_name(i.state.into())),

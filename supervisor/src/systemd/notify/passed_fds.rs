@@ -93,11 +93,16 @@ impl PassedFds {
     /// meanwhile.
     #[must_use]
     pub fn take_child_pidfds(&mut self) -> BTreeMap<InstanceName, OwnedFd> {
-        let parse_child = |name: &str| name.strip_prefix(CHILD_PREFIX).and_then(|n| n.parse::<InstanceName>().ok());
-        let (children, others): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.fds).into_iter().partition(|(name, _)| parse_child(name).is_some());
-        self.fds = others;
-        children.into_iter().filter_map(|(name, fd)| Some((parse_child(&name)?, fd))).collect()
+        let mut children = BTreeMap::new();
+        for (name, fd) in std::mem::take(&mut self.fds) {
+            match name.strip_prefix(CHILD_PREFIX).and_then(|n| n.parse::<InstanceName>().ok()) {
+                Some(instance) => {
+                    children.insert(instance, fd);
+                }
+                None => self.fds.push((name, fd)),
+            }
+        }
+        children
     }
 }
 

@@ -375,8 +375,7 @@ impl Supervisor for ControlService {
     }
 
     async fn settings(&self, request: Request<pb::SettingsRequest>) -> Result<Response<pb::SettingsReply>, Status> {
-        let (config, stale) =
-            self.0.call_engine(|engine| (engine.config(), engine.stale_settings(&engine.config()))).await?;
+        let (config, stale) = self.0.call_engine(|engine| (engine.config(), engine.stale_settings())).await?;
         let mut reply = settings::list_settings(&config);
         if request.get_ref().with_pending {
             (reply.pending, reply.warnings) = run_blocking(move || settings::pending_changes(&config, &stale)).await;

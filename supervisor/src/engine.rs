@@ -1,41 +1,40 @@
 //! The engine passes process events to the [`ProcessTable`], which makes all decisions, and carries out the actions
 //! that it returns. The engine owns every child process and runs on the main thread.
+//!
+//! [`Engine`] is the event loop, and decides the order in which its parts act. Each part owns its state, and gets what
+//! it needs from the others as arguments. No part calls the engine. See `docs/internals/supervisor.md` §7.
 
 mod actions;
 mod address_wait;
-mod adoption;
 mod children;
 mod command;
 pub mod control_sockets;
-mod crash_loop;
 pub(crate) mod daemon_calls;
 mod first_start;
 pub(crate) mod health;
+mod inbox;
+mod launcher;
 #[cfg(test)]
 mod liveness_tests;
 mod operation_log;
 mod ports;
-mod process_exit;
 mod publish;
 mod reexec;
 mod reload;
+mod reporter;
 pub(crate) mod sandbox;
 mod shutdown;
-mod signal;
 mod spare_fds;
 pub mod spawn;
-mod start_process;
+mod start;
 mod start_record;
 mod state_files;
 pub(crate) mod store_links;
-mod tasks;
 pub mod watchdog;
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook_tokio::Signals;
 use tokio::sync::{mpsc, watch};
@@ -47,28 +46,29 @@ pub use command::{Explanation, InstanceCommand};
 
 use crate::config::Config;
 use crate::console::Console;
-use crate::limits::ENGINE_MESSAGES_MAX;
 use crate::metrics::Counters;
 use crate::node_dirs::NodeDirs;
 use crate::observe::snapshot::Snapshot;
 use crate::observe::start_history::StartHistory;
 use crate::os::cgroup::Cgroups;
 use crate::process_table::backoff::Time;
+use crate::process_table::event_cause::EventCause;
 use crate::process_table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
 use crate::systemd::notify::{Notifier, PassedFds};
 use crate::takeover::predecessor::{InheritedState, InitialState};
 use crate::takeover::reexec::ReexecContext;
 use children::Children;
 use first_start::FirstStart;
+use inbox::{Inbox, Input};
+use launcher::Launcher;
 use operation_log::OperationLog;
 use ports::Ports;
 use publish::PublishedState;
-use reexec::ReexecState;
+use reexec::{Reexec, ReexecCaller};
+use reload::ActiveConfig;
+use reporter::Reporter;
 use shutdown::Shutdown;
-use spare_fds::SpareFds;
-use start_record::StartAttempt;
 use state_files::StateFiles;
-use tasks::Tasks;
 
 /// Update period of status texts that contain a time, while an operation or a change of state is in progress.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,38 +129,29 @@ pub struct EngineParts {
 /// change them.
 #[derive(Debug)]
 pub struct Engine {
-    config: Arc<Config>,
+    config: ActiveConfig,
     process_table: ProcessTable,
     /// Zero point of the table's clock.
     clock_origin: Instant,
     children: Children,
+    launcher: Launcher,
     ports: Ports,
-    messages: mpsc::Receiver<Msg>,
-    commands: mpsc::Receiver<Command>,
-    tasks: Tasks,
+    inbox: Inbox,
     operations: OperationLog,
-    /// Times of the last full starts.
-    start_history: StartHistory,
     published: PublishedState,
     state_files: StateFiles,
-    events: mpsc::Sender<pb::Event>,
-    inherited: InheritedState,
-    reexec_state: ReexecState,
-    spare_fds: SpareFds,
-    counters: Arc<Counters>,
-    console: Console,
+    reexec: Reexec,
+    reporter: Reporter,
     notifier: Notifier,
-    /// First start of the node. `None`: it is over.
-    first_start: Option<FirstStart>,
-    /// `None`: the start is recorded, or needs no record.
-    start_attempt: Option<StartAttempt>,
+    first_start: FirstStart,
     shutdown: Shutdown,
 }
 
 impl Engine {
-    /// Builds an engine for a node that is down, or for the processes that an earlier supervisor left.
+    /// Builds an engine for a node that is down, or for the processes that an earlier supervisor left. Returns
+    /// it together with the argument for [`Self::run`].
     #[must_use]
-    pub fn new(parts: EngineParts) -> Self {
+    pub fn new(parts: EngineParts) -> (Self, InheritedState) {
         let EngineParts {
             config,
             node_dirs,
@@ -175,33 +166,26 @@ impl Engine {
             cgroups,
         } = parts;
         let InitialState { table, clock_origin, epoch, listeners, saved_registry, inherited, .. } = initial_state;
-        let (messages_tx, messages) = mpsc::channel(ENGINE_MESSAGES_MAX);
+        let inbox = Inbox::new(commands);
         let engine = Self {
-            children: Children::new(&config, messages_tx.clone(), clock_origin, cgroups, counters.clone()),
-            tasks: Tasks::new(messages_tx),
+            children: Children::new(&config, inbox.sender(), clock_origin, cgroups, counters.clone()),
             ports: Ports::new(listeners, passed_fds),
-            start_history: StartHistory::open(config.start_history_path()),
+            operations: OperationLog::new(StartHistory::open(config.start_history_path())),
             state_files: StateFiles::new(&config, node_dirs, saved_registry, epoch, clock_origin),
-            operations: OperationLog::default(),
             published: PublishedState::new(),
-            reexec_state: ReexecState::new(reexec_context),
-            spare_fds: SpareFds::new(),
-            first_start: None,
-            start_attempt: StartAttempt::begin(&config),
+            reexec: Reexec::new(reexec_context),
+            launcher: Launcher::new(clock_origin),
+            first_start: FirstStart::new(&config),
             shutdown: Shutdown::default(),
-            config,
+            reporter: Reporter::new(events, counters, console, clock_origin),
+            config: ActiveConfig::new(config),
             process_table: table,
             clock_origin,
-            messages,
-            commands,
-            events,
-            inherited,
-            counters,
-            console,
+            inbox,
             notifier,
         };
-        engine.published.set_snapshot(engine.build_snapshot(engine.now()));
-        engine
+        engine.publish_snapshot(engine.now());
+        (engine, inherited)
     }
 
     /// Status and node table, updated on each change.
@@ -215,12 +199,11 @@ impl Engine {
     ///
     /// # Errors
     /// The signal handlers cannot be installed.
-    pub async fn run(mut self) -> std::io::Result<(Exit, NodeDirs)> {
+    pub async fn run(mut self, inherited: InheritedState) -> std::io::Result<(Exit, NodeDirs)> {
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGCHLD])?;
         crate::early_stop::disarm();
         crate::takeover::reexec::unblock_signals()?;
-        self.first_start = Some(FirstStart::new(self.config.settings.supervisor.start_retries));
-        self.resume_or_start();
+        self.resume_or_start(inherited);
         loop {
             self.tick();
             if let Some(code) = self.shutdown.exit_code() {
@@ -230,8 +213,9 @@ impl Engine {
                 if self.process_table.is_down() {
                     self.state_files.remove_saved_config();
                 }
-                self.terminate_orphans();
-                self.console.close_detach_pipe(code.code());
+                let runtime_dir = self.state_files.runtime_dir();
+                self.children.terminate_orphans(self.config.get(), runtime_dir, self.reexec.trial_pid());
+                self.reporter.console().close_detach_pipe(code.code());
                 return Ok((code, self.state_files.into_node_dirs()));
             }
             self.wait_for_input(&mut signals).await;
@@ -240,12 +224,15 @@ impl Engine {
 
     async fn wait_for_input(&mut self, signals: &mut Signals) {
         let wake_at = self.next_wakeup();
-        // All branches are cancel-safe: channel receives, a signal stream, a timer.
-        tokio::select! {
-            Some(msg) = self.messages.recv() => self.on_messages(msg),
-            Some(command) = self.commands.recv() => command(self),
-            Some(signal) = signals.next() => self.on_signal(signal),
-            () = sleep_until(wake_at) => {}
+        match self.inbox.next(signals, wake_at).await {
+            Input::Messages(messages) => {
+                for msg in messages {
+                    self.on_message(msg);
+                }
+            }
+            Input::Command(command) => command(self),
+            Input::Signal(signal) => self.on_signal(signal),
+            Input::Timeout => {}
         }
     }
 
@@ -253,20 +240,9 @@ impl Engine {
         self.clock_origin.elapsed()
     }
 
-    /// Addresses to show to users. Empty while nothing listens.
-    fn addresses(&self) -> Vec<String> {
-        let mut addresses = self.ports.listeners().addresses();
-        // The api daemon opens the port of the demo itself.
-        let demo = &self.config.settings.demo;
-        if demo.on && demo.addr.0.port() != 0 && !addresses.is_empty() {
-            addresses.push(format!("demo http://{}/chatdemo", demo.addr.0));
-        }
-        addresses
-    }
-
     /// Runs the table once, carries out its actions, and publishes the result.
     fn tick(&mut self) {
-        if self.first_start.as_ref().and_then(FirstStart::retry_at).is_some_and(|at| at <= Instant::now()) {
+        if self.first_start.retry_at().is_some_and(|at| at <= Instant::now()) {
             self.begin_first_start();
         }
         let actions = self.process_table.tick(self.now());
@@ -274,10 +250,50 @@ impl Engine {
         if self.process_table.is_down() {
             self.ports.close(&mut self.notifier);
         }
-        self.record_start_if_up();
+        self.first_start.record_if_up(self.now(), self.config.get(), &self.process_table, self.reporter.console());
         self.publish();
         self.notifier.update(&self.published.snapshot(), self.process_table.next_deadline().is_some());
         self.save_registry();
+    }
+
+    /// Saves and publishes the state of the table.
+    fn publish(&mut self) {
+        let now = self.now();
+        self.published.unfreeze_if_due(&self.process_table);
+        // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what
+        // was published.
+        if self.save_epoch() {
+            self.published.update_node_table(now, self.config.get(), &self.process_table);
+        }
+        // Pool sizes that commands have set must survive this process.
+        self.state_files.save_overrides(self.config.get(), &self.process_table);
+        self.publish_snapshot(now);
+        for op in self.process_table.ops() {
+            self.operations.publish_progress(op.id(), || self.process_table.blockers(now, op));
+        }
+    }
+
+    fn publish_snapshot(&self, now: Time) {
+        let config = self.config.get();
+        let wait = self.first_start.address_wait();
+        let snapshot = publish::build_snapshot(now, config, &self.process_table, &self.operations, &self.ports, wait);
+        self.published.set_snapshot(snapshot);
+    }
+
+    /// Writes the epoch of the table to disk. `false`: the table must not be published, and the next tick tries again.
+    fn save_epoch(&mut self) -> bool {
+        let epoch = self.process_table.epoch();
+        if !self.state_files.is_epoch_saved(epoch) {
+            self.save_registry();
+            self.state_files.save_epoch(epoch, self.reporter.console());
+        }
+        self.state_files.is_epoch_saved(epoch)
+    }
+
+    fn save_registry(&mut self) {
+        let config = self.config.get();
+        let first_start_done = self.first_start.is_over();
+        self.state_files.save_registry(config, &self.process_table, &self.ports, &mut self.children, first_start_done);
     }
 
     fn next_wakeup(&self) -> Option<Instant> {
@@ -290,19 +306,8 @@ impl Engine {
             || !self.process_table.ops().is_empty();
         let refresh = is_changing.then(|| Instant::now() + STATUS_REFRESH_INTERVAL);
         let due = self.process_table.next_deadline().map(|at| self.clock_origin + at);
-        let retry_at = self.first_start.as_ref().and_then(FirstStart::retry_at);
+        let retry_at = self.first_start.retry_at();
         [refresh, due, retry_at, self.published.frozen_until(), self.notifier.next_due()].into_iter().flatten().min()
-    }
-
-    /// Handles all messages that have arrived.
-    fn on_messages(&mut self, first: Msg) {
-        let more: Vec<Msg> = std::iter::from_fn(|| self.messages.try_recv().ok()).take(ENGINE_MESSAGES_MAX).collect();
-        // Handle the end of a process last, because its other messages are older.
-        let (exits, others): (Vec<Msg>, Vec<Msg>) =
-            std::iter::once(first).chain(more).partition(|msg| matches!(msg, Msg::ProcessExited(..)));
-        for msg in others.into_iter().chain(exits) {
-            self.on_message(msg);
-        }
     }
 
     fn on_message(&mut self, msg: Msg) {
@@ -317,11 +322,71 @@ impl Engine {
             Msg::CallerDisconnected(op) => self.on_caller_disconnect(op),
         }
     }
-}
 
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at.into()).await,
-        None => pending().await,
+    /// Reports the exit to the table once the process, and all processes that it started, have ended.
+    fn on_process_exit(&mut self, name: InstanceName, generation: u64) {
+        let trial_pid = self.reexec.trial_pid();
+        let Some(event) = self.children.handle_exit(name, generation, trial_pid, &mut self.notifier) else { return };
+        if matches!(event, ProcessEvent::Exited(_)) {
+            self.launcher.refill_spare_fds();
+        }
+        self.process_table.apply_event(self.now(), name, generation, event);
+    }
+
+    fn on_signal(&mut self, signal: i32) {
+        match signal {
+            SIGCHLD => self.on_sigchld(),
+            SIGUSR2 => self.begin_reexec(ReexecCaller::Signal),
+            SIGQUIT => self.dump_state(),
+            SIGUSR1 => self.reopen_log(),
+            // The terminal is gone, so nobody can stop the node from it any more. Stop the node now.
+            SIGHUP if self.reporter.has_lost_terminal() => self.on_stop_signal(),
+            SIGHUP => self.reload_by_signal(),
+            _ => self.on_stop_signal(),
+        }
+    }
+
+    /// Reaps orphans, and probes daemons that were stopped by a signal.
+    fn on_sigchld(&mut self) {
+        self.children.reap_orphans(self.reexec.trial_pid());
+        for (name, generation) in self.children.stopped_by_signal() {
+            tracing::warn!(%name, "process was stopped by a signal, probing it");
+            self.process_table.apply_event(self.now(), name, generation, ProcessEvent::StoppedBySignal);
+        }
+    }
+
+    /// The first signal stops the node gracefully. The second shortens all deadlines to one second. The third kills the
+    /// daemons.
+    fn on_stop_signal(&mut self) {
+        let signal_count = self.shutdown.record_signal();
+        self.end_first_start(Exit::Cancelled);
+        self.notifier.notify_stopping();
+        if self.process_table.is_down() {
+            self.shutdown.finish();
+            return;
+        }
+        let params = pb::OpRequest { fast: signal_count == 2, now: signal_count > 2, ..Default::default() };
+        self.reporter.console().print_line(match signal_count {
+            1 => "stopping: signal again for deadlines of 1 s",
+            2 => "stopping fast: signal again to kill",
+            _ => "killing",
+        });
+        self.stop_node(params);
+    }
+
+    /// Writes the state of all instances as one event. The node goes on.
+    fn dump_state(&self) {
+        let instances: Vec<_> = self.process_table.instances().collect();
+        let text = serde_json::to_string(&instances).unwrap_or_else(|e| e.to_string());
+        self.reporter.send_supervisor_event(EventCause::Supervisor, text);
+    }
+
+    /// Reopens the supervisor's own log. The event file is opened for each write, and moved logs of daemons are
+    /// detected separately.
+    fn reopen_log(&mut self) {
+        match crate::observe::logs::reopen(self.config.get()) {
+            Ok(()) => self.reporter.send_supervisor_event(EventCause::Supervisor, "logs reopened".into()),
+            Err(err) => tracing::warn!(%err, "log not reopened"),
+        }
     }
 }

@@ -327,7 +327,7 @@ fn serve(
         reexec_context,
         cgroups: cgroups.ok(),
     };
-    let engine = Engine::new(parts);
+    let (engine, inherited) = Engine::new(parts);
     let (snapshot, node_table_rx) = engine.subscribe_state();
     let state = ControlState {
         containment,
@@ -345,7 +345,7 @@ fn serve(
     let (shutdown_tx, shutdown_rx) = oneshot::channel();
     let thread =
         spawn_control_thread([control, node_socket], state, events, shutdown_rx, notify::watchdog_interval(env))?;
-    let (code, node_dirs) = runtime.block_on(engine.run()).map_err(io_error("install signal handlers"))?;
+    let (code, node_dirs) = runtime.block_on(engine.run(inherited)).map_err(io_error("install signal handlers"))?;
     // The engine has ended, and with it every stream of the control thread. Give the thread a moment to send what is
     // queued.
     drop(shutdown_tx);

@@ -1,9 +1,11 @@
 //! Child processes of the node, and the tasks that watch them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::future::Future;
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,11 +13,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use wk_config::LivenessPolicy;
-use wk_ctl::log_files::LogPosition;
 use wk_proto::lifecycle::v1::ReexecRequest;
 use wk_types::{Daemon, InstanceName};
 
-use super::{Msg, ProcessEventSender, daemon_calls};
+use super::{Msg, ProcessEventSender, daemon_calls, spawn};
 use crate::config::Config;
 use crate::engine::health::{self, LivenessSchedule};
 use crate::limits::KILL_GRACE;
@@ -23,8 +24,10 @@ use crate::metrics::Counters;
 use crate::os::cgroup::Cgroups;
 use crate::os::process::Process;
 use crate::os::{orphans, proc};
-use crate::process_table::{ProcessEvent, TerminationStep};
-use crate::takeover::adopt::WatchedProcess;
+use crate::process_table::{ProcessEvent, ProcessTable, TerminationStep};
+use crate::systemd::notify::{Notifier, PassedFds};
+use crate::takeover::adopt::{self, WatchedProcess};
+use crate::takeover::stray_processes::{StopSpeed, WaitPolicy, terminate_all};
 
 /// Interval between two checks for processes that a dead process left behind.
 const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -43,12 +46,10 @@ struct Child {
 }
 
 /// All child processes. Each start of an instance is a *generation*. Calls that name an older generation do nothing.
+/// systemd keeps a pidfd of each child for the next supervisor.
 #[derive(Debug)]
 pub(super) struct Children {
     by_name: BTreeMap<InstanceName, Child>,
-    /// For each instance, the log position at which the lines of its last process begin. `None`: they are in another
-    /// log file.
-    log_starts: BTreeMap<InstanceName, Option<LogPosition>>,
     engine_tx: mpsc::Sender<Msg>,
     /// Policies of the liveness checks, by daemon.
     liveness: watch::Sender<BTreeMap<Daemon, LivenessPolicy>>,
@@ -71,7 +72,6 @@ impl Children {
         let liveness = watch::Sender::new(config.spec.liveness());
         Self {
             by_name: BTreeMap::new(),
-            log_starts: BTreeMap::new(),
             engine_tx,
             liveness,
             clock_origin,
@@ -82,7 +82,8 @@ impl Children {
     }
 
     /// Adds a process and starts all tasks that watch it. `was_up`: it has answered health checks before.
-    pub(super) fn watch(&mut self, config: &Config, watched: WatchedProcess, was_up: bool) {
+    pub(super) fn watch(&mut self, config: &Config, watched: WatchedProcess, was_up: bool, systemd: &mut Notifier) {
+        systemd.store_fd(&PassedFds::child_fd_name(watched.marker.name), watched.process.pidfd());
         let WatchedProcess { marker, pid, start_time, process, .. } = watched;
         let name = marker.name;
         let generation = marker.generation;
@@ -101,6 +102,36 @@ impl Children {
         tasks.spawn(health::run_liveness_checks(channel.clone(), event_tx, pid, schedule, self.counters.clone()));
         tasks.spawn(watch_exit(process.clone(), self.engine_tx.clone(), name, generation));
         self.by_name.insert(name, Child { generation, process, start_time, channel, tasks, exited_at: None });
+    }
+
+    /// Adds a process of an earlier supervisor. The table knows how far its start has come.
+    pub(super) fn adopt(
+        &mut self,
+        config: &Config,
+        watched: WatchedProcess,
+        table: &ProcessTable,
+        systemd: &mut Notifier,
+    ) {
+        let name = watched.marker.name;
+        let generation = watched.marker.generation;
+        let process = table.instances().find(|i| i.name == name).and_then(|i| i.process.as_ref());
+        let (was_up, activated, accepts_clients) = process.map_or((false, false, false), |p| {
+            (p.times.first_response.is_some(), p.times.activate.is_some(), p.accepts_clients)
+        });
+        self.restore_limits(config, name);
+        self.watch(config, watched, was_up, systemd);
+        // The earlier supervisor may have died before the daemon received this call. A repeated call changes nothing.
+        if activated {
+            self.activate(name, generation);
+        }
+        if accepts_clients {
+            self.allow_clients(name, generation);
+        }
+        // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. A daemon that has
+        // never answered is covered by its start timeout.
+        if was_up {
+            self.probe(name, generation);
+        }
     }
 
     /// Applies changed policies of the liveness checks.
@@ -138,25 +169,24 @@ impl Children {
         });
     }
 
-    /// Runs a new program inside the process. `config_fingerprint`: fingerprint of the configuration that the new
-    /// program gets.
-    pub(super) fn reexec(
-        &mut self,
-        name: InstanceName,
-        generation: u64,
-        request: ReexecRequest,
-        config_fingerprint: u64,
-    ) {
+    /// Runs the program and the configuration of `config` inside the process. `Err`: the reason why that cannot begin.
+    pub(super) fn reexec(&mut self, config: &Config, name: InstanceName, generation: u64) -> Result<(), String> {
+        let config_fingerprint = config.fingerprints.get(&name.daemon).copied().unwrap_or(0);
+        let request = reexec_request(config, name.daemon)?;
         self.spawn_call(name, generation, |child, event_tx| {
             daemon_calls::reexec(child.channel.clone(), child.process.pid(), request, config_fingerprint, event_tx)
         });
+        Ok(())
     }
 
-    /// Makes all processes of these daemons read their certificate again.
-    pub(super) fn reload_certificates(&mut self, daemons: &BTreeSet<Daemon>) {
-        for (_, child) in self.by_name.iter_mut().filter(|(name, _)| daemons.contains(&name.daemon)) {
+    /// Makes the daemons with TLS read their certificate again. False: there are none.
+    pub(super) fn reload_certificates(&mut self, config: &Config) -> bool {
+        let tls_daemons: BTreeSet<Daemon> =
+            config.public_addrs.iter().filter(|addr| addr.has_tls()).map(|addr| addr.daemon).collect();
+        for (_, child) in self.by_name.iter_mut().filter(|(name, _)| tls_daemons.contains(&name.daemon)) {
             child.tasks.spawn(daemon_calls::reload_certificate(child.channel.clone()));
         }
+        !tls_daemons.is_empty()
     }
 
     /// Quiesces all daemons for operation `op`.
@@ -187,17 +217,22 @@ impl Children {
     }
 
     /// Handles the end of a process, and kills those that it left behind. The instance can only be started again when
-    /// all of them are gone. `is_known` returns whether the engine itself started a process. Returns the event for the
-    /// table, if there is a new one.
+    /// all of them are gone. Returns the event for the table, if there is a new one.
     pub(super) fn handle_exit(
         &mut self,
         name: InstanceName,
         generation: u64,
-        is_known: impl Fn(u32) -> bool,
+        trial_pid: Option<u32>,
+        systemd: &mut Notifier,
     ) -> Option<ProcessEvent> {
+        let known_pids = self.known_pids(trial_pid);
         let engine_tx = self.engine_tx.clone();
-        let child = self.get(name, generation)?;
-        let leftovers = child.process.kill_leftovers(|| orphans::unknown_children(is_known));
+        let mut entry = match self.by_name.entry(name) {
+            Entry::Occupied(entry) if entry.get().generation == generation => entry,
+            _ => return None,
+        };
+        let child = entry.get_mut();
+        let leftovers = child.process.kill_leftovers(|| orphans::unknown_children(|pid| known_pids.contains(&pid)));
         let is_first_check = child.exited_at.is_none();
         let exited_at = *child.exited_at.get_or_insert_with(Instant::now);
         if leftovers > 0 && exited_at.elapsed() < KILL_GRACE {
@@ -211,15 +246,31 @@ impl Children {
         if leftovers > 0 {
             tracing::error!(%name, leftovers, "a leftover process cannot be killed");
         }
-        self.by_name.remove(&name).map(|child| ProcessEvent::Exited(child.process.reap()))
+        let exit = entry.remove().process.reap();
+        systemd.remove_fd(&PassedFds::child_fd_name(name));
+        Some(ProcessEvent::Exited(exit))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
+    /// Processes that the engine itself waits for. All its other children are orphans of the daemons. `trial_pid`:
+    /// the trial run of a reexec of the supervisor.
+    fn known_pids(&self, trial_pid: Option<u32>) -> HashSet<u32> {
+        self.by_name.values().map(|child| child.process.pid()).chain(trial_pid).collect()
     }
 
-    pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
-        self.by_name.values().map(|child| child.process.pid())
+    pub(super) fn reap_orphans(&self, trial_pid: Option<u32>) {
+        let known_pids = self.known_pids(trial_pid);
+        orphans::reap(|pid| known_pids.contains(&pid));
+    }
+
+    /// Kills orphans of the daemons, so that none of them outlives the supervisor. Does nothing while a daemon runs.
+    pub(super) fn terminate_orphans(&self, config: &Config, runtime_dir: &Path, trial_pid: Option<u32>) {
+        let known_pids = self.known_pids(trial_pid);
+        if self.by_name.is_empty() && orphans::any_alive(|pid| known_pids.contains(&pid)) {
+            let hard_timeouts = config.spec.hard_stop_timeouts();
+            let wait_policy = WaitPolicy { hard_timeouts, speed: StopSpeed::Normal, on_progress: &|| {} };
+            let ended = terminate_all(adopt::find_processes(runtime_dir), &wait_policy);
+            tracing::info!(?ended, "orphans ended");
+        }
     }
 
     pub(super) fn pid(&self, name: InstanceName) -> Option<u32> {
@@ -257,23 +308,12 @@ impl Children {
         self.by_name.get(&name).map_or(0, |child| child.start_time)
     }
 
-    /// Records where the log of a new generation begins. `None`: it has written nothing, or into another log file.
-    pub(super) fn set_log_start(&mut self, name: InstanceName, position: Option<LogPosition>) {
-        self.log_starts.insert(name, position);
-    }
-
-    /// Position in the log at which the lines of the last generation begin. If the position is not known, returns the
-    /// start of the log.
-    pub(super) fn log_start(&self, name: InstanceName) -> Option<LogPosition> {
-        self.log_starts.get(&name).copied().unwrap_or(Some(LogPosition::default()))
-    }
-
     pub(super) fn cgroups(&self) -> Option<&Cgroups> {
         self.cgroups.as_ref()
     }
 
     /// Sets the limits of an adopted process again, if they were lost with the earlier supervisor.
-    pub(super) fn restore_limits(&self, config: &Config, name: InstanceName) {
+    fn restore_limits(&self, config: &Config, name: InstanceName) {
         let Some(cgroups) = &self.cgroups else { return };
         let Some(spec) = config.spec.daemons.get(&name.daemon) else { return };
         let leaf = cgroups.leaf(name);
@@ -295,6 +335,14 @@ impl Children {
         });
         emptied.map(|(name, _)| name).collect()
     }
+}
+
+fn reexec_request(config: &Config, daemon: Daemon) -> Result<ReexecRequest, String> {
+    let spec = config.spec.daemons.get(&daemon).ok_or("it is not part of this node")?;
+    let program = config.programs.path(spec.binary);
+    let program = program.to_str().ok_or("the path of its program is not UTF-8")?.to_owned();
+    let reexec_id = spawn::nonce().map_err(|err| err.to_string())?;
+    Ok(ReexecRequest { program, config: config.json.clone(), number: reexec_id })
 }
 
 /// Reports the end of a process.

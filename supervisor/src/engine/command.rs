@@ -1,18 +1,27 @@
-//! Commands from the control thread.
+//! Commands from the control thread: operations, commands for single instances, reload and reexec. Signals use some of
+//! them too.
 
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
+use wk_base::error::error_chain;
 use wk_config::BackoffPolicy;
 use wk_ctl::log_files::LogPosition;
-use wk_proto::Reason;
+use wk_proto::reasons;
 use wk_proto::supervisor::v1 as pb;
+use wk_telemetry::report_broken_invariant;
 use wk_types::{Exit, InstanceName};
 
-use super::{Engine, Msg};
+use super::control_sockets::SocketKind;
+use super::launcher::check_fd_budget;
+use super::reexec::ReexecCaller;
+use super::{Engine, Msg, reload};
+use crate::config::Config;
 use crate::config_diff::parse_values;
 use crate::observe::events::new_event;
+use crate::os::blocking::run_blocking;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::plan::StartEstimates;
@@ -74,9 +83,9 @@ impl Engine {
 
     /// Steps that an operation would take.
     pub(crate) fn plan(&self, request: &Request) -> Result<pb::PlanReply, Refusal> {
-        let plan = self.process_table.plan(request, &StartEstimates::from_history(self.start_history.timings()))?;
+        let plan = self.process_table.plan(request, &StartEstimates::from_history(self.operations.start_timings()))?;
         let disconnects =
-            self.process_table.disconnect_reason(request, &parse_values(&self.config.json)).unwrap_or_default();
+            self.process_table.disconnect_reason(request, &parse_values(&self.config.get().json)).unwrap_or_default();
         Ok(pb::PlanReply { disconnects: Some(disconnects.to_owned()), ..plan })
     }
 
@@ -84,14 +93,14 @@ impl Engine {
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
         let result = self.process_table.cancel(self.now(), op, &actor.to_string());
         if let Ok(text) = &result {
-            self.record_cancel(Some(actor), format!("operation {op} cancelled: {text}"), text);
+            self.reporter.report_cancel(Some(actor), format!("operation {op} cancelled: {text}"), text);
         }
         result.map(|reason| reason.text)
     }
 
     /// Handles a report that a connection between daemons makes no progress: probes the process at its other end.
     pub(crate) fn on_stall_report(&mut self, name: InstanceName, incarnation: u64) {
-        self.counters.stalls.inc();
+        self.reporter.counters().stalls.inc();
         self.process_table.on_stall_report(name, incarnation);
     }
 
@@ -111,7 +120,7 @@ impl Engine {
             .subscribe(op)
             .ok_or_else(|| Refusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
         if cancel_on_disconnect {
-            self.tasks.spawn(async move {
+            self.inbox.spawn(async move {
                 tx.closed().await;
                 Msg::CallerDisconnected(op)
             });
@@ -122,18 +131,19 @@ impl Engine {
     /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
     pub(super) fn on_caller_disconnect(&mut self, op: u64) {
         if let Ok(text) = self.process_table.cancel(self.now(), op, "the end of its caller") {
-            self.record_cancel(None, format!("operation {op} cancelled, its caller has disconnected: {text}"), &text);
+            self.reporter.report_cancel(
+                None,
+                format!("operation {op} cancelled, its caller has disconnected: {text}"),
+                &text,
+            );
         }
     }
 
-    fn record_cancel(&self, actor: Option<&Actor>, text: String, result: &Reason) {
-        let details = pb::EventDetails {
-            command: pb::CommandKind::Cancel.into(),
-            result: result.to_string(),
-            reason: result.to_field(),
-            ..Default::default()
-        };
-        self.send_event(new_event(actor.map(Arc::as_ref), "command", EventCause::Command, text, details));
+    /// Stops the whole node on the supervisor's own behalf.
+    pub(super) fn stop_node(&mut self, params: pb::OpRequest) {
+        if let Err(refusal) = self.begin_op(Request { kind: OpKind::Stop, params }) {
+            tracing::error!(%refusal, "stop refused");
+        }
     }
 
     pub(super) fn begin_op(&mut self, request: Request) -> Result<u64, Refusal> {
@@ -142,7 +152,8 @@ impl Engine {
 
     fn begin_op_as(&mut self, mut request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
         // The new gateway may listen on more addresses than the old one.
-        request.params.user_workers_first = request.kind == OpKind::Roll && self.awaits_token_check(&self.config);
+        request.params.user_workers_first =
+            request.kind == OpKind::Roll && reload::awaits_token_check(self.config.get(), &self.process_table);
         // A retry of a finished operation gets the same result, and the work is not repeated.
         if let Some(id) = self.operations.find_by_idempotency_key(&request.params.idempotency_key) {
             return Ok(id);
@@ -151,37 +162,30 @@ impl Engine {
             return Err(Refusal::new(Exit::Temporary, "the supervisor is ending"));
         }
         let stops_node = request.kind == OpKind::Stop && request.is_whole_node();
-        if let Some(wait) = self.address_wait()
+        if let Some(wait) = self.first_start.address_wait()
             && !stops_node
         {
             return Err(Refusal::new(Exit::Temporary, format!("the start {wait}; `wkctl stop` cancels it")));
         }
         if let OpKind::Scale(daemon, slots) = request.kind {
-            self.check_fd_budget(daemon, slots)?;
+            check_fd_budget(daemon, self.process_table.slots(daemon), slots)?;
         }
         for (daemon, slots) in self.process_table.required_surge_slots(&request) {
-            self.check_fd_budget(daemon, slots)?;
+            check_fd_budget(daemon, self.process_table.slots(daemon), slots)?;
         }
         if request.kind == OpKind::Start {
-            let opened = self.ports.open(&self.config.public_addrs, &mut self.notifier);
+            let opened = self.ports.open(&self.config.get().public_addrs, &mut self.notifier);
             opened.map_err(|e| Refusal::new(Exit::RolledBack, format!("start failed: {e}; nothing was started")))?;
         }
         let id = self.process_table.begin_op(self.now(), request.clone())?;
-        if stops_node {
-            self.cancel_waiting_first_start();
+        // A first start that waits for an address or for its next attempt has no operation that the stop would cancel.
+        if stops_node && self.first_start.retry_at().is_some() {
+            self.end_first_start(Exit::Cancelled);
         }
         if request.kind == OpKind::Stop && request.params.supervisor_too {
             self.shutdown.begin();
         }
-        if self.operations.request(id).is_none() {
-            self.operations.insert(id, &request, actor);
-            let names = super::operation_log::target_names(&request);
-            let targets = if names.is_empty() { "everything".to_owned() } else { names.join(", ") };
-            let cause = EventCause::for_op(request.kind);
-            let text = format!("operation {id}: {} {targets}", request.kind.name());
-            let details = pb::EventDetails { op: id, names, ..Default::default() };
-            self.send_event(new_event(actor.map(Arc::as_ref), "operation", cause, text, details));
-        }
+        self.operations.record_begin(id, &request, actor, &self.reporter);
         Ok(id)
     }
 
@@ -206,7 +210,7 @@ impl Engine {
                 _ => verb.to_owned(),
             };
             let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text, command.event_details());
-            self.send_event_for(Some(*name), event);
+            self.reporter.send_instance_event(*name, self.children.generation(*name), event);
         }
         // Publish first, so that a caller that asks for the status after the response sees the change.
         self.publish();
@@ -250,11 +254,165 @@ impl Engine {
     pub(crate) fn explain(&self, name: InstanceName) -> Option<Explanation> {
         let now = self.now();
         let mut chain = self.process_table.cause_chain(now, name);
-        if let Some(wait) = self.address_wait() {
+        if let Some(wait) = self.first_start.address_wait() {
             wait.apply_to(&mut chain);
         }
         let last_exit_age = chain.first()?.last_exit.as_ref().map(|last_exit| now.saturating_sub(last_exit.at));
-        let backoff = self.config.spec.policy(name.daemon).backoff;
-        Some(Explanation { chain, last_exit_age, log_start: self.children.log_start(name), backoff })
+        let backoff = self.config.get().spec.policy(name.daemon).backoff;
+        Some(Explanation { chain, last_exit_age, log_start: self.launcher.log_start(name), backoff })
+    }
+
+    /// The present configuration.
+    pub(crate) fn config(&self) -> Arc<Config> {
+        self.config.get().clone()
+    }
+
+    /// The instances that need a restart to get the present configuration, each with its settings if they are known.
+    pub(crate) fn stale_settings(&self) -> Vec<(InstanceName, Option<Arc<wk_config::Config>>)> {
+        reload::stale_settings(self.config.get(), &self.process_table)
+    }
+
+    /// Reads the configuration again on a separate thread. The result comes as a message.
+    pub(super) fn reload_by_signal(&mut self) {
+        self.notifier.notify_reloading();
+        let config = self.config.get().clone();
+        self.inbox.spawn(async move {
+            Msg::ConfigLoaded(run_blocking(move || config.reload().map(Box::new)).await.map_err(|e| error_chain(&e)))
+        });
+    }
+
+    /// Applies the configuration that [`Self::reload_by_signal`] has read.
+    pub(super) fn on_config_loaded(&mut self, loaded: Result<Box<Config>, String>) {
+        match self.reload(loaded.map(|config| *config), false, false, None) {
+            Ok(reply) => {
+                self.reporter.console().print_line(&format!("reload: {}", reply.message));
+                for warning in &reply.warnings {
+                    self.reporter.console().print_line(&format!("warning: {warning}"));
+                }
+            }
+            Err(refusal) => self
+                .reporter
+                .console()
+                .print_line(&format!("reload refused, the old configuration stays in use: {}", refusal.message)),
+        }
+        // systemd waits for the end of the reload, whatever the result is.
+        self.notifier.notify_reloaded();
+    }
+
+    /// Compares the configurations and applies the new one. If it is refused, the old one stays in use and the status
+    /// says why. `loaded`: the new configuration, or the reason why it could not be loaded.
+    pub(crate) fn reload(
+        &mut self,
+        loaded: Result<Config, String>,
+        apply: bool,
+        dry_run: bool,
+        actor: Option<&Actor>,
+    ) -> Result<pb::ReloadReply, Refusal> {
+        if !dry_run && actor.is_some() {
+            self.notifier.notify_reloading();
+        }
+        let mut result = loaded
+            .map_err(|reason| Refusal::new(Exit::BadConfig, reason))
+            .and_then(|new| self.apply_config(new, apply, dry_run, actor));
+        if let Some(refusal) = result.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
+            if !dry_run {
+                self.config.record_refusal(&refusal.message);
+                self.reporter.report_reload(actor, reasons::config_refused(&refusal.message));
+            }
+            // After a signal, the line on the console says this already.
+            if actor.is_some() {
+                refusal.message += "; the old configuration stays in use";
+            }
+        }
+        if actor.is_some() {
+            self.notifier.notify_reloaded();
+            // Publish first, so that a caller that asks for the status after the response sees the change.
+            self.publish();
+        }
+        result
+    }
+
+    fn apply_config(
+        &mut self,
+        new: Config,
+        apply: bool,
+        dry_run: bool,
+        actor: Option<&Actor>,
+    ) -> Result<pb::ReloadReply, Refusal> {
+        let (new, mut report) = self.config.prepare_reload(new, &self.process_table, apply || dry_run)?;
+        if dry_run {
+            return Ok(report.into_dry_run_reply());
+        }
+        let result = self.ports.reconfigure(&self.config.get().public_addrs, &new.public_addrs, &mut self.notifier);
+        result.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
+        self.process_table.reconfigure(new.spec.clone(), new.slots.clone());
+        self.children.set_liveness(new.spec.liveness());
+        self.config.replace(new);
+        let has_reloaded_certificates = self.children.reload_certificates(self.config.get());
+        self.reporter.report_reload(actor, report.record_applied(has_reloaded_certificates));
+        if apply {
+            let restarted = self.process_table.restart_starting(self.now(), report.stale());
+            report.record_restarted(&restarted);
+            if let Some(request) = report.roll_request() {
+                report.record_roll(self.begin_op(request)?);
+            }
+        }
+        Ok(report.into_reply())
+    }
+
+    /// Starts the reexec of the supervisor for an operator.
+    pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
+        self.reporter.report_reexec(actor);
+        self.begin_reexec(ReexecCaller::Operator(refusal_tx));
+    }
+
+    /// Starts the reexec of the supervisor. The trial runs in parallel.
+    pub(super) fn begin_reexec(&mut self, caller: ReexecCaller) {
+        let is_busy = self.process_table.is_busy() || !self.first_start.is_over();
+        if let Err(refusal) = self.reexec.check_can_begin(is_busy) {
+            return caller.refuse(refusal);
+        }
+        match self.reexec.spawn_trial(self.config.get(), &self.state_files, &self.ports, &self.children) {
+            Ok(trial) => self.reexec.watch_trial(trial, caller, &mut self.inbox),
+            Err(refusal) => caller.refuse(refusal),
+        }
+    }
+
+    /// Handles the result of the trial: executes the new binary, or reports the refusal.
+    pub(super) fn on_trial_finished(&mut self, outcome: Result<(), Refusal>) {
+        let Some(caller) = self.reexec.end_trial() else {
+            return report_broken_invariant("a trial is recorded until its result arrives");
+        };
+        let refusal = match outcome {
+            Err(refusal) => refusal,
+            Ok(()) if self.process_table.is_busy() => {
+                Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
+            }
+            Ok(()) => {
+                self.reporter.console().print_line("starting the reexec of the supervisor");
+                self.save_registry();
+                self.reporter.console().flush();
+                self.notifier.flush();
+                self.reexec.exec(self.config.get(), &self.state_files, &self.ports, &self.children)
+            }
+        };
+        self.reporter.console().print_error(&refusal.message);
+        caller.refuse(refusal);
+    }
+
+    /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.
+    pub(crate) fn on_socket_recreated(&mut self, kind: SocketKind, socket: OwnedFd) {
+        self.reporter.console().print_line(
+            "warning: the runtime folder was cleaned; the socket and the process registry were created again",
+        );
+        self.reexec.replace_socket(kind, socket);
+        self.state_files.force_registry_rewrite();
+        self.save_registry();
+        self.config.save();
+    }
+
+    /// Tells systemd that the supervisor is alive.
+    pub(crate) fn ping_watchdog(&self) {
+        self.notifier.ping();
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use wk_types::Daemon;
 
-use crate::config::PublicAddr;
+use crate::config::{Config, PublicAddr};
 use crate::listeners::{BindError, ListenerFds, Listeners, bind_socket};
 use crate::systemd::notify::{Notifier, PassedFds};
 
@@ -21,6 +21,17 @@ impl Ports {
 
     pub(super) fn listeners(&self) -> &Listeners {
         &self.listeners
+    }
+
+    /// Addresses to show to users. Empty while nothing listens.
+    pub(super) fn addresses(&self, config: &Config) -> Vec<String> {
+        let mut addresses = self.listeners.addresses();
+        // The api daemon opens the port of the demo itself.
+        let demo = &config.settings.demo;
+        if demo.on && demo.addr.0.port() != 0 && !addresses.is_empty() {
+            addresses.push(format!("demo http://{}/chatdemo", demo.addr.0));
+        }
+        addresses
     }
 
     /// Copies for a new process of a daemon.

@@ -1,8 +1,9 @@
 //! Re-executes the supervisor (`wkctl reexec` and SIGUSR2). The new binary first does a trial run, and then replaces
 //! this program by exec.
 
+use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::process::ExitStatus;
 
 use tokio::io::AsyncReadExt;
@@ -11,155 +12,156 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use wk_types::Exit;
 
-use super::{Engine, Msg};
-use crate::engine::control_sockets::SocketKind;
+use super::Msg;
+use super::children::Children;
+use super::control_sockets::SocketKind;
+use super::inbox::Inbox;
+use super::ports::Ports;
+use super::state_files::StateFiles;
+use crate::config::Config;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
 use crate::process_table::Refusal;
-use crate::process_table::event_cause::EventCause;
-use crate::roles::Actor;
 use crate::takeover::reexec::{Handover, HandoverSources, ReexecContext};
 
-/// Receives the reason if the reexec is refused. `None`: the reexec was requested by a signal.
-type RefusalSender = Option<oneshot::Sender<Refusal>>;
+/// Source of a request for a reexec.
+#[derive(Debug)]
+pub(super) enum ReexecCaller {
+    /// Receives the reason if the reexec is refused.
+    Operator(oneshot::Sender<Refusal>),
+    Signal,
+}
 
 /// Reexec of the supervisor.
 #[derive(Debug)]
-pub(super) struct ReexecState {
+pub(super) struct Reexec {
     /// Pid of the running trial, and the caller to notify if the reexec is refused.
-    trial: Option<(u32, RefusalSender)>,
+    trial: Option<(u32, ReexecCaller)>,
     /// Sockets that are handed over to the new binary.
     context: ReexecContext,
 }
 
-impl ReexecState {
+impl ReexecCaller {
+    pub(super) fn refuse(self, refusal: Refusal) {
+        tracing::warn!(%refusal, "reexec of the supervisor failed");
+        if let Self::Operator(refusal_tx) = self {
+            // The error is ignored: it means that the caller has left.
+            refusal_tx.send(refusal).ok();
+        }
+    }
+}
+
+impl Reexec {
     pub(super) fn new(context: ReexecContext) -> Self {
         Self { trial: None, context }
     }
 
-    /// Pid of the trial.
+    /// Pid of the running trial.
     pub(super) fn trial_pid(&self) -> Option<u32> {
         self.trial.as_ref().map(|(pid, _)| *pid)
     }
-}
 
-impl Engine {
-    /// Starts the reexec for an operator.
-    pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
-        self.record_event(Some(actor), "command", EventCause::Supervisor, None, "reexec of the supervisor".into());
-        self.reexec(Some(refusal_tx));
-    }
-
-    /// Starts the reexec. The trial runs in parallel.
-    pub(super) fn reexec(&mut self, refusal_tx: RefusalSender) {
-        if self.reexec_state.trial.is_some() {
-            return send_refusal(
-                refusal_tx,
-                Refusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"),
-            );
-        }
-        if self.process_table.is_busy() || self.first_start.is_some() {
-            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is in progress, try later"));
-        }
-        match self.begin_trial() {
-            Ok(trial) => {
-                self.reexec_state.trial = Some((trial.id().unwrap_or(0), refusal_tx));
-                self.tasks.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
-            }
-            Err(err) => send_refusal(
-                refusal_tx,
-                Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")),
-            ),
-        }
-    }
-
-    /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.
-    pub(crate) fn on_socket_recreated(&mut self, kind: SocketKind, socket: std::os::fd::OwnedFd) {
-        self.console.print_line(
-            "warning: the runtime folder was cleaned; the socket and the process registry were created again",
-        );
+    /// Keeps a socket that was created again, for the new binary.
+    pub(super) fn replace_socket(&mut self, kind: SocketKind, socket: OwnedFd) {
         match kind {
-            SocketKind::Control => self.reexec_state.context.control = socket,
-            SocketKind::NodeTable => self.reexec_state.context.node_table = socket,
+            SocketKind::Control => self.context.control = socket,
+            SocketKind::NodeTable => self.context.node_table = socket,
         }
-        self.state_files.force_registry_rewrite();
-        self.save_registry();
-        self.save_config();
     }
 
-    fn begin_trial(&mut self) -> io::Result<Child> {
-        let handover = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
-        Command::from(self.reexec_state.context.invocation.trial_command(handover, &self.config))
-            .kill_on_drop(true)
-            .spawn()
+    /// Checks that a reexec can begin. `is_busy`: an operation or the first start is in progress.
+    pub(super) fn check_can_begin(&self, is_busy: bool) -> Result<(), Refusal> {
+        if self.trial.is_some() {
+            return Err(Refusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"));
+        }
+        if is_busy {
+            return Err(Refusal::new(Exit::Temporary, "an operation is in progress, try later"));
+        }
+        Ok(())
     }
 
-    /// Handles the result of the trial: executes the new binary, or reports the refusal.
-    pub(super) fn on_trial_finished(&mut self, outcome: Result<(), Refusal>) {
-        let Some((_, refusal_tx)) = self.reexec_state.trial.take() else { return };
-        let refusal = match outcome {
-            Err(refusal) => refusal,
-            Ok(()) if self.process_table.is_busy() => {
-                Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
-            }
-            Ok(()) => {
-                self.console.print_line("starting the reexec of the supervisor");
-                let error = self.exec();
-                Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
-            }
-        };
-        self.console.print_error(&refusal.message);
-        send_refusal(refusal_tx, refusal);
+    /// Starts the trial run of the new binary.
+    pub(super) fn spawn_trial(
+        &self,
+        config: &Config,
+        state_files: &StateFiles,
+        ports: &Ports,
+        children: &Children,
+    ) -> Result<Child, Refusal> {
+        self.write_handover(config, state_files, ports, children, |fd| Ok(fd.as_raw_fd()))
+            .and_then(|handover| {
+                Command::from(self.context.invocation.trial_command(handover, config)).kill_on_drop(true).spawn()
+            })
+            .map_err(|err| Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")))
+    }
+
+    /// Waits for the trial in the background. Its result comes as [`Msg::TrialFinished`].
+    pub(super) fn watch_trial(&mut self, trial: Child, caller: ReexecCaller, inbox: &mut Inbox) {
+        self.trial = Some((trial.id().unwrap_or(0), caller));
+        inbox.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
+    }
+
+    /// Forgets the trial, and returns its caller. `None`: there is no trial.
+    pub(super) fn end_trial(&mut self) -> Option<ReexecCaller> {
+        self.trial.take().map(|(_, caller)| caller)
     }
 
     /// Executes the new binary. Returns only if that fails.
-    fn exec(&mut self) -> io::Error {
-        self.save_registry();
-        self.console.flush();
-        self.notifier.flush();
+    pub(super) fn exec(
+        &self,
+        config: &Config,
+        state_files: &StateFiles,
+        ports: &Ports,
+        children: &Children,
+    ) -> Refusal {
         // Pass copies, because the original descriptors are closed on exec.
         let mut copies = Vec::new();
         let mut dup_fd = |fd: BorrowedFd<'_>| {
-            copies.push(rustix::io::dup(fd)?);
-            Ok(copies.last().map_or(-1, AsRawFd::as_raw_fd))
+            let copy = rustix::io::dup(fd)?;
+            let number = copy.as_raw_fd();
+            copies.push(copy);
+            Ok(number)
         };
-        let state = self.write_handover(&mut dup_fd).and_then(|state| dup_fd(state.as_fd()));
-        state.map_or_else(|error| error, |state| self.reexec_state.context.invocation.exec(state, &self.config.env))
+        let handover = self.write_handover(config, state_files, ports, children, &mut dup_fd);
+        let error = match handover.and_then(|file| dup_fd(file.as_fd())) {
+            Ok(handover_fd) => self.context.invocation.exec(handover_fd, &config.env),
+            Err(error) => error,
+        };
+        Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
     }
 
     /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
-    fn write_handover(&self, mut pass_fd: impl FnMut(BorrowedFd<'_>) -> io::Result<i32>) -> io::Result<std::fs::File> {
+    fn write_handover(
+        &self,
+        config: &Config,
+        state_files: &StateFiles,
+        ports: &Ports,
+        children: &Children,
+        mut pass_fd: impl FnMut(BorrowedFd<'_>) -> io::Result<i32>,
+    ) -> io::Result<File> {
         let mut handover = Handover {
-            registry: self.state_files.registry_text()?,
-            pinned_values: crate::config_diff::pinned_values(&self.config.json),
-            config: self.config.json.clone(),
-            working_dir: self.config.env.working_dir().map(Into::into),
+            registry: state_files.registry_text()?,
+            pinned_values: crate::config_diff::pinned_values(&config.json),
+            config: config.json.clone(),
+            working_dir: config.env.working_dir().map(Into::into),
             sources: Some(HandoverSources {
-                paths: self.config.source.clone(),
-                env_files: self.config.source.env_files.clone(),
-                runtime_dir: self.config.runtime_dir.clone(),
+                paths: config.source.clone(),
+                env_files: config.source.env_files.clone(),
+                runtime_dir: config.runtime_dir.clone(),
             }),
-            control: pass_fd(self.reexec_state.context.control.as_fd())?,
-            node_table: pass_fd(self.reexec_state.context.node_table.as_fd())?,
+            control: pass_fd(self.context.control.as_fd())?,
+            node_table: pass_fd(self.context.node_table.as_fd())?,
             ..Handover::default()
         };
-        for (lock, fd) in handover.locks.iter_mut().zip(self.state_files.locks()) {
+        for (lock, fd) in handover.locks.iter_mut().zip(state_files.locks()) {
             *lock = pass_fd(fd)?;
         }
-        for (key, listener) in self.ports.listeners().by_key() {
+        for (key, listener) in ports.listeners().by_key() {
             handover.listeners.insert(key.to_owned(), pass_fd(listener.as_fd())?);
         }
-        for (name, pidfd) in self.children.pidfds() {
+        for (name, pidfd) in children.pidfds() {
             handover.children.insert(name.to_string(), pass_fd(pidfd)?);
         }
         handover.into_memfd()
-    }
-}
-
-fn send_refusal(refusal_tx: RefusalSender, refusal: Refusal) {
-    tracing::warn!(%refusal, "reexec of the supervisor failed");
-    if let Some(refusal_tx) = refusal_tx {
-        // The error is ignored: it means that the caller has left.
-        refusal_tx.send(refusal).ok();
     }
 }
 

@@ -10,9 +10,12 @@ use wk_base::error::error_chain;
 use wk_ctl::marker::EnvMarker;
 use wk_ctl::saved_config::SavedConfig;
 
-use super::Engine;
+use super::children::Children;
+use super::ports::Ports;
 use crate::config::Config;
+use crate::console::Console;
 use crate::node_dirs::NodeDirs;
+use crate::process_table::ProcessTable;
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::configured_slots;
 use crate::takeover::process_registry::{NodeRecord, ProcessRegistry, RegistryState};
@@ -72,6 +75,30 @@ impl StateFiles {
         }
     }
 
+    /// Records the children and the desired state.
+    pub(super) fn save_registry(
+        &mut self,
+        config: &Config,
+        table: &ProcessTable,
+        ports: &Ports,
+        children: &mut Children,
+        first_start_done: bool,
+    ) {
+        let node = NodeRecord {
+            clock_origin_ns: self.clock_origin_ns,
+            config_hash: config.hash.clone(),
+            configured_slots: configured_slots(config),
+            desired: table.desired_state(),
+            first_start_done,
+            listeners: ports.listeners().records(),
+        };
+        children.read_start_times();
+        let instances = table.instances().map(|instance| (instance, children.start_time(instance.name)));
+        if let Err(err) = self.registry.save(node, instances) {
+            tracing::error!(%err, "process registry not saved");
+        }
+    }
+
     /// Makes the next save write the whole registry, because the file is gone.
     pub(super) fn force_registry_rewrite(&mut self) {
         self.registry.force_rewrite();
@@ -81,19 +108,25 @@ impl StateFiles {
         self.epoch == epoch
     }
 
-    /// Writes an epoch to disk. Returns the error text at the first failure for this epoch.
-    fn save_epoch(&mut self, epoch: u64) -> Option<String> {
+    /// Writes an epoch to disk. Reports only the first failure for this epoch.
+    pub(super) fn save_epoch(&mut self, epoch: u64, console: &mut Console) {
         match self.node_dirs.save_epoch(epoch) {
             Ok(()) => self.epoch = epoch,
             Err(err) if self.failed_epoch != epoch => {
                 self.failed_epoch = epoch;
                 let text = error_chain(&err);
                 tracing::error!(epoch, text, "cannot save the epoch: the node table is not published");
-                return Some(text);
+                console.print_line(&format!("error: {text}; until this works the daemons get no new node table"));
             }
             Err(_) => {}
         }
-        None
+    }
+
+    /// Saves the pool sizes that commands have set. If that fails, the next call tries again.
+    pub(super) fn save_overrides(&mut self, config: &Config, table: &ProcessTable) {
+        if let Err(err) = self.overrides.save(&table.slot_overrides(), &config.slots) {
+            tracing::error!(%err, "overrides not saved");
+        }
     }
 
     /// Removes the registry after an orderly end, because there is nothing that another supervisor could adopt.
@@ -112,51 +145,5 @@ impl StateFiles {
 
     pub(super) fn into_node_dirs(self) -> NodeDirs {
         self.node_dirs
-    }
-}
-
-impl Engine {
-    /// Records the children and the desired state.
-    pub(super) fn save_registry(&mut self) {
-        let node = NodeRecord {
-            clock_origin_ns: self.state_files.clock_origin_ns,
-            config_hash: self.config.hash.clone(),
-            configured_slots: configured_slots(&self.config),
-            desired: self.process_table.desired_state(),
-            first_start_done: self.first_start.is_none(),
-            listeners: self.ports.listeners().records(),
-        };
-        self.children.read_start_times();
-        let instances =
-            self.process_table.instances().map(|instance| (instance, self.children.start_time(instance.name)));
-        if let Err(err) = self.state_files.registry.save(node, instances) {
-            tracing::error!(%err, "process registry not saved");
-        }
-    }
-
-    /// Writes the epoch of the table to disk. `false`: the table must not be published, and the next tick tries again.
-    pub(super) fn save_epoch(&mut self) -> bool {
-        let epoch = self.process_table.epoch();
-        if !self.state_files.is_epoch_saved(epoch) {
-            self.save_registry();
-            if let Some(text) = self.state_files.save_epoch(epoch) {
-                self.console.print_line(&format!("error: {text}; until this works the daemons get no new node table"));
-            }
-        }
-        self.state_files.is_epoch_saved(epoch)
-    }
-
-    /// Saves the pool sizes that commands have set. If that fails, the next tick tries again.
-    pub(super) fn save_overrides(&mut self) {
-        if let Err(err) = self.state_files.overrides.save(&self.process_table.slot_overrides(), &self.config.slots) {
-            tracing::error!(%err, "overrides not saved");
-        }
-    }
-
-    /// Saves the configuration, so that the next supervisor can use it if the file is invalid by then.
-    pub(super) fn save_config(&self) {
-        if let Err(err) = crate::takeover::last_config::save(&self.config) {
-            tracing::error!(%err, "configuration not saved for a successor");
-        }
     }
 }

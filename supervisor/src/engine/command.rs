@@ -339,7 +339,7 @@ impl Engine {
         dry_run: bool,
         actor: Option<&Actor>,
     ) -> Result<pb::ReloadReply, Refusal> {
-        let (new, mut report) = self.config.prepare_reload(new, &self.process_table, apply || dry_run)?;
+        let (new, mut report) = self.config.prepare_reload(self.now(), new, &self.process_table, apply || dry_run)?;
         if dry_run {
             return Ok(report.into_dry_run_reply());
         }

@@ -12,6 +12,7 @@ use wk_types::{Daemon, Exit, InstanceName, Pool};
 use crate::config::{Config, opened_addrs};
 use crate::config_diff::{Change, diff, parse_values};
 use crate::console::Console;
+use crate::process_table::backoff::Time;
 use crate::process_table::{OpKind, ProcessTable, Refusal, Request};
 use crate::takeover::last_config;
 
@@ -49,6 +50,7 @@ impl ActiveConfig {
     /// instances will be replaced at once.
     pub(super) fn prepare_reload(
         &self,
+        now: Time,
         new: Config,
         table: &ProcessTable,
         will_roll: bool,
@@ -61,7 +63,7 @@ impl ActiveConfig {
         new.earlier_settings.extend(current.earlier_settings.clone());
         let in_use: Vec<(Daemon, u64)> = fingerprints(table).map(|(name, value)| (name.daemon, value)).collect();
         new.earlier_settings.retain(|key, _| in_use.contains(key));
-        self.check_opened_ports(&new, table, will_roll)?;
+        self.check_opened_ports(now, &new, table, will_roll)?;
         new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
         if new.source.file.is_none() {
@@ -76,10 +78,17 @@ impl ActiveConfig {
     }
 
     /// Refuses to open a port for clients unless a roll first replaces the workers that check no tokens.
-    fn check_opened_ports(&self, new: &Config, table: &ProcessTable, will_roll: bool) -> Result<(), Refusal> {
+    fn check_opened_ports(
+        &self,
+        now: Time,
+        new: &Config,
+        table: &ProcessTable,
+        will_roll: bool,
+    ) -> Result<(), Refusal> {
         let opened = opened_addrs(&self.0.settings, &new.settings);
         let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway) else { return Ok(()) };
-        let is_held = table.instances_on_hold().any(|name| name.daemon == Daemon::Worker(Pool::User));
+        let is_held =
+            table.views(now).iter().any(|view| view.on_hold && view.name.daemon == Daemon::Worker(Pool::User));
         if !awaits_token_check(new, table) || will_roll && !is_held {
             return Ok(());
         }

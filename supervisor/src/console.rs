@@ -38,7 +38,7 @@ impl Console {
     pub fn new(out: Arc<Output>, no_color: bool, detach_pipe: Option<File>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         if let Some(Err(err)) = detach_pipe.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
-            tracing::debug!(%err, "a caller that does not read can block the supervisor");
+            tracing::debug!(%err, "cannot make the detach pipe non-blocking");
         }
         Self {
             paint: Paint { enabled: is_terminal && !no_color && !out.is_json() },

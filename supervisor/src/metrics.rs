@@ -153,7 +153,7 @@ impl Default for Counters {
 }
 
 fn daemon_index(daemon: Daemon) -> usize {
-    Daemon::ALL.iter().position(|d| *d == daemon).expect("every daemon is in the list of all")
+    Daemon::ALL.iter().position(|d| *d == daemon).expect("Daemon::ALL contains every daemon")
 }
 
 impl Counters {

@@ -276,7 +276,11 @@ mod tests {
         {
             assert_eq!(required_role(&path(method)), Some(role));
         }
-        assert_eq!(required_role(&path("Anything")), Some(Role::Admin), "what is not listed is closed");
+        assert_eq!(
+            required_role(&path("Anything")),
+            Some(Role::Admin),
+            "a method that is not listed requires the admin role"
+        );
     }
 
     #[test]

@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(
             memlock_finding(Reactor::Auto, 33, KernelSupport { release: (6, 1), ..UNRESTRICTED }, ""),
             None,
-            "not counted there"
+            "this kernel does not count rings as locked memory"
         );
         assert_eq!(level(256, include_str!("../../../systemd/wukongim.service")), Level::Ok);
     }

@@ -311,7 +311,7 @@ pub(super) mod tests {
         }
         set_mode(&inner, 0o757);
         set_mode(dir.path(), 0o700);
-        assert!(!other.can_access(&inner, Permission::CreateFiles), "the folder above is closed");
+        assert!(!other.can_access(&inner, Permission::CreateFiles), "the parent folder denies access");
         assert!(Account::caller().can_access(&inner, Permission::CreateFiles));
         let member = Account { gids: vec![fs::metadata(&inner).unwrap().gid()], ..other };
         set_mode(dir.path(), 0o710);

@@ -73,7 +73,7 @@ fn fault_51_warns_about_parent_writable_by_others() {
         found.text
     );
     set_mode(&parent, 0o1775);
-    assert_eq!(check().level, Level::Ok, "as /tmp is");
+    assert_eq!(check().level, Level::Ok, "the sticky bit makes a shared folder safe, as for /tmp");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn installed_config_is_checked_with_unit_settings() {
 fn fault_79_probes_kernel_features() {
     let findings = check_kernel();
     assert!(["pidfd_open", "PIDFD_GET_INFO"].iter().all(|w| findings.iter().any(|finding| finding.text.contains(w))));
-    assert_eq!(expect_finding(&findings, "kernel", "pidfd_open").level, Level::Ok, "the tests themselves need it");
+    assert_eq!(expect_finding(&findings, "kernel", "pidfd_open").level, Level::Ok, "these tests require pidfd_open");
 }
 
 #[test]

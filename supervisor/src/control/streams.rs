@@ -123,6 +123,6 @@ mod tests {
         assert_eq!(last.kind, "lagged");
         assert!(last.lagged >= 100, "{last:?}");
         reader.await.unwrap();
-        assert_eq!(hub.last_seq(), pushed + 1, "nobody waited for it");
+        assert_eq!(hub.last_seq(), pushed + 1, "a slow reader does not block new events");
     }
 }

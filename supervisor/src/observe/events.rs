@@ -245,13 +245,13 @@ mod tests {
         assert_eq!((stored.len(), stored.first().map(|e| e.seq)), (EVENT_RING_CAPACITY, Some(11)));
         let reopened = EventHub::open(dir.path(), Arc::default());
         assert_eq!(reopened.last_seq(), EVENT_RING_CAPACITY as u64 + 10);
-        assert_eq!(reopened.inner.lock().unwrap().ring.len(), 0, "nobody has asked");
+        assert_eq!(reopened.inner.lock().unwrap().ring.len(), 0, "old events are only loaded on request");
         reopened.push(event(0));
         let seqs = reopened.subscribe().0.iter().map(|e| e.seq).collect::<Vec<_>>();
         assert_eq!(
             seqs,
             (12..=EVENT_RING_CAPACITY as u64 + 11).collect::<Vec<_>>(),
-            "each once, and no more than are kept"
+            "no duplicates, and at most the capacity of the ring"
         );
         assert_eq!(*reopened.subscribe().0[0], event(12));
     }

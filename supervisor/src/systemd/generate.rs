@@ -204,6 +204,6 @@ mod tests {
         let (name, text) = version_drop_in(254).unwrap();
         assert!(name.ends_with("50-254.conf"));
         assert!(text.contains("DelegateSubgroup=supervisor"));
-        assert!(!text.contains("Reload"), "a reload by a signal cannot fail");
+        assert!(!text.contains("Reload"), "a reload by signal could not report a failure");
     }
 }

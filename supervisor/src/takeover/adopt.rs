@@ -259,7 +259,7 @@ mod tests {
             .dead
         };
         assert_eq!(dead(BTreeMap::from([(name, pidfd)])), [(name, ProcessExit::Code(42))]);
-        assert_eq!(dead(BTreeMap::new()), [(name, ProcessExit::Unknown)], "without it nobody knows");
+        assert_eq!(dead(BTreeMap::new()), [(name, ProcessExit::Unknown)], "the exit status is unknown without a pidfd");
     }
 
     #[test]

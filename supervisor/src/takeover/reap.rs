@@ -20,7 +20,7 @@ use crate::takeover::stray_processes::{StopSpeed, WaitPolicy};
 
 /// Decision about daemons that are still running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ReapDecision {
     /// End them, because the unit stays down.
     Terminate,
     /// Leave them, because the next supervisor adopts them or another one owns them.
@@ -28,21 +28,21 @@ pub enum Verdict {
 }
 
 /// Decides by the result that systemd reports for the supervisor. Source: systemd.exec(5), `$SERVICE_RESULT`.
-pub fn verdict(result: &str, status: &str) -> Verdict {
+pub fn decide(result: &str, status: &str) -> ReapDecision {
     let code = status.parse::<u8>().unwrap_or(0);
     match result {
         // After all of these, Restart=on-failure starts the supervisor again.
-        "signal" | "core-dump" | "watchdog" | "oom-kill" => Verdict::LeaveRunning,
+        "signal" | "core-dump" | "watchdog" | "oom-kill" => ReapDecision::LeaveRunning,
         // After errors such as an invalid configuration, it is not started again (RestartPreventExitStatus=), so the
         // daemons would stay without a supervisor.
         "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => {
-            Verdict::Terminate
+            ReapDecision::Terminate
         }
         // With exit code 75, the daemons belong to the supervisor that holds the lock. After other codes the supervisor
         // is started again.
-        "exit-code" => Verdict::LeaveRunning,
+        "exit-code" => ReapDecision::LeaveRunning,
         // After `success`, `timeout` and all other results, the unit stays down.
-        _ => Verdict::Terminate,
+        _ => ReapDecision::Terminate,
     }
 }
 
@@ -68,7 +68,7 @@ pub fn run(source: &ConfigSource, env: &Env) -> Result<ReapResult, ServiceError>
 fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, ServiceError> {
     // Without systemd, an operator runs this by hand to end the daemons.
     let result = env.get("SERVICE_RESULT").unwrap_or("success");
-    if verdict(result, env.get("EXIT_STATUS").unwrap_or_default()) == Verdict::LeaveRunning {
+    if decide(result, env.get("EXIT_STATUS").unwrap_or_default()) == ReapDecision::LeaveRunning {
         return Ok(Vec::new());
     }
     let config = last_config::load(source, env)?;
@@ -100,12 +100,12 @@ mod tests {
     #[test]
     fn daemons_survive_only_if_a_supervisor_follows() {
         for (result, status) in [("success", "0"), ("timeout", "KILL"), ("exit-code", "78"), ("start-limit-hit", "")] {
-            assert_eq!(verdict(result, status), Verdict::Terminate, "{result} {status}");
+            assert_eq!(decide(result, status), ReapDecision::Terminate, "{result} {status}");
         }
         for (result, status) in
             [("signal", "KILL"), ("watchdog", "ABRT"), ("core-dump", "SEGV"), ("exit-code", "75"), ("exit-code", "70")]
         {
-            assert_eq!(verdict(result, status), Verdict::LeaveRunning, "{result} {status}");
+            assert_eq!(decide(result, status), ReapDecision::LeaveRunning, "{result} {status}");
         }
     }
 }

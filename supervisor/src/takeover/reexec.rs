@@ -62,7 +62,7 @@ impl Invocation {
     pub fn exec(&self, handover_fd: i32, env: &Env) -> io::Error {
         let Err(error) = self.try_exec(handover_fd, env);
         if let Err(err) = unblock_signals() {
-            tracing::error!(%err, "after a failed exec");
+            tracing::error!(%err, "cannot unblock signals after a failed exec");
         }
         error
     }

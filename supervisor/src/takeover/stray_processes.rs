@@ -107,7 +107,7 @@ fn wait_with_progress(
 
 fn send_signal(stray: &MarkedProcess, process: &Process, signal: Signal) {
     if let Err(err) = pidfd_send_signal(process.pidfd(), signal) {
-        tracing::debug!(pid = stray.pid, %err, "leftover is gone");
+        tracing::debug!(pid = stray.pid, %err, "cannot signal a stray process");
     }
 }
 

@@ -205,7 +205,7 @@ mod tests {
             while let Some(at) = self.coalescer.next_due().filter(|at| *at <= until) {
                 self.now = self.now.max(at);
                 let emitted = self.coalescer.take_due(self.now);
-                assert!(!emitted.is_empty(), "woken for nothing");
+                assert!(!emitted.is_empty(), "no event was due at the announced time");
                 self.emitted.extend(emitted.into_iter().map(|e| (e.to, e.text)));
             }
             self.now = until;

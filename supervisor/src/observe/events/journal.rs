@@ -279,7 +279,7 @@ mod tests {
         let numbered = |seq: u64| Arc::new(pb::Event { seq, ..event("state", "ready", "") });
         journal.write(numbered(1));
         journal.out.flush();
-        assert_eq!(counters.journal_dropped.get(), 1, "nobody is there");
+        assert_eq!(counters.journal_dropped.get(), 1, "the event is dropped if the journal does not listen");
         let reader = UnixDatagram::bind(&path).unwrap();
         // More than the kernel queues for a reader.
         let last = 1_000;

@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(
             (state.on_reloading(7), state.on_reloaded()),
             (None, None),
-            "a start is no reload, and nothing is ready yet"
+            "no reload is reported before the first READY=1"
         );
         state.update(start, &ready_snapshot(), false);
         assert_eq!(
@@ -238,7 +238,7 @@ mod tests {
         assert!(first[0] == extend_timeout_message(), "{first:?}");
         assert!(first[1].starts_with("STATUS="), "{first:?}");
         assert_eq!(state.update(start, &ready, false), [READY_MESSAGE]);
-        assert_eq!(state.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
+        assert_eq!(state.next_due(), Some(start + SEND_INTERVAL), "the newer status is delayed by the send interval");
         assert_eq!(state.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);
         assert_eq!(state.update(start + SEND_INTERVAL * 2, &ready, false), [""; 0]);
         assert_eq!(state.next_due(), None);
@@ -250,13 +250,13 @@ mod tests {
         let start = Instant::now();
         let stuck = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
         let extends = |sent: Vec<String>| sent.contains(&extend_timeout_message());
-        assert!(extends(state.update(start, &stuck, false)), "the first look is progress");
+        assert!(extends(state.update(start, &stuck, false)), "the first update counts as progress");
         assert!(!extends(state.update(start + SEND_INTERVAL, &stuck, false)));
         assert!(extends(state.update(start + SEND_INTERVAL * 2, &stuck, true)));
         let progressed = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Ready, 0)]);
         assert!(extends(state.update(start + SEND_INTERVAL * 3, &progressed, false)));
         let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
-        assert!(!extends(state.update(start + SEND_INTERVAL * 4, &ready, true)), "nothing is under way");
+        assert!(!extends(state.update(start + SEND_INTERVAL * 4, &ready, true)), "no start or stop is in progress");
         assert_eq!(state.on_stopping(), Some("STOPPING=1\n".to_owned()));
         assert!(extends(state.update(start + SEND_INTERVAL * 5, &ready, true)));
     }

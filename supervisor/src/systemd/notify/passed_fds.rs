@@ -137,7 +137,7 @@ mod tests {
         assert!(passed_fds("l.tcp", copy()).take_listener(&public_addr("127.0.0.1:1")).is_none());
         assert!(
             passed_fds("tcp", copy()).take_listener(&public_addr("127.0.0.1:1")).is_some(),
-            "a socket unit decides by itself"
+            "the address of a socket unit overrides the configured one"
         );
         assert!(passed_fds("public", copy()).take_listener(&public_addr(&addr)).is_some(), "found by its port");
         assert!(passed_fds("public", copy()).take_listener(&public_addr("127.0.0.1:1")).is_none());

@@ -29,6 +29,7 @@ use crate::process_table::{self, NodeState, OpKind, Refusal, State, severity};
 use crate::roles::Actor;
 use responses::is_selected;
 use state::BoxStream;
+use upgrade_check::check_data_compat;
 
 mod ancestry;
 mod forward;
@@ -102,7 +103,9 @@ impl ControlState {
     ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
         let request = process_table::Request { kind, params: request.into_inner() };
-        if let Err(refusal) = self.check_data_compat(kind, &request.params.names).await {
+        if let Err(refusal) =
+            check_data_compat(&self.config, &self.latest_snapshot(), kind, &request.params.names).await
+        {
             return Ok(op_stream(Err(refusal)));
         }
         self.call_engine(move |engine| engine.begin_and_subscribe(request, &actor)).await.map(op_stream)
@@ -227,12 +230,14 @@ impl Supervisor for ControlService {
         };
         let planned = match request {
             Err(refusal) => Err(refusal),
-            Ok((kind, params)) => match self.0.check_data_compat(kind, &params.names).await {
-                Err(refusal) => Err(refusal),
-                Ok(()) => {
-                    self.0.call_engine(move |engine| engine.plan(&process_table::Request { kind, params })).await?
+            Ok((kind, params)) => {
+                match check_data_compat(&self.0.config, &self.0.latest_snapshot(), kind, &params.names).await {
+                    Err(refusal) => Err(refusal),
+                    Ok(()) => {
+                        self.0.call_engine(move |engine| engine.plan(&process_table::Request { kind, params })).await?
+                    }
                 }
-            },
+            }
         };
         Ok(Response::new(responses::plan_response(planned)))
     }
@@ -365,7 +370,7 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade
         // could not be completed.
-        if let Err(refusal) = self.0.check_data_compat(OpKind::Roll, &[]).await {
+        if let Err(refusal) = check_data_compat(&self.0.config, &self.0.latest_snapshot(), OpKind::Roll, &[]).await {
             return Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }));
         }
         let (refusal_tx, refusal_rx) = oneshot::channel();
@@ -405,14 +410,21 @@ impl Supervisor for ControlService {
 
     async fn log_level(&self, request: Request<pb::LogLevelRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
-        Ok(responses::command_response(self.0.set_log_level(request.into_inner(), &actor).await))
+        let snapshot = self.0.latest_snapshot();
+        let result =
+            settings::set_log_level(&self.0.config, &snapshot, &self.0.events, request.into_inner(), &actor).await;
+        Ok(responses::command_response(result))
     }
 
     async fn metrics(&self, request: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
-        Ok(Response::new(if request.get_ref().supervisor_only {
-            pb::MetricsReply { supervisor_text: self.0.supervisor_metrics(), ..Default::default() }
+        let ControlState { config, counters, sampler, .. } = &self.0;
+        let snapshot = self.0.latest_snapshot();
+        let mut reply = pb::MetricsReply::default();
+        if request.get_ref().supervisor_only {
+            reply.supervisor_text = metrics_page::supervisor_metrics(&snapshot, counters, sampler);
         } else {
-            pb::MetricsReply { text: self.0.metrics_page().await, ..Default::default() }
-        }))
+            reply.text = metrics_page::metrics_page(config, &snapshot, counters, sampler).await;
+        }
+        Ok(Response::new(reply))
     }
 }

@@ -2,104 +2,106 @@
 
 use wk_ctl::event_format::state_name;
 
-use super::ControlState;
+use crate::config::Config;
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::metrics::merge;
+use crate::metrics::{Counters, merge};
+use crate::observe::sampler::Sampler;
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::{InstanceView, State};
 
-impl ControlState {
-    pub(super) async fn metrics_page(&self) -> String {
-        let snapshot = self.snapshot.borrow().clone();
-        let scrapes = snapshot.instances.iter().filter(|v| v.pid != 0).map(|v| async {
-            let (health_socket, _) = self.config.socket_paths(v.name, v.generation);
-            let page =
-                crate::engine::daemon_calls::fetch_metrics(wk_rpc::dial_lazy(health_socket), ADMIN_CALL_TIMEOUT).await;
-            page.ok().map(|text| (v.name.to_string(), text))
-        });
-        let mut pages: Vec<(String, String)> = vec![("supervisor".into(), self.counters.render())];
-        pages.extend(snapshot.instances.iter().map(|v| (v.name.to_string(), self.instance_metrics(v))));
-        pages.extend(futures_util::future::join_all(scrapes).await.into_iter().flatten());
-        merge(&pages)
-    }
+pub(super) async fn metrics_page(
+    config: &Config,
+    snapshot: &Snapshot,
+    counters: &Counters,
+    sampler: &Sampler,
+) -> String {
+    let scrapes = snapshot.instances.iter().filter(|v| v.pid != 0).map(|v| async {
+        let (health_socket, _) = config.socket_paths(v.name, v.generation);
+        let page =
+            crate::engine::daemon_calls::fetch_metrics(wk_rpc::dial_lazy(health_socket), ADMIN_CALL_TIMEOUT).await;
+        page.ok().map(|text| (v.name.to_string(), text))
+    });
+    let mut pages: Vec<(String, String)> = vec![("supervisor".into(), counters.render())];
+    pages.extend(snapshot.instances.iter().map(|v| (v.name.to_string(), instance_metrics(v, sampler))));
+    pages.extend(futures_util::future::join_all(scrapes).await.into_iter().flatten());
+    merge(&pages)
+}
 
-    /// Series for `/metrics`. They have no label `instance`, because Prometheus sets that one. No daemon has these
-    /// families, so the api can append them to its page.
-    pub(super) fn supervisor_metrics(&self) -> String {
-        let snapshot = self.snapshot.borrow().clone();
-        let pages: Vec<String> = snapshot.instances.iter().map(|view| self.instance_metrics(view)).collect();
-        let labels =
-            snapshot.instances.iter().map(|view| wk_telemetry::daemon_labels(view.name.daemon, view.name.slot));
-        let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
-        // Leave out the families that every process has.
-        let counters = self.counters.render();
-        counters.split_inclusive('\n').filter(|line| line.contains("_supervisor_")).collect::<String>() + &instances
-    }
+/// Series for `/metrics`. They have no label `instance`, because Prometheus sets that one. No daemon has these
+/// families, so the api can append them to its page.
+pub(super) fn supervisor_metrics(snapshot: &Snapshot, counters: &Counters, sampler: &Sampler) -> String {
+    let pages: Vec<String> = snapshot.instances.iter().map(|view| instance_metrics(view, sampler)).collect();
+    let labels = snapshot.instances.iter().map(|view| wk_telemetry::daemon_labels(view.name.daemon, view.name.slot));
+    let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
+    // Leave out the families that every process has.
+    let counters = counters.render();
+    counters.split_inclusive('\n').filter(|line| line.contains("_supervisor_")).collect::<String>() + &instances
+}
 
-    fn instance_metrics(&self, view: &InstanceView) -> String {
-        let usage = self.sampler.sample(view.pid, view.incarnation, view.state).usage;
-        let backoff = format!("{:.3}", view.next_attempt.unwrap_or_default().as_secs_f64());
-        let mut rows = vec![
-            (
-                "wk_supervisor_instance_ready",
-                "gauge",
-                "1 while the instance is ready.",
-                u8::from(view.state == State::Ready).to_string(),
-            ),
-            (
-                "wk_supervisor_instance_restarts",
-                "gauge",
-                "Crashes of the instance since its last reset.",
-                view.restarts.to_string(),
-            ),
-            (
-                "wk_supervisor_instance_crash_loop",
-                "gauge",
-                "1 while the instance is in a crash loop.",
-                u8::from(view.crash_loop).to_string(),
-            ),
-            (
-                "wk_supervisor_backoff_seconds",
-                "gauge",
-                "Time until an instance that crashed is started again. Unit: s.",
-                backoff,
-            ),
-        ];
-        if view.pid != 0 {
-            let seconds = format!("{}.{:03}", usage.cpu_ms / 1000, usage.cpu_ms % 1000);
-            rows.extend([
-                (
-                    "wk_supervisor_instance_cpu_seconds_total",
-                    "counter",
-                    "Processor time since its last start. Unit: s.",
-                    seconds,
-                ),
-                (
-                    "wk_supervisor_instance_resident_bytes",
-                    "gauge",
-                    "Resident memory. Unit: bytes.",
-                    usage.memory_bytes.to_string(),
-                ),
-                ("wk_supervisor_instance_open_fds", "gauge", "Open file descriptors.", usage.open_fds.to_string()),
-            ]);
-        }
-        let mut page = String::new();
-        for (name, kind, help, value) in rows {
-            page += &format!("{}{name} {value}\n", metric_header(name, kind, help));
-        }
-        page += &metric_header(
-            "wk_supervisor_instance_state",
+fn instance_metrics(view: &InstanceView, sampler: &Sampler) -> String {
+    let usage = sampler.sample(view.pid, view.incarnation, view.state).usage;
+    let backoff = format!("{:.3}", view.next_attempt.unwrap_or_default().as_secs_f64());
+    let mut rows = vec![
+        (
+            "wk_supervisor_instance_ready",
             "gauge",
-            "1 for the state that the instance is in (label state), 0 for all others.",
-        );
-        for state in (State::Down as i32..=State::Failed as i32).filter_map(|number| State::try_from(number).ok()) {
-            page += &format!(
-                "wk_supervisor_instance_state{{state=\"{}\"}} {}\n",
-                state_name(state.into()),
-                u8::from(state == view.state)
-            );
-        }
-        page
+            "1 while the instance is ready.",
+            u8::from(view.state == State::Ready).to_string(),
+        ),
+        (
+            "wk_supervisor_instance_restarts",
+            "gauge",
+            "Crashes of the instance since its last reset.",
+            view.restarts.to_string(),
+        ),
+        (
+            "wk_supervisor_instance_crash_loop",
+            "gauge",
+            "1 while the instance is in a crash loop.",
+            u8::from(view.crash_loop).to_string(),
+        ),
+        (
+            "wk_supervisor_backoff_seconds",
+            "gauge",
+            "Time until an instance that crashed is started again. Unit: s.",
+            backoff,
+        ),
+    ];
+    if view.pid != 0 {
+        let seconds = format!("{}.{:03}", usage.cpu_ms / 1000, usage.cpu_ms % 1000);
+        rows.extend([
+            (
+                "wk_supervisor_instance_cpu_seconds_total",
+                "counter",
+                "Processor time since its last start. Unit: s.",
+                seconds,
+            ),
+            (
+                "wk_supervisor_instance_resident_bytes",
+                "gauge",
+                "Resident memory. Unit: bytes.",
+                usage.memory_bytes.to_string(),
+            ),
+            ("wk_supervisor_instance_open_fds", "gauge", "Open file descriptors.", usage.open_fds.to_string()),
+        ]);
     }
+    let mut page = String::new();
+    for (name, kind, help, value) in rows {
+        page += &format!("{}{name} {value}\n", metric_header(name, kind, help));
+    }
+    page += &metric_header(
+        "wk_supervisor_instance_state",
+        "gauge",
+        "1 for the state that the instance is in (label state), 0 for all others.",
+    );
+    for state in (State::Down as i32..=State::Failed as i32).filter_map(|number| State::try_from(number).ok()) {
+        page += &format!(
+            "wk_supervisor_instance_state{{state=\"{}\"}} {}\n",
+            state_name(state.into()),
+            u8::from(state == view.state)
+        );
+    }
+    page
 }
 
 fn metric_header(name: &str, kind: &str, help: &str) -> String {

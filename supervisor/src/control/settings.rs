@@ -15,12 +15,12 @@ use wk_proto::reasons;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
-use super::ControlState;
 use super::responses::is_selected;
 use crate::config::Config;
 use crate::config_diff::diff;
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::observe::events::new_event;
+use crate::observe::events::{EventHub, new_event};
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::Refusal;
 use crate::process_table::event_cause::EventCause;
 use crate::roles::Actor;
@@ -123,63 +123,64 @@ fn filter_for_level(level: &str) -> Option<String> {
     }
 }
 
-impl ControlState {
-    /// Changes the log level of daemons. Each daemon restores its old level by itself after the given time.
-    pub(super) async fn set_log_level(&self, request: pb::LogLevelRequest, actor: &Actor) -> Result<String, Refusal> {
-        let pb::LogLevelRequest { names, level, for_ms } = request;
-        let filter = filter_for_level(&level)
-            .ok_or_else(|| Refusal::new(Exit::Usage, "the level must be one of trace, debug, info, warn, error"))?;
-        let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
-        let for_ms = millis(duration);
-        let running: Vec<(InstanceName, u64)> = {
-            let snapshot = self.snapshot.borrow();
-            snapshot
-                .instances
-                .iter()
-                .filter(|v| v.pid != 0 && is_selected(&names, v.name))
-                .map(|v| (v.name, v.generation))
-                .collect()
-        };
-        if running.is_empty() {
-            return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
-        }
-        let calls = running.iter().map(|(name, generation)| {
-            let (health_socket, _) = self.config.socket_paths(*name, *generation);
-            let request = SetLogFilterRequest { filter: filter.clone(), for_ms };
-            async move {
-                let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
-                let succeeded = matches!(timeout(ADMIN_CALL_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
-                (name.to_string(), succeeded)
-            }
-        });
-        let mut succeeded = Vec::new();
-        let mut failed = Vec::new();
-        for (name, has_succeeded) in join_all(calls).await {
-            if has_succeeded {
-                succeeded.push(name);
-            } else {
-                failed.push(name);
-            }
-        }
-        if succeeded.is_empty() {
-            return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", failed.join(", "))));
-        }
-        let mut details = pb::EventDetails {
-            command: pb::CommandKind::LogLevel.into(),
-            level: level.clone(),
-            names: succeeded.clone(),
-            ..Default::default()
-        };
-        let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), succeeded.join(", "));
-        if !failed.is_empty() {
-            let reason = reasons::no_answer_from(failed.join(", "));
-            (details.reason, details.result) = (reason.to_field(), reason.text);
-            text = format!("{text}; {}", details.result);
-        }
-        let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text.clone(), details);
-        self.events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
-        Ok(text)
+/// Changes the log level of daemons. Each daemon restores its old level by itself after the given time.
+pub(super) async fn set_log_level(
+    config: &Config,
+    snapshot: &Snapshot,
+    events: &EventHub,
+    request: pb::LogLevelRequest,
+    actor: &Actor,
+) -> Result<String, Refusal> {
+    let pb::LogLevelRequest { names, level, for_ms } = request;
+    let filter = filter_for_level(&level)
+        .ok_or_else(|| Refusal::new(Exit::Usage, "the level must be one of trace, debug, info, warn, error"))?;
+    let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
+    let for_ms = millis(duration);
+    let running: Vec<(InstanceName, u64)> = snapshot
+        .instances
+        .iter()
+        .filter(|v| v.pid != 0 && is_selected(&names, v.name))
+        .map(|v| (v.name, v.generation))
+        .collect();
+    if running.is_empty() {
+        return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
     }
+    let calls = running.iter().map(|(name, generation)| {
+        let (health_socket, _) = config.socket_paths(*name, *generation);
+        let request = SetLogFilterRequest { filter: filter.clone(), for_ms };
+        async move {
+            let mut client = AdminClient::new(wk_rpc::dial_lazy(health_socket));
+            let succeeded = matches!(timeout(ADMIN_CALL_TIMEOUT, client.set_log_filter(request)).await, Ok(Ok(_)));
+            (name.to_string(), succeeded)
+        }
+    });
+    let mut succeeded = Vec::new();
+    let mut failed = Vec::new();
+    for (name, has_succeeded) in join_all(calls).await {
+        if has_succeeded {
+            succeeded.push(name);
+        } else {
+            failed.push(name);
+        }
+    }
+    if succeeded.is_empty() {
+        return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", failed.join(", "))));
+    }
+    let mut details = pb::EventDetails {
+        command: pb::CommandKind::LogLevel.into(),
+        level: level.clone(),
+        names: succeeded.clone(),
+        ..Default::default()
+    };
+    let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), succeeded.join(", "));
+    if !failed.is_empty() {
+        let reason = reasons::no_answer_from(failed.join(", "));
+        (details.reason, details.result) = (reason.to_field(), reason.text);
+        text = format!("{text}; {}", details.result);
+    }
+    let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text.clone(), details);
+    events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
+    Ok(text)
 }
 
 #[cfg(test)]

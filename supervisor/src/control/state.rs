@@ -43,6 +43,10 @@ pub struct ControlState {
 }
 
 impl ControlState {
+    pub(super) fn latest_snapshot(&self) -> Arc<Snapshot> {
+        self.snapshot.borrow().clone()
+    }
+
     /// Sends work to the engine, which runs it in its event loop.
     pub(super) fn send_command(&self, command: impl FnOnce(&mut Engine) + Send + 'static) -> Result<(), Status> {
         self.commands

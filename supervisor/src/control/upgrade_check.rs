@@ -10,44 +10,46 @@ use wk_proto::cluster::v1::NodesRequest;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_types::{Daemon, Exit, features};
 
-use super::ControlState;
 use super::responses::is_selected;
+use crate::config::Config;
 use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
+use crate::observe::snapshot::Snapshot;
 use crate::process_table::{OpKind, Refusal, State};
 
 /// Timeout for a program that prints its features.
 const PROGRAM_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl ControlState {
-    /// Refuses an operation that would replace the running cluster daemon by a program that cannot read its data.
-    pub(super) async fn check_data_compat(&self, op_kind: OpKind, patterns: &[String]) -> Result<(), Refusal> {
-        let snapshot = self.snapshot.borrow().clone();
-        let mut running =
-            snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
-        let Some(cluster) =
-            running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(patterns, i.name))
-        else {
-            return Ok(());
-        };
-        let program = self.config.program_path(Daemon::Cluster);
-        if !has_binary_changed(cluster.pid, &program) {
-            return Ok(());
+/// Refuses an operation that would replace the running cluster daemon by a program that cannot read its data.
+pub(super) async fn check_data_compat(
+    config: &Config,
+    snapshot: &Snapshot,
+    op_kind: OpKind,
+    patterns: &[String],
+) -> Result<(), Refusal> {
+    let mut running = snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
+    let Some(cluster) =
+        running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(patterns, i.name))
+    else {
+        return Ok(());
+    };
+    let program = config.program_path(Daemon::Cluster);
+    if !has_binary_changed(cluster.pid, &program) {
+        return Ok(());
+    }
+    // The operation itself will report a program that does not run at all.
+    let Some(supported) = program_feature_level(&program).await else { return Ok(()) };
+    match data_feature_level(config.socket_paths(cluster.name, cluster.generation).1).await {
+        Some(used) if supported < used => {
+            let text = format!(
+                "{} cannot read the data of this node: it knows features up to {supported}, and the data use \
+                 {used}. Nothing was stopped. Install the newer programs again; to downgrade, restore a backup \
+                 from before the upgrade",
+                program.display()
+            );
+            Err(Refusal::new(Exit::Usage, text))
         }
-        // The operation itself will report a program that does not run at all.
-        let Some(supported) = program_feature_level(&program).await else { return Ok(()) };
-        match data_feature_level(self.config.socket_paths(cluster.name, cluster.generation).1).await {
-            Some(used) if supported < used => {
-                let text = format!(
-                    "{} cannot read the data of this node: it knows features up to {supported}, and the data use \
-                     {used}. Nothing was stopped. Install the newer programs again; to downgrade, restore a backup \
-                     from before the upgrade",
-                    program.display()
-                );
-                Err(Refusal::new(Exit::Usage, text))
-            }
-            _ => Ok(()),
-        }
+        _ => Ok(()),
     }
 }
 

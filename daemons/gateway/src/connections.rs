@@ -76,12 +76,14 @@ impl ConnectionsService {
     async fn build_rows(&self, candidates: Vec<(u64, ConnStats)>, limit: usize) -> Vec<Connection> {
         let mut rows = Vec::with_capacity(limit.min(candidates.len()));
         for chunk in candidates.chunks(STATS_BATCH_SLOTS) {
-            {
-                let now_ms = monotonic_ms();
-                let to_row = |(rank, stats): &(u64, ConnStats)| {
-                    Some(connection_row(*rank, self.hubs.hub_for_conn(stats.conn).session(stats.conn)?, stats, now_ms))
-                };
-                rows.extend(chunk.iter().filter_map(to_row).take(limit - rows.len()));
+            let now_ms = monotonic_ms();
+            for (rank, stats) in chunk {
+                if rows.len() == limit {
+                    break;
+                }
+                if let Some(session) = self.hubs.hub_for_conn(stats.conn).session(stats.conn) {
+                    rows.push(connection_row(*rank, session, stats, now_ms));
+                }
             }
             yield_now().await;
         }

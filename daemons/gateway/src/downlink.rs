@@ -30,20 +30,22 @@ impl Preamble for SessionSnapshot {
     fn items(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let table = self.table.get();
         let pool = Daemon::Worker(self.pool);
-        let is_owner = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(worker);
         // The sessions of a migrating bucket do not change during the move, so the next owner also gets them.
-        let is_next_owner =
-            |bucket| table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
-        self.hubs.session_snapshot(self.pool, &|bucket| is_owner(bucket) || is_next_owner(bucket))
+        self.hubs.session_snapshot(self.pool, &|bucket| {
+            table.epoch == 0 || table.owner(pool, bucket) == Some(worker) || is_next_owner(&table, pool, bucket, worker)
+        })
     }
 
     fn items_for_move(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let table = self.table.get();
         let pool = Daemon::Worker(self.pool);
-        let is_next_owner =
-            |bucket| table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
-        self.hubs.session_items(self.pool, &is_next_owner)
+        self.hubs.session_items(self.pool, &|bucket| is_next_owner(&table, pool, bucket, worker))
     }
+}
+
+/// True when the bucket is in the last step of a move to `worker`.
+fn is_next_owner(table: &Table, pool: Daemon, bucket: Bucket, worker: ProcessAddr) -> bool {
+    table.is_bucket_draining(pool, bucket) && table.next_owner(pool, bucket) == Some(worker)
 }
 
 /// Receives the items of workers.

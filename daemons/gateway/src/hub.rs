@@ -217,11 +217,13 @@ impl Hub {
             let [urgent, others] = &mut lists;
             let items = if with_pending_sends.contains(&session.location.conn) { urgent } else { others };
             items.push((Kind::SessionUp, session.bucket, self.encoder.encode(&session.to_item())));
-            for channel_id in
-                session.subscribed_channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter())
+            if pool == Pool::Push
+                && let Some(channels) = &session.subscribed_channels
             {
-                let body = self.encoder.encode(&item::Subscription { conn: session.location.conn, channel_id });
-                items.push((Kind::Subscribe, session.bucket, body));
+                for channel_id in channels.iter() {
+                    let body = self.encoder.encode(&item::Subscription { conn: session.location.conn, channel_id });
+                    items.push((Kind::Subscribe, session.bucket, body));
+                }
             }
         }
         lists
@@ -365,12 +367,13 @@ impl Hub {
     /// of its own, which waits in the link.
     fn flush_recvacks(&mut self) {
         let mut receipts = std::mem::take(&mut self.pending_recvacks);
-        let destination = |(owner, bucket, _): &(Option<ProcessAddr>, Bucket, Receipt)| owner.ok_or(bucket.index());
-        receipts.sort_unstable_by_key(destination);
-        for group in receipts.chunk_by(|a, b| destination(a) == destination(b)) {
+        receipts.sort_unstable_by_key(recvack_destination);
+        for group in receipts.chunk_by(|a, b| recvack_destination(a) == recvack_destination(b)) {
             let Some((_, bucket, _)) = group.first() else { continue };
             self.scratch.clear();
-            group.iter().for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
+            for (.., receipt) in group {
+                self.scratch.extend_from_slice(receipt.to_bytes().as_flattened());
+            }
             let body = self.encoder.copy(&self.scratch);
             self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
         }
@@ -394,6 +397,11 @@ impl Hub {
             uplink.send_to_push_worker(bucket, kind, body, retain_until, token);
         }
     }
+}
+
+/// The push worker of a RECVACK, or the index of its bucket while that has no known owner.
+fn recvack_destination((owner, bucket, _): &(Option<ProcessAddr>, Bucket, Receipt)) -> Result<ProcessAddr, u16> {
+    owner.ok_or(bucket.index())
 }
 
 #[cfg(test)]

@@ -101,7 +101,9 @@ impl Hubs {
 
     /// Attaches the links to the workers.
     pub fn attach_uplink(&self, uplink: &Arc<dyn Uplink>) {
-        self.hubs.iter().for_each(|hub| hub.lock().attach_uplink(Arc::clone(uplink)));
+        for hub in &self.hubs {
+            hub.lock().attach_uplink(Arc::clone(uplink));
+        }
         self.uplink.get_or_init(|| Arc::clone(uplink));
     }
 
@@ -155,9 +157,13 @@ impl Hubs {
 
     /// Handles tokens of items that a push worker has received.
     pub fn on_items_received(&self, tokens: &[u64]) {
+        self.dispatch(tokens.iter().map(|token| (self.route_received(*token), WorkerMessage::ItemReceived(*token))));
+    }
+
+    /// Reactor that waits for this token; `None`: all reactors.
+    fn route_received(&self, token: u64) -> Option<usize> {
         // Tokens of SUBs go to all hubs. They are rare, so a table that maps them to reactors is not worth it.
-        let route = |token: u64| (token > self.shared.last_sub_token()).then(|| self.router.route_conn(ConnId(token)));
-        self.dispatch(tokens.iter().map(|token| (route(*token), WorkerMessage::ItemReceived(*token))));
+        if token > self.shared.last_sub_token() { Some(self.router.route_conn(ConnId(token))) } else { None }
     }
 
     /// Handles the tokens of SENDs that a user worker has finished (settled).
@@ -194,7 +200,9 @@ impl Hubs {
                 batch.push(MailboxMessage::Worker(message));
             } else {
                 bytes += message.len() * batches.len();
-                batches.iter_mut().for_each(|batch| batch.push(MailboxMessage::Worker(message.clone())));
+                for batch in batches.iter_mut() {
+                    batch.push(MailboxMessage::Worker(message.clone()));
+                }
             }
         }
         self.shared.output_budget.add(bytes);
@@ -224,14 +232,18 @@ impl Hubs {
 
     /// Posts a command to every reactor that holds connections.
     pub fn broadcast(&self, command: impl Fn() -> Command) {
-        self.mailboxes().iter().for_each(|mailbox| mailbox.post_one(command()));
+        for mailbox in self.mailboxes() {
+            mailbox.post_one(command());
+        }
     }
 
     /// Returns the snapshot for a worker that has just started: the sessions in the buckets that it owns. Sessions with
     /// unanswered SENDs come first.
     pub fn session_snapshot(&self, pool: Pool, is_owned: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
-        let marker = |kind| std::iter::once((kind, Bucket::default(), Bytes::new()));
-        marker(Kind::SnapshotBegin).chain(self.session_items(pool, is_owned)).chain(marker(Kind::SnapshotEnd)).collect()
+        let mut items = vec![(Kind::SnapshotBegin, Bucket::default(), Bytes::new())];
+        items.append(&mut self.session_items(pool, is_owned));
+        items.push((Kind::SnapshotEnd, Bucket::default(), Bytes::new()));
+        items
     }
 
     /// Encodes the sessions in these buckets as items for the workers of `pool`. Sessions with unanswered SENDs come
@@ -337,7 +349,9 @@ impl EventHandler for Hubs {
         let index = usize::from(reactor);
         let Some(hub) = self.hubs.get(index) else {
             // This reactor only accepts connections for the others.
-            events.drain(..).for_each(|event| self.report(event));
+            for event in events.drain(..) {
+                self.report(event);
+            }
             commands.extend(messages.drain(..).filter_map(MailboxMessage::into_command));
             return None;
         };

@@ -55,9 +55,7 @@ struct InFlightEntry {
 
 impl InFlightEntry {
     fn new(pending: PendingSend, ticket: Option<Ticket>, due_ms: u64) -> Self {
-        let hash_channel =
-            |send: item::Send<'_>| hash_payload(send.channel_id.as_bytes()) ^ u64::from(send.channel_type.0);
-        let chain = mix(pending.location.conn.0) ^ item::Send::decode(&pending.body).map_or(0, hash_channel);
+        let chain = mix(pending.location.conn.0) ^ hash_channel(&pending.body);
         Self { pending, ticket, state: ResponseState::First, due_ms, chain, next_in_chain: None }
     }
 
@@ -193,7 +191,9 @@ impl InFlightSends {
 
     /// Returns the next held response that has to be written now.
     pub fn release_held(&mut self, now_ms: u64) -> Option<(PendingSend, Sendack)> {
-        self.next_release_ms().filter(|release_ms| *release_ms <= now_ms)?;
+        if self.next_release_ms()? > now_ms {
+            return None;
+        }
         let (_, id) = self.releases.pop_first()?;
         let ResponseState::Held(ack) = self.entries.get(&id)?.state else { return None };
         Some((self.remove(id)?, ack))
@@ -264,7 +264,9 @@ impl InFlightSends {
     /// Marks a SEND as answered by the gateway, and returns the data for the response. `None`: it is unknown or already
     /// answered.
     pub fn mark_responded(&mut self, id: MessageId) -> Option<PendingSend> {
-        self.entries.get(&id).filter(|entry| matches!(entry.state, ResponseState::First | ResponseState::Behind))?;
+        if !matches!(self.entries.get(&id)?.state, ResponseState::First | ResponseState::Behind) {
+            return None;
+        }
         let mut entry = self.entries.remove(&id)?;
         self.on_answered(&entry);
         let pending =
@@ -330,6 +332,12 @@ impl InFlightSends {
             self.deadlines.pop_front();
         }
     }
+}
+
+/// Hash of the channel of an encoded SEND; 0 if it cannot be decoded.
+fn hash_channel(body: &[u8]) -> u64 {
+    let Ok(send) = item::Send::decode(body) else { return 0 };
+    hash_payload(send.channel_id.as_bytes()) ^ u64::from(send.channel_type.0)
 }
 
 #[cfg(test)]

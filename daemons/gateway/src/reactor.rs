@@ -150,15 +150,9 @@ impl Reactors {
             listener.set_nonblocking(true).map_err(StartError::Listener)?;
         }
         let deadline = Instant::now() + Duration::from_millis(deps.settings.io_uring_retry_timeout_ms);
-        let start = |kind| loop {
-            match spawn_all(kind, count.max(1), deps) {
-                Err(err) if err.is_out_of_memory() && Instant::now() < deadline => {
-                    std::thread::park_timeout(IO_URING_RETRY_DELAY)
-                }
-                result => break result,
-            }
-        };
-        let (threads, driver_selection) = driver_selection::select_driver(deps.settings.driver, start)?;
+        let (threads, driver_selection) = driver_selection::select_driver(deps.settings.driver, |kind| {
+            spawn_all_with_retry(kind, count.max(1), deps, deadline)
+        })?;
         Ok(Self::launch(threads, listeners, driver_selection))
     }
 
@@ -235,12 +229,31 @@ struct SpawnedReactor {
     handle: JoinHandle<()>,
 }
 
+/// Calls [`spawn_all`], and retries until `deadline` while there is not enough locked memory.
+fn spawn_all_with_retry(
+    driver_kind: DriverKind,
+    count: u16,
+    deps: &ReactorDeps,
+    deadline: Instant,
+) -> Result<Vec<SpawnedReactor>, StartError> {
+    loop {
+        match spawn_all(driver_kind, count, deps) {
+            Err(err) if err.is_out_of_memory() && Instant::now() < deadline => {
+                std::thread::park_timeout(IO_URING_RETRY_DELAY)
+            }
+            result => return result,
+        }
+    }
+}
+
 /// Creates all threads with their drivers: the sub reactors, then the main reactor if there are several.
 fn spawn_all(driver_kind: DriverKind, count: u16, deps: &ReactorDeps) -> Result<Vec<SpawnedReactor>, StartError> {
     let address_limiter = Arc::new(AddressLimiter::new(deps.settings.conns_per_address_max));
     let mut threads: Vec<SpawnedReactor> = Vec::new();
     for index in 0..count + u16::from(count > 1) {
-        let sub_reactors = threads.iter().filter(|_| index == count).map(|t| Arc::clone(&t.probe.mailbox)).collect();
+        let is_main = index == count;
+        let sub_reactors =
+            if is_main { threads.iter().map(|t| Arc::clone(&t.probe.mailbox)).collect() } else { Vec::new() };
         match spawn(driver_kind, index, count, sub_reactors, deps, &address_limiter) {
             Ok(thread) => threads.push(thread),
             Err(err) => {

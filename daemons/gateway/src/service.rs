@@ -131,10 +131,8 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let waker = Arc::clone(&wake);
     let hub_deps = HubDeps { settings: Arc::clone(&settings), shared: Arc::clone(&shared), metrics: metrics.clone() };
     let hubs = Arc::new(Hubs::new(&hub_deps, reactor_count, move || waker.notify_one()));
-    let tls_configs = listeners
-        .iter()
-        .any(|(transport, _)| transport.has_tls())
-        .then(|| TlsConfigs::new(&context.certificates(TLS_COMPONENT)));
+    let has_tls = listeners.iter().any(|(transport, _)| transport.has_tls());
+    let tls_configs = has_tls.then(|| TlsConfigs::new(&context.certificates(TLS_COMPONENT)));
     let last_id = handover_state.as_ref().map_or(0, |state| state.last_message_id);
     let id_allocator = IdAllocator::starting_after(last_id, context.incarnation(), IdSource::Gateway);
     let reactor_deps = ReactorDeps {
@@ -199,7 +197,9 @@ fn take_listeners(context: &Context) -> Result<Vec<(Transport, TcpListener)>, Fa
         listeners.push((transport, TcpListener::from(fd)));
     }
     for (name, transport) in [("tls", Transport::Tls), ("wss", Transport::Wss)] {
-        listeners.extend(context.take_listener(name).map(|fd| (transport, TcpListener::from(fd))));
+        if let Some(fd) = context.take_listener(name) {
+            listeners.push((transport, TcpListener::from(fd)));
+        }
     }
     Ok(listeners)
 }
@@ -226,9 +226,10 @@ impl Gateway {
         let hubs = Arc::clone(&self.hubs);
         let context = self.context.clone();
         let metrics = self.metrics.clone();
-        let in_flight_source =
-            move || count_in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
-        self.context.set_in_flight_source(in_flight_source);
+        self.context.set_in_flight_source(move || {
+            let open_sockets = u64::try_from(metrics.conns.get()).unwrap_or(0);
+            count_in_flight(&hubs, &context, open_sockets)
+        });
         let lease_task = self.spawn_id_lease_renewal(cluster);
         activate.done();
         self.context.set_ready();

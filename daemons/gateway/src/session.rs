@@ -100,8 +100,10 @@ impl Session {
     /// Returns the keys for encrypting payloads; `None`: this connection uses no payload encryption.
     #[must_use]
     pub fn keys(&self) -> Option<SessionKeys> {
-        let encrypted = self.encrypted && !self.json;
-        encrypted.then(|| SessionKeys::from_bytes([self.aes_key, self.aes_iv].as_flattened())).flatten()
+        if !self.encrypted || self.json {
+            return None;
+        }
+        SessionKeys::from_bytes([self.aes_key, self.aes_iv].as_flattened())
     }
 
     /// Item that tells push and user workers about the session.
@@ -222,7 +224,7 @@ impl Session {
             has_valid_token,
             login_ms,
             last_sendack_ms: None,
-            subscribed_channels: (!channels.is_empty()).then(|| Box::new(channels)),
+            subscribed_channels: if channels.is_empty() { None } else { Some(Box::new(channels)) },
         })
     }
 }

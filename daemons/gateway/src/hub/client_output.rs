@@ -47,8 +47,10 @@ impl Hub {
         self.respond_to_login(connack);
         // If the bucket is moving or has moved, send the session to its new owner. That worker may have got its
         // snapshot before this session existed, or may have answered the same CONNECT with other keys.
-        let session = self.sessions.get(&connack.conn).filter(|session| session.is_authenticated());
-        if let Some(session) = session.filter(|_| validity != ResponseValidity::Valid) {
+        if validity != ResponseValidity::Valid
+            && let Some(session) = self.sessions.get(&connack.conn)
+            && session.is_authenticated()
+        {
             let bucket = session.bucket;
             let body = self.encoder.encode(&session.to_item());
             self.send_to_user_worker(bucket, Kind::SessionUp, body);
@@ -160,13 +162,16 @@ impl Hub {
             };
             let location = session.location;
             let version = session.version;
-            let parse = || Some((decode_recv(frame, version)?, version));
-            match session.keys().filter(|_| parsed.get_or_insert_with(parse).is_some()) {
-                Some(keys) => self.sealed_receivers.push((location, keys)),
-                None => self.write_recv(location, frame.clone()),
+            if let Some(keys) = session.keys() {
+                let (recv, _) = parsed.get_or_insert_with(|| (decode_recv(frame, version), version));
+                if recv.is_some() {
+                    self.sealed_receivers.push((location, keys));
+                    continue;
+                }
             }
+            self.write_recv(location, frame.clone());
         }
-        let Some((recv, version)) = parsed.flatten() else { return };
+        let Some((Some(recv), version)) = parsed else { return };
         let sealed = self.sealer.seal(&recv, version, &self.sealed_receivers, |location, frame| {
             self.metrics.recv.add(frame.len());
             self.commands.push(Command::WriteRecv(*location, self.frame_encoder.copy(frame)));
@@ -213,8 +218,11 @@ impl Hub {
             return self.commands.push(Command::Sendack(location, Bytes::new(), size_bytes, accepted_us));
         };
         session.last_sendack_ms = Some(self.now_ms);
-        let decode_msg_no = || item::Send::decode(&body).map_or("", |send| send.client_msg_no);
-        let client_msg_no = if session.version.has_wide_seq() { decode_msg_no() } else { "" };
+        let client_msg_no = if session.version.has_wide_seq() {
+            item::Send::decode(&body).map_or("", |send| send.client_msg_no)
+        } else {
+            ""
+        };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };
         self.scratch.clear();
         responses::append_sendack(

@@ -27,7 +27,7 @@ impl HubHandover {
     /// state is invalid.
     pub fn unpack(state: pb::HubState, locations: &ConnLocations) -> Option<Self> {
         let pb::HubState {
-            sessions,
+            sessions: session_states,
             sends,
             subs: pending_subacks,
             last_sub: _,
@@ -37,11 +37,11 @@ impl HubHandover {
         // A connection that is gone gets a slot that does not exist, so the reactor drops responses to it.
         let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, slot: u32::MAX, reactor: 0 });
         let unpack_sub = |pb::SubState { token, conn, answer: suback }| (token, (locate(ConnId(conn)), suback));
-        let unpack_session = |session: pb::SessionState| {
-            let location = locate(ConnId(session.conn));
-            Some((location.conn, Session::unpack(session, location)?))
-        };
-        let sessions: SessionMap = sessions.into_iter().map(unpack_session).collect::<Option<_>>()?;
+        let mut sessions = SessionMap::default();
+        for state in session_states {
+            let location = locate(ConnId(state.conn));
+            sessions.insert(location.conn, Session::unpack(state, location)?);
+        }
         Some(Self {
             lost_conns: sessions
                 .values()
@@ -89,15 +89,13 @@ impl Hub {
         } = self;
         debug_assert!(commands.is_empty(), "a reactor that stands still has nothing to do");
         debug_assert!(pending_recvacks.is_empty(), "a reactor that stands still has nothing to do");
-        let pack_sub = |(token, (location, suback)): (&u64, &(ConnLocation, bytes::Bytes))| pb::SubState {
-            token: *token,
-            conn: location.conn.0,
-            answer: suback.clone(),
-        };
         pb::HubState {
             sessions: sessions.values().map(Session::pack).collect(),
             sends: in_flight.pack(),
-            subs: pending_subacks.iter().map(pack_sub).collect(),
+            subs: pending_subacks
+                .iter()
+                .map(|(token, (location, suback))| pack_sub(*token, location.conn, suback))
+                .collect(),
             last_sub: 0,
             last_item_ms: 0,
             answers: Vec::new(),
@@ -116,4 +114,8 @@ impl Hub {
         self.commands.extend(ready_subacks.into_iter().map(|(location, suback)| Command::Suback(location, suback)));
         lost_conns
     }
+}
+
+fn pack_sub(token: u64, conn: ConnId, suback: &bytes::Bytes) -> pb::SubState {
+    pb::SubState { token, conn: conn.0, answer: suback.clone() }
 }

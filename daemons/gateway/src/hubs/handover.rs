@@ -77,7 +77,9 @@ impl Hubs {
         self.last_item_ms.store(handover.last_item_ms, Ordering::Relaxed);
         let hubs = self.hubs.iter().zip(self.mailboxes()).enumerate();
         for ((index, (hub, mailbox)), (handover, clients)) in hubs.zip(handover.hubs.into_iter().zip(clients)) {
-            handover.send_ids().for_each(|id| self.router.record_send(id, index));
+            for id in handover.send_ids() {
+                self.router.record_send(id, index);
+            }
             let mut commands = Vec::new();
             {
                 let mut hub = hub.lock();

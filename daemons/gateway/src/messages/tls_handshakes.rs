@@ -26,7 +26,7 @@ impl HandshakeTracker {
         // this handshake in the count.
         self.0.in_progress.fetch_add(1, Ordering::SeqCst);
         let guard = HandshakeGuard(self.clone());
-        (!self.0.on_hold.load(Ordering::SeqCst)).then_some(guard)
+        if self.0.on_hold.load(Ordering::SeqCst) { None } else { Some(guard) }
     }
 
     /// Sets whether new handshakes have to wait.

@@ -101,7 +101,9 @@ impl Reactor {
                 should_back_off =
                     !matches!(err.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR | libc::EAGAIN | libc::EPROTO));
                 static ACCEPT_ERROR_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
-                if let Some(suppressed) = ACCEPT_ERROR_LOG.check().filter(|_| should_back_off) {
+                if let Some(suppressed) = ACCEPT_ERROR_LOG.check()
+                    && should_back_off
+                {
                     tracing::warn!(%err, suppressed, "cannot accept clients, will retry soon");
                 }
             }

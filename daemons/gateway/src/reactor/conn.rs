@@ -253,14 +253,12 @@ impl Conn {
     ) -> Result<(), CloseRequest> {
         cx.metrics.connect.add(len);
         self.version = Version::negotiate(connect.version);
-        let over_limit = if self.registration == HubRegistration::OverFdLimit {
+        let refusal = if self.registration == HubRegistration::OverFdLimit {
             Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit))
         } else {
-            None
+            ids::check_connect(&connect).err().map(|reason| (reason, CloseReason::Refused))
         };
-        if let Some((reason, close_reason)) =
-            over_limit.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused)))
-        {
+        if let Some((reason, close_reason)) = refusal {
             let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
             self.refuse_login(id.as_ref(), reason, time_diff, cx);
             return Err(CloseRequest::after_flush(close_reason));
@@ -360,7 +358,9 @@ impl Conn {
     /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are
     /// still passed to the workers.
     pub(super) fn mark_ended(&mut self, close_deadline_ms: u64) {
-        self.parked.take_if(|_| self.stage != Stage::Open);
+        if self.stage != Stage::Open {
+            self.parked = None;
+        }
         self.stage = Stage::Ended;
         self.close_deadline_ms = close_deadline_ms;
         self.input = Vec::new();

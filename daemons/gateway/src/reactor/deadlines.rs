@@ -18,10 +18,11 @@ impl Conn {
     /// Shortens the deadline of a client that has sent nothing yet, because the gateway is stopping. Returns the new
     /// deadline; `None`: the client has sent something.
     pub(super) fn shorten_deadline(&mut self, settings: &Settings) -> Option<u64> {
-        self.is_silent().then(|| {
-            self.close_deadline_ms = self.accepted_ms + settings.quiesce_silence_timeout_ms;
-            self.due_ms(settings)
-        })
+        if !self.is_silent() {
+            return None;
+        }
+        self.close_deadline_ms = self.accepted_ms + settings.quiesce_silence_timeout_ms;
+        Some(self.due_ms(settings))
     }
 
     /// Next time when [`Conn::on_timer`] has something to do.

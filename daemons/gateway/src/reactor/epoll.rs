@@ -51,9 +51,8 @@ pub(super) struct Epoll {
 
 impl Epoll {
     pub(super) fn new(options: DriverOptions) -> io::Result<Self> {
-        let create_set = || epoll::create(CreateFlags::CLOEXEC);
-        let read_set = create_set()?;
-        let write_set = create_set()?;
+        let read_set = epoll::create(CreateFlags::CLOEXEC)?;
+        let write_set = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&read_set, &write_set, EventData::new_u64(WRITE_SET_TOKEN), EventFlags::IN)?;
         let buffers = usize::from(options.buffer_count);
         Ok(Self {

@@ -400,12 +400,12 @@ impl Reactor {
         });
         // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer
         // for a stalled send is pending, because that may be the only one.
-        let next_timer = next_due_ms.filter(|_| slot.timer_count == 0 || slot.stall_timer_ms > 0);
+        let needs_timer = slot.timer_count == 0 || slot.stall_timer_ms > 0;
         if stall_timer_fired {
             self.on_stall_timer(index);
         }
         self.mark_dirty(index);
-        if let Some(due_ms) = next_timer {
+        if needs_timer && let Some(due_ms) = next_due_ms {
             self.insert_timer(index, due_ms);
         }
         Ok(())

@@ -85,9 +85,13 @@ impl Reactors {
         let buffered_bytes = stop_channels
             .iter()
             .map(|(stopped_rx, _)| stopped_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
-        buffered_bytes.sum::<Option<usize>>().filter(|bytes| *bytes <= HANDOVER_BYTES_MAX)?;
+        if buffered_bytes.sum::<Option<usize>>()? > HANDOVER_BYTES_MAX {
+            return None;
+        }
         // Ignore send errors: if a reactor has ended, `recv_timeout` fails below.
-        stop_channels.iter().for_each(|(_, all_stopped_tx)| all_stopped_tx.send(()).unwrap_or_default());
+        for (_, all_stopped_tx) in &stop_channels {
+            all_stopped_tx.send(()).ok();
+        }
         let deadline = Instant::now() + timeout;
         let mut frozen =
             FrozenReactors { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
@@ -158,14 +162,17 @@ impl ConnsHandover {
     /// Attaches the sockets. `take_socket` returns the socket for a descriptor number. Returns one value for each
     /// reactor, to be sent in [`Command::Restore`].
     pub fn attach_sockets(self, mut take_socket: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<RestoredConns> {
-        let conn_ids_issued = self.conn_ids_issued;
-        let into_slots = |clients: Vec<DetachedConn>| {
-            clients
-                .into_iter()
-                .filter_map(|detached| take_socket(detached.fd).map(|socket| detached.into_slot(socket)))
-                .collect()
-        };
-        self.by_reactor.into_iter().map(into_slots).map(|slots| RestoredConns { slots, conn_ids_issued }).collect()
+        let mut restored = Vec::new();
+        for clients in self.by_reactor {
+            let mut slots = Vec::new();
+            for detached in clients {
+                if let Some(socket) = take_socket(detached.fd) {
+                    slots.push(detached.into_slot(socket));
+                }
+            }
+            restored.push(RestoredConns { slots, conn_ids_issued: self.conn_ids_issued });
+        }
+        restored
     }
 }
 
@@ -290,12 +297,13 @@ impl Reactor {
         let dropped_tls_conns = self.detach_tls_sessions();
         let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
         self.flush_events();
-        let pack_slot = |(index, slot): (usize, &Slot)| {
+        let mut clients = Vec::new();
+        for (index, slot) in self.slots.iter().filter(|(_, slot)| slot.needs_handover()) {
             slot.set_inheritable(true);
             let offset = slot.sending.map_or(0, |sending| sending.offset);
-            slot.pack(cancelled_sends.get(&index).and_then(|bytes| bytes.get(offset..)).unwrap_or_default())
-        };
-        let clients = self.slots.iter().filter(|(_, slot)| slot.needs_handover()).map(pack_slot).collect();
+            let unsent = cancelled_sends.get(&index).and_then(|bytes| bytes.get(offset..)).unwrap_or_default();
+            clients.push(slot.pack(unsent));
+        }
         let conn_ids_issued = (self.conns_created + 1) * u64::from(self.params.reactor_count.max(1));
         // The send fails if the main thread has aborted the reexec. Then resume at once.
         if request.state_tx.send(PackedConns { clients, dropped_tls_conns, conn_ids_issued }).is_ok() {
@@ -350,10 +358,10 @@ impl Reactor {
     /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in
     /// `cancelled_sends`.
     fn is_slot_stopped(&self, index: usize) -> bool {
-        let is_send_cancelled = || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
-        self.slots.get(index).is_none_or(|slot| {
-            slot.receive_state == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled())
-        })
+        let Some(slot) = self.slots.get(index) else { return true };
+        let is_send_stopped =
+            slot.sending.is_none() || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
+        slot.receive_state == ReceiveState::Idle && is_send_stopped
     }
 
     /// Resumes after an aborted reexec: repeats the cancelled sends, and restarts the receives.

@@ -129,8 +129,10 @@ impl Slot {
     /// Time at which the current send counts as stalled. `None`: no further output is queued behind a send, or the
     /// connection is ending.
     pub(super) fn stall_deadline_ms(&self, stall_timeout_ms: u64) -> Option<u64> {
-        let sending = self.sending.filter(|_| !self.out.is_empty() && self.closing.is_none())?;
-        Some(sending.last_progress_ms + stall_timeout_ms)
+        if self.out.is_empty() || self.closing.is_some() {
+            return None;
+        }
+        Some(self.sending?.last_progress_ms + stall_timeout_ms)
     }
 
     /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this

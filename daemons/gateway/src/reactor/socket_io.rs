@@ -159,9 +159,11 @@ impl Reactor {
         }
         if !closing.cancelled {
             let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            let receive_op = (slot.receive_state == ReceiveState::Armed).then_some(IoOp::Receive(key));
-            for io_op in receive_op.into_iter().chain(slot.sending.map(|_| IoOp::Send(key))) {
-                self.driver.cancel(slot.socket.as_fd(), io_op.token(), IoOp::Cancel.token())?;
+            if slot.receive_state == ReceiveState::Armed {
+                self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
+            }
+            if slot.sending.is_some() {
+                self.driver.cancel(slot.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
             }
             slot.closing = Some(CloseState { cancelled: true, ..closing });
         }
@@ -206,8 +208,9 @@ impl Reactor {
         }
         let stalled_before_ms = if over_hard_limit() { now_ms } else { now_ms.saturating_sub(OUTPUT_EVICT_GRACE_MS) };
         let candidates = self.slots_by_idle_time(|slot| {
-            let sending = slot.sending.filter(|sending| sending.last_progress_ms <= stalled_before_ms)?;
-            (slot.unsent_bytes() > OUTPUT_EVICT_THRESHOLD_BYTES).then_some(sending.last_progress_ms)
+            let since_ms = slot.sending?.last_progress_ms;
+            let is_slow = since_ms <= stalled_before_ms && slot.unsent_bytes() > OUTPUT_EVICT_THRESHOLD_BYTES;
+            is_slow.then_some(since_ms)
         });
         if candidates.is_empty() {
             self.next_evict_scan_ms = now_ms + OUTPUT_EVICT_RETRY_MS;
@@ -239,13 +242,13 @@ impl Reactor {
             return budget.sub(accounted - buffered);
         }
         budget.add(buffered - accounted);
-        let is_evictable =
-            |conn: &Conn| conn.parked.is_none() && conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES;
         let max = self.deps.settings.input_total_bytes_max;
-        if slot.closing.is_some() || !is_evictable(&slot.conn) || budget.used_bytes() <= max {
+        if slot.closing.is_some() || !has_large_incomplete_frame(&slot.conn) || budget.used_bytes() <= max {
             return;
         }
-        for candidate in self.slots_by_idle_time(|slot| is_evictable(&slot.conn).then_some(slot.conn.last_active_ms)) {
+        for candidate in
+            self.slots_by_idle_time(|slot| has_large_incomplete_frame(&slot.conn).then_some(slot.conn.last_active_ms))
+        {
             if self.deps.shared.input_budget.used_bytes() <= max {
                 return;
             }
@@ -344,6 +347,10 @@ impl Reactor {
         self.deps.metrics.conns.dec();
         debug_assert!(!slot.conn.is_registered(), "its end was told when it began");
     }
+}
+
+fn has_large_incomplete_frame(conn: &Conn) -> bool {
+    conn.parked.is_none() && conn.buffered_input_bytes() > INPUT_EVICT_THRESHOLD_BYTES
 }
 
 /// Handles the end of the client's stream. Pending output is still sent, within a time limit. Then the socket is closed

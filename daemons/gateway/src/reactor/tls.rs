@@ -37,14 +37,15 @@ impl TlsConfigs {
     /// Uses one certificate for all listeners. The WebSocket listener offers `http/1.1` by ALPN, because browsers
     /// request it.
     pub fn new(certificates: &wk_tls::Certificates) -> Self {
-        let config = |protocols: &[&str]| {
-            let mut config = Arc::unwrap_or_clone(certificates.server_config(protocols));
-            // The keys must be exportable, to hand sessions over to a new gateway program.
-            config.enable_secret_extraction = true;
-            Arc::new(config)
-        };
-        Self { tcp: config(&[]), ws: config(&["http/1.1"]) }
+        Self { tcp: server_config(certificates, &[]), ws: server_config(certificates, &["http/1.1"]) }
     }
+}
+
+fn server_config(certificates: &wk_tls::Certificates, protocols: &[&str]) -> Arc<ServerConfig> {
+    let mut config = Arc::unwrap_or_clone(certificates.server_config(protocols));
+    // The keys must be exportable, to hand sessions over to a new gateway program.
+    config.enable_secret_extraction = true;
+    Arc::new(config)
 }
 
 /// True when enough bytes have arrived to start a session: either a complete handshake record, or bytes that cannot be
@@ -159,7 +160,7 @@ impl Tls {
                 self.output.reserve(size_hint);
                 let encrypted = record_layer.encrypt(output, &mut self.output)
                     && (!close_pending || record_layer.write_close_notify(&mut self.output));
-                return encrypted.then(|| std::mem::take(&mut self.output));
+                return if encrypted { Some(std::mem::take(&mut self.output)) } else { None };
             }
             let mut input = std::mem::take(&mut self.input);
             let mut encrypted = false;
@@ -213,7 +214,7 @@ impl Tls {
                 }
                 Ok(ConnectionState::EncodeTlsData(mut data)) => {
                     let fits = append_with(&mut self.output, RECORD_OVERHEAD_BYTES, |buf| Ok(data.encode(buf)?));
-                    (!fits).then_some(Err(CloseRequest::TLS))
+                    if fits { None } else { Some(Err(CloseRequest::TLS)) }
                 }
                 Ok(ConnectionState::TransmitTlsData(data)) => {
                     data.done();

@@ -105,8 +105,9 @@ impl RecordLayer {
             pb::TlsCipher::Aes256Gcm => &aead::AES_256_GCM,
             pb::TlsCipher::Chacha20Poly1305 => &aead::CHACHA20_POLY1305,
         };
-        let keys = |keys: Option<&pb::TlsKeys>| DirectionKeys::unpack(keys?, algorithm, state.tls13);
-        Some(Self { cipher, rx_keys: keys(state.received.as_ref())?, tx_keys: keys(state.sent.as_ref())? })
+        let rx_keys = DirectionKeys::unpack(state.received.as_ref()?, algorithm, state.tls13)?;
+        let tx_keys = DirectionKeys::unpack(state.sent.as_ref()?, algorithm, state.tls13)?;
+        Some(Self { cipher, rx_keys, tx_keys })
     }
 
     /// Decrypts the complete records at the front of `input`, and passes their data to `on_plaintext`. After a bad

@@ -74,7 +74,8 @@ impl Conn {
         let has_record = tls::has_first_record(&input);
         self.handshake_deferred = has_record && *cx.tls_handshake_budget == 0;
         let can_begin = has_record && !self.handshake_deferred;
-        let Some(handshake) = can_begin.then(|| cx.shared.tls_handshakes.try_begin()).flatten() else {
+        let handshake = if can_begin { cx.shared.tls_handshakes.try_begin() } else { None };
+        let Some(handshake) = handshake else {
             self.awaits_resume = can_begin;
             return if input.len() > TLS_INPUT_BYTES_MAX { Err(CloseRequest::TLS) } else { self.wait_for_more(input) };
         };

@@ -19,6 +19,7 @@ use wk_lifecycle::{Context, Exit, Failure, OrExit, ReexecCommand, ReexecStep};
 use wk_link::outbox::Window;
 use wk_link::{Peer, sender};
 use wk_proto::gateway::v1 as pb;
+use wk_proto::link::v1::Senders;
 use wk_types::limits::reexec_extra_time;
 
 use super::{Gateway, ServeState};
@@ -30,6 +31,7 @@ use crate::limits::{
 use crate::messages::Command;
 use crate::metrics::{Metrics, REEXEC_STEPS};
 use crate::reactor::{self, RestoredConns};
+use crate::uplink::Links;
 
 /// Version of the state that this program writes. Raise it only when a program that knows the previous version would
 /// misread the state.
@@ -231,12 +233,11 @@ impl Gateway {
     /// checked before any TLS client is disconnected.
     fn try_exec(&self, command: &ReexecCommand) -> Result<io::Error, String> {
         let (links, server) = self.links.get().zip(self.link_server.get()).ok_or("it has no links yet")?;
-        let pack_links = || links.user.pack().zip(links.push.pack()).ok_or("buckets of workers are moving");
         if self.hubs.reports().accept_stopped == 0 {
             return Err("it did not stop accepting in time".to_owned());
         }
         let estimated_bytes = {
-            let (user, push) = pack_links()?;
+            let (user, push) = pack_links(links)?;
             // The hubs have a second copy of each SEND. Serializing them to measure it would delay clients.
             2 * user.encoded_len() + push.encoded_len()
         };
@@ -249,7 +250,7 @@ impl Gateway {
         let mut frozen =
             self.reactors.freeze(freeze_timeout).ok_or("its reactors were busy, or buffered too much data")?;
         let frozen_us = monotonic_us();
-        let (user, push) = pack_links()?;
+        let (user, push) = pack_links(links)?;
         let handover = pb::Handover {
             format: command.state_format(),
             began_us,
@@ -270,6 +271,11 @@ impl Gateway {
         let Err(error) = command.execute(&self.context, &bytes);
         Ok(error)
     }
+}
+
+/// Serializes the links to the user workers and to the push workers. The error is the reason for a retry.
+fn pack_links(links: &Links) -> Result<(Senders, Senders), &'static str> {
+    links.user.pack().zip(links.push.pack()).ok_or("buckets of workers are moving")
 }
 
 #[cfg(test)]

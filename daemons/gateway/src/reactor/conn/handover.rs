@@ -173,7 +173,7 @@ impl Conn {
             // The new splitter examines the input from the start again.
             json_splitter: has_splitter.then(|| Box::new(Splitter::new(JSON_BYTES_MAX))),
             input: input.into(),
-            parked: (!parked.is_empty()).then(|| Box::new(ParkedFrames::new(parked.into()))),
+            parked: if parked.is_empty() { None } else { Some(Box::new(ParkedFrames::new(parked.into()))) },
             pending_sends,
             pending_send_bytes,
             refusal_bytes: 0,

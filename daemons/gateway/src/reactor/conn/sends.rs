@@ -65,9 +65,10 @@ impl Conn {
     /// Passes on parked SENDs, as far as the limits allow.
     pub(in crate::reactor) fn unpark(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         self.awaits_resume = false;
-        let Some(mut parked) = self.parked.take_if(|_| matches!(self.stage, Stage::Open | Stage::Ended)) else {
+        if !matches!(self.stage, Stage::Open | Stage::Ended) {
             return Ok(());
-        };
+        }
+        let Some(mut parked) = self.parked.take() else { return Ok(()) };
         let is_backlog_shared =
             cx.shared.input_budget.used_bytes() >= parked.bytes.capacity() as u64 * BACKLOGGED_CONNS_MIN;
         // An ended connection could not be told of a refusal.

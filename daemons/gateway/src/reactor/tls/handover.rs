@@ -52,7 +52,10 @@ impl Slot {
     /// Serializes the TLS session, unless the connection is ending. Also appends encrypted records to `output` that
     /// close the connection. They are a fallback: the new program sends them only if it cannot restore the session.
     pub(in crate::reactor) fn pack_tls_session(&self, output: &mut Vec<u8>) -> Option<pb::TlsState> {
-        let tls = self.conn.tls.as_ref().filter(|_| self.closing.is_none())?;
+        if self.closing.is_some() {
+            return None;
+        }
+        let tls = self.conn.tls.as_ref()?;
         let mut close_frame = Vec::new();
         if self.conn.is_ws {
             ws::write_close(&mut close_frame, true);

@@ -79,12 +79,12 @@ impl PreviousExit {
                 let name = record
                     .get(HEADER_BYTES..HEADER_BYTES + usize::from(*len))
                     .and_then(|name| std::str::from_utf8(name).ok());
-                let item = |sender: &str| ItemInProgress {
+                let Some(sender) = name else { return Self::Unknown };
+                Self::Crashed(ItemInProgress {
                     sender: sender.to_owned(),
                     incarnation: read_u64(3),
                     position: read_u64(11),
-                };
-                name.map_or(Self::Unknown, |sender| Self::Crashed(item(sender)))
+                })
             }
             _ => Self::Unknown,
         }

@@ -56,6 +56,26 @@ enum PositionState {
     Awaited,
 }
 
+impl PositionState {
+    /// Number of the state in a handover.
+    fn to_code(self) -> u8 {
+        match self {
+            Self::Done => 0,
+            Self::Unsettled => 1,
+            Self::Awaited => 2,
+        }
+    }
+
+    fn from_code(code: u8) -> Option<Self> {
+        match code {
+            0 => Some(Self::Done),
+            1 => Some(Self::Unsettled),
+            2 => Some(Self::Awaited),
+            _ => None,
+        }
+    }
+}
+
 /// Maximum number of positions that a sender can skip at once. Its outbox is far smaller.
 const SKIP_MAX: u64 = 1 << 24;
 
@@ -290,12 +310,7 @@ impl Inbox {
             ack_now: _,
             has_preamble: _,
         } = self;
-        let to_code = |state: &PositionState| match state {
-            PositionState::Done => 0,
-            PositionState::Unsettled => 1,
-            PositionState::Awaited => 2,
-        };
-        let codes = states.iter().map(to_code).collect::<Vec<u8>>().into();
+        let codes = states.iter().map(|state| state.to_code()).collect::<Vec<u8>>().into();
         pb::InboxState {
             received: *received,
             first: *base,
@@ -308,16 +323,18 @@ impl Inbox {
 
     /// Restores the state after a handover. Call [`Inbox::on_hello`] before using it. `None`: the state is invalid.
     pub(crate) fn unpack(state: &pb::InboxState) -> Option<Self> {
-        let from_code = |code: &u8| match code {
-            0 => Some(PositionState::Done),
-            1 => Some(PositionState::Unsettled),
-            2 => Some(PositionState::Awaited),
-            _ => None,
-        };
-        let states = state.item_states.iter().map(from_code).collect::<Option<VecDeque<PositionState>>>()?;
+        let states = state
+            .item_states
+            .iter()
+            .copied()
+            .map(PositionState::from_code)
+            .collect::<Option<VecDeque<PositionState>>>()?;
         // `first` is 0 in an inbox that has not received anything.
         let end = state.first.max(1).checked_add(states.len() as u64)?;
-        (state.received.checked_add(1)? == end).then(|| Self {
+        if state.received.checked_add(1)? != end {
+            return None;
+        }
+        Some(Self {
             received: state.received,
             base: state.first,
             unsettled_count: states.iter().filter(|state| **state != PositionState::Done).count() as u64,

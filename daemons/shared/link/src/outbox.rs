@@ -419,11 +419,14 @@ impl Outbox {
     /// Applies an ack of the receiver. `done` gets the notifications for the owner. For an item that failed, the
     /// channel of its waiter is dropped. Returns the refused items, which are done too.
     pub fn on_acks(&mut self, acks: &Acks, done: &mut Vec<Completion>) -> Vec<RefusedItem> {
-        let to_refused = |&(position, refusal)| {
-            let entry = self.entry(position).filter(|entry| !entry.done)?;
-            Some(RefusedItem { body: entry.body.clone(), token: entry.completion.token(), refusal })
-        };
-        let refused = acks.refused.iter().filter_map(to_refused).collect();
+        let mut refused = Vec::new();
+        for &(position, refusal) in &acks.refused {
+            if let Some(entry) = self.entry(position)
+                && !entry.done
+            {
+                refused.push(RefusedItem { body: entry.body.clone(), token: entry.completion.token(), refusal });
+            }
+        }
         for &position in &acks.failed {
             if let Some(entry) = self.entry(position)
                 && matches!(entry.completion, Completion::Waiter(_))

@@ -279,15 +279,16 @@ impl LinkServer {
     #[must_use]
     pub fn raw_handler(&self) -> RawHandler {
         let server = self.clone();
-        let on_conn = move |stream| {
-            let server = server.clone();
-            server.inner.streams.clone().spawn(async move {
-                if let Err(err) = server.serve(stream).await {
-                    tracing::debug!(%err, "link connection ended");
-                }
-            });
-        };
-        RawHandler { preface: &PREFACE, on_conn: Arc::new(on_conn) }
+        RawHandler { preface: &PREFACE, on_conn: Arc::new(move |stream| server.spawn_serve(stream)) }
+    }
+
+    fn spawn_serve(&self, stream: UnixStream) {
+        let server = self.clone();
+        self.inner.streams.spawn(async move {
+            if let Err(err) = server.serve(stream).await {
+                tracing::debug!(%err, "link connection ended");
+            }
+        });
     }
 
     /// Serves one connection until this side ends. A refused connection ends without a preface.
@@ -316,7 +317,9 @@ impl LinkServer {
         let mut removed = Vec::new();
         self.inner.peers.lock().retain(|(_, name), peer| {
             let is_current = is_current_sender(table, peer.addr(), name.daemon, peer.incarnation());
-            removed.extend((!is_current).then(|| peer.clone()));
+            if !is_current {
+                removed.push(peer.clone());
+            }
             is_current
         });
         for peer in removed {

@@ -248,7 +248,9 @@ impl<'a> StoredMessage<'a> {
 pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u64>) -> Bytes {
     let mut out = BytesMut::with_capacity(message.encoded_len() + ORIGINAL_HASH_BYTES);
     message.encode(&mut out);
-    original_hash.into_iter().for_each(|original_hash| out.put_u64_le(original_hash));
+    if let Some(original_hash) = original_hash {
+        out.put_u64_le(original_hash);
+    }
     out.freeze()
 }
 

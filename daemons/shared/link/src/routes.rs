@@ -95,9 +95,9 @@ impl<T> Routes<T> {
         }
         if pool == Daemon::PluginHost {
             // The plugin host of the serving node owns all buckets, so its successor gets the items that it has left.
-            let is_listed =
-                |addr: &ProcessAddr| table.row(pool, *addr).is_some() && table.is_expected_active(pool, *addr);
-            self.owners.fill(Some(table.serving_addr()).filter(is_listed));
+            let addr = table.serving_addr();
+            let is_listed = table.row(pool, addr).is_some() && table.is_expected_active(pool, addr);
+            self.owners.fill(if is_listed { Some(addr) } else { None });
         }
         self.migrating = BucketSet::from_fn(|bucket| moving.get(usize::from(bucket.index())) == Some(&true));
         let mut released = Vec::new();
@@ -114,7 +114,7 @@ impl<T> Routes<T> {
 
     /// Returns the owner that can get an item of this bucket now. `None`: the item must wait.
     pub fn active_owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
-        self.owner(bucket).filter(|_| !self.migrating.contains(bucket))
+        if self.migrating.contains(bucket) { None } else { self.owner(bucket) }
     }
 
     /// Returns the owner, even while the bucket is migrating. `None` before the first table.

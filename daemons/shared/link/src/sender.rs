@@ -549,7 +549,7 @@ impl Shared {
     }
 
     fn notify_lost(&self, lost_items: Vec<(ProcessAddr, Outgoing, Completion)>) {
-        let Some(hook) = self.hooks.on_lost.as_ref().filter(|_| !lost_items.is_empty()) else {
+        let Some(hook) = &self.hooks.on_lost else {
             return self.notify_done(lost_items.into_iter().map(|(.., completion)| completion).collect());
         };
         let mut items = Vec::new();

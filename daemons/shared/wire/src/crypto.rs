@@ -136,7 +136,10 @@ impl Salt {
     /// Parses the salt of a CONNACK, for clients. `None` unless it has 16 ASCII characters.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        text.is_ascii().then(|| text.as_bytes().try_into().ok().map(Self)).flatten()
+        if !text.is_ascii() {
+            return None;
+        }
+        text.as_bytes().try_into().ok().map(Self)
     }
 
     /// The 16 characters.
@@ -479,12 +482,16 @@ pub(crate) fn decode_b64(text: &[u8], out: &mut Vec<u8>) -> Result<(), PayloadEr
     B64.decode_vec(text, out).map_err(|_| PayloadError)
 }
 
+/// Lowercase digit for a value from 0 to 15.
+pub(crate) fn hex_digit(nibble: u8) -> u8 {
+    if nibble < 10 { b'0' + nibble } else { b'a' + (nibble - 10) }
+}
+
 fn hex(bytes: &[u8; 16]) -> [u8; 32] {
-    let digit = |value: u8| if value < 10 { b'0' + value } else { b'a' + (value - 10) };
     let mut text = [0; 32];
     for ([high, low], &byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(bytes) {
-        *high = digit(byte >> 4);
-        *low = digit(byte & 0xf);
+        *high = hex_digit(byte >> 4);
+        *low = hex_digit(byte & 0xf);
     }
     text
 }

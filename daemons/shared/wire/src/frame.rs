@@ -179,7 +179,10 @@ impl<'a> Frame<'a> {
 pub fn split(buf: &[u8], limit: usize) -> Result<Option<(FrameHead, usize)>, FrameError> {
     let Some(head) = FrameHead::parse(buf, limit)? else { return Ok(None) };
     let total = head.total_len();
-    Ok((buf.len() >= total).then_some((head, total)))
+    if buf.len() < total {
+        return Ok(None);
+    }
+    Ok(Some((head, total)))
 }
 
 /// Parses a remaining length. Returns its value and its size in bytes, or `None` when it is incomplete. Encodings that

@@ -77,7 +77,10 @@ fn v1_source(line: &str) -> Option<Option<SocketAddr>> {
         "TCP6" => source.is_ipv6() && target.is_ipv6(),
         _ => false,
     };
-    (right_family && words.next().is_none()).then_some(Some(SocketAddr::new(source, source_port)))
+    if !right_family || words.next().is_some() {
+        return None;
+    }
+    Some(Some(SocketAddr::new(source, source_port)))
 }
 
 /// Parses a port of decimal digits.

@@ -16,7 +16,10 @@ const fn time_offset(kind: Kind) -> Option<usize> {
 
 /// Returns the time at which a message was accepted. `None`: the item is no message.
 pub fn send_accepted_ms(kind: Kind, body: &[u8]) -> Option<u64> {
-    let offset = time_offset(kind).filter(|_| matches!(kind, Kind::Send | Kind::ChannelSend | Kind::RefusedSend))?;
+    if !matches!(kind, Kind::Send | Kind::ChannelSend | Kind::RefusedSend) {
+        return None;
+    }
+    let offset = time_offset(kind)?;
     body.get(offset..)?.first_chunk().map(|field| u64::from_le_bytes(*field))
 }
 

@@ -56,7 +56,10 @@ impl Outbox {
         let end = first.checked_add(entries.len() as u64)?;
         let is_valid =
             first > 0 && first <= received.checked_add(1)? && received < next && next <= end && highest_sent < end;
-        is_valid.then(|| Self {
+        if !is_valid {
+            return None;
+        }
+        Some(Self {
             base: first,
             next,
             highest_sent,

@@ -49,7 +49,7 @@ impl Outbox {
             }
             in_flight += 1;
         }
-        let isolated = (in_flight == 1 && crashes_max > CRASHES_MAX).then_some(last_suspect);
+        let isolated = if in_flight == 1 && crashes_max > CRASHES_MAX { Some(last_suspect) } else { None };
         let culprit = in_progress.filter(|position| self.crash_count(*position) >= CRASHES_MAX).or(isolated);
         self.last_suspect = if culprit.is_none() && crashes_max >= CRASHES_MAX { last_suspect } else { 0 };
         self.suspect_group_size = if crashes_max > CRASHES_MAX { 1 } else { SUSPECT_GROUP_SIZE };

@@ -26,10 +26,11 @@ impl DialFailures {
     pub(super) fn record(&mut self, incarnation: Incarnation, started: Instant, now: Instant) -> Option<Duration> {
         match self {
             Self::Failing { receiver, since, report_at } if *receiver == incarnation => {
-                (*report_at <= now).then(|| {
-                    *report_at = now + REPORT_INTERVAL;
-                    now - *since
-                })
+                if now < *report_at {
+                    return None;
+                }
+                *report_at = now + REPORT_INTERVAL;
+                Some(now - *since)
             }
             _ => {
                 let report_at = started + REMOTE_LINK_FAULT_AFTER;

@@ -19,20 +19,18 @@ pub struct SenderHandover {
 impl SenderHandover {
     /// Restores the state from the output of [`LinkSet::pack`]. `None`: it is invalid.
     pub fn unpack(state: pb::Senders, window: Window) -> Option<Self> {
-        let link = |state: pb::SenderState| {
+        let mut links = Vec::new();
+        for link in state.slots {
             let pb::SenderState {
                 slot,
                 receiver_incarnation: incarnation,
                 preamble_received: has_preamble,
                 ring: outbox,
-            } = state;
-            Some((
-                ProcessAddr::from_raw(u16::try_from(slot).ok()?),
-                LastReceiver { incarnation, has_preamble },
-                Outbox::unpack(outbox?, window)?,
-            ))
-        };
-        Some(Self { links: state.slots.into_iter().map(link).collect::<Option<_>>()? })
+            } = link;
+            let addr = ProcessAddr::from_raw(u16::try_from(slot).ok()?);
+            links.push((addr, LastReceiver { incarnation, has_preamble }, Outbox::unpack(outbox?, window)?));
+        }
+        Some(Self { links })
     }
 
     /// Number of items that are not done.
@@ -46,8 +44,10 @@ impl LinkSet {
     /// Returns `None` during the short times when buckets move or items wait for an owner.
     pub fn pack(&self) -> Option<pb::Senders> {
         let routing = self.shared.routing.read();
-        let is_stable = routing.routes.waiting_count() == 0 && !self.shared.buckets_moving.load(Ordering::Relaxed);
-        is_stable.then(|| pb::Senders { slots: routing.links.values().map(|link| link.pack()).collect() })
+        if routing.routes.waiting_count() > 0 || self.shared.buckets_moving.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(pb::Senders { slots: routing.links.values().map(|link| link.pack()).collect() })
     }
 }
 

@@ -33,7 +33,7 @@ impl LagDetector {
             return None;
         }
         self.lag += STALL_CHECK_INTERVAL;
-        self.lag.as_millis().is_multiple_of(LAG_MAX.as_millis()).then_some(self.lag)
+        if self.lag.as_millis().is_multiple_of(LAG_MAX.as_millis()) { Some(self.lag) } else { None }
     }
 }
 

@@ -11,7 +11,7 @@ use wk_base::clock::{monotonic_ms, until_next_tick};
 use wk_proto::link::v1 as pb;
 use wk_rpc::{InstanceRow, RowState, Table};
 use wk_types::limits::LINK_STALL_TIMEOUT;
-use wk_types::{Daemon, Incarnation};
+use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use super::dial::{self, OpenStream};
 use super::dial_failures::DialFailures;
@@ -30,6 +30,15 @@ const REDIAL_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
+/// Row of a receiver that can be dialed. A process that stands by, such as the plugin host of a former serving node,
+/// does not answer.
+fn active_row(table: &Table, target: Daemon, addr: ProcessAddr) -> Option<InstanceRow> {
+    if !table.is_active_on(target, addr.node()) {
+        return None;
+    }
+    table.row(target, addr).filter(|row| row.is_dialable()).cloned()
+}
+
 /// Keeps the connection to one receiver while the set of links exists.
 pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let mut table = shared.table.clone();
@@ -37,13 +46,8 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let mut lag_detector = LagDetector::default();
     let mut failures = DialFailures::default();
     loop {
-        // A process that stands by, such as the plugin host of a former serving node, does not answer.
-        let active_row = |table: &Table| {
-            let is_active = table.is_active_on(target, link.addr.node());
-            table.row(target, link.addr).filter(|row| is_active && row.is_dialable()).cloned()
-        };
         let row = tokio::select! {
-            row = table.wait_for(active_row) => row,
+            row = table.wait_for(|table| active_row(table, target, link.addr)) => row,
             () = shared.stop.cancelled() => return,
         };
         let started = Instant::now();
@@ -184,7 +188,9 @@ async fn run_stream(
                     // Workers and plugins can be slow on a fast network too.
                     None
                 };
-                if let Some(stalled_for) = stall.filter(|_| stall_report.as_ref().is_none_or(JoinHandle::is_finished)) {
+                if let Some(stalled_for) = stall
+                    && stall_report.as_ref().is_none_or(JoinHandle::is_finished)
+                {
                     stall_report = Some(spawn_stall_report(shared, link, row.incarnation, stalled_for));
                 }
             }
@@ -220,7 +226,9 @@ fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
     let refused = acks.refused.iter().map(|refused| (refused.position, Refusal::from_proto(refused))).collect();
     let acks = Acks { received: acks.received, settled, failed: acks.failed, refused };
     let refused = link.outbox.lock().on_acks(&acks, &mut done);
-    if let Some(on_refused) = shared.hooks.on_refused.as_ref().filter(|_| !refused.is_empty()) {
+    if !refused.is_empty()
+        && let Some(on_refused) = &shared.hooks.on_refused
+    {
         on_refused(refused);
     }
     shared.notify_done(done);

@@ -131,7 +131,8 @@ fn payload(raw: &RawValue) -> Option<Vec<u8>> {
             let string: String = value(raw)?;
             // Base64 has neither of these characters.
             if string.trim_ascii_start().starts_with(['{', '[']) {
-                return serde_json::from_str::<&RawValue>(&string).is_ok().then(|| string.into_bytes());
+                let is_json = serde_json::from_str::<&RawValue>(&string).is_ok();
+                return if is_json { Some(string.into_bytes()) } else { None };
             }
             let mut bytes = Vec::new();
             decode_b64(string.as_bytes(), &mut bytes).ok()?;

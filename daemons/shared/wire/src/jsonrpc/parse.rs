@@ -106,36 +106,29 @@ fn refuse_data(text: &str) -> RpcError {
 fn id(raw: &RawValue) -> Option<Id> {
     let text = raw.get();
     let legal = text.starts_with(|first: char| first == '"' || first == '-' || first.is_ascii_digit());
-    (legal && text.len() <= JSON_ID_BYTES_MAX).then(|| Id(raw.to_owned()))
+    if !legal || text.len() > JSON_ID_BYTES_MAX {
+        return None;
+    }
+    Some(Id(raw.to_owned()))
 }
 
 type Refusal = (ErrorCode, &'static str);
 
 fn read(method: &str, envelope: &Object<'_>, has_id: bool) -> Result<(Method, Dialect), Refusal> {
-    let params = || -> Result<Object<'_>, Refusal> {
-        let raw = envelope.get("params").ok_or((ErrorCode::InvalidParams, "params missing"))?;
-        serde_json::from_str(raw.get()).map_err(|_| (ErrorCode::InvalidParams, "params must be an object"))
-    };
-    let with = |read: &dyn Fn(&Object<'_>) -> Result<Method, Wrong>| {
-        let params = params()?;
-        let method = read(&params).map_err(|Wrong(member)| (ErrorCode::InvalidParams, wrong_text(member)))?;
-        let dialect = if params.used_snake_case() { Dialect::Both } else { Dialect::Camel };
-        Ok((method, dialect))
-    };
     match method {
         // A `disconnect` may have no params.
         "disconnect" if envelope.get("params").is_none() => Ok((
             Method::Disconnect(Disconnect { reason: wk_types::Reason::UNKNOWN, text: String::new() }),
             Dialect::Camel,
         )),
-        "connect" => with(&|o| params::connect(o).map(Method::Connect)),
-        "send" => with(&|o| params::send(o).map(Method::Send)),
-        "recvack" => with(&|o| params::recvack(o).map(Method::Recvack)),
+        "connect" => read_params(envelope, |o| params::connect(o).map(Method::Connect)),
+        "send" => read_params(envelope, |o| params::send(o).map(Method::Send)),
+        "recvack" => read_params(envelope, |o| params::recvack(o).map(Method::Recvack)),
         "ping" => Ok((Method::Ping, Dialect::Camel)),
-        "disconnect" => with(&|o| params::disconnect(o).map(Method::Disconnect)),
-        "subscribe" => with(&|o| params::sub(o, SubAction::SUBSCRIBE).map(Method::Subscribe)),
-        "unsubscribe" => with(&|o| params::sub(o, SubAction::UNSUBSCRIBE).map(Method::Unsubscribe)),
-        "event" => with(&|o| params::event(o).map(Method::Event)),
+        "disconnect" => read_params(envelope, |o| params::disconnect(o).map(Method::Disconnect)),
+        "subscribe" => read_params(envelope, |o| params::sub(o, SubAction::SUBSCRIBE).map(Method::Subscribe)),
+        "unsubscribe" => read_params(envelope, |o| params::sub(o, SubAction::UNSUBSCRIBE).map(Method::Unsubscribe)),
+        "event" => read_params(envelope, |o| params::event(o).map(Method::Event)),
         _ if has_id => Err((ErrorCode::MethodNotFound, "unknown method")),
         _ => Ok((Method::Unknown, Dialect::Camel)),
     }
@@ -152,4 +145,17 @@ fn wrong_text(member: &'static str) -> &'static str {
         "messageSeq" => "wrong or missing param: messageSeq",
         _ => "wrong param",
     }
+}
+
+/// Reads the member `params` with `read`, and detects the dialect of its keys.
+fn read_params(
+    envelope: &Object<'_>,
+    read: impl FnOnce(&Object<'_>) -> Result<Method, Wrong>,
+) -> Result<(Method, Dialect), Refusal> {
+    let raw = envelope.get("params").ok_or((ErrorCode::InvalidParams, "params missing"))?;
+    let params: Object<'_> =
+        serde_json::from_str(raw.get()).map_err(|_| (ErrorCode::InvalidParams, "params must be an object"))?;
+    let method = read(&params).map_err(|Wrong(member)| (ErrorCode::InvalidParams, wrong_text(member)))?;
+    let dialect = if params.used_snake_case() { Dialect::Both } else { Dialect::Camel };
+    Ok((method, dialect))
 }

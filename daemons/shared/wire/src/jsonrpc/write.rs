@@ -2,7 +2,7 @@
 
 use super::Dialect;
 use super::object::snake_case;
-use crate::crypto::B64;
+use crate::crypto::{B64, hex_digit};
 use base64::Engine as _;
 
 /// An object being written.
@@ -94,7 +94,6 @@ impl Writer<'_> {
 
 /// Writes a JSON string.
 pub(super) fn string(out: &mut Vec<u8>, text: &str) {
-    const HEX: &[u8; 16] = b"0123456789abcdef";
     out.push(b'"');
     for byte in text.bytes() {
         match byte {
@@ -103,9 +102,8 @@ pub(super) fn string(out: &mut Vec<u8>, text: &str) {
             b'\r' => out.extend_from_slice(b"\\r"),
             b'\t' => out.extend_from_slice(b"\\t"),
             0..=0x1f => {
-                let digit = |nibble: u8| HEX.get(usize::from(nibble)).copied().unwrap_or(b'0');
                 out.extend_from_slice(b"\\u00");
-                out.extend([digit(byte >> 4), digit(byte & 0xf)]);
+                out.extend([hex_digit(byte >> 4), hex_digit(byte & 0xf)]);
             }
             _ => out.push(byte),
         }

@@ -52,7 +52,10 @@ pub fn conversation_mode(config: &Config) -> ConversationMode {
 }
 
 fn before_send_hook(hook: &wk_config::BeforeSend) -> Option<BeforeSendConfig> {
-    (!hook.url.is_empty()).then(|| BeforeSendConfig {
+    if hook.url.is_empty() {
+        return None;
+    }
+    Some(BeforeSendConfig {
         channel_types: hook.channel_types.clone(),
         timeout_ms: millis(hook.timeout) + HOOK_GRACE_MS,
         allow_on_timeout: hook.on_timeout == wk_config::OnTimeout::Allow,

@@ -7,5 +7,8 @@ pub use wk_link::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
 
 /// Session keys that a gateway reported; `None` if payloads are not encrypted.
 pub fn session_keys(session: &Session<'_>) -> Option<SessionKeys> {
-    session.encrypted.then(|| SessionKeys::from_bytes([session.aes_key, session.aes_iv].as_flattened())).flatten()
+    if !session.encrypted {
+        return None;
+    }
+    SessionKeys::from_bytes([session.aes_key, session.aes_iv].as_flattened())
 }

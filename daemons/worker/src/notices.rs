@@ -44,6 +44,13 @@ struct InFlightNotice {
     notice: Notice,
 }
 
+impl InFlightNotice {
+    /// True when the notice was not settled in time, or went to another api than the one at `api_addr`.
+    fn is_overdue(&self, api_addr: u16, now_ms: u64) -> bool {
+        self.ticket.raw_addr != api_addr || self.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms
+    }
+}
+
 /// Notice with the token that is returned when it is done.
 #[derive(Debug)]
 struct Notice {
@@ -152,11 +159,8 @@ impl NoticeSender {
     /// Stores notices that the api has not settled in time, or before another node began to serve.
     pub fn tick(&mut self, now_ms: u64) {
         let api = self.api_links.serving_addr().to_raw();
-        let is_overdue = |entry: &InFlightNotice| {
-            entry.ticket.raw_addr != api || entry.sent_ms.saturating_add(NOTICE_SETTLE_TIMEOUT_MS) <= now_ms
-        };
         let mut spooled_any = false;
-        while self.in_flight.front().is_some_and(|entry| is_overdue(entry) || spooled_any && self.ordered) {
+        while self.in_flight.front().is_some_and(|entry| entry.is_overdue(api, now_ms) || spooled_any && self.ordered) {
             let Some(entry) = self.in_flight.pop_front() else { return };
             if self.api_links.settle(entry.ticket) {
                 spooled_any = true;

@@ -40,6 +40,8 @@ pub(crate) fn affected_channel(command: &Command) -> Option<(String, ChannelType
 }
 
 fn row_channel(key: &wk_proto::cluster::v1::RowKey) -> Option<(String, ChannelType)> {
-    let is_info = key.table() == wk_proto::cluster::v1::Table::ChannelInfo;
-    ChannelType::try_from(key.sub).ok().filter(|_| is_info).map(|channel_type| (key.id.clone(), channel_type))
+    if key.table() != wk_proto::cluster::v1::Table::ChannelInfo {
+        return None;
+    }
+    Some((key.id.clone(), ChannelType::try_from(key.sub).ok()?))
 }

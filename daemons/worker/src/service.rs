@@ -142,9 +142,12 @@ impl WorkerContext {
     pub fn new(context: &Context) -> Self {
         let config = Arc::clone(context.config());
         let env = Env::from_process();
-        let test_var = |name| env.get(name).filter(|_| config.mode == Mode::Test);
-        let abort_payloads = test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned);
-        let bug = test_var(fault::BUG_ENV).and_then(InjectedBug::parse);
+        let mut abort_payloads = None;
+        let mut bug = None;
+        if config.mode == Mode::Test {
+            abort_payloads = env.get(fault::ABORT_PAYLOAD_ENV).map(str::to_owned);
+            bug = env.get(fault::BUG_ENV).and_then(InjectedBug::parse);
+        }
         Self {
             incarnation: context.incarnation(),
             generation: context.generation(),
@@ -222,19 +225,22 @@ impl WorkerContext {
     ) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id.id);
         let endpoints = self.config.webhook.subscribers(event);
-        (!endpoints.is_empty()).then(|| {
-            let spool = |endpoint: &&str| Spool::new(self.cluster.clone(), endpoint, event, node, self.incarnation);
-            let spools = endpoints.iter().map(spool).collect();
-            let done_inbox = Arc::clone(inbox);
-            let (notice_sender, spooler) = NoticeSender::new(
-                |on_lost| self.start_links_with(instance, Daemon::Api, inbox, on_lost),
-                event,
-                spools,
-                Arc::new(move |tokens| done_inbox.push_settled(tokens)),
-            );
-            self.tasks.spawn(spooler);
-            notice_sender
-        })
+        if endpoints.is_empty() {
+            return None;
+        }
+        let spools = endpoints
+            .iter()
+            .map(|endpoint| Spool::new(self.cluster.clone(), endpoint, event, node, self.incarnation))
+            .collect();
+        let done_inbox = Arc::clone(inbox);
+        let (notice_sender, spooler) = NoticeSender::new(
+            |on_lost| self.start_links_with(instance, Daemon::Api, inbox, on_lost),
+            event,
+            spools,
+            Arc::new(move |tokens| done_inbox.push_settled(tokens)),
+        );
+        self.tasks.spawn(spooler);
+        Some(notice_sender)
     }
 
     /// Creates the sender for notices about users who go online or offline, if the backend wants them. Also returns the
@@ -469,7 +475,9 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
         pool_tasks.push(running.task);
     }
     let links: Vec<LinkServer> = pool_states.iter().map(|(links, _)| links.clone()).collect();
-    links.iter().for_each(|server| server.follow_table(context.node_table()));
+    for server in &links {
+        server.follow_table(context.node_table());
+    }
     let states: Vec<_> = pool_states.iter().map(|(_, state)| Arc::clone(state)).collect();
     context.set_in_flight_source(move || total_in_flight(&pool_states));
     let readiness = report_ready(&context, &pools, states);
@@ -516,8 +524,10 @@ async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::executor::Con
 
 /// Listener of a pool: `link`, or `link.<pool>` where a process has several.
 fn take_link_listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixListener, Failure> {
-    let named_fd = context.take_listener(&format!("link.{}", pool.name()));
-    let fd = named_fd.or_else(|| (pool_count == 1).then(|| context.take_listener("link")).flatten());
+    let mut fd = context.take_listener(&format!("link.{}", pool.name()));
+    if fd.is_none() && pool_count == 1 {
+        fd = context.take_listener("link");
+    }
     fd.map(UnixListener::from).ok_or_else(|| {
         Failure::new(Exit::Usage, format!("the descriptor for the links of pool {} is missing", pool.name()))
     })

@@ -31,7 +31,7 @@ impl SettleToken {
 
     /// Inverse of [`SettleToken::to_raw`]; `None` for 0 and for tokens with the top bit set.
     pub fn from_raw(raw: u64) -> Option<Self> {
-        (raw != 0 && raw >> 63 == 0).then_some(Self(raw))
+        if raw == 0 || raw >> 63 != 0 { None } else { Some(Self(raw)) }
     }
 
     pub fn peer(self) -> PeerId {

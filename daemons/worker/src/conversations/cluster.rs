@@ -78,15 +78,9 @@ async fn read_listings(
     channel: &pb::ChannelRef,
     uids: &[String],
 ) -> Result<Vec<Listing>, CallError> {
-    let queries = |uid: &String| {
-        [pb::List::Subscribers, pb::List::Deny].map(|list| {
-            let list = Some(pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
-            pb::Query { kind: Some(pb::query::Kind::Contains(pb::MemberKey { list, member: uid.clone() })) }
-        })
-    };
     let mut is_listed = Vec::with_capacity(2 * uids.len());
     for chunk in uids.chunks(LOOKUP_QUERIES_MAX / 2) {
-        for response in cluster.lookup(chunk.iter().flat_map(queries).collect()).await? {
+        for response in cluster.lookup(chunk.iter().flat_map(|uid| listing_queries(channel, uid)).collect()).await? {
             match response.error {
                 // The change of the list reports an invalid uid.
                 Some(error) if !matches!(error.code(), Code::Rejected | Code::TooLarge) => return Err(error.into()),
@@ -97,20 +91,32 @@ async fn read_listings(
     Ok(is_listed.chunks_exact(2).map(|pair| Listing { is_member: pair[0], is_denied: pair[1] }).collect())
 }
 
+/// Queries whether a user is on the member list, and on the deny list.
+fn listing_queries(channel: &pb::ChannelRef, uid: &str) -> [pb::Query; 2] {
+    [pb::List::Subscribers, pb::List::Deny].map(|list| {
+        let list = Some(pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
+        pb::Query { kind: Some(pb::query::Kind::Contains(pb::MemberKey { list, member: uid.to_owned() })) }
+    })
+}
+
+/// Queries the last sequence of a channel, and of its command channel.
+fn last_seq_queries(channel: &pb::ChannelRef) -> [pb::Query; 2] {
+    let command_channel = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), r#type: channel.r#type };
+    [channel.clone(), command_channel].map(|channel| pb::Query { kind: Some(pb::query::Kind::LastSeq(channel)) })
+}
+
 /// Reads the last sequences of channels and of their command channels.
 pub async fn read_last_seqs(
     cluster: &impl ClusterClient,
     channels: &[pb::ChannelRef],
 ) -> Result<Vec<(u32, u32)>, CallError> {
-    let query = |id: String, r#type| pb::Query { kind: Some(pb::query::Kind::LastSeq(pb::ChannelRef { id, r#type })) };
-    let queries_for = |channel: &pb::ChannelRef| {
-        [query(channel.id.clone(), channel.r#type), query(format!("{}{CMD_SUFFIX}", channel.id), channel.r#type)]
-    };
-    let responses = cluster.lookup(channels.iter().flat_map(queries_for).collect()).await?;
-    let seqs = responses
-        .into_iter()
-        .map(|response| response.error.map_or(Ok(seq_to_u32(response.number)), |error| Err(CallError::from(error))));
-    let seqs: Vec<u32> = seqs.collect::<Result<_, _>>()?;
+    let mut seqs = Vec::with_capacity(2 * channels.len());
+    for response in cluster.lookup(channels.iter().flat_map(last_seq_queries).collect()).await? {
+        if let Some(error) = response.error {
+            return Err(error.into());
+        }
+        seqs.push(seq_to_u32(response.number));
+    }
     Ok(seqs.chunks(2).map(|pair| (pair.first().copied().unwrap_or(0), pair.last().copied().unwrap_or(0))).collect())
 }
 

@@ -43,6 +43,17 @@ struct Transition {
     is_added: bool,
 }
 
+impl Transition {
+    fn set_listed(&mut self, list: List, is_listed: bool) {
+        if list == List::Deny {
+            self.after.is_denied = is_listed;
+        } else {
+            self.after.is_member = is_listed;
+            self.is_added = is_listed;
+        }
+    }
+}
+
 /// Effect of a request on the users that it concerns.
 #[derive(Debug)]
 pub struct Transitions<'a> {
@@ -55,21 +66,7 @@ pub struct Transitions<'a> {
 impl<'a> ListChange<'a> {
     /// `None`: no membership can change. The commands of a request are for one channel.
     pub fn from_commands(commands: &'a [pb::Command]) -> Option<Self> {
-        let parse = |command: &'a pb::Command| {
-            let (key, edit) = match command.change.as_ref()? {
-                Change::Add(change) => (change.list.as_ref()?, Edit::Add(&change.members)),
-                Change::Remove(change) => (change.list.as_ref()?, Edit::Remove(&change.members)),
-                Change::Clear(key) => (key, Edit::Clear),
-                _ => return None,
-            };
-            // A command log uses the lists of its base channel.
-            let has_members = |channel: &&pb::ChannelRef| {
-                channel_type(channel) != ChannelType::PERSON && !channel.id.ends_with(CMD_SUFFIX)
-            };
-            let channel = key.channel.as_ref().filter(has_members)?;
-            matches!(key.list(), List::Subscribers | List::Deny).then_some((channel, (key.list(), edit)))
-        };
-        let (channels, edits): (Vec<_>, _) = commands.iter().filter_map(parse).unzip();
+        let (channels, edits): (Vec<_>, _) = commands.iter().filter_map(parse_edit).unzip();
         Some(Self { channel: channels.first()?, edits })
     }
 
@@ -87,23 +84,25 @@ impl<'a> ListChange<'a> {
 
     /// Applies the commands to the named users and those of the cleared lists.
     pub fn apply(&self, before: impl IntoIterator<Item = (String, Listing)>, last_seqs: (u32, u32)) -> Transitions<'a> {
-        let unchanged = |(uid, before)| (uid, Transition { before, after: before, is_added: false });
-        let mut by_uid: BTreeMap<String, Transition> = before.into_iter().map(unchanged).collect();
+        let mut by_uid = BTreeMap::new();
+        for (uid, before) in before {
+            by_uid.insert(uid, Transition { before, after: before, is_added: false });
+        }
         for (list, edit) in &self.edits {
             let is_listed = matches!(edit, Edit::Add(_));
-            let set = |user: &mut Transition| {
-                if *list == List::Deny {
-                    user.after.is_denied = is_listed;
-                } else {
-                    user.after.is_member = is_listed;
-                    user.is_added = is_listed;
-                }
-            };
             match edit {
                 Edit::Add(uids) | Edit::Remove(uids) => {
-                    uids.iter().for_each(|uid| by_uid.get_mut(uid).into_iter().for_each(set));
+                    for uid in uids.iter() {
+                        if let Some(user) = by_uid.get_mut(uid) {
+                            user.set_listed(*list, is_listed);
+                        }
+                    }
                 }
-                Edit::Clear => by_uid.values_mut().for_each(set),
+                Edit::Clear => {
+                    for user in by_uid.values_mut() {
+                        user.set_listed(*list, is_listed);
+                    }
+                }
             }
         }
         Transitions { channel: self.channel, last_seqs, by_uid }
@@ -123,7 +122,7 @@ impl Transitions<'_> {
                 _ => {}
             }
         }
-        (!change.joined.is_empty() || !change.left.is_empty()).then_some(change)
+        if change.joined.is_empty() && change.left.is_empty() { None } else { Some(change) }
     }
 
     /// Changes of conversations, in the order in which they must be written.
@@ -138,21 +137,24 @@ impl Transitions<'_> {
                 groups.entry((merge_mode, after)).or_default().push(uid.clone());
             }
         }
-        let to_update = |((merge_mode, membership), uids): ((MergeMode, Membership), _)| pb::AddPendingUpdate {
-            channel: Some(self.channel.clone()),
-            merge_mode: merge_mode.into(),
-            membership: membership.into(),
-            uids,
-            last_seq: self.last_seqs.0,
-            last_command_seq: self.last_seqs.1,
-            kinds: Kinds::Unspecified.into(),
-        };
-        let updates = groups.into_iter().map(to_update);
-        if level >= LEVEL_CHAT_STATE {
-            updates.collect()
-        } else {
-            updates.flat_map(|update| without_membership(&update, level)).collect()
+        let mut updates = Vec::new();
+        for ((merge_mode, membership), uids) in groups {
+            let update = pb::AddPendingUpdate {
+                channel: Some(self.channel.clone()),
+                merge_mode: merge_mode.into(),
+                membership: membership.into(),
+                uids,
+                last_seq: self.last_seqs.0,
+                last_command_seq: self.last_seqs.1,
+                kinds: Kinds::Unspecified.into(),
+            };
+            if level >= LEVEL_CHAT_STATE {
+                updates.push(update);
+            } else {
+                updates.extend(without_membership(&update, level));
+            }
         }
+        updates
     }
 
     /// Membership of a user before and after the request.
@@ -190,7 +192,8 @@ fn without_membership(update: &pb::AddPendingUpdate, level: u32) -> Vec<pb::AddP
         (MergeMode::Enter, _) => &[MergeMode::Leave, MergeMode::Enter],
         (merge_mode, _) => &[merge_mode],
     };
-    let to_update = |step: &MergeMode| {
+    let mut updates = Vec::new();
+    for step in steps {
         let kinds = if *step == MergeMode::Suspend { Kinds::Chat } else { Kinds::Unspecified };
         let merge_mode = match step {
             MergeMode::Enter | MergeMode::Stay if level < LEVEL_MESSAGE_CHANGES => MergeMode::Join,
@@ -198,9 +201,31 @@ fn without_membership(update: &pb::AddPendingUpdate, level: u32) -> Vec<pb::AddP
             _ => *step,
         };
         let membership = Membership::Unspecified.into();
-        pb::AddPendingUpdate { merge_mode: merge_mode.into(), kinds: kinds.into(), membership, ..update.clone() }
+        updates.push(pb::AddPendingUpdate {
+            merge_mode: merge_mode.into(),
+            kinds: kinds.into(),
+            membership,
+            ..update.clone()
+        });
+    }
+    updates
+}
+
+/// The channel, list and edit of a command that can change memberships.
+fn parse_edit(command: &pb::Command) -> Option<(&pb::ChannelRef, (List, Edit<'_>))> {
+    let (key, edit) = match command.change.as_ref()? {
+        Change::Add(change) => (change.list.as_ref()?, Edit::Add(&change.members)),
+        Change::Remove(change) => (change.list.as_ref()?, Edit::Remove(&change.members)),
+        Change::Clear(key) => (key, Edit::Clear),
+        _ => return None,
     };
-    steps.iter().map(to_update).collect()
+    let channel = key.channel.as_ref()?;
+    // A command log uses the lists of its base channel.
+    let has_members = channel_type(channel) != ChannelType::PERSON && !channel.id.ends_with(CMD_SUFFIX);
+    if !has_members || !matches!(key.list(), List::Subscribers | List::Deny) {
+        return None;
+    }
+    Some((channel, (key.list(), edit)))
 }
 
 #[cfg(test)]

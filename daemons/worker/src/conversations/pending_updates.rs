@@ -258,9 +258,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
             let pool_records: Vec<&pb::PendingUpdate> =
                 found.updates.iter().filter(|record| self.is_for_this_pool(record)).collect();
             // The records of one entry are removed together.
-            let same_entry =
-                |a: &&pb::PendingUpdate, b: &&pb::PendingUpdate| a.index == b.index && channel_of(a) == channel_of(b);
-            for records in pool_records.chunk_by(same_entry) {
+            for records in pool_records.chunk_by(|a, b| a.index == b.index && channel_of(a) == channel_of(b)) {
                 let updates: Vec<pb::AddPendingUpdate> =
                     records.iter().filter_map(|record| record.update.clone()).collect();
                 self.write_updates(&updates, records.first().map_or(0, |record| record.index), deadline).await?;
@@ -328,12 +326,16 @@ impl<C: ClusterClient> PendingUpdates<C> {
         // Skip a bucket that is about to move, because its next owner writes the pending updates. Skip a bucket with a
         // list change in progress, because that change writes them. Waiting here would let one slow change hold up all
         // buckets.
-        let try_lock = |bucket_index: u16| {
-            let guard =
-                shared.change_tracker.begin(&shared.table, shared.instance, Bucket::from_index(bucket_index)?).ok()?;
-            Some((bucket_index, guard, shared.bucket_locks.get(usize::from(bucket_index))?.try_lock().ok()?))
-        };
-        let locked: Vec<_> = pending_buckets.into_iter().filter_map(try_lock).collect();
+        let mut locked = Vec::new();
+        for bucket_index in pending_buckets {
+            if let Some(bucket) = Bucket::from_index(bucket_index)
+                && let Ok(guard) = shared.change_tracker.begin(&shared.table, shared.instance, bucket)
+                && let Some(lock) = shared.bucket_locks.get(usize::from(bucket_index))
+                && let Ok(lock) = lock.try_lock()
+            {
+                locked.push((bucket_index, guard, lock));
+            }
+        }
         let buckets: Vec<u16> = locked.iter().map(|(bucket_index, ..)| *bucket_index).collect();
         if buckets.is_empty() {
             return true;

@@ -145,8 +145,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         if cluster.feature_level() < LEVEL_CONVERSATIONS {
             return Err(with_code(Code::NotReady, "the cluster has no conversations yet"));
         }
-        let marker_query = |bucket: &u16| pb::Query { kind: Some(Kind::Row(marker_key(*bucket))) };
-        let markers = cluster.lookup(owned.iter().map(marker_query).collect()).await.map_err(|err| to_status(&err))?;
+        let queries = owned.iter().map(|bucket| pb::Query { kind: Some(Kind::Row(marker_key(*bucket))) }).collect();
+        let markers = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
         if let Some(error) = markers.iter().find_map(|response| response.error.clone()) {
             return Err(to_status(&error.into()));
         }
@@ -157,11 +157,14 @@ impl<C: ClusterClient> RebuildJob<C> {
             return self.set_markers(&marked, None).await;
         }
         let marker = self.target_marker();
-        let needed_pass = |(bucket, response): (u16, pb::QueryResult)| match response.value {
-            None => Some((bucket, Pass::Create)),
-            Some(stored) => (stored.first() < Some(&marker)).then_some((bucket, Pass::Repair)),
-        };
-        let remaining: Vec<_> = markers.filter_map(needed_pass).collect();
+        let mut remaining = Vec::new();
+        for (bucket, response) in markers {
+            match response.value {
+                None => remaining.push((bucket, Pass::Create)),
+                Some(stored) if stored.first() < Some(&marker) => remaining.push((bucket, Pass::Repair)),
+                Some(_) => {}
+            }
+        }
         self.progress.lock().buckets_left = saturating_u32(remaining.len());
         let mut finished = Vec::new();
         let mut pending_sleep = Duration::ZERO;
@@ -189,13 +192,7 @@ impl<C: ClusterClient> RebuildJob<C> {
         if buckets.is_empty() {
             return Ok(());
         }
-        let change = |bucket: &u16| match marker {
-            Some(marker) => Change::Put(pb::PutRow { key: Some(marker_key(*bucket)), value: vec![marker] }),
-            None => Change::Delete(marker_key(*bucket)),
-        };
-        let commands = buckets
-            .iter()
-            .map(|bucket| pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change(bucket)) });
+        let commands = buckets.iter().map(|bucket| marker_command(*bucket, marker));
         propose_with_retry(self.pending_updates.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE)
             .await?;
         let mut progress = self.progress.lock();
@@ -339,7 +336,19 @@ impl<C: ClusterClient> RebuildJob<C> {
 fn check_responses(responses: &[pb::QueryResult]) -> Result<(), Status> {
     let mut errors = responses.iter().filter_map(|response| response.error.clone());
     let failure = errors.find(|error| !matches!(error.code(), Code::Rejected | Code::TooLarge));
-    failure.map_or(Ok(()), |error| Err(to_status(&error.into())))
+    match failure {
+        Some(error) => Err(to_status(&error.into())),
+        None => Ok(()),
+    }
+}
+
+/// Command that writes the marker of a bucket, or removes it.
+fn marker_command(bucket: u16, marker: Option<u8>) -> pb::Command {
+    let change = match marker {
+        Some(marker) => Change::Put(pb::PutRow { key: Some(marker_key(bucket)), value: vec![marker] }),
+        None => Change::Delete(marker_key(bucket)),
+    };
+    pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change) }
 }
 
 fn marker_key(bucket: u16) -> pb::RowKey {

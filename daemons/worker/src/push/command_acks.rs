@@ -35,7 +35,10 @@ impl CommandMessage {
         let is_command = deliver.message_seq > 0
             && Flags::from_byte(deliver.message.flags).sync_once()
             && deliver.channel_id.ends_with(CMD_SUFFIX);
-        is_command.then(|| Self {
+        if !is_command {
+            return None;
+        }
+        Some(Self {
             channel: Arc::new(ChannelKey::new(deliver.channel_id, deliver.channel_type)),
             seq: seq_to_u32(deliver.message_seq),
             id: deliver.message.message_id,
@@ -92,16 +95,17 @@ impl AckedRange {
 
     /// COMPAT: below feature level 10, a conversation has only a position. It moves if no older command waits.
     pub fn to_position_command(&self, stored: &pb::Conversation) -> Option<pb::Command> {
+        if self.seqs.first > stored.commands.saturating_add(1) {
+            return None;
+        }
         let change = pb::ConversationChange { commands: Some(self.seqs.last), ..Default::default() };
-        (self.seqs.first <= stored.commands.saturating_add(1)).then(|| {
-            rules::conversation_command(
-                &self.uid,
-                self.base_channel(),
-                Kinds::Unspecified,
-                MergeMode::IfPresent,
-                change,
-            )
-        })
+        Some(rules::conversation_command(
+            &self.uid,
+            self.base_channel(),
+            Kinds::Unspecified,
+            MergeMode::IfPresent,
+            change,
+        ))
     }
 
     fn base_channel(&self) -> pb::ChannelRef {
@@ -130,8 +134,9 @@ impl CommandAcks {
     fn insert(&mut self, range: AckedRange) {
         let key = (Arc::clone(&range.uid), Arc::clone(&range.channel));
         let newest = self.newest.get(&key).and_then(|index| self.ranges.get_mut(*index));
-        let is_continued = |seqs: pb::SeqRange| (seqs.first..=seqs.last.saturating_add(1)).contains(&range.seqs.first);
-        if let Some(newest) = newest.filter(|newest| is_continued(newest.seqs)) {
+        if let Some(newest) = newest
+            && (newest.seqs.first..=newest.seqs.last.saturating_add(1)).contains(&range.seqs.first)
+        {
             newest.seqs.last = newest.seqs.last.max(range.seqs.last);
         } else if self.ranges.len() < COMMAND_ACKS_MAX {
             self.newest.insert(key, self.ranges.len());
@@ -141,7 +146,9 @@ impl CommandAcks {
 
     /// Queues ranges again that could not be written.
     pub fn requeue(&mut self, ranges: Vec<AckedRange>) {
-        ranges.into_iter().for_each(|range| self.insert(range));
+        for range in ranges {
+            self.insert(range);
+        }
     }
 
     /// Takes the ranges to write, once the batching time is over.
@@ -152,7 +159,7 @@ impl CommandAcks {
         if self.due_ms == 0 {
             self.due_ms = now_ms.saturating_add(COMMAND_ACK_BATCH_MS);
         }
-        (now_ms >= self.due_ms).then(|| self.take())
+        if now_ms >= self.due_ms { Some(self.take()) } else { None }
     }
 
     /// Takes all ranges. Those of one user and channel are ascending, and do not touch.

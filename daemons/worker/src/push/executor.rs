@@ -203,8 +203,11 @@ impl PoolHandler for PushPool {
 /// Returns the ranges that could not be written.
 async fn write_acks(cluster: ClusterDataClient, ranges: Vec<AckedRange>) -> Vec<AckedRange> {
     let mut failed = Vec::new();
-    // A cluster that does not support conversations yet cannot store confirmations.
-    for chunk in ranges.chunks(PROPOSE_COMMANDS_MAX).filter(|_| cluster.feature_level() >= LEVEL_CONVERSATIONS) {
+    for chunk in ranges.chunks(PROPOSE_COMMANDS_MAX) {
+        // A cluster that does not support conversations yet cannot store confirmations.
+        if cluster.feature_level() < LEVEL_CONVERSATIONS {
+            continue;
+        }
         if let Err(err) = write_ack_batch(&cluster, chunk).await {
             tracing::debug!(%err, "confirmations of commands are not saved yet");
             failed.extend_from_slice(chunk);

@@ -246,8 +246,11 @@ impl PushWorker {
                 Ok(subscription) => self.sessions.unsubscribe(subscription.conn, subscription.channel_id),
                 Err(err) => self.counts.record_malformed("subscription", &err),
             },
-            Kind::Receipts => item::Receipt::decode_all(&delivery.body)
-                .for_each(|receipt| output.trace_received(self.handle_recvack(receipt))),
+            Kind::Receipts => {
+                for receipt in item::Receipt::decode_all(&delivery.body) {
+                    output.trace_received(self.handle_recvack(receipt));
+                }
+            }
             Kind::Bound => match item::UserBindings::decode(&delivery.body) {
                 Ok(bindings) => self.update_plugin_uids(&bindings),
                 Err(err) => self.counts.record_malformed("bindings of users", &err),
@@ -292,9 +295,11 @@ impl PushWorker {
         if conn.device_level == DeviceLevel::MASTER {
             let uid = Arc::clone(&conn.uid);
             let devices = self.sessions.user_conns(&uid);
-            for index in devices.iter().filter(|_| devices.len() > 1) {
-                if let Some(device) = self.sessions.conn_mut(*index) {
-                    device.unacked.clear_reportable(id);
+            if devices.len() > 1 {
+                for index in devices {
+                    if let Some(device) = self.sessions.conn_mut(index) {
+                        device.unacked.clear_reportable(id);
+                    }
                 }
             }
         }
@@ -322,7 +327,9 @@ impl PushWorker {
             }
             // Alternate between deferred items and new ones, so that neither holds up the other.
             let deferred = self.backlog.pop_ready(&full_gateways);
-            deferred.iter().for_each(|item| self.send_deferred(item, now, output));
+            if let Some(item) = &deferred {
+                self.send_deferred(item, now, output);
+            }
             self.backlog.set_blocked(full_gateways);
             let next = if self.backlog.is_full() { None } else { self.queue.pop_front() };
             let Some((settle_token, kind, body)) = next else {

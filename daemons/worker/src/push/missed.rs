@@ -66,7 +66,9 @@ impl MissedMessages {
             user.due_ms = now_ms.saturating_add(RECONNECT_GRACE_MS);
         }
         let due: Vec<_> = self.users.extract_if(|_, user| full || user.due_ms <= now_ms).collect();
-        due.iter().for_each(|(_, user)| self.release_bytes(user));
+        for (_, user) in &due {
+            self.release_bytes(user);
+        }
         due.into_iter().map(|(uid, user)| (uid, user.messages)).collect()
     }
 

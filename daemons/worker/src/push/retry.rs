@@ -172,7 +172,9 @@ impl UnackedFrames {
                 dropped += 1;
                 return false;
             }
-            if let Some(copy) = (entry.resends == 0).then(|| missed::copy_for_receiver(&entry.deliver, uid)).flatten() {
+            if entry.resends == 0
+                && let Some(copy) = missed::copy_for_receiver(&entry.deliver, uid)
+            {
                 entry.deliver = copy;
             }
             due(&entry.deliver);
@@ -183,7 +185,10 @@ impl UnackedFrames {
 
     /// Counts a resend. Returns false if the frame does not wait any more.
     pub fn record_resend(&mut self, id: MessageId, now_ms: u64) -> bool {
-        self.entry_mut(id).map(|entry| (entry.resends, entry.last_sent_ms) = (entry.resends + 1, now_ms)).is_some()
+        let Some(entry) = self.entry_mut(id) else { return false };
+        entry.resends += 1;
+        entry.last_sent_ms = now_ms;
+        true
     }
 
     /// Number of waiting frames.

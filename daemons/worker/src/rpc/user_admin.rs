@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use prost::Message as _;
+use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -91,15 +91,9 @@ impl UserAdminService {
             return Err(with_code(error.code(), error.detail.clone()));
         }
         let mut values = responses.into_iter().map(|response| response.value);
-        let unreadable = |err: prost::DecodeError| {
-            Damaged::report_row("channel or device row", uid, err);
-            with_code(Code::Unspecified, "stored row cannot be read")
-        };
-        let info =
-            values.next().flatten().map(|bytes| pb::ChannelInfoRow::decode(&*bytes)).transpose().map_err(unreadable)?;
+        let info: Option<pb::ChannelInfoRow> = decode_row(uid, values.next().flatten().as_deref())?;
         let user_exists = values.next().flatten().is_some();
-        let devices =
-            values.map(|value| value.map(|bytes| pb::DeviceRow::decode(&*bytes)).transpose().map_err(unreadable));
+        let devices = values.map(|value| decode_row(uid, value.as_deref()));
         Ok((info.unwrap_or_default().without_expired(unix_ms()), user_exists, devices.collect::<Result<_, _>>()?))
     }
 
@@ -108,14 +102,16 @@ impl UserAdminService {
     async fn notify_channel_workers(&self, uid: &str) {
         let body = Encoder::default().encode(&PersonRulesChanged { uid });
         let bucket = Bucket::for_key(uid);
-        let item = || Outgoing {
-            bucket,
-            kind: Kind::PersonRulesChanged,
-            body: body.clone(),
-            retain_until: RetainUntil::Settled,
-        };
-        let push = |worker| self.channel_workers.push_to_acked(worker, item());
-        let waits: Vec<_> = self.channel_workers.addrs().into_iter().map(push).collect();
+        let mut waits = Vec::new();
+        for worker in self.channel_workers.addrs() {
+            let item = Outgoing {
+                bucket,
+                kind: Kind::PersonRulesChanged,
+                body: body.clone(),
+                retain_until: RetainUntil::Settled,
+            };
+            waits.push(self.channel_workers.push_to_acked(worker, item));
+        }
         let all = futures_util::future::join_all(waits);
         if tokio::time::timeout(RULES_NOTIFY_TIMEOUT, all).await.is_err() {
             tracing::warn!(uid, "not every channel worker has acknowledged the changed rules in time");
@@ -240,6 +236,14 @@ fn put_command(uid: &str, table: pb::Table, sub: u32, value: Vec<u8>) -> pb::Com
     pb::Command { routing_id: uid.to_owned(), change: Some(change) }
 }
 
+/// Decodes a stored row of a user, and reports it if it is damaged.
+fn decode_row<T: Message + Default>(uid: &str, value: Option<&[u8]>) -> Result<Option<T>, Status> {
+    value.map(T::decode).transpose().map_err(|err| {
+        Damaged::report_row("channel or device row", uid, err);
+        with_code(Code::Unspecified, "stored row cannot be read")
+    })
+}
+
 /// Flag of the device row that a command changes.
 fn changed_device_flag(command: &pb::Command) -> Option<DeviceFlag> {
     let key = match command.change.as_ref()? {
@@ -247,6 +251,8 @@ fn changed_device_flag(command: &pb::Command) -> Option<DeviceFlag> {
         pb::command::Change::Delete(key) => key,
         _ => return None,
     };
-    let is_device = key.table() == pb::Table::Device;
-    is_device.then(|| u8::try_from(key.sub).ok().map(DeviceFlag)).flatten()
+    if key.table() != pb::Table::Device {
+        return None;
+    }
+    u8::try_from(key.sub).ok().map(DeviceFlag)
 }

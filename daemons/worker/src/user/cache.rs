@@ -72,6 +72,17 @@ impl Presence {
         conns.iter().filter_map(|conn| self.conns.get(conn))
     }
 
+    /// Number of a user's connections with this device class, and of all of them.
+    pub fn conn_counts(&self, uid: &str, device_flag: DeviceFlag) -> (u32, u32) {
+        let mut same_class = 0;
+        let mut all = 0;
+        for session in self.user_sessions(uid) {
+            same_class += u32::from(session.device_flag == device_flag);
+            all += 1;
+        }
+        (same_class, all)
+    }
+
     /// Marks a connection as kicked.
     pub fn mark_kicked(&mut self, conn: ConnId) {
         if let Some(session) = self.conns.get_mut(&conn) {
@@ -181,17 +192,10 @@ struct StoredRestrictions {
 
 impl StoredRestrictions {
     fn from_row(row: &pb::ChannelInfoRow) -> Self {
-        let expiry_ms = |restriction: &Option<pb::RestrictionDetails>| {
-            restriction
-                .as_ref()
-                .map(|restriction| restriction.until_ms)
-                .filter(|until_ms| *until_ms != 0)
-                .unwrap_or(i64::MAX)
-        };
         Self {
             restrictions: Restrictions { ban: row.ban, disband: row.disband, send_ban: row.send_ban },
-            ban_until_ms: expiry_ms(&row.banned),
-            send_ban_until_ms: expiry_ms(&row.muted),
+            ban_until_ms: expiry_ms(row.banned.as_ref()),
+            send_ban_until_ms: expiry_ms(row.muted.as_ref()),
         }
     }
 
@@ -202,6 +206,14 @@ impl StoredRestrictions {
             send_ban: restrictions.send_ban && now_ms < send_ban_until_ms,
             ..restrictions
         }
+    }
+}
+
+/// End of a restriction; `i64::MAX` if it has none. Unit: ms since 1970.
+fn expiry_ms(details: Option<&pb::RestrictionDetails>) -> i64 {
+    match details {
+        Some(details) if details.until_ms != 0 => details.until_ms,
+        _ => i64::MAX,
     }
 }
 

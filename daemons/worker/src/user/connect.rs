@@ -48,12 +48,13 @@ impl UserWorker {
             };
             credential = if has_token { Credential::Token } else { Credential::None };
         }
-        let mut device =
-            match (credential == Credential::Token).then(|| self.row_cache.device(connect.uid, connect.device_flag)) {
-                None => None,
-                Some(None) => return HandleOutcome::NeedsRow(RowKind::Device(connect.device_flag)),
-                Some(Some(row)) => row,
+        let mut device = None;
+        if credential == Credential::Token {
+            let Some(row) = self.row_cache.device(connect.uid, connect.device_flag) else {
+                return HandleOutcome::NeedsRow(RowKind::Device(connect.device_flag));
             };
+            device = row;
+        }
         if credential == Credential::Token
             && !DeviceFlag::STANDARD.contains(&connect.device_flag)
             && self.rules.token_keys.may_have_signed(connect.token)
@@ -92,13 +93,13 @@ impl UserWorker {
             Err(reason) => {
                 let cause =
                     login::refusal_cause(&self.rules, credential, connect, device.as_ref(), reason, now.unix_ms);
-                let refusal = (cause == Cause::SignedToken)
-                    .then(|| login::token_level(&self.rules, connect, device.as_ref(), now.unix_ms).err())
-                    .flatten();
-                let detail = refusal
-                    .inspect(|refusal| refusal.log(connect.uid))
-                    .map(|refusal| refusal.to_string())
-                    .unwrap_or_default();
+                let mut detail = String::new();
+                if cause == Cause::SignedToken
+                    && let Err(refusal) = login::token_level(&self.rules, connect, device.as_ref(), now.unix_ms)
+                {
+                    refusal.log(connect.uid);
+                    detail = refusal.to_string();
+                }
                 self.refused_logins.record(connect, reason, (cause, detail), now.unix_ms);
                 self.refuse_connect(work_item.settle_token, connect, reason, now, output);
             }

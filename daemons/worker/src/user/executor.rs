@@ -89,14 +89,18 @@ impl PoolHandler for UserPool {
         };
         self.worker.drop_unowned_restored_conns(is_owned, &mut self.links);
         // The first items of a moving bucket can arrive before the table that ends the move.
-        let is_moving = |bucket| table.is_bucket_moving(daemon, bucket) || previous.is_bucket_moving(daemon, bucket);
-        self.worker.inherit_buckets(BucketSet::from_fn(is_moving), now);
+        let moving = BucketSet::from_fn(|bucket| {
+            table.is_bucket_moving(daemon, bucket) || previous.is_bucket_moving(daemon, bucket)
+        });
+        self.worker.inherit_buckets(moving, now);
         self.worker.on_table(table, owners_changed, now, &mut self.links);
         if !table.is_moving(daemon) && (owners_changed || previous.is_moving(daemon)) {
             // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
             self.worker.retain_owned(is_owned, &mut self.links);
         }
-        if let Some(reporter) = self.links.reporter.as_mut().filter(|_| table.cluster_node_id().0 != 0) {
+        if table.cluster_node_id().0 != 0
+            && let Some(reporter) = &mut self.links.reporter
+        {
             let owned = BucketSet::from_fn(|bucket| table.owner(daemon, bucket) == Some(self.instance.process_addr()));
             let recovered = recovered_buckets(table, previous, daemon);
             let stopped = self.worker.stopped.clone();
@@ -251,17 +255,17 @@ impl UserPool {
     }
 
     fn online_conns(&self, uids: &[String]) -> Option<Vec<OnlineConn>> {
-        self.worker.knows_all_sessions().then(|| {
-            let sessions = uids.iter().flat_map(|uid| self.worker.presence().user_sessions(uid));
-            sessions
-                .map(|session| OnlineConn {
-                    uid: session.uid.to_string(),
-                    device_flag: u32::from(session.device_flag.0),
-                    device_level: u32::from(session.device_level.0),
-                    conn: session.conn.0,
-                })
-                .collect()
-        })
+        if !self.worker.knows_all_sessions() {
+            return None;
+        }
+        let sessions = uids.iter().flat_map(|uid| self.worker.presence().user_sessions(uid));
+        let conns = sessions.map(|session| OnlineConn {
+            uid: session.uid.to_string(),
+            device_flag: u32::from(session.device_flag.0),
+            device_level: u32::from(session.device_level.0),
+            conn: session.conn.0,
+        });
+        Some(conns.collect())
     }
 }
 

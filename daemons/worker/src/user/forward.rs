@@ -68,7 +68,8 @@ impl UserWorker {
             Some(_) if is_visitor() && !can_write(send.uid, send.channel_type, send.channel_id) => {
                 Some(Reason::NOT_ALLOW_SEND)
             }
-            Some(restrictions) => restrictions.send_ban.then_some(Reason::SEND_BAN),
+            Some(restrictions) if restrictions.send_ban => Some(Reason::SEND_BAN),
+            Some(_) => None,
         };
         let attempt = work_item.send_attempt(send);
         if let Some(reason) = refusal.filter(|reason| !needs_channel(send, attempt, *reason)) {
@@ -116,8 +117,11 @@ impl UserWorker {
         }
         self.counts.sends += 1;
         self.counts.send_bytes += u64::try_from(self.plaintext.len()).unwrap_or(0);
-        let device = || item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id };
-        let device = self.send_hook_host.is_some().then(device);
+        let device = if self.send_hook_host.is_some() {
+            Some(item::Device { flag: session.device_flag, level: session.device_level, id: &session.device_id })
+        } else {
+            None
+        };
         output.forward_to_channel(bucket, &forward, device, work_item.settle_token, attempt);
         HandleOutcome::Done
     }
@@ -162,7 +166,10 @@ pub fn return_refusal(body: &[u8], token: u64, refusal: Refusal, output: &mut im
 
 /// Reason of an [`item::RefusedSend`]; `None` for other items.
 pub(super) fn forwarded_reason(kind: Kind, body: &[u8]) -> Option<Reason> {
-    item::RefusedSend::decode(body).ok().filter(|_| kind == Kind::RefusedSend).map(|refused| refused.reason)
+    if kind != Kind::RefusedSend {
+        return None;
+    }
+    item::RefusedSend::decode(body).ok().map(|refused| refused.reason)
 }
 
 /// Whether a refusal has to go through the channel, because the message may be stored.

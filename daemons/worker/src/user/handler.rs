@@ -276,14 +276,9 @@ impl UserWorker {
     ) {
         let uid = &session.uid;
         let device_flag = session.device_flag;
-        let count = |all: bool| {
-            u32::try_from(
-                self.presence.user_sessions(uid).filter(|other| all || other.device_flag == device_flag).count(),
-            )
-            .unwrap_or(u32::MAX)
-        };
+        let conn_counts = self.presence.conn_counts(uid, device_flag);
         output.report_presence(
-            PresenceChange { conn: session.conn, uid, device_flag, online, conn_counts: (count(false), count(true)) },
+            PresenceChange { conn: session.conn, uid, device_flag, online, conn_counts },
             settle_token,
             now,
         );
@@ -417,14 +412,12 @@ impl UserWorker {
             DecodedItem::Connect(c) => self.handle_connect(work_item, c, now, output),
             DecodedItem::Send(send) => self.handle_send(work_item, send, now, output),
             DecodedItem::Closed(c) => {
-                let removed = self.presence.remove(c.conn);
+                let mut removed = self.presence.remove(c.conn);
                 let was_maybe_reported = work_item.attempt.is_replay() || self.recovery.is_inherited(c.uid, now);
-                let from_recovery = || {
-                    self.recovery
-                        .should_report_close(c.conn, was_maybe_reported)
-                        .then(|| Session::from_closed(c, work_item.sender.gateway_incarnation()))
-                };
-                if let Some(session) = removed.or_else(from_recovery) {
+                if removed.is_none() && self.recovery.should_report_close(c.conn, was_maybe_reported) {
+                    removed = Some(Session::from_closed(c, work_item.sender.gateway_incarnation()));
+                }
+                if let Some(session) = removed {
                     self.report_presence(&session, false, Some(work_item.settle_token), now, output);
                 }
                 output.settle(work_item.settle_token);

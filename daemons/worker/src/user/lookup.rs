@@ -112,13 +112,13 @@ impl UserWorker {
             QueryKind::Dedup(settle_token) => {
                 // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with
                 // another id counts as not stored here; the append detects it later.
-                let is_same_message = |of: &pb::query::Kind| {
-                    matches!(of,
-                    pb::query::Kind::Stored(key) if key.message_id == response.message_id)
+                let is_same_message =
+                    matches!(&query.kind, Some(pb::query::Kind::Stored(key)) if key.message_id == response.message_id);
+                let dedup = if response.number != 0 && is_same_message {
+                    DedupState::Stored(response.message_id, response.number)
+                } else {
+                    DedupState::NotStored
                 };
-                let found = (response.number != 0 && query.kind.as_ref().is_some_and(is_same_message))
-                    .then_some((response.message_id, response.number));
-                let dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
                 let queue = self.queues.get_mut(&*context.uid);
                 if let Some(work) =
                     queue.and_then(|queue| queue.items.iter_mut().find(|item| item.settle_token == settle_token))

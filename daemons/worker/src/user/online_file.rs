@@ -144,7 +144,9 @@ impl OnlineFile {
         let bytes = if rewrite {
             self.records_in_file = self.conns.len();
             let mut snapshot = BytesMut::new();
-            self.conns.iter().for_each(|(conn, (flag, uid))| encode_insert(&mut snapshot, *conn, *flag, uid));
+            for (conn, (flag, uid)) in &self.conns {
+                encode_insert(&mut snapshot, *conn, *flag, uid);
+            }
             [MAGIC.as_slice(), &encode_frame(&snapshot)].concat()
         } else {
             encode_frame(&changes)

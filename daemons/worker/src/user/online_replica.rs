@@ -93,14 +93,18 @@ impl OnlineReplica {
         if self.is_in_flight || now_ms < self.paused_until_ms {
             return None;
         }
-        let is_due = |(bucket, due_ms): &(&Bucket, &u64)| **due_ms <= now_ms && !self.stopped.contains(**bucket);
-        let due: Vec<Bucket> = self.unread.iter().filter(is_due).map(|(bucket, _)| *bucket).collect();
+        let mut due = Vec::new();
+        for (&bucket, &due_ms) in &self.unread {
+            if due_ms <= now_ms && !self.stopped.contains(bucket) {
+                due.push(bucket);
+            }
+        }
         let request = if due.is_empty() {
             let can_store =
                 |_: &ConnId, change: &mut RowChange| !self.stopped.contains(Bucket::for_key(&change.entry.uid));
             let changes = self.unsaved.extract_if(can_store).take(PROPOSE_COMMANDS_MAX);
             let changes: Vec<RowChange> = changes.map(|(_, change)| change).collect();
-            (!changes.is_empty()).then_some(ReplicaRequest::Write(changes))
+            if changes.is_empty() { None } else { Some(ReplicaRequest::Write(changes)) }
         } else {
             Some(ReplicaRequest::Read(due))
         };
@@ -124,7 +128,11 @@ impl OnlineReplica {
                 for (bucket, rows) in buckets {
                     match rows {
                         Some(rows) if self.unread.remove(&bucket).is_some() => found.extend(rows),
-                        _ => self.unread.get_mut(&bucket).into_iter().for_each(|due_ms| *due_ms = retry_at_ms),
+                        _ => {
+                            if let Some(due_ms) = self.unread.get_mut(&bucket) {
+                                *due_ms = retry_at_ms;
+                            }
+                        }
                     }
                 }
             }
@@ -137,15 +145,14 @@ impl OnlineReplica {
 impl ReplicaRequest {
     /// Carries out the request.
     pub async fn run(self, cluster: &ClusterDataClient) -> ReplicaReply {
-        let log_error = |err: &CallError| tracing::debug!(%err, "rows of online connections will be retried");
         match self {
             Self::Write(changes) => {
                 let result = cluster.propose(changes.iter().map(RowChange::to_command).collect()).await;
-                ReplicaReply::Written(if result.inspect_err(log_error).is_ok() { Vec::new() } else { changes })
+                ReplicaReply::Written(if result.inspect_err(log_retry).is_ok() { Vec::new() } else { changes })
             }
             Self::Read(buckets) => {
                 let read =
-                    |bucket| async move { (bucket, read_rows(cluster, bucket).await.inspect_err(log_error).ok()) };
+                    |bucket| async move { (bucket, read_rows(cluster, bucket).await.inspect_err(log_retry).ok()) };
                 ReplicaReply::Read(
                     stream::iter(buckets).map(read).buffer_unordered(ONLINE_READS_IN_FLIGHT).collect().await,
                 )
@@ -165,6 +172,10 @@ impl RowChange {
         };
         pb::Command { routing_id: queue, change: Some(change) }
     }
+}
+
+fn log_retry(err: &CallError) {
+    tracing::debug!(%err, "rows of online connections will be retried");
 }
 
 fn queue_name(bucket: Bucket) -> String {

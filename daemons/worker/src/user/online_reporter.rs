@@ -51,14 +51,18 @@ impl OnlineReporter {
     pub fn enable_replica(&mut self) -> &mut OnlineReplica {
         self.replica.get_or_insert_with(|| {
             let mut replica = OnlineReplica::default();
-            self.file.entries().for_each(|entry| replica.record(entry, true));
+            for entry in self.file.entries() {
+                replica.record(entry, true);
+            }
             replica
         })
     }
 
     /// Records a connection whose end has to be reported. Returns the result of [`OnlineFile::insert`].
     pub fn track(&mut self, entry: &OnlineEntry) -> u64 {
-        if let Some(replica) = self.replica.as_mut().filter(|_| !self.file.contains(entry.conn)) {
+        if let Some(replica) = &mut self.replica
+            && !self.file.contains(entry.conn)
+        {
             replica.record(entry.clone(), true);
         }
         self.file.insert(entry.conn, entry.device_flag, &entry.uid)

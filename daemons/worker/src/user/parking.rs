@@ -49,10 +49,7 @@ impl UserWorker {
         close_token: SettleToken,
         output: &mut impl Output,
     ) -> bool {
-        let is_its_connect = |work: &WorkItem| {
-            work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn)
-        };
-        let Some(index) = self.parked.iter().position(is_its_connect) else { return false };
+        let Some(index) = self.parked.iter().position(|work| is_connect_of(work, conn)) else { return false };
         if let Some(work_item) = self.parked.remove(index) {
             output.settle(work_item.settle_token);
         }
@@ -81,4 +78,8 @@ impl UserWorker {
             }
         }
     }
+}
+
+fn is_connect_of(work: &WorkItem, conn: ConnId) -> bool {
+    work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn)
 }

@@ -92,12 +92,15 @@ impl<'a> ExpectedConversation<'a> {
         } else {
             // The chat was hidden from this user by mistake, so its messages were not read.
             let was_hidden = if is_member { stored.is_some() } else { pass == Pass::Repair };
-            change.read = change.read.filter(|_| !was_hidden);
+            if was_hidden {
+                change.read = None;
+            }
             let kinds = i32::from(self.kinds);
             self.membership == Membership::Denied || stored.is_some_and(|row| row.kinds & kinds == kinds)
         };
-        let channel = self.channel.clone();
-        (!is_as_expected)
-            .then(|| rules::conversation_command(&self.uid, channel, self.kinds, MergeMode::IfMissing, change))
+        if is_as_expected {
+            return None;
+        }
+        Some(rules::conversation_command(&self.uid, self.channel.clone(), self.kinds, MergeMode::IfMissing, change))
     }
 }

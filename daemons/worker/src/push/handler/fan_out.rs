@@ -130,13 +130,17 @@ impl PushWorker {
     fn add_receiver(&mut self, index: usize, uid: &str, ctx: &FanOut<'_>) {
         if !self.add_conn(index, uid, ctx) {
             // A client that supports EVENTs got the message at the start of the stream, and may not have confirmed it.
-            if let Some(conn) = self.sessions.conn_mut(index).filter(|_| ctx.template.is_stream_end()) {
+            if ctx.template.is_stream_end()
+                && let Some(conn) = self.sessions.conn_mut(index)
+            {
                 conn.unacked.replace_deliver(ctx.message_id, ctx.body, uid);
             }
             return;
         }
         if let Some(conn) = self.sessions.conn_mut(index).filter(|conn| conn.device_level == DeviceLevel::MASTER) {
-            ctx.command.iter().for_each(|command| conn.sent_commands.push(command));
+            if let Some(command) = &ctx.command {
+                conn.sent_commands.push(command);
+            }
             // Users of suspended apps were already reported together with the other offline receivers.
             if !conn.suspended && ctx.may_be_missed(uid) {
                 conn.unacked.mark_last_reportable();

@@ -34,10 +34,10 @@ impl PushWorker {
     /// Finds connections that have not acknowledged a message for `webhook.offlineAfter`. Phones keep the connection of
     /// a suspended app open.
     pub(super) fn detect_suspended(&mut self, now: Now) {
-        let Some(suspend_after_ms) = self.policy.suspend_after_ms.filter(|_| now.mono_ms >= self.next_suspend_scan_ms)
-        else {
+        let Some(suspend_after_ms) = self.policy.suspend_after_ms else { return };
+        if now.mono_ms < self.next_suspend_scan_ms {
             return;
-        };
+        }
         let period_ms = SUSPEND_SCAN_INTERVAL_MS.min(suspend_after_ms / 5);
         let was_paused = now.mono_ms > self.next_suspend_scan_ms.saturating_add(period_ms);
         self.next_suspend_scan_ms = now.mono_ms.saturating_add(period_ms);

@@ -161,7 +161,7 @@ fn rank(sort: SortBy, session: &Session, stats: &ConnStats) -> u64 {
         SortBy::Id => stats.conn.0,
         // COMPAT: sorts by the time of the login, so the oldest connection comes first.
         SortBy::Uptime => session.login_ms,
-        SortBy::Version => session.version.get().into(),
+        SortBy::Version => session.protocol.version().get().into(),
         SortBy::InMsgs => stats.traffic.received.msgs.into(),
         SortBy::OutMsgs => stats.traffic.sent.msgs.into(),
         SortBy::InMsgBytes => stats.traffic.received.msg_bytes,
@@ -186,7 +186,7 @@ fn connection_row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) 
         device_id: session.device_id.to_string(),
         device_flag: session.device_flag.0.into(),
         device_level: session.device_level.0.into(),
-        version: session.version.get().into(),
+        version: session.protocol.version().get().into(),
         peer: stats.peer.to_string(),
         up_ms: now_ms.saturating_sub(session.login_ms),
         idle_ms: now_ms.saturating_sub(stats.last_active_ms),
@@ -200,7 +200,7 @@ fn connection_row(rank: u64, session: &Session, stats: &ConnStats, now_ms: u64) 
         in_packet_bytes: received.packet_bytes,
         out_packet_bytes: sent.packet_bytes,
         rank,
-        json: session.json,
+        json: session.protocol.is_json(),
     }
 }
 

@@ -312,8 +312,8 @@ impl Hub {
         let body = self.encoder.encode(&item::Connect {
             conn: login.location.conn,
             accepted_ms: login.accepted_ms,
-            version: login.version.get(),
-            json: login.json,
+            version: login.protocol.version().get(),
+            json: login.protocol.is_json(),
             device_flag: connect.device_flag,
             client_timestamp_ms: connect.client_timestamp,
             device_id: &connect.device_id,

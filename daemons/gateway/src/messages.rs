@@ -12,8 +12,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use wk_link::Kind;
-use wk_link::item::Receipt;
-use wk_types::{Bucket, ConnId, JsonDialect, MessageId, ProcessAddr};
+use wk_link::item::{ClientProtocol, Receipt};
+use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
 use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, Flags, Sub, Version};
 
@@ -68,11 +68,7 @@ pub struct Login {
     pub location: ConnLocation,
     /// The CONNECT frame. Its uid has been validated.
     pub connect: Connect,
-    /// Negotiated protocol version.
-    pub version: Version,
-    /// The client uses JSON-RPC.
-    pub json: bool,
-    pub dialect: JsonDialect,
+    pub protocol: ClientProtocol<Version>,
     /// JSON-RPC: id of the request.
     pub id: Option<Id>,
     /// Address of the client, only for display.

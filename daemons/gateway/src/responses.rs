@@ -1,6 +1,6 @@
 //! Encodes responses to clients, in the protocol version of the connection or as JSON-RPC.
 
-use wk_link::item;
+use wk_link::item::{self, ClientProtocol};
 use wk_types::{JsonDialect, Reason};
 use wk_wire::jsonrpc::{Id, notices, results};
 use wk_wire::{Connack, Disconnect, Event, Sendack, Suback, Version, encode};
@@ -17,18 +17,18 @@ pub fn append_connack(
     settings: &Settings,
 ) {
     let frame = Connack {
-        server_version: session.version.get(),
+        server_version: session.protocol.version().get(),
         time_diff: connack.time_diff_ms,
         reason: connack.reason,
         server_key: connack.server_key.to_owned(),
         salt: connack.salt.to_owned(),
         node_id: u64::from(settings.node.0),
     };
-    match (session.json, id) {
-        (true, Some(id)) => results::connect(out, id, &frame, session.dialect.into()),
-        (true, None) => {}
-        (false, _) => {
-            if let Err(err) = encode::connack(out, &frame, session.version) {
+    match (session.protocol, id) {
+        (ClientProtocol::JsonRpc { dialect, .. }, Some(id)) => results::connect(out, id, &frame, dialect.into()),
+        (ClientProtocol::JsonRpc { .. }, None) => {}
+        (ClientProtocol::Binary { version, .. }, _) => {
+            if let Err(err) = encode::connack(out, &frame, version) {
                 tracing::error!(%err, "connack was not encoded");
             }
         }
@@ -37,18 +37,17 @@ pub fn append_connack(
 
 /// Encodes the response to a refused CONNECT: a CONNACK in the client's protocol version, or a JSON-RPC error.
 pub fn encode_login_refusal(
-    json: bool,
-    version: Version,
+    protocol: ClientProtocol<Version>,
     id: Option<&Id>,
     reason: Reason,
     time_diff: i64,
     settings: &Settings,
 ) -> Vec<u8> {
     let mut frame = Vec::new();
-    if json {
+    let ClientProtocol::Binary { version, .. } = protocol else {
         results::refused(&mut frame, id, reason);
         return frame;
-    }
+    };
     let connack = Connack {
         server_version: version.get(),
         time_diff,
@@ -65,22 +64,17 @@ pub fn encode_login_refusal(
 }
 
 /// Appends the response to a SEND. Appends nothing if the SEND was a JSON-RPC notification.
-pub fn append_sendack(
-    out: &mut Vec<u8>,
-    json: bool,
-    version: Version,
-    dialect: JsonDialect,
-    id: Option<&Id>,
-    sendack: &Sendack<'_>,
-) {
-    match (json, id) {
+pub fn append_sendack(out: &mut Vec<u8>, protocol: ClientProtocol<Version>, id: Option<&Id>, sendack: &Sendack<'_>) {
+    match (protocol, id) {
         // COMPAT: the SDKs that use these dialects take every result for a success.
-        (true, Some(_)) if dialect != JsonDialect::V2 && !sendack.reason.is_success() => {
+        (ClientProtocol::JsonRpc { dialect, .. }, Some(_))
+            if dialect != JsonDialect::V2 && !sendack.reason.is_success() =>
+        {
             results::refused(out, id, sendack.reason)
         }
-        (true, Some(id)) => results::send(out, id, sendack, dialect.into()),
-        (true, None) => {}
-        (false, _) if encode::sendack(out, sendack, version).is_err() => {
+        (ClientProtocol::JsonRpc { dialect, .. }, Some(id)) => results::send(out, id, sendack, dialect.into()),
+        (ClientProtocol::JsonRpc { .. }, None) => {}
+        (ClientProtocol::Binary { version, .. }, _) if encode::sendack(out, sendack, version).is_err() => {
             // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can
             // also identify the SEND by `client_seq`.
             let without_msg_no = Sendack { client_msg_no: "", ..*sendack };
@@ -88,23 +82,16 @@ pub fn append_sendack(
                 tracing::error!(%err, "sendack was not encoded");
             }
         }
-        (false, _) => {}
+        (ClientProtocol::Binary { .. }, _) => {}
     }
 }
 
 /// Appends the response to a SUB. Appends nothing if the SUB was a JSON-RPC notification.
-pub fn append_suback(
-    out: &mut Vec<u8>,
-    json: bool,
-    version: Version,
-    dialect: JsonDialect,
-    id: Option<&Id>,
-    suback: &Suback,
-) {
-    match (json, id) {
-        (true, Some(id)) => results::subscription(out, id, suback, dialect.into()),
-        (true, None) => {}
-        (false, _) => {
+pub fn append_suback(out: &mut Vec<u8>, protocol: ClientProtocol<Version>, id: Option<&Id>, suback: &Suback) {
+    match (protocol, id) {
+        (ClientProtocol::JsonRpc { dialect, .. }, Some(id)) => results::subscription(out, id, suback, dialect.into()),
+        (ClientProtocol::JsonRpc { .. }, None) => {}
+        (ClientProtocol::Binary { version, .. }, _) => {
             // The strings came from a client frame, so they fit into a frame.
             if let Err(err) = encode::suback(out, suback, version) {
                 tracing::error!(%err, "suback was not encoded");
@@ -114,22 +101,28 @@ pub fn append_suback(
 }
 
 /// Appends the EVENT that tells a client that it will get updates of edited messages.
-pub fn append_edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: JsonDialect) {
+pub fn append_edits_ready(out: &mut Vec<u8>, protocol: ClientProtocol<Version>) {
     let timestamp = wk_base::clock::unix_ms();
     let event = Event { id: "message_updates", kind: "message_updates.ready", timestamp, data: br#"{"enabled":true}"# };
-    if json {
-        notices::event(out, &event, dialect.into());
-    } else if let Err(err) = encode::event(out, &event, version) {
-        tracing::error!(%err, "event was not encoded");
+    match protocol {
+        ClientProtocol::JsonRpc { dialect, .. } => notices::event(out, &event, dialect.into()),
+        ClientProtocol::Binary { version, .. } => {
+            if let Err(err) = encode::event(out, &event, version) {
+                tracing::error!(%err, "event was not encoded");
+            }
+        }
     }
 }
 
 /// Appends a DISCONNECT.
 pub fn append_disconnect(out: &mut Vec<u8>, session: &Session, reason: Reason, text: &str) {
     let disconnect = Disconnect { reason, text: text.to_owned() };
-    if session.json {
-        notices::disconnect(out, &disconnect, session.dialect.into());
-    } else if let Err(err) = encode::disconnect(out, &disconnect, session.version) {
-        tracing::error!(%err, "disconnect was not encoded");
+    match session.protocol {
+        ClientProtocol::JsonRpc { dialect, .. } => notices::disconnect(out, &disconnect, dialect.into()),
+        ClientProtocol::Binary { version, .. } => {
+            if let Err(err) = encode::disconnect(out, &disconnect, version) {
+                tracing::error!(%err, "disconnect was not encoded");
+            }
+        }
     }
 }

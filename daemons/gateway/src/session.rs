@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
 use bytes::Bytes;
-use wk_link::item;
+use wk_link::item::{self, ClientProtocol};
 use wk_proto::gateway::v1 as pb;
 use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, JsonDialect};
 use wk_wire::Version;
@@ -46,13 +46,8 @@ pub struct Session {
     pub device_flag: DeviceFlag,
     /// Master or slave device. Set when the login is accepted.
     pub device_level: DeviceLevel,
-    /// Negotiated protocol version.
-    pub version: Version,
-    /// The client uses JSON-RPC.
-    pub json: bool,
-    pub dialect: JsonDialect,
-    /// Payloads are encrypted.
-    pub encrypted: bool,
+    /// Protocol of the client. Encryption is set when the login is accepted.
+    pub protocol: ClientProtocol<Version>,
     /// AES-128 key; zero without encryption.
     pub aes_key: [u8; 16],
     /// AES-CBC initialization vector.
@@ -79,10 +74,7 @@ impl Session {
             device_id: login.connect.device_id.as_str().into(),
             device_flag: login.connect.device_flag,
             device_level: DeviceLevel::SLAVE,
-            version: login.version,
-            json: login.json,
-            dialect: login.dialect,
-            encrypted: false,
+            protocol: login.protocol,
             aes_key: [0; 16],
             aes_iv: [0; 16],
             has_valid_token: false,
@@ -100,7 +92,7 @@ impl Session {
     /// Returns the keys for encrypting payloads; `None`: this connection uses no payload encryption.
     #[must_use]
     pub fn keys(&self) -> Option<SessionKeys> {
-        if !self.encrypted || self.json {
+        if !self.protocol.is_encrypted() {
             return None;
         }
         SessionKeys::from_bytes([self.aes_key, self.aes_iv].as_flattened())
@@ -110,10 +102,7 @@ impl Session {
     pub fn to_item(&self) -> item::Session<'_> {
         item::Session {
             conn: self.location.conn,
-            version: self.version.get(),
-            json: self.json,
-            encrypted: self.encrypted,
-            dialect: self.dialect,
+            protocol: self.protocol.with_version(self.protocol.version().get()),
             has_valid_token: self.has_valid_token,
             device_flag: self.device_flag,
             device_level: self.device_level,
@@ -137,10 +126,7 @@ impl Session {
             device_id,
             device_flag,
             device_level,
-            version,
-            json,
-            dialect,
-            encrypted,
+            protocol,
             aes_key,
             aes_iv,
             has_valid_token,
@@ -163,11 +149,11 @@ impl Session {
             device_id: device_id.to_string(),
             device_flag: device_flag.0.into(),
             device_level: device_level.0.into(),
-            version: version.get().into(),
-            json: *json,
-            both_spellings: dialect.has_snake_case(),
-            v3_dialect: *dialect == JsonDialect::V3,
-            encrypted: *encrypted,
+            version: protocol.version().get().into(),
+            json: protocol.is_json(),
+            both_spellings: protocol.dialect().has_snake_case(),
+            v3_dialect: protocol.dialect() == JsonDialect::V3,
+            encrypted: protocol.is_encrypted(),
             aes_key: Bytes::copy_from_slice(aes_key),
             aes_iv: Bytes::copy_from_slice(aes_iv),
             has_token: *has_valid_token,
@@ -206,6 +192,13 @@ impl Session {
             (3, _) => LoginState::Refused,
             _ => return None,
         };
+        let version = Version::negotiate(u8::try_from(version).ok()?);
+        let dialect = JsonDialect::new(both_spellings, v3_dialect);
+        let protocol = if json {
+            ClientProtocol::JsonRpc { version, dialect }
+        } else {
+            ClientProtocol::Binary { version, encrypted, requested_dialect: dialect }
+        };
         let channels: HashSet<Box<str>> = channels.into_iter().map(Into::into).collect();
         Some(Self {
             location,
@@ -215,10 +208,7 @@ impl Session {
             device_id: device_id.into(),
             device_flag: DeviceFlag(u8::try_from(device_flag).ok()?),
             device_level: DeviceLevel(u8::try_from(device_level).ok()?),
-            version: Version::negotiate(u8::try_from(version).ok()?),
-            json,
-            dialect: JsonDialect::new(both_spellings, v3_dialect),
-            encrypted,
+            protocol,
             aes_key: aes_key.as_ref().try_into().ok()?,
             aes_iv: aes_iv.as_ref().try_into().ok()?,
             has_valid_token,

@@ -7,7 +7,7 @@ pub use wk_link::gateways::{GatewayIncarnation, GatewayTracker, SessionFilter};
 
 /// Session keys that a gateway reported; `None` if payloads are not encrypted.
 pub fn session_keys(session: &Session<'_>) -> Option<SessionKeys> {
-    if !session.encrypted {
+    if !session.protocol.is_encrypted() {
         return None;
     }
     SessionKeys::from_bytes([session.aes_key, session.aes_iv].as_flattened())

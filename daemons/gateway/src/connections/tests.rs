@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 use wk_link::{Kind, item};
-use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, JsonDialect, ProcessAddr, Reason};
+use wk_types::{Bucket, ConnId, DeviceFlag, DeviceLevel, ProcessAddr, Reason};
 use wk_wire::{Connect, Version};
 
 use super::*;
@@ -66,9 +66,7 @@ fn login(location: ConnLocation, uid: &str) -> Login {
     Login {
         location,
         connect,
-        version: Version::V5,
-        json: false,
-        dialect: JsonDialect::V2,
+        protocol: item::ClientProtocol::binary(Version::V5),
         id: None,
         peer: "p".into(),
         accepted_ms: 1,

@@ -68,8 +68,7 @@ impl Hub {
                 return self.commands.push(Command::Close(session.location, CloseReason::Refused));
             }
             let frame = encode_login_refusal(
-                session.json,
-                session.version,
+                session.protocol,
                 id.as_ref(),
                 connack.reason,
                 connack.time_diff_ms,
@@ -79,7 +78,7 @@ impl Hub {
             return self.commands.push(Command::Connack(session.location, frame.into(), false));
         }
         session.device_level = connack.device_level;
-        session.encrypted = connack.encrypted;
+        session.protocol = session.protocol.with_encryption(connack.encrypted);
         session.aes_key = connack.aes_key;
         session.aes_iv = connack.aes_iv;
         session.has_valid_token = connack.has_valid_token;
@@ -161,7 +160,7 @@ impl Hub {
                 continue;
             };
             let location = session.location;
-            let version = session.version;
+            let version = session.protocol.version();
             if let Some(keys) = session.keys() {
                 let (recv, _) = parsed.get_or_insert_with(|| (decode_recv(frame, version), version));
                 if recv.is_some() {
@@ -218,21 +217,14 @@ impl Hub {
             return self.commands.push(Command::Sendack(location, Bytes::new(), size_bytes, accepted_us));
         };
         session.last_sendack_ms = Some(self.now_ms);
-        let client_msg_no = if session.version.has_wide_seq() {
+        let client_msg_no = if session.protocol.version().has_wide_seq() {
             item::Send::decode(&body).map_or("", |send| send.client_msg_no)
         } else {
             ""
         };
         let sendack = Sendack { flags, message_id, client_seq, message_seq, reason, client_msg_no };
         self.scratch.clear();
-        responses::append_sendack(
-            &mut self.scratch,
-            session.json,
-            session.version,
-            session.dialect,
-            id.as_deref(),
-            &sendack,
-        );
+        responses::append_sendack(&mut self.scratch, session.protocol, id.as_deref(), &sendack);
         self.metrics.sendack.add(self.scratch.len());
         if reason != Reason::SUCCESS {
             self.metrics.sends_refused.inc();

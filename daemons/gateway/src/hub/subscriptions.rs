@@ -38,15 +38,13 @@ impl Hub {
         }
         session.subscribed_channels.take_if(|channels| channels.is_empty());
         let bucket = session.bucket;
-        let json = session.json;
-        let version = session.version;
-        let dialect = session.dialect;
+        let protocol = session.protocol;
         let body = self.encoder.encode(&item::Subscription { conn: location.conn, channel_id: &sub.channel_id });
         let suback = Suback::to(sub, refusal.unwrap_or(Reason::SUCCESS));
         self.scratch.clear();
         match is_edits_channel {
-            true => responses::append_edits_ready(&mut self.scratch, json, version, dialect),
-            false => responses::append_suback(&mut self.scratch, json, version, dialect, id.as_ref(), &suback),
+            true => responses::append_edits_ready(&mut self.scratch, protocol),
+            false => responses::append_suback(&mut self.scratch, protocol, id.as_ref(), &suback),
         }
         let frame = self.frame_encoder.copy(&self.scratch);
         if refusal.is_some() {

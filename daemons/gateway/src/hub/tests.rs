@@ -3,7 +3,7 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use wk_link::ResponseValidity;
 use wk_link::sender::Ticket;
-use wk_types::{ChannelType, DeviceFlag, DeviceLevel, JsonDialect, ProcessAddr, Reason};
+use wk_types::{ChannelType, DeviceFlag, DeviceLevel, ProcessAddr, Reason};
 use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, ServerFrame, Version, decode_server, frame};
 
@@ -124,13 +124,12 @@ impl Fixture {
             client_timestamp: 5,
             client_key: String::new(),
         };
+        let protocol = item::ClientProtocol::binary(Version::negotiate(version));
         self.hub.shared.inc_pre_login_conns();
         self.hub.on_event(Event::Login(Box::new(Login {
             location: LOCATION,
             connect,
-            version: Version::negotiate(version),
-            json,
-            dialect: JsonDialect::V2,
+            protocol: if json { protocol.to_json_rpc() } else { protocol },
             id: json.then(|| Id::string("1")),
             peer: "p".into(),
             accepted_ms: 1,

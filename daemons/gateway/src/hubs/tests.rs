@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use wk_link::item::{self, Body, Encoder};
 use wk_link::sender::Ticket;
 use wk_link::{ResponseValidity, RetainUntil};
-use wk_types::{DeviceFlag, DeviceLevel, JsonDialect, MessageId, NodeId, Reason};
+use wk_types::{DeviceFlag, DeviceLevel, MessageId, NodeId, Reason};
 use wk_wire::{Connect, Flags, Version};
 
 use super::*;
@@ -128,9 +128,7 @@ fn login(location: ConnLocation) -> Event {
     Event::Login(Box::new(Login {
         location,
         connect,
-        version: Version::V5,
-        json: false,
-        dialect: JsonDialect::V2,
+        protocol: item::ClientProtocol::binary(Version::V5),
         id: None,
         peer: "p".into(),
         accepted_ms: 1,

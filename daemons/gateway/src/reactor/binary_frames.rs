@@ -41,7 +41,7 @@ impl Conn {
             return Err(CloseRequest::MALFORMED);
         }
         let body = head.body(raw).unwrap_or_default();
-        let frame = decode_client(head, body, self.version).map_err(|_| CloseRequest::MALFORMED)?;
+        let frame = decode_client(head, body, self.protocol.version()).map_err(|_| CloseRequest::MALFORMED)?;
         if !matches!(frame, ClientFrame::Send(_)) {
             self.traffic.received.record_packet(raw.len());
         }
@@ -78,7 +78,7 @@ impl Conn {
             return Ok(0);
         };
         let body = head.body(rest).unwrap_or_default();
-        match decode_client(&head, body, self.version).map_err(|_| CloseRequest::MALFORMED)? {
+        match decode_client(&head, body, self.protocol.version()).map_err(|_| CloseRequest::MALFORMED)? {
             ClientFrame::Send(send) if is_overdue => self.shed_send(&send, None, total, cx),
             ClientFrame::Send(send) => self.forward_send(&send, None, total, cx),
             _ => {}

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use wk_admission::Admission;
-use wk_link::item::{Encoder, Receipt};
-use wk_types::{Bucket, JsonDialect, Reason};
+use wk_link::item::{ClientProtocol, Encoder, Receipt};
+use wk_types::{Bucket, Reason};
 use wk_wire::jsonrpc::{Id, Splitter};
 use wk_wire::{Connect, Recvack, Version, ids};
 
@@ -117,13 +117,12 @@ pub(super) struct Conn {
     pub(super) location: ConnLocation,
     pub(super) stage: Stage,
     pub(super) transport: Transport,
-    pub(super) json: bool,
+    /// Counts as binary until the first byte shows JSON-RPC. Never encrypted, because only the hub has the keys.
+    pub(super) protocol: ClientProtocol<Version>,
     pub(super) registration: HubRegistration,
     /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids,
     /// a full link, or a TLS handshake that is delayed by a reexec to a new gateway program.
     pub(super) awaits_resume: bool,
-    pub(super) version: Version,
-    pub(super) dialect: JsonDialect,
     pub(super) bucket: Bucket,
     /// Set by the CONNECT.
     pub(super) uid: Box<str>,
@@ -185,11 +184,9 @@ impl Conn {
             location,
             stage: Stage::ProxyHeader,
             transport,
-            json: false,
+            protocol: ClientProtocol::binary(Version::default()).with_dialect(settings.json_dialect),
             registration: HubRegistration::Unregistered,
             awaits_resume: false,
-            version: Version::default(),
-            dialect: settings.json_dialect,
             bucket: Bucket::default(),
             uid: Box::default(),
             peer,
@@ -252,7 +249,7 @@ impl Conn {
         cx: &mut ConnContext<'_>,
     ) -> Result<(), CloseRequest> {
         cx.metrics.connect.add(len);
-        self.version = Version::negotiate(connect.version);
+        self.protocol = self.protocol.with_version(Version::negotiate(connect.version));
         let refusal = if self.registration == HubRegistration::OverFdLimit {
             Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit))
         } else {
@@ -270,9 +267,7 @@ impl Conn {
         cx.events.push(Event::Login(Box::new(Login {
             location: self.location,
             connect,
-            version: self.version,
-            json: self.json,
-            dialect: self.dialect,
+            protocol: self.protocol,
             id,
             peer: self.peer.to_string(),
             accepted_ms: self.accepted_ms,
@@ -285,7 +280,7 @@ impl Conn {
     /// the SDK for Flutter does not notice a closed socket. Other logins get no response, because the SDKs for
     /// JavaScript retry after a close, but not after a refusal.
     pub(super) fn abort(&mut self, request: CloseRequest, cx: &mut ConnContext<'_>) -> CloseRequest {
-        if self.stage != Stage::AwaitingConnack || self.is_ws || self.json {
+        if self.stage != Stage::AwaitingConnack || self.is_ws || self.protocol.is_json() {
             return request;
         }
         self.refuse_login(None, Reason::SYSTEM_ERROR, 0, cx);
@@ -294,7 +289,7 @@ impl Conn {
 
     /// Writes a CONNACK that refuses the login.
     fn refuse_login(&mut self, id: Option<&Id>, reason: Reason, time_diff: i64, cx: &mut ConnContext<'_>) {
-        let frame = encode_login_refusal(self.json, self.version, id, reason, time_diff, cx.settings);
+        let frame = encode_login_refusal(self.protocol, id, reason, time_diff, cx.settings);
         cx.metrics.connack.add(frame.len());
         self.write_frame(&frame, cx);
     }
@@ -305,7 +300,7 @@ impl Conn {
         self.stage = Stage::Open;
         self.traffic = Traffic::AFTER_LOGIN;
         match self.parked.take() {
-            Some(parked) if self.json => {
+            Some(parked) if self.protocol.is_json() => {
                 self.handle_parked_json(parked.bytes.get(parked.offset..).unwrap_or_default(), cx)
             }
             Some(parked) => {
@@ -319,7 +314,7 @@ impl Conn {
     pub(super) fn write_recv(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
         self.unacked_recvs = (self.unacked_recvs + 1).min(UNACKED_RECVS_MAX);
         self.traffic.sent.record_message(frame.len());
-        append_frame(cx.out, self.is_ws, self.json, frame);
+        append_frame(cx.out, self.is_ws, self.protocol, frame);
     }
 
     /// Handles a RECVACK. If the client sends more RECVACKs than it has got RECVs, the extra ones are ignored
@@ -337,7 +332,7 @@ impl Conn {
         if !frame.is_empty() {
             self.traffic.sent.record_packet(frame.len());
         }
-        append_frame(cx.out, self.is_ws, self.json, frame);
+        append_frame(cx.out, self.is_ws, self.protocol, frame);
     }
 
     /// Writes the frame that `write` encodes into the scratch buffer. Otherwise the same as [`Conn::write_frame`].
@@ -347,7 +342,7 @@ impl Conn {
         if !cx.scratch.is_empty() {
             self.traffic.sent.record_packet(cx.scratch.len());
         }
-        append_frame(cx.out, self.is_ws, self.json, cx.scratch);
+        append_frame(cx.out, self.is_ws, self.protocol, cx.scratch);
     }
 
     /// True when the hub knows the connection, so that its end must be reported.
@@ -381,12 +376,12 @@ impl Conn {
 }
 
 /// Appends a frame to `out`. If `is_ws` is true, a WebSocket header is written before it.
-pub(super) fn append_frame(out: &mut Vec<u8>, is_ws: bool, json: bool, frame: &[u8]) {
+pub(super) fn append_frame(out: &mut Vec<u8>, is_ws: bool, protocol: ClientProtocol<Version>, frame: &[u8]) {
     if frame.is_empty() {
         return;
     }
     if is_ws {
-        ws::write_header(out, if json { Opcode::Text } else { Opcode::Binary }, frame.len());
+        ws::write_header(out, if protocol.is_json() { Opcode::Text } else { Opcode::Binary }, frame.len());
     }
     out.extend_from_slice(frame);
 }

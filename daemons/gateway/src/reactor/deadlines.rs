@@ -93,7 +93,7 @@ impl Conn {
                 // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets
                 // the full timeout again. A binary login also waits for stalled storage, because the SDK for Flutter
                 // does not retry.
-                let extended_ms = match !self.json || cx.shared.is_bucket_unavailable(self.bucket) {
+                let extended_ms = match !self.protocol.is_json() || cx.shared.is_bucket_unavailable(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_timeout_ms,
                     false => cx.shared.last_unavailable_ms() + cx.settings.login_timeout_ms,
                 };

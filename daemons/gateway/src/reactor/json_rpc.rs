@@ -79,7 +79,8 @@ impl Conn {
         }
         match method {
             Method::Connect(connect) if self.stage == Stage::AwaitingConnect => {
-                self.dialect = JsonDialect::new(dialect == Dialect::Both, self.dialect == JsonDialect::V3);
+                let is_v3 = self.protocol.dialect() == JsonDialect::V3;
+                self.protocol = self.protocol.with_dialect(JsonDialect::new(dialect == Dialect::Both, is_v3));
                 self.on_connect(connect, id, text.len(), cx)
             }
             _ if self.stage == Stage::AwaitingConnect => {

@@ -27,14 +27,14 @@ impl Conn {
             }
         };
         let mut frame = Vec::new();
-        append_suback(&mut frame, self.json, self.version, self.dialect, id.as_ref(), &Suback::to(sub, reason));
+        append_suback(&mut frame, self.protocol, id.as_ref(), &Suback::to(sub, reason));
         self.write_frame(&frame, cx);
     }
 
     /// Handles an EVENT from the client. The type `message_updates.enable` subscribes it to updates of edited messages.
     /// Other types are ignored.
     pub(super) fn on_client_event(&mut self, kind: &str, cx: &mut ConnContext<'_>) {
-        let supports_events = self.json || self.version.has_event();
+        let supports_events = self.protocol.is_json() || self.protocol.version().has_event();
         if kind != "message_updates.enable" || !supports_events || self.pending_subs >= PENDING_SUBS_MAX {
             return;
         }

@@ -1,6 +1,7 @@
 //! Turns the bytes of a socket into the byte stream of the client protocol. Handles the PROXY header, TLS, the HTTP
 //! upgrade and WebSocket frames, and detects whether the client uses the binary protocol or JSON-RPC.
 
+use wk_link::item::ClientProtocol;
 use wk_wire::detect::{Detect, Options, ProxyMode, detect};
 use wk_wire::jsonrpc::{ErrorCode, SplitError, Splitter, results};
 use wk_wire::limits::JSON_BYTES_MAX;
@@ -151,7 +152,9 @@ impl Conn {
             Upgrade::Accept { consumed, response, forwarded, dialect } => {
                 cx.out.extend_from_slice(&response);
                 self.peer = forwarded.unwrap_or(self.peer);
-                self.dialect = dialect.unwrap_or(self.dialect);
+                if let Some(dialect) = dialect {
+                    self.protocol = self.protocol.with_dialect(dialect);
+                }
                 self.ws_decoder = Some(Box::default());
                 self.is_ws = true;
                 self.stage = Stage::DetectProtocol;
@@ -193,7 +196,7 @@ impl Conn {
         match event {
             WsEvent::NeedMore => return Ok(false),
             WsEvent::Data => self.on_protocol_bytes(payload, cx)?,
-            WsEvent::MessageEnd if self.json => self.on_json_message(cx)?,
+            WsEvent::MessageEnd if self.protocol.is_json() => self.on_json_message(cx)?,
             WsEvent::MessageEnd | WsEvent::Pong => {}
             WsEvent::Ping => {
                 ws::write_header(cx.out, Opcode::Pong, payload.len());
@@ -206,7 +209,7 @@ impl Conn {
 
     /// Handles bytes of the client protocol's stream.
     fn on_protocol_bytes(&mut self, bytes: &[u8], cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
-        if self.json && self.is_ws {
+        if self.protocol.is_json() && self.is_ws {
             // Only buffer the bytes. JSON texts are parsed when their WebSocket message is complete.
             self.input.extend_from_slice(bytes);
         } else if self.input.is_empty() {
@@ -223,12 +226,12 @@ impl Conn {
         }
         let max = match self.stage {
             Stage::DetectProtocol | Stage::AwaitingConnect => CONNECT_BYTES_MAX,
-            _ if self.json => JSON_INPUT_BYTES_MAX,
+            _ if self.protocol.is_json() => JSON_INPUT_BYTES_MAX,
             _ => INPUT_BYTES_MAX,
         };
         match self.input.len() {
             len if len <= max => Ok(()),
-            _ if self.json => Err(self.fail_json_stream(SplitError::OverLimit(max), cx)),
+            _ if self.protocol.is_json() => Err(self.fail_json_stream(SplitError::OverLimit(max), cx)),
             _ => Err(CloseRequest::MALFORMED),
         }
     }
@@ -242,7 +245,7 @@ impl Conn {
                 Detect::Binary => {}
                 Detect::Json { skip } => {
                     skipped = skip;
-                    self.json = true;
+                    self.protocol = self.protocol.to_json_rpc();
                     if !self.is_ws {
                         self.json_splitter = Some(Box::new(Splitter::new(JSON_BYTES_MAX)));
                     }
@@ -252,10 +255,10 @@ impl Conn {
             self.stage = Stage::AwaitingConnect;
         }
         let rest = bytes.get(skipped..).unwrap_or_default();
-        let consumed = match (self.json, self.is_ws) {
-            (false, _) => self.handle_binary_frames(rest, cx)?,
-            (true, false) => self.handle_json_stream(rest, cx)?,
-            (true, true) => 0,
+        let consumed = match self.protocol {
+            ClientProtocol::Binary { .. } => self.handle_binary_frames(rest, cx)?,
+            ClientProtocol::JsonRpc { .. } if self.is_ws => 0,
+            ClientProtocol::JsonRpc { .. } => self.handle_json_stream(rest, cx)?,
         };
         Ok(skipped + consumed)
     }

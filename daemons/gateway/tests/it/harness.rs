@@ -224,9 +224,7 @@ impl Harness {
             Event::Login(login) => Some(Login {
                 location: login.location,
                 connect: login.connect.clone(),
-                version: login.version,
-                json: login.json,
-                dialect: login.dialect,
+                protocol: login.protocol,
                 id: login.id.clone(),
                 peer: login.peer.clone(),
                 accepted_ms: login.accepted_ms,
@@ -262,17 +260,17 @@ impl Harness {
     pub(crate) fn write_connack(&self, login: &Login, reason: Reason) {
         let mut frame = Vec::new();
         let connack = Connack {
-            server_version: login.version.get(),
+            server_version: login.protocol.version().get(),
             time_diff: 0,
             reason,
             server_key: "k".into(),
             salt: "s".into(),
             node_id: 1,
         };
-        if login.json {
-            results::connect(&mut frame, login.id.as_ref().unwrap(), &connack, login.dialect.into());
+        if login.protocol.is_json() {
+            results::connect(&mut frame, login.id.as_ref().unwrap(), &connack, login.protocol.dialect().into());
         } else {
-            encode::connack(&mut frame, &connack, login.version).unwrap();
+            encode::connack(&mut frame, &connack, login.protocol.version()).unwrap();
         }
         self.post(login.location, Command::Connack(login.location, frame.into(), reason.is_success()));
     }

@@ -222,7 +222,7 @@ fn json_rpc_over_tcp(driver: Reactor) {
         b"  \r\n{\"method\":\"connect\",\"id\":\"1\",\"params\":{\"uid\":\"ann\"}}{\"method\":\"ping\",\"id\":2}",
     );
     let login = harness.next_login();
-    assert!(login.json);
+    assert!(login.protocol.is_json());
     harness.accept_login(&login);
     assert_eq!(client.read_json()["result"]["reasonCode"], 1);
     assert_eq!(client.read_json()["id"], 2);

@@ -11,6 +11,7 @@ use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::messages::CloseReason;
 use wk_gateway::responses::encode_login_refusal;
+use wk_link::item::ClientProtocol;
 use wk_types::Reason;
 use wk_wire::Version;
 
@@ -91,7 +92,8 @@ fn binary_login_waits_and_then_only_tcp_gets_reason_15(driver: Reactor) {
     phone.send(&connect_frame("ann"));
     let mut browser = Client::connect(harness.ws_addr);
     browser.send(&[UPGRADE_REQUEST, &ws_frame(true, 2, &connect_frame("ben"))].concat());
-    let refusal = encode_login_refusal(false, Version::V5, None, Reason::SYSTEM_ERROR, 0, &settings(driver));
+    let refusal =
+        encode_login_refusal(ClientProtocol::binary(Version::V5), None, Reason::SYSTEM_ERROR, 0, &settings(driver));
     assert_eq!(phone.read_to_end(), refusal);
     assert!(start.elapsed() >= Duration::from_millis(6_900), "{:?}", start.elapsed());
     assert!(!browser.read_to_end().windows(refusal.len()).any(|bytes| bytes == refusal));

@@ -15,6 +15,7 @@ mod frame;
 mod hook;
 mod message;
 mod notice;
+mod protocol;
 
 pub use clock::{send_accepted_ms, to_local_clock};
 pub use conn::{ConnClosed, Connack, Connect, Kick, Session, Subscription};
@@ -27,6 +28,7 @@ pub use message::{
     Send, Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
+pub use protocol::ClientProtocol;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {

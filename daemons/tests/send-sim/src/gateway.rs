@@ -17,9 +17,7 @@ use wk_link::outbox::Batch;
 use wk_link::sender::Ticket;
 use wk_link::{Attempt, Kind, ResponseValidity, RetainUntil, item};
 use wk_types::message_ids::first_id;
-use wk_types::{
-    Bucket, ChannelType, ConnId, Daemon, DeviceFlag, JsonDialect, MessageId, NodeId, Pool, ProcessAddr, Reason,
-};
+use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, MessageId, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, Flags, Version};
 use wk_worker::types::SettleToken;
@@ -70,9 +68,7 @@ impl Gateway {
                 client_timestamp: 0,
                 client_key: String::new(),
             },
-            version: Version::negotiate(5),
-            json: true,
-            dialect: JsonDialect::V2,
+            protocol: item::ClientProtocol::json_rpc(Version::negotiate(5)),
             id: Some(Id::string("login")),
             peer: "".into(),
             accepted_ms,

@@ -1,6 +1,6 @@
 //! EVENT frames (`docs/reference/client.md` §6.9).
 
-use wk_link::item::{Body as _, EventOut};
+use wk_link::item::{Body as _, ClientProtocol, EventOut};
 use wk_wire::jsonrpc;
 use wk_wire::{Event, encode};
 
@@ -50,16 +50,16 @@ impl PushWorker {
     /// frame.
     pub(super) fn add_event(&mut self, index: usize, event: &Event<'_>) {
         let Some(conn) = self.sessions.conn_mut(index) else { return };
-        if !conn.json && !conn.version.has_event() {
+        if !conn.supports_events() {
             self.counts.unsendable += 1;
             return;
         }
-        let added = self.frames.add(conn, ReceiverView::default(), |frame| {
-            if !conn.json {
-                return encode::event(frame, event, conn.version);
+        let added = self.frames.add(conn, ReceiverView::default(), |frame| match conn.protocol {
+            ClientProtocol::Binary { version, .. } => encode::event(frame, event, version),
+            ClientProtocol::JsonRpc { dialect, .. } => {
+                jsonrpc::notices::event(frame, event, dialect.into());
+                Ok(())
             }
-            jsonrpc::notices::event(frame, event, conn.dialect.into());
-            Ok(())
         });
         match added {
             Ok(_) => self.counts.events += 1,

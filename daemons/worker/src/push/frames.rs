@@ -2,8 +2,8 @@
 //! each gateway gets it once with the list of its connections.
 
 use bytes::Bytes;
-use wk_link::item::Encoder;
-use wk_types::{ConnId, JsonDialect, ProcessAddr};
+use wk_link::item::{ClientProtocol, Encoder};
+use wk_types::{ConnId, ProcessAddr};
 use wk_wire::{EncodeError, Version};
 
 use super::handler::Output;
@@ -23,10 +23,7 @@ pub struct ReceiverView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct FrameKey {
     gateway: ProcessAddr,
-    version: Version,
-    json: bool,
-    dialect: JsonDialect,
-    encrypted: bool,
+    protocol: ClientProtocol<Version>,
     view: ReceiverView,
 }
 
@@ -66,8 +63,7 @@ impl FrameBatch {
         view: ReceiverView,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<usize, EncodeError> {
-        let Conn { version, json, dialect, .. } = *conn;
-        let key = FrameKey { gateway: conn.gateway.addr, version, json, dialect, encrypted: conn.encrypted, view };
+        let key = FrameKey { gateway: conn.gateway.addr, protocol: conn.protocol, view };
         let existing = self.frames.iter().enumerate().find(|(_, (frame_key, _))| *frame_key == key);
         let (frame_index, frame_bytes) = match existing {
             Some((frame_index, (_, frame))) => (frame_index, frame.len()),

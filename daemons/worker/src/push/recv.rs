@@ -1,6 +1,6 @@
 //! Encodes RECVs (`docs/reference/client.md` §11.4).
 
-use wk_link::item::{Audience, Deliver, OfflineNotice, Receivers};
+use wk_link::item::{Audience, ClientProtocol, Deliver, OfflineNotice, Receivers};
 use wk_types::channel::{SYSTEM_UID, external_id};
 use wk_types::{ChannelType, JsonDialect, MessageSeq};
 use wk_wire::jsonrpc::notices;
@@ -131,7 +131,9 @@ impl<'a> RecvTemplate<'a> {
         let message = &self.deliver.message;
         // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted,
         // so they need no flag.
-        let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.encrypted);
+        let protocol = conn.protocol;
+        let setting =
+            Setting::for_recv(self.setting, protocol.version(), protocol.is_json() || protocol.is_encrypted());
         let stream = if setting.stream() {
             StreamRef {
                 no: message.stream_no,
@@ -157,12 +159,12 @@ impl<'a> RecvTemplate<'a> {
             topic: message.topic,
             payload: message.payload,
         };
-        if !conn.json {
-            return encode::recv(out, &recv, conn.version);
-        }
-        match conn.dialect {
-            JsonDialect::V2 | JsonDialect::SnakeCase => notices::recv(out, &recv, conn.dialect.into()),
-            JsonDialect::V3 => notices::recv_with_object(out, &recv, conn.dialect.into()),
+        match protocol {
+            ClientProtocol::Binary { version, .. } => encode::recv(out, &recv, version)?,
+            ClientProtocol::JsonRpc { dialect, .. } => match dialect {
+                JsonDialect::V2 | JsonDialect::SnakeCase => notices::recv(out, &recv, dialect.into()),
+                JsonDialect::V3 => notices::recv_with_object(out, &recv, dialect.into()),
+            },
         }
         Ok(())
     }
@@ -202,13 +204,11 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn conn(version: u8, json: bool, encrypted: bool) -> Conn {
+        let protocol = ClientProtocol::binary(version).with_encryption(encrypted);
         Conn::new(
             &wk_link::item::Session {
                 conn: ConnId(5),
-                version,
-                json,
-                encrypted,
-                dialect: JsonDialect::V2,
+                protocol: if json { protocol.to_json_rpc() } else { protocol },
                 has_valid_token: true,
                 device_flag: DeviceFlag(0),
                 device_level: DeviceLevel::MASTER,
@@ -226,7 +226,7 @@ pub(crate) mod tests {
         let mut out = Vec::new();
         template.encode(template.view(uid), conn, &mut out).expect("fits a frame");
         let frame = Frame::next(&out, 1 << 20).expect("own bytes").expect("a whole frame");
-        match decode_server(&frame.head, frame.body, conn.version).expect("own bytes") {
+        match decode_server(&frame.head, frame.body, conn.protocol.version()).expect("own bytes") {
             wk_wire::ServerFrame::Recv(recv) => recv.to_owned(),
             other => unreachable!("{other:?}"),
         }

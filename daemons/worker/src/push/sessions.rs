@@ -5,9 +5,9 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use slab::Slab;
 use smallvec::SmallVec;
-use wk_link::item;
+use wk_link::item::{self, ClientProtocol};
 use wk_types::channel::EDITS_CHANNEL;
-use wk_types::{ConnId, DeviceLevel, JsonDialect, MessageId};
+use wk_types::{ConnId, DeviceLevel, MessageId};
 use wk_wire::Version;
 
 use super::command_acks::SentCommands;
@@ -21,13 +21,8 @@ pub struct Conn {
     pub id: ConnId,
     /// Gateway that holds the connection.
     pub gateway: GatewayIncarnation,
-    /// Negotiated protocol version.
-    pub version: Version,
-    /// The client uses JSON-RPC.
-    pub json: bool,
-    pub dialect: JsonDialect,
-    /// The gateway encrypts the payloads.
-    pub encrypted: bool,
+    /// Protocol of the client. The gateway encrypts the payloads.
+    pub protocol: ClientProtocol<Version>,
     pub device_level: DeviceLevel,
     /// The app is suspended: the connection is open, but does not acknowledge messages. Ends with the next RECVACK.
     pub suspended: bool,
@@ -52,10 +47,7 @@ impl Conn {
         Self {
             id: session.conn,
             gateway,
-            version: Version::negotiate(session.version),
-            json: session.json,
-            dialect: session.dialect,
-            encrypted: session.encrypted,
+            protocol: session.protocol.with_version(Version::negotiate(session.protocol.version())),
             device_level: session.device_level,
             suspended: false,
             uid: session.uid.into(),
@@ -76,7 +68,7 @@ impl Conn {
     /// True when the client supports EVENTs, and so gets the text of a stream while it is written.
     #[must_use]
     pub fn supports_events(&self) -> bool {
-        self.json || self.version.has_event()
+        self.protocol.is_json() || self.protocol.version().has_event()
     }
 
     /// Records a message id. Returns false if this connection has got the message before.

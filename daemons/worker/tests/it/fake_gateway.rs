@@ -18,9 +18,7 @@ use wk_link::{
 };
 use wk_rpc::NodeTableWatch;
 use wk_testkit::eventually;
-use wk_types::{
-    Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, JsonDialect, NodeId, Pool, ProcessAddr, Reason,
-};
+use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};
 
@@ -164,10 +162,7 @@ impl FakeGateway {
         let connack = Connack::decode(&body).unwrap();
         let session = Session {
             conn,
-            version: 5,
-            json: false,
-            encrypted: connack.encrypted,
-            dialect: JsonDialect::V2,
+            protocol: wk_link::item::ClientProtocol::binary(5).with_encryption(connack.encrypted),
             has_valid_token: true,
             device_flag: DeviceFlag(1),
             device_level: connack.device_level,

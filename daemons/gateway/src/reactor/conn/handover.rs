@@ -1,6 +1,7 @@
 //! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code
 //! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
+use wk_link::item::ClientProtocol;
 use wk_proto::gateway::v1 as pb;
 use wk_types::{Bucket, JsonDialect};
 use wk_wire::Version;
@@ -44,11 +45,9 @@ impl Conn {
             location,
             stage,
             transport,
-            json,
+            protocol,
             registration,
             awaits_resume: _,
-            version,
-            dialect,
             bucket: _,
             uid,
             peer,
@@ -81,11 +80,11 @@ impl Conn {
             conn: location.conn.0,
             stage: index_of(&STAGES, stage),
             listener: index_of(&TRANSPORTS, &transport),
-            json: *json,
+            json: protocol.is_json(),
             standing: index_of(&REGISTRATIONS, registration),
-            version: version.get().into(),
-            both_spellings: dialect.has_snake_case(),
-            v3_dialect: *dialect == JsonDialect::V3,
+            version: protocol.version().get().into(),
+            both_spellings: protocol.dialect().has_snake_case(),
+            v3_dialect: protocol.dialect() == JsonDialect::V3,
             uid: uid.to_string(),
             peer: peer.to_string(),
             is_ws: *is_ws,
@@ -154,15 +153,15 @@ impl Conn {
             Some(decoder) => Some(Box::new(ws::Decoder::unpack(decoder)?)),
             None => None,
         };
+        let version = Version::negotiate(u8::try_from(version).ok()?);
+        let protocol = if json { ClientProtocol::json_rpc(version) } else { ClientProtocol::binary(version) };
         Some(Self {
             location,
             stage: from_index(&STAGES, stage)?,
             transport: from_index(&TRANSPORTS, transport)?,
-            json,
+            protocol: protocol.with_dialect(JsonDialect::new(both_spellings, v3_dialect)),
             registration: from_index(&REGISTRATIONS, registration)?,
             awaits_resume: false,
-            version: Version::negotiate(u8::try_from(version).ok()?),
-            dialect: JsonDialect::new(both_spellings, v3_dialect),
             bucket: Bucket::for_key(&uid),
             uid: uid.into(),
             peer: peer.parse().ok()?,

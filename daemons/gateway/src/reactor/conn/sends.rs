@@ -79,7 +79,7 @@ impl Conn {
                 && (has_waited && cx.admission.is_loaded(cx.now_ms)
                     || self.pending_sends > 0 && cx.admission.is_shedding(cx.now_ms));
             let rest = parked.bytes.get(parked.offset..).unwrap_or_default();
-            let consumed = if self.json {
+            let consumed = if self.protocol.is_json() {
                 self.unpark_json(rest, is_overdue, cx)?
             } else {
                 self.unpark_frame(rest, is_overdue, cx)?
@@ -186,11 +186,9 @@ impl Conn {
             reason: Reason::SYSTEM_ERROR,
             client_msg_no: send.client_msg_no,
         };
-        let json = self.json;
-        let version = self.version;
-        let dialect = self.dialect;
+        let protocol = self.protocol;
         let waiting_bytes = cx.out.len();
-        self.write_frame_with(cx, |out| append_sendack(out, json, version, dialect, id, &sendack));
+        self.write_frame_with(cx, |out| append_sendack(out, protocol, id, &sendack));
         if waiting_bytes == 0 {
             cx.deferred_writes.push_back((cx.now_ms + REFUSAL_DELAY_MS_MAX, self.location.slot));
         }

@@ -3,7 +3,7 @@
 use bytes::{BufMut, BytesMut};
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, JsonDialect, Reason};
 
-use super::Body;
+use super::{Body, ClientProtocol};
 use crate::codec::{DecodeError, Reader, put_text};
 use crate::impl_body;
 
@@ -44,14 +44,8 @@ impl_body!(
 pub struct Session<'a> {
     /// Connection id.
     pub conn: ConnId,
-    /// Negotiated version, 0 to 6.
-    pub version: u8,
-    /// True for JSON-RPC.
-    pub json: bool,
-    /// True when payloads are encrypted with the keys below.
-    pub encrypted: bool,
-    /// Dialect of a JSON-RPC client.
-    pub dialect: JsonDialect,
+    /// Protocol of the client, with a version from 0 to 6. Encrypted payloads use the keys below.
+    pub protocol: ClientProtocol<u8>,
     /// True when the user logged in with a valid token.
     pub has_valid_token: bool,
     /// Device class.
@@ -75,7 +69,7 @@ impl std::fmt::Debug for Session<'_> {
         f.debug_struct("Session")
             .field("conn", &self.conn)
             .field("uid", &self.uid)
-            .field("version", &self.version)
+            .field("version", &self.protocol.version())
             .finish_non_exhaustive()
     }
 }
@@ -83,13 +77,14 @@ impl std::fmt::Debug for Session<'_> {
 impl<'a> Body<'a> for Session<'a> {
     fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.conn.0);
-        out.put_u8(self.version);
+        let dialect = self.protocol.dialect();
+        out.put_u8(self.protocol.version());
         out.put_u8(
-            u8::from(self.json)
-                | u8::from(self.encrypted) << 1
-                | u8::from(self.dialect.has_snake_case()) << 2
+            u8::from(self.protocol.is_json())
+                | u8::from(self.protocol.is_encrypted()) << 1
+                | u8::from(dialect.has_snake_case()) << 2
                 | u8::from(self.has_valid_token) << 3
-                | u8::from(self.dialect == JsonDialect::V3) << 4,
+                | u8::from(dialect == JsonDialect::V3) << 4,
         );
         out.put_u8(self.device_flag.0);
         out.put_u8(self.device_level.0);
@@ -104,12 +99,15 @@ impl<'a> Body<'a> for Session<'a> {
         let conn = ConnId(r.u64("conn")?);
         let version = r.u8("version")?;
         let bits = r.u8("bits")?;
+        let dialect = JsonDialect::new(bits & 4 != 0, bits & 16 != 0);
+        let protocol = if bits & 1 != 0 {
+            ClientProtocol::JsonRpc { version, dialect }
+        } else {
+            ClientProtocol::Binary { version, encrypted: bits & 2 != 0, requested_dialect: dialect }
+        };
         Ok(Self {
             conn,
-            version,
-            json: bits & 1 != 0,
-            encrypted: bits & 2 != 0,
-            dialect: JsonDialect::new(bits & 4 != 0, bits & 16 != 0),
+            protocol,
             has_valid_token: bits & 8 != 0,
             device_flag: DeviceFlag(r.u8("device_flag")?),
             device_level: DeviceLevel(r.u8("device_level")?),

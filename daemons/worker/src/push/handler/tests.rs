@@ -4,7 +4,7 @@ use wk_link::item::{
     Audience, ConnClosed, EditNotice, Encoder, EventOut, OfflineNotice, Receipt, Receivers, Session, UserBindings,
 };
 use wk_proto::cluster::v1 as pb;
-use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, JsonDialect, NodeId, ProcessAddr};
+use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, NodeId, ProcessAddr};
 use wk_wire::Flags;
 
 use super::super::recv::tests::deliver;
@@ -117,12 +117,10 @@ fn master_session(conn: ConnId, uid: &str) -> Bytes {
 }
 
 fn session_with_protocol(conn: ConnId, uid: &str, version: u8, json: bool) -> Bytes {
+    let protocol = item::ClientProtocol::binary(version).with_encryption(true);
     Encoder::default().encode(&Session {
         conn,
-        version,
-        json,
-        encrypted: true,
-        dialect: JsonDialect::V2,
+        protocol: if json { protocol.to_json_rpc() } else { protocol },
         has_valid_token: true,
         device_flag: DeviceFlag(0),
         device_level: DeviceLevel::SLAVE,

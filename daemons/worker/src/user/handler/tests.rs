@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use wk_link::item::{ChannelSend, ConnClosed, Connack, Connect, Encoder, Kick, Send, Sendack};
 use wk_proto::worker::v1::LogoutCause;
-use wk_types::{ChannelType, ConnId, DeviceLevel, JsonDialect, NodeId, ProcessAddr};
+use wk_types::{ChannelType, ConnId, DeviceLevel, NodeId, ProcessAddr};
 use wk_wire::Flags;
 
 use super::super::send::tests::sample_send;
@@ -139,10 +139,7 @@ fn connect(conn: ConnId, uid: &str, device: &str, token: &str) -> Bytes {
 fn session_up(conn: ConnId, uid: &str) -> Bytes {
     Encoder::default().encode(&item::Session {
         conn,
-        version: 5,
-        json: true,
-        encrypted: false,
-        dialect: JsonDialect::V2,
+        protocol: item::ClientProtocol::json_rpc(5),
         has_valid_token: true,
         device_flag: DeviceFlag(1),
         device_level: DeviceLevel::SLAVE,

@@ -26,6 +26,7 @@ use crate::messages::{
 };
 use crate::metrics::Metrics;
 use crate::session::{LoginState, Session, SessionMap};
+use crate::tokens::{PushToken, SendToken, SubId};
 use crate::uplink::Uplink;
 
 mod client_output;
@@ -67,8 +68,8 @@ pub struct Hub {
     /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket
     /// of the uid.
     pending_recvacks: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
-    /// Responses to SUBs, by token. They wait until the push worker has received the subscription.
-    pending_subacks: HashMap<u64, (ConnLocation, Bytes)>,
+    /// Responses to SUBs. They wait until the push worker has received the subscription.
+    pending_subacks: HashMap<SubId, (ConnLocation, Bytes)>,
     /// Items were given to the links, so the links must be flushed.
     needs_flush: bool,
     /// A SEND of this round must not wait for a batch, see [`CLOSED_LOOP_GAP_MS_MAX`].
@@ -182,11 +183,13 @@ impl Hub {
         }
     }
 
-    /// Handles the confirmation that a push worker has received an item. `token` identifies a session or a SUB, which
-    /// can now be answered.
-    pub fn on_item_received(&mut self, token: u64) {
-        if !self.complete_sub(token) {
-            self.open_session(ConnId(token));
+    /// Handles the confirmation that a push worker has received a session or a SUB, which can now be answered.
+    pub fn on_item_received(&mut self, token: PushToken) {
+        match token {
+            PushToken::Session(conn) => {
+                self.open_session(conn);
+            }
+            PushToken::Sub(sub) => self.complete_sub(sub),
         }
     }
 
@@ -194,15 +197,20 @@ impl Hub {
     /// another hub.
     pub fn on_poison(&mut self, item: &PoisonedItem) {
         match item.kind {
-            Kind::Send => self.fail_send(item.token.cast_signed()),
+            Kind::Send => self.fail_send(SendToken::from_raw(item.token).0),
             Kind::Connect => {
                 if let Ok(connect) = item::Connect::decode(&item.body) {
                     self.close(connect.conn, CloseReason::Refused);
                 }
             }
-            Kind::SessionUp => self.close(ConnId(item.token), CloseReason::Refused),
-            // The SUB gets no response. The client either repeats it, or gets no messages from that channel.
-            Kind::Subscribe | Kind::Unsubscribe => drop(self.pending_subacks.remove(&item.token)),
+            Kind::SessionUp | Kind::Subscribe | Kind::Unsubscribe => {
+                match PushToken::from_raw(item.token, self.shared.last_sub_id()) {
+                    Some(PushToken::Session(conn)) => self.close(conn, CloseReason::Refused),
+                    // The SUB gets no response. The client either repeats it, or gets no messages from that channel.
+                    Some(PushToken::Sub(sub)) => drop(self.pending_subacks.remove(&sub)),
+                    None => {}
+                }
+            }
             _ => {}
         }
     }
@@ -335,7 +343,7 @@ impl Hub {
         // SDKs repeat their unanswered SENDs right after the CONNACK, without waiting for a response.
         let attempt = if last_sendack_ms.is_none() { Attempt::PossibleRetry } else { Attempt::First };
         let body = send.pending.body.clone();
-        let token = send.message_id.cast_unsigned();
+        let token = SendToken(send.message_id).to_raw();
         let ticket = self
             .uplink
             .as_ref()
@@ -353,7 +361,7 @@ impl Hub {
             self.metrics.sessions.dec();
             let body =
                 self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
-            self.send_to_push_worker(session.bucket, Kind::SessionDown, body, 0);
+            self.send_to_push_worker(session.bucket, Kind::SessionDown, body, None);
         }
         if matches!(session.state, LoginState::Refused) {
             // The user worker refused the login, so it has no state to remove.
@@ -375,7 +383,7 @@ impl Hub {
                 self.scratch.extend_from_slice(receipt.to_bytes().as_flattened());
             }
             let body = self.encoder.copy(&self.scratch);
-            self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
+            self.send_to_push_worker(*bucket, Kind::Receipts, body, None);
         }
         receipts.clear();
         self.pending_recvacks = receipts;
@@ -388,13 +396,16 @@ impl Hub {
         }
     }
 
-    fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
+    fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: Option<PushToken>) {
         self.needs_flush = true;
         if let Some(uplink) = &self.uplink {
             // If the item has a token, the response to the client waits until the worker confirms that it has received
             // the item.
-            let retain_until = if token == 0 { RetainUntil::Received } else { RetainUntil::Confirmed };
-            uplink.send_to_push_worker(bucket, kind, body, retain_until, token);
+            let (retain_until, raw) = match token {
+                Some(token) => (RetainUntil::Confirmed, token.to_raw()),
+                None => (RetainUntil::Received, 0),
+            };
+            uplink.send_to_push_worker(bucket, kind, body, retain_until, raw);
         }
     }
 }

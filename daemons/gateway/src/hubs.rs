@@ -28,6 +28,7 @@ use crate::messages::{
 };
 use crate::metrics::Metrics;
 use crate::router::ReactorRouter;
+use crate::tokens::{PushToken, SendToken};
 use crate::uplink::Uplink;
 
 mod handover;
@@ -157,24 +158,29 @@ impl Hubs {
 
     /// Handles tokens of items that a push worker has received.
     pub fn on_items_received(&self, tokens: &[u64]) {
-        self.dispatch(tokens.iter().map(|token| (self.route_received(*token), WorkerMessage::ItemReceived(*token))));
+        let last_sub = self.shared.last_sub_id();
+        let tokens = tokens.iter().filter_map(|raw| PushToken::from_raw(*raw, last_sub));
+        self.dispatch(tokens.map(|token| (self.route_received(token), WorkerMessage::ItemReceived(token))));
     }
 
     /// Reactor that waits for this token; `None`: all reactors.
-    fn route_received(&self, token: u64) -> Option<usize> {
-        // Tokens of SUBs go to all hubs. They are rare, so a table that maps them to reactors is not worth it.
-        if token > self.shared.last_sub_token() { Some(self.router.route_conn(ConnId(token))) } else { None }
+    fn route_received(&self, token: PushToken) -> Option<usize> {
+        match token {
+            PushToken::Session(conn) => Some(self.router.route_conn(conn)),
+            // SUBs are rare, so a table that maps them to reactors is not worth it.
+            PushToken::Sub(_) => None,
+        }
     }
 
     /// Handles the tokens of SENDs that a user worker has finished (settled).
     pub fn on_sends_settled(&self, tokens: &[u64]) {
-        let ids = tokens.iter().map(|token| token.cast_signed());
+        let ids = tokens.iter().map(|raw| SendToken::from_raw(*raw).0);
         self.dispatch(ids.map(|id| (self.router.route_send(id), WorkerMessage::SendSettled(id))));
     }
 
     /// Handles the SENDs that a user worker has settled with a refusal.
     pub fn on_sends_refused(&self, items: &[RefusedItem]) {
-        let acks = items.iter().map(|item| item.refusal.to_sendack(item.token.cast_signed()));
+        let acks = items.iter().map(|item| item.refusal.to_sendack(SendToken::from_raw(item.token).0));
         self.dispatch(acks.map(|ack| (self.router.route_send(ack.message_id), WorkerMessage::SendRefused(ack))));
     }
 

@@ -39,5 +39,6 @@ pub mod responses;
 pub mod router;
 pub mod service;
 pub mod session;
+pub mod tokens;
 pub mod traffic;
 pub mod uplink;

@@ -19,6 +19,7 @@ use wk_wire::{Connect, Flags, Sub, Version};
 
 use crate::copy_limit::CopyLimit;
 use crate::reactor::{FreezeRequest, RestoredConns};
+use crate::tokens::{PushToken, SubId};
 use crate::traffic::StatsBatch;
 
 mod mailbox;
@@ -296,7 +297,7 @@ pub enum WorkerMessage {
     /// Response to a SEND whose reactor is unknown. Every hub gets a copy.
     UnroutedSendack(Bytes),
     /// The push worker has received the item with this token.
-    ItemReceived(u64),
+    ItemReceived(PushToken),
     /// The user worker has finished (settled) this SEND.
     SendSettled(MessageId),
     /// The user worker has settled a SEND with this refusal.
@@ -377,8 +378,8 @@ pub struct SharedState {
     pub copy_limit: CopyLimit,
     pre_login_conns: AtomicU64,
     client_count: AtomicU64,
-    /// Last token that was assigned to a SUB.
-    last_sub_token: AtomicU64,
+    /// Last id that was assigned to a SUB.
+    last_sub_id: AtomicU64,
     unavailable_buckets: AtomicBucketSet,
     /// Last time when a bucket had no available worker. Unit: monotonic ms.
     last_unavailable_ms: AtomicU64,
@@ -425,21 +426,18 @@ impl SharedState {
         self.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are
-    /// small, and connection ids have the node number in their high bits.
-    pub fn next_sub_token(&self) -> u64 {
-        self.last_sub_token.fetch_add(1, Ordering::Relaxed) + 1
+    pub fn next_sub_id(&self) -> SubId {
+        SubId(self.last_sub_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Last token that was assigned to a SUB; 0: none yet.
-    pub fn last_sub_token(&self) -> u64 {
-        self.last_sub_token.load(Ordering::Relaxed)
+    /// Last id that was assigned to a SUB; 0: none yet.
+    pub fn last_sub_id(&self) -> SubId {
+        SubId(self.last_sub_id.load(Ordering::Relaxed))
     }
 
-    /// Makes new SUB tokens larger than `last_sub_token`, the last token of the previous gateway program in this
-    /// process.
-    pub fn restore_sub_token(&self, last_sub_token: u64) {
-        self.last_sub_token.fetch_max(last_sub_token, Ordering::Relaxed);
+    /// Makes new SUB ids larger than `last_sub`, the last id of the previous gateway program in this process.
+    pub fn restore_sub_id(&self, last_sub: SubId) {
+        self.last_sub_id.fetch_max(last_sub.0, Ordering::Relaxed);
     }
 
     /// Sets the buckets that have no available worker.

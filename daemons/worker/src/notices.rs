@@ -31,8 +31,8 @@ use crate::limits::{NOTICE_SETTLE_TIMEOUT_MS, NOTICE_SPOOL_QUEUE_MAX, NOTICE_SPO
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Token of a notice for which nothing waits. It is not 0, because a link returns only lost items that have a token.
-/// The pools ignore it like any token that they do not know.
-const UNUSED_TOKEN: u64 = u64::MAX;
+/// The pools decode it like 0.
+pub(crate) const UNUSED_TOKEN: u64 = u64::MAX;
 
 static FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 

@@ -21,6 +21,7 @@ mod event;
 pub mod executor;
 pub mod frames;
 pub mod handler;
+pub mod job_id;
 pub mod missed;
 pub mod output;
 pub mod recv;

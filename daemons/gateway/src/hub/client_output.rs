@@ -12,6 +12,7 @@ use crate::inflight::AckOutcome;
 use crate::messages::{CloseReason, Command, ConnLocation, PendingSend};
 use crate::responses::{self, encode_login_refusal};
 use crate::session::{LoginState, Session};
+use crate::tokens::PushToken;
 
 /// Returns the sender and channel of a refused message. The manager shows them in its list of refused messages, and
 /// they are stored nowhere else.
@@ -90,7 +91,7 @@ impl Hub {
         let bucket = session.bucket;
         let body = self.encoder.encode(&session.to_item());
         self.metrics.sessions.inc();
-        self.send_to_push_worker(bucket, Kind::SessionUp, body, connack.conn.0);
+        self.send_to_push_worker(bucket, Kind::SessionUp, body, Some(PushToken::Session(connack.conn)));
     }
 
     /// Call this when the push worker is known to have the session. Writes the CONNACK if it is still pending, and

@@ -10,13 +10,14 @@ use super::Hub;
 use crate::inflight::InFlightSends;
 use crate::messages::{Command, ConnLocation};
 use crate::session::{ConnLocations, Session, SessionMap};
+use crate::tokens::SubId;
 
 /// State of one hub, as read from the previous gateway program.
 #[derive(Debug)]
 pub struct HubHandover {
     sessions: SessionMap,
     in_flight: InFlightSends,
-    pending_subacks: HashMap<u64, (ConnLocation, bytes::Bytes)>,
+    pending_subacks: HashMap<SubId, (ConnLocation, bytes::Bytes)>,
     ready_subacks: Vec<(ConnLocation, bytes::Bytes)>,
     /// Connections whose session was handed over, but whose socket was not.
     lost_conns: Vec<ConnLocation>,
@@ -36,7 +37,7 @@ impl HubHandover {
         } = state;
         // A connection that is gone gets a slot that does not exist, so the reactor drops responses to it.
         let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, slot: u32::MAX, reactor: 0 });
-        let unpack_sub = |pb::SubState { token, conn, answer: suback }| (token, (locate(ConnId(conn)), suback));
+        let unpack_sub = |pb::SubState { token, conn, answer: suback }| (SubId(token), (locate(ConnId(conn)), suback));
         let mut sessions = SessionMap::default();
         for state in session_states {
             let location = locate(ConnId(state.conn));
@@ -94,7 +95,7 @@ impl Hub {
             sends: in_flight.pack(),
             subs: pending_subacks
                 .iter()
-                .map(|(token, (location, suback))| pack_sub(*token, location.conn, suback))
+                .map(|(sub, (location, suback))| pack_sub(*sub, location.conn, suback))
                 .collect(),
             last_sub: 0,
             last_item_ms: 0,
@@ -116,6 +117,6 @@ impl Hub {
     }
 }
 
-fn pack_sub(token: u64, conn: ConnId, suback: &bytes::Bytes) -> pb::SubState {
-    pb::SubState { token, conn: conn.0, answer: suback.clone() }
+fn pack_sub(sub: SubId, conn: ConnId, suback: &bytes::Bytes) -> pb::SubState {
+    pb::SubState { token: sub.0, conn: conn.0, answer: suback.clone() }
 }

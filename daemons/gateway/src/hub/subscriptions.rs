@@ -10,6 +10,7 @@ use super::Hub;
 use crate::limits::SUBSCRIPTIONS_MAX;
 use crate::messages::{Command, SubEvent};
 use crate::responses;
+use crate::tokens::{PushToken, SubId};
 
 impl Hub {
     pub(super) fn on_sub(&mut self, event: SubEvent) {
@@ -50,17 +51,16 @@ impl Hub {
         if refusal.is_some() {
             return self.commands.push(Command::Suback(location, frame));
         }
-        // This token cannot collide with those of sessions: they are connection ids, which are far larger.
-        let token = self.shared.next_sub_token();
-        self.pending_subacks.insert(token, (location, frame));
-        self.send_to_push_worker(bucket, if is_subscribe { Kind::Subscribe } else { Kind::Unsubscribe }, body, token);
+        let sub_id = self.shared.next_sub_id();
+        self.pending_subacks.insert(sub_id, (location, frame));
+        let kind = if is_subscribe { Kind::Subscribe } else { Kind::Unsubscribe };
+        self.send_to_push_worker(bucket, kind, body, Some(PushToken::Sub(sub_id)));
     }
 
-    /// Responds to the SUB with this token, after the push worker has received it. Returns false if no SUB has this
-    /// token.
-    pub(super) fn complete_sub(&mut self, token: u64) -> bool {
-        let Some((location, frame)) = self.pending_subacks.remove(&token) else { return false };
-        self.commands.push(Command::Suback(location, frame));
-        true
+    /// Responds to a SUB after the push worker has received it. Does nothing if it belongs to another hub.
+    pub(super) fn complete_sub(&mut self, sub: SubId) {
+        if let Some((location, frame)) = self.pending_subacks.remove(&sub) {
+            self.commands.push(Command::Suback(location, frame));
+        }
     }
 }

@@ -160,7 +160,7 @@ impl Fixture {
     fn open_session(&mut self, version: u8, json: bool) {
         self.login(version, json);
         self.connack(Reason::SUCCESS);
-        self.hub.on_item_received(LOCATION.conn.0);
+        self.hub.on_item_received(PushToken::Session(LOCATION.conn));
         self.take_commands();
     }
 
@@ -227,7 +227,7 @@ fn connack_waits_for_the_push_worker() {
     assert_eq!((kind, token), (Kind::SessionUp, LOCATION.conn.0));
     let session = item::Session::decode(&body).unwrap();
     assert_eq!((session.uid, session.aes_key, session.device_level), ("ann", [1; 16], DeviceLevel::MASTER));
-    fixture.hub.on_item_received(LOCATION.conn.0);
+    fixture.hub.on_item_received(PushToken::Session(LOCATION.conn));
     let Some(Command::Connack(LOCATION, frame, true)) = fixture.take_commands().pop_front() else {
         panic!("no connack")
     };
@@ -237,7 +237,7 @@ fn connack_waits_for_the_push_worker() {
     });
     // A replayed response changes nothing.
     fixture.connack(Reason::SUCCESS);
-    fixture.hub.on_item_received(LOCATION.conn.0);
+    fixture.hub.on_item_received(PushToken::Session(LOCATION.conn));
     assert!(fixture.take_commands().is_empty());
 }
 

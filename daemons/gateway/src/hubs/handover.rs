@@ -12,12 +12,13 @@ use crate::hub;
 use crate::messages::{CloseReason, Command, Event};
 use crate::reactor::RestoredConns;
 use crate::session::ConnLocations;
+use crate::tokens::SubId;
 
 /// State of all hubs, as read from the previous gateway program.
 #[derive(Debug)]
 pub struct HubsHandover {
     hubs: Vec<hub::HubHandover>,
-    last_sub_token: u64,
+    last_sub: SubId,
     last_item_ms: u64,
 }
 
@@ -26,8 +27,7 @@ impl HubsHandover {
     /// new location of each connection. `None`: the state is invalid.
     #[must_use]
     pub fn unpack(state: pb::HubState, locations: &ConnLocations, reactor_count: usize) -> Option<Self> {
-        let pb::HubState { sessions, sends, subs, last_sub: last_sub_token, last_item_ms, answers: ready_subacks } =
-            state;
+        let pb::HubState { sessions, sends, subs, last_sub, last_item_ms, answers: ready_subacks } = state;
         let mut states = vec![pb::HubState::default(); reactor_count.max(1)];
         // Entries of connections that have ended go to the first hub.
         let hub_index = |conn: u64| locations.get(&ConnId(conn)).map_or(0, |location| usize::from(location.reactor));
@@ -47,7 +47,7 @@ impl HubsHandover {
             .into_iter()
             .map(|hub_state| hub::HubHandover::unpack(hub_state, locations))
             .collect::<Option<_>>()?;
-        Some(Self { hubs, last_sub_token, last_item_ms })
+        Some(Self { hubs, last_sub: SubId(last_sub), last_item_ms })
     }
 }
 
@@ -57,7 +57,7 @@ impl Hubs {
     pub fn pack(&self) -> pb::HubState {
         let last_item_ms = self.last_item_ms.load(Ordering::Relaxed);
         let mut merged =
-            pb::HubState { last_sub: self.shared.last_sub_token(), last_item_ms, ..pb::HubState::default() };
+            pb::HubState { last_sub: self.shared.last_sub_id().0, last_item_ms, ..pb::HubState::default() };
         for hub in &self.hubs {
             let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers: ready_subacks } =
                 hub.lock().pack();
@@ -73,7 +73,7 @@ impl Hubs {
     /// must already be attached, or the first messages of clients would be lost.
     pub fn restore(&self, handover: HubsHandover, clients: Vec<RestoredConns>) {
         debug_assert!(self.uplink.get().is_some(), "the links are attached");
-        self.shared.restore_sub_token(handover.last_sub_token);
+        self.shared.restore_sub_id(handover.last_sub);
         self.last_item_ms.store(handover.last_item_ms, Ordering::Relaxed);
         let hubs = self.hubs.iter().zip(self.mailboxes()).enumerate();
         for ((index, (hub, mailbox)), (handover, clients)) in hubs.zip(handover.hubs.into_iter().zip(clients)) {

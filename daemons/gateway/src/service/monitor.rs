@@ -13,6 +13,7 @@ use wk_rpc::Table;
 use super::Gateway;
 use crate::downlink::can_serve_logins;
 use crate::limits::LOAD_CHECK_INTERVAL;
+use crate::tokens::SendToken;
 
 /// Health component that fails while SENDs are refused because of overload.
 pub(super) const LOAD_COMPONENT: &str = "wk.gateway.load";
@@ -47,7 +48,8 @@ impl Gateway {
         let Some(links) = self.links.get() else { return };
         let expired = links.user.take_expired_sends(monotonic_ms());
         if !expired.is_empty() {
-            self.hubs.refuse_unsent(&expired.iter().map(|(_, token)| token.cast_signed()).collect::<Vec<_>>());
+            let ids: Vec<_> = expired.iter().map(|(_, raw)| SendToken::from_raw(*raw).0).collect();
+            self.hubs.refuse_unsent(&ids);
         }
     }
 }

@@ -11,6 +11,7 @@ use wk_gateway::messages::{
     WorkerMessage,
 };
 use wk_gateway::metrics::Metrics;
+use wk_gateway::tokens::PushToken;
 use wk_gateway::uplink::Uplink;
 use wk_link::item_header::put_item;
 use wk_link::outbox::Batch;
@@ -184,7 +185,9 @@ impl Process for Gateway {
             self.hub.on_mailbox_message(MailboxMessage::Worker(message));
         }
         let push_tokens = std::mem::take(&mut *self.uplink.push_tokens.lock());
-        push_tokens.into_iter().for_each(|token| self.hub.on_item_received(token));
+        for token in push_tokens.into_iter().filter_map(|raw| PushToken::from_raw(raw, self.shared.last_sub_id())) {
+            self.hub.on_item_received(token);
+        }
         let mut commands = Vec::new();
         self.hub.finish_round(&mut commands);
         commands.into_iter().for_each(|command| self.execute(command, network));

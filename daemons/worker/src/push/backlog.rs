@@ -13,6 +13,7 @@ use bytes::Bytes;
 use wk_link::Kind;
 use wk_types::{ConnId, ProcessAddr};
 
+use super::job_id::JobId;
 use super::sessions::Conn;
 use crate::limits::BACKLOG_BYTES_MAX;
 
@@ -28,8 +29,7 @@ pub struct DeferredConn {
 /// Item, with the connections to which it has not been sent yet.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeferredItem {
-    /// Index of its job in `PushWorker::jobs`.
-    pub job: usize,
+    pub job: JobId,
     pub kind: Kind,
     /// Copy of the body. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
     pub body: Bytes,
@@ -95,7 +95,7 @@ impl Backlog {
     }
 
     /// Queues the current item for the deferred connections. Returns the number of gateways.
-    pub fn enqueue(&mut self, job: usize, kind: Kind, body: &[u8]) -> u32 {
+    pub fn enqueue(&mut self, job: JobId, kind: Kind, body: &[u8]) -> u32 {
         let mut queued = 0;
         if self.deferred_conns.is_empty() {
             return queued;

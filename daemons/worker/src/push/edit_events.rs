@@ -58,6 +58,6 @@ impl PushWorker {
                 }
             }
         }
-        self.frames.send(0, output);
+        self.frames.send(None, output);
     }
 }

@@ -19,7 +19,7 @@ impl PushWorker {
                         self.add_or_defer_event(index, &event);
                     }
                 }
-                self.frames.send(0, output);
+                self.frames.send(None, output);
             }
             Err(err) => self.counts.record_malformed("event", &err),
         }
@@ -34,7 +34,7 @@ impl PushWorker {
                 self.add_or_defer_event(index, &event);
             }
         }
-        self.frames.send(0, output);
+        self.frames.send(None, output);
     }
 
     fn add_or_defer_event(&mut self, index: usize, event: &EventOut<'_>) {

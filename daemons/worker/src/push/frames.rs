@@ -7,6 +7,7 @@ use wk_types::{ConnId, ProcessAddr};
 use wk_wire::{EncodeError, Version};
 
 use super::handler::Output;
+use super::job_id::JobId;
 use super::sessions::Conn;
 use crate::limits::FAN_OUT_ITEM_BYTES_MAX;
 
@@ -78,14 +79,13 @@ impl FrameBatch {
         Ok(frame_bytes)
     }
 
-    /// Sends all frames. Returns the number of items sent. For each item, `token` is reported when its gateway has
-    /// received the item.
-    pub fn send(&mut self, token: u64, output: &mut impl Output) -> u32 {
+    /// Sends all frames. Returns the number of items sent. `job` waits until the gateways have received them.
+    pub fn send(&mut self, job: Option<JobId>, output: &mut impl Output) -> u32 {
         let mut items = 0;
         self.targets.sort_unstable_by_key(|target| target.frame_index);
         for (targets, (_, frame)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames) {
             for chunk in targets.chunks((FAN_OUT_ITEM_BYTES_MAX / frame.len().max(1)).max(1)) {
-                output.send_frame(chunk, frame, token);
+                output.send_frame(chunk, frame, job);
                 items += 1;
             }
         }

@@ -14,6 +14,7 @@ use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 use super::backlog::{Backlog, DeferredItem};
 use super::command_acks::CommandAcks;
 use super::frames::{FrameBatch, FrameTarget};
+use super::job_id::JobId;
 use super::missed::MissedMessages;
 use super::retry::RetryPolicy;
 use super::sessions::{Conn, Sessions};
@@ -39,18 +40,17 @@ pub trait Output {
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
     fn settle(&mut self, settle_token: SettleToken);
-    /// Sends a frame to connections of one gateway. `token` is returned when the gateway has received it; 0: nothing
-    /// waits for that.
-    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64);
+    /// Sends a frame to connections of one gateway. `job` waits until the gateway has received it.
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>);
     /// Sends a frame again that a client has not acknowledged.
     fn resend(&mut self, target: FrameTarget, frame: &[u8]) {
-        self.send_frame(&[target], frame, 0);
+        self.send_frame(&[target], frame, None);
     }
     /// True when the backend wants to know which users were offline.
     fn wants_offline_notices(&self) -> bool;
-    /// Tells the backend which receivers were offline. `token` is returned when the backend has the notice, or when it
+    /// Tells the backend which receivers were offline. `job` waits until the backend has the notice, or until it
     /// is stored.
-    fn notify_offline(&mut self, notice: &item::OfflineNotice<'_>, token: u64, now: Now);
+    fn notify_offline(&mut self, notice: &item::OfflineNotice<'_>, job: Option<JobId>, now: Now);
     /// Sends a message to the plugins of these receivers. Returns false if the link to the plugin host is full; then
     /// its plugins do not get the message.
     fn send_to_plugins(&mut self, notice: &item::OfflineNotice<'_>) -> bool;
@@ -355,7 +355,7 @@ impl PushWorker {
 
     /// Sends a deferred item whose gateway has capacity again.
     fn send_deferred(&mut self, deferred_item: &DeferredItem, now: Now, output: &mut impl Output) {
-        let Some(settle_token) = self.jobs.get(deferred_item.job).map(|job| job.settle_token) else { return };
+        let Some(settle_token) = self.jobs.get(deferred_item.job.0).map(|job| job.settle_token) else { return };
         output.begin_item(settle_token);
         match deferred_item.kind {
             Kind::EventOut => self.send_deferred_event(deferred_item, output),
@@ -366,7 +366,7 @@ impl PushWorker {
     }
 
     /// Queues the current item for the gateways that are blocked.
-    fn defer_item(&mut self, job: usize, kind: Kind, body: &[u8]) {
+    fn defer_item(&mut self, job: JobId, kind: Kind, body: &[u8]) {
         let queued = self.backlog.enqueue(job, kind, body);
         self.add_pending(job, queued);
     }
@@ -374,15 +374,15 @@ impl PushWorker {
     /// Settles an event at once, or, if some gateways were blocked, when it has been sent to all of them.
     pub(super) fn settle_event(&mut self, settle_token: SettleToken, body: &[u8], output: &mut impl Output) {
         if self.backlog.has_deferred() {
-            let job = self.jobs.insert(DeliveryJob { settle_token, pending: 0 });
+            let job = JobId(self.jobs.insert(DeliveryJob { settle_token, pending: 0 }));
             self.defer_item(job, Kind::EventOut, body);
         } else {
             output.settle(settle_token);
         }
     }
 
-    fn add_pending(&mut self, job: usize, count: u32) {
-        if let Some(job) = self.jobs.get_mut(job) {
+    fn add_pending(&mut self, job: JobId, count: u32) {
+        if let Some(job) = self.jobs.get_mut(job.0) {
             job.pending += count;
         }
     }
@@ -390,13 +390,13 @@ impl PushWorker {
     /// Handles tokens of items that gateways have received.
     pub fn on_settled(&mut self, tokens: &[u64], output: &mut impl Output) {
         for token in tokens {
-            if let Some(job) = job_index(*token) {
+            if let Some(job) = JobId::from_token(*token) {
                 self.decrement_pending(job, output);
             }
         }
     }
 
-    fn decrement_pending(&mut self, index: usize, output: &mut impl Output) {
+    fn decrement_pending(&mut self, JobId(index): JobId, output: &mut impl Output) {
         let Some(job) = self.jobs.get_mut(index) else { return };
         job.pending = job.pending.saturating_sub(1);
         if job.pending == 0 {
@@ -414,15 +414,6 @@ impl PushWorker {
             self.find_resends(now);
         }
     }
-}
-
-/// Token of a job: its index plus one, so that it is never 0.
-fn job_token(job: usize) -> u64 {
-    u64::try_from(job).unwrap_or(u64::MAX).saturating_add(1)
-}
-
-fn job_index(token: u64) -> Option<usize> {
-    usize::try_from(token.checked_sub(1)?).ok()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use wk_types::{Bucket, MessageId, ProcessAddr};
 
 use super::frames::FrameTarget;
 use super::handler::Output;
+use super::job_id::JobId;
 use crate::lazy_links::LazyLinks;
 use crate::notices::NoticeSender;
 use crate::peers::Peers;
@@ -55,23 +56,23 @@ impl Output for Links {
         self.peers.settle(settle_token);
     }
 
-    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>) {
         let Some(last) = targets.last() else { return };
         self.conns.clear();
         self.conns.extend(targets.iter().map(|target| target.conn.0.to_le_bytes()));
         let body = self.encoder.encode(&FrameOut { conns: &self.conns, frame });
         let item =
             Outgoing { bucket: Bucket::default(), kind: Kind::FrameOut, body, retain_until: RetainUntil::Received };
-        self.gateways.push_to_conn(last.conn, item, token);
+        self.gateways.push_to_conn(last.conn, item, JobId::to_token(job));
     }
 
     fn wants_offline_notices(&self) -> bool {
         self.notices.is_some()
     }
 
-    fn notify_offline(&mut self, notice: &OfflineNotice<'_>, token: u64, now: Now) {
+    fn notify_offline(&mut self, notice: &OfflineNotice<'_>, job: Option<JobId>, now: Now) {
         if let Some(notices) = &mut self.notices {
-            notices.send(Kind::Offline, self.encoder.encode(notice), token, now.mono_ms);
+            notices.send(Kind::Offline, self.encoder.encode(notice), JobId::to_token(job), now.mono_ms);
         }
     }
 

@@ -12,11 +12,38 @@ use wk_link::item::{self, Encoder};
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
 use super::online_replica::OnlineReplica;
-use crate::notices::NoticeSender;
+use crate::notices::{NoticeSender, UNUSED_TOKEN};
 use crate::types::{Now, SettleToken};
 
-/// Top bit of a token, set for reports of closed connections. All other tokens encode a [`SettleToken`].
-const CLOSED_TOKEN_BIT: u64 = 1 << 63;
+/// Token of an item that the user pool sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UserToken {
+    /// This received item waits for it.
+    Item(SettleToken),
+    /// It reports a closed connection. The number is an index into `OnlineReporter::closes_in_flight`.
+    CloseReport(usize),
+}
+
+impl UserToken {
+    /// Never set in a [`SettleToken`].
+    const CLOSE_REPORT_BIT: u64 = 1 << 63;
+
+    fn to_raw(self) -> u64 {
+        match self {
+            Self::Item(settle_token) => settle_token.to_raw(),
+            Self::CloseReport(index) => Self::CLOSE_REPORT_BIT | index as u64,
+        }
+    }
+
+    /// Decodes a token that a link has returned. `None`: nothing waits for the item.
+    pub fn from_raw(raw: u64) -> Option<Self> {
+        match raw {
+            UNUSED_TOKEN => None,
+            _ if raw & Self::CLOSE_REPORT_BIT == 0 => SettleToken::from_raw(raw).map(Self::Item),
+            _ => usize::try_from(raw & !Self::CLOSE_REPORT_BIT).ok().map(Self::CloseReport),
+        }
+    }
+}
 
 /// Report that has not been sent yet.
 #[derive(Debug)]
@@ -26,7 +53,7 @@ struct QueuedReport {
     conn_counts: (u32, u32),
     /// The report is sent when [`OnlineFile::written_seq`] has reached this number.
     required_seq: u64,
-    token: u64,
+    token: Option<UserToken>,
 }
 
 /// Reports to the backend.
@@ -69,15 +96,15 @@ impl OnlineReporter {
     }
 
     /// Queues the report of a connection that was opened or closed. When the backend has the report,
-    /// [`OnlineReporter::on_settled`] returns `settle_token`.
+    /// its [`UserToken`] leads to `settle_token`.
     pub fn enqueue(&mut self, change: PresenceChange<'_>, settle_token: Option<SettleToken>) {
         let PresenceChange { conn, uid, device_flag, online, conn_counts } = change;
         let entry = OnlineEntry { conn, device_flag, uid: Arc::clone(uid) };
         let (required_seq, token) = if online {
-            (self.track(&entry), settle_token.map_or(0, SettleToken::to_raw))
+            (self.track(&entry), settle_token.map(UserToken::Item))
         } else {
             let index = self.closes_in_flight.insert((entry.clone(), settle_token));
-            (0, CLOSED_TOKEN_BIT | u64::try_from(index).unwrap_or(0))
+            (0, Some(UserToken::CloseReport(index)))
         };
         self.queue.push_back(QueuedReport { entry, online, conn_counts, required_seq, token });
     }
@@ -99,17 +126,14 @@ impl OnlineReporter {
                 last_spooled_ms,
                 uid: &entry.uid,
             };
-            self.notices.send(Kind::Online, encoder.encode(&notice), token, now.mono_ms);
+            self.notices.send(Kind::Online, encoder.encode(&notice), token.map_or(0, UserToken::to_raw), now.mono_ms);
         }
     }
 
-    /// Handles the token of a report that the backend has, or that is stored. Returns the item that waited for it.
-    pub fn on_settled(&mut self, token: u64) -> Option<SettleToken> {
-        if token & CLOSED_TOKEN_BIT == 0 {
-            return SettleToken::from_raw(token);
-        }
-        let (entry, settle_token) =
-            self.closes_in_flight.try_remove(usize::try_from(token & !CLOSED_TOKEN_BIT).ok()?)?;
+    /// Handles the report of a closed connection that the backend has, or that is stored. Returns the item that waited
+    /// for it.
+    pub fn on_close_reported(&mut self, index: usize) -> Option<SettleToken> {
+        let (entry, settle_token) = self.closes_in_flight.try_remove(index)?;
         self.file.remove(entry.conn);
         if let Some(replica) = &mut self.replica {
             replica.record(entry, false);

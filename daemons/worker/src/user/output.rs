@@ -10,7 +10,7 @@ use wk_types::{Bucket, ConnId, MessageId, Reason};
 use super::cache::Session;
 use super::handler::{Output, PresenceChange};
 use super::online_file::OnlineEntry;
-use super::online_reporter::OnlineReporter;
+use super::online_reporter::{OnlineReporter, UserToken};
 use crate::fault::FaultInjector;
 use crate::peers::Peers;
 use crate::types::{Now, SettleToken};
@@ -63,10 +63,13 @@ impl Links {
     /// Handles tokens of items that other processes have settled.
     pub fn on_settled(&mut self, tokens: &[u64]) {
         for token in tokens {
-            let settle_token = self
-                .reporter
-                .as_mut()
-                .map_or_else(|| SettleToken::from_raw(*token), |reporter| reporter.on_settled(*token));
+            let settle_token = match UserToken::from_raw(*token) {
+                Some(UserToken::Item(settle_token)) => Some(settle_token),
+                Some(UserToken::CloseReport(index)) => {
+                    self.reporter.as_mut().and_then(|reporter| reporter.on_close_reported(index))
+                }
+                None => None,
+            };
             if let Some(settle_token) = settle_token {
                 self.settle(settle_token);
             }
@@ -80,10 +83,10 @@ impl Links {
         }
     }
 
-    fn send_to_gateway<'a>(&mut self, conn: ConnId, kind: Kind, body: &impl Body<'a>, token: u64) {
+    fn send_to_gateway<'a>(&mut self, conn: ConnId, kind: Kind, body: &impl Body<'a>, waiting: Option<SettleToken>) {
         let body = self.encoder.encode(body);
         let item = Outgoing { bucket: Bucket::default(), kind, body, retain_until: RetainUntil::Received };
-        self.gateways.push_to_conn(conn, item, token);
+        self.gateways.push_to_conn(conn, item, waiting.map_or(0, SettleToken::to_raw));
     }
 }
 
@@ -122,16 +125,16 @@ impl Output for Links {
     }
 
     fn send_connack(&mut self, connack: &item::Connack<'_>, settle_token: SettleToken) {
-        self.send_to_gateway(connack.conn, Kind::Connack, connack, settle_token.to_raw());
+        self.send_to_gateway(connack.conn, Kind::Connack, connack, Some(settle_token));
     }
 
     fn send_kick(&mut self, kick: &item::Kick<'_>) {
-        self.send_to_gateway(kick.conn, Kind::Kick, kick, 0);
+        self.send_to_gateway(kick.conn, Kind::Kick, kick, None);
     }
 
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken) {
         trace::record_response(Step::Checked, ack.message_id, ack.reason);
-        self.send_to_gateway(conn, Kind::Sendack, ack, settle_token.to_raw());
+        self.send_to_gateway(conn, Kind::Sendack, ack, Some(settle_token));
     }
 
     fn forward_to_channel(
@@ -166,7 +169,7 @@ impl Output for Links {
 
     fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
         if self.peers.needs_sendack(settle_token) {
-            self.send_to_gateway(conn, Kind::Sendack, &refusal.to_sendack(message_id), 0);
+            self.send_to_gateway(conn, Kind::Sendack, &refusal.to_sendack(message_id), None);
         }
         self.peers.refuse(settle_token, refusal);
     }

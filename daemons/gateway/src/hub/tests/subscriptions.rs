@@ -19,7 +19,7 @@ fn suback_waits_for_push_worker_and_sub_is_in_snapshot() {
         let (kind, body, token) = fixture.uplink.0.lock().push_items.last().cloned().unwrap();
         assert_eq!(item::Subscription::decode(&body).unwrap(), item::Subscription { conn: LOCATION.conn, channel_id });
         assert!(fixture.take_commands().is_empty(), "it is not known yet");
-        fixture.hub.on_item_received(token);
+        fixture.hub.on_item_received(PushToken::Sub(SubId(token)));
         let Some(Command::Suback(_, frame)) = fixture.take_commands().pop_front() else { panic!("no answer") };
         assert_eq!((frame[0] >> 4, frame.last()), (11, Some(&Reason::SUCCESS.0)));
         kind
@@ -50,7 +50,7 @@ fn edits_subscription_gets_ready_event() {
         fixture.hub.on_event(Event::Sub(Box::new(crate::messages::SubEvent { location: LOCATION, sub, id: None })));
         let token = fixture.uplink.0.lock().push_items.last().unwrap().2;
         assert!(fixture.take_commands().is_empty(), "the push worker does not know it yet");
-        fixture.hub.on_item_received(token);
+        fixture.hub.on_item_received(PushToken::Sub(SubId(token)));
         let Some(Command::Suback(LOCATION, frame)) = fixture.take_commands().pop_front() else { panic!("no answer") };
         if json {
             let text = String::from_utf8(frame.to_vec()).unwrap();
@@ -75,7 +75,7 @@ fn visitor_without_token_cannot_subscribe() {
         let mut fixture = Fixture::with_settings(Settings { visitors, ..Settings::default() });
         fixture.login(5, false);
         fixture.connack_with_token(Reason::SUCCESS, has_valid_token);
-        fixture.hub.on_item_received(LOCATION.conn.0);
+        fixture.hub.on_item_received(PushToken::Session(LOCATION.conn));
         fixture.take_commands();
         let sub = wk_wire::Sub {
             setting: wk_wire::Setting::NONE,

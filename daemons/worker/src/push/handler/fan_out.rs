@@ -8,9 +8,10 @@ use wk_link::item::{self, Body as _};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{ChannelType, DeviceLevel, MessageId};
 
-use super::{DeliveryJob, Output, PushWorker, job_token};
+use super::{DeliveryJob, Output, PushWorker};
 use crate::push::backlog::{DeferredConn, DeferredItem};
 use crate::push::command_acks::CommandMessage;
+use crate::push::job_id::JobId;
 use crate::push::recv::RecvTemplate;
 use crate::push::sessions::Presence;
 use crate::types::{Now, SettleToken};
@@ -58,7 +59,7 @@ impl PushWorker {
         };
         self.counts.delivers += 1;
         let recvs_before = self.counts.recvs;
-        let job = self.jobs.insert(DeliveryJob { settle_token, pending: 1 });
+        let job = JobId(self.jobs.insert(DeliveryJob { settle_token, pending: 1 }));
         let ctx = FanOut::new(&deliver, body, now, output);
         let mut offline_uids = Vec::new();
         let mut plugin_uids = Vec::new();
@@ -99,11 +100,7 @@ impl PushWorker {
         output.trace_sent(ctx.message_id, self.counts.recvs - recvs_before);
         if !offline_uids.is_empty() {
             let (count, list) = item::Receivers::encode_list(offline_uids);
-            output.notify_offline(
-                &ctx.template.offline_notice(item::Receivers::new(count, &list)),
-                job_token(job),
-                now,
-            );
+            output.notify_offline(&ctx.template.offline_notice(item::Receivers::new(count, &list)), Some(job), now);
             self.add_pending(job, 1);
         }
         self.defer_item(job, Kind::Deliver, body);
@@ -121,8 +118,8 @@ impl PushWorker {
     }
 
     /// Sends the gathered frames to the gateways.
-    fn send_frames(&mut self, job: usize, output: &mut impl Output) {
-        let items = self.frames.send(job_token(job), output);
+    fn send_frames(&mut self, job: JobId, output: &mut impl Output) {
+        let items = self.frames.send(Some(job), output);
         self.add_pending(job, items);
     }
 

@@ -84,7 +84,7 @@ impl PushWorker {
             for deliver in delivers.filter(|deliver| deliver.audience != Audience::StreamStart) {
                 output.notify_offline(
                     &RecvTemplate::new(&deliver).offline_notice(item::Receivers::new(count, &list)),
-                    0,
+                    None,
                     now,
                 );
                 self.counts.missed += 1;

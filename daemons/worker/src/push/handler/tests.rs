@@ -47,11 +47,11 @@ impl Output for FakeOutput {
             self.settled.push(settle_token);
         }
     }
-    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], token: u64) {
+    fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>) {
         self.items += 1;
         self.item_per_frame.push(self.current_item);
         self.sent.extend(targets.iter().map(|target| (target.conn, Bytes::copy_from_slice(frame), 0)));
-        self.sent.last_mut().expect("a connection").2 = token;
+        self.sent.last_mut().expect("a connection").2 = JobId::to_token(job);
     }
     fn resend(&mut self, target: FrameTarget, frame: &[u8]) {
         self.resent.push((target.conn, Bytes::copy_from_slice(frame)));
@@ -59,9 +59,9 @@ impl Output for FakeOutput {
     fn wants_offline_notices(&self) -> bool {
         self.wants_offline_notices
     }
-    fn notify_offline(&mut self, notice: &OfflineNotice<'_>, token: u64, _: Now) {
+    fn notify_offline(&mut self, notice: &OfflineNotice<'_>, job: Option<JobId>, _: Now) {
         let uids = notice.receivers.iter().map(str::to_owned).collect();
-        self.offline.push((notice.channel_id.to_owned(), uids, token));
+        self.offline.push((notice.channel_id.to_owned(), uids, JobId::to_token(job)));
     }
     fn send_to_plugins(&mut self, notice: &OfflineNotice<'_>) -> bool {
         self.plugin_uids.extend(notice.receivers.iter().map(str::to_owned));

@@ -16,6 +16,7 @@ use wk_base::clock::millis;
 use wk_link::item::{self, Body as _, Encoder, Sendack};
 use wk_link::sender::Ticket;
 use wk_proto::gateway::v1 as pb;
+use wk_telemetry::report_broken_invariant;
 use wk_types::hash::{hash_payload, mix};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{ConnId, MessageId};
@@ -195,7 +196,10 @@ impl InFlightSends {
             return None;
         }
         let (_, id) = self.releases.pop_first()?;
-        let ResponseState::Held(ack) = self.entries.get(&id)?.state else { return None };
+        let Some(&InFlightEntry { state: ResponseState::Held(ack), .. }) = self.entries.get(&id) else {
+            report_broken_invariant("a SEND that waits for its release has a held response");
+            return None;
+        };
         Some((self.remove(id)?, ack))
     }
 
@@ -219,6 +223,7 @@ impl InFlightSends {
             self.chain_ends.remove(&entry.chain);
             return;
         };
+        // The next SEND may have been answered first, at its deadline or by the gateway.
         let Some(next) = self.entries.get_mut(&next_id) else { return };
         if next.state == ResponseState::Behind {
             next.state = ResponseState::First;

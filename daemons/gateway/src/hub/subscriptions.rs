@@ -2,6 +2,7 @@
 //! the subscription. So the client misses no message after the response.
 
 use wk_link::{Kind, item};
+use wk_telemetry::report_broken_invariant;
 use wk_types::Reason;
 use wk_types::channel::EDITS_CHANNEL;
 use wk_wire::{SubAction, Suback};
@@ -15,7 +16,9 @@ use crate::tokens::{PushToken, SubId};
 impl Hub {
     pub(super) fn on_sub(&mut self, event: SubEvent) {
         let SubEvent { location, sub, id } = event;
-        let Some(session) = self.sessions.get_mut(&location.conn) else { return };
+        let Some(session) = self.sessions.get_mut(&location.conn) else {
+            return report_broken_invariant("a connection that sends a SUB has a session");
+        };
         let is_subscribe = sub.action != SubAction::UNSUBSCRIBE;
         let is_edits_channel = sub.channel_id == EDITS_CHANNEL;
         let channels = session.subscribed_channels.get_or_insert_default();

@@ -1,6 +1,7 @@
 //! EVENT frames (`docs/reference/client.md` §6.9).
 
 use wk_link::item::{Body as _, ClientProtocol, EventOut};
+use wk_telemetry::report_broken_invariant;
 use wk_wire::jsonrpc;
 use wk_wire::{Event, encode};
 
@@ -28,7 +29,9 @@ impl PushWorker {
 
     /// Sends an EVENT to connections whose gateway was blocked before.
     pub(super) fn send_deferred_event(&mut self, deferred_item: &DeferredItem, output: &mut impl Output) {
-        let Ok(event) = EventOut::decode(&deferred_item.body) else { return };
+        let Ok(event) = EventOut::decode(&deferred_item.body) else {
+            return report_broken_invariant("a deferred event can be decoded");
+        };
         for deferred in &deferred_item.conns {
             if let Some(index) = self.sessions.index_of(deferred.conn) {
                 self.add_or_defer_event(index, &event);

@@ -8,7 +8,7 @@ use hashbrown::HashSet;
 use slab::Slab;
 use wk_link::item::{self, Body as _};
 use wk_link::{Delivery, Kind};
-use wk_telemetry::Damaged;
+use wk_telemetry::{Damaged, report_broken_invariant};
 use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 
 use super::backlog::{Backlog, DeferredItem};
@@ -279,7 +279,7 @@ impl PushWorker {
     fn handle_recvack(&mut self, ack: item::Receipt) -> MessageId {
         self.counts.recvacks += 1;
         let key = (ack.message_id, ack.message_seq);
-        let Some(conn) = self.sessions.index_of(ack.conn).and_then(|i| self.sessions.conn_mut(i)) else {
+        let Some(conn) = self.sessions.get_mut(ack.conn) else {
             return ack.message_id;
         };
         if std::mem::take(&mut conn.suspended) {
@@ -355,7 +355,9 @@ impl PushWorker {
 
     /// Sends a deferred item whose gateway has capacity again.
     fn send_deferred(&mut self, deferred_item: &DeferredItem, now: Now, output: &mut impl Output) {
-        let Some(settle_token) = self.jobs.get(deferred_item.job.0).map(|job| job.settle_token) else { return };
+        let Some(settle_token) = self.jobs.get(deferred_item.job.0).map(|job| job.settle_token) else {
+            return report_broken_invariant("a deferred item has a job");
+        };
         output.begin_item(settle_token);
         match deferred_item.kind {
             Kind::EventOut => self.send_deferred_event(deferred_item, output),
@@ -382,8 +384,9 @@ impl PushWorker {
     }
 
     fn add_pending(&mut self, job: JobId, count: u32) {
-        if let Some(job) = self.jobs.get_mut(job.0) {
-            job.pending += count;
+        match self.jobs.get_mut(job.0) {
+            Some(job) => job.pending += count,
+            None => report_broken_invariant("a job exists while its items are sent"),
         }
     }
 
@@ -397,7 +400,9 @@ impl PushWorker {
     }
 
     fn decrement_pending(&mut self, JobId(index): JobId, output: &mut impl Output) {
-        let Some(job) = self.jobs.get_mut(index) else { return };
+        let Some(job) = self.jobs.get_mut(index) else {
+            return report_broken_invariant("a job exists until all its items are settled");
+        };
         job.pending = job.pending.saturating_sub(1);
         if job.pending == 0 {
             output.settle(job.settle_token);

@@ -6,6 +6,7 @@ use hashbrown::HashMap;
 use slab::Slab;
 use smallvec::SmallVec;
 use wk_link::item::{self, ClientProtocol};
+use wk_telemetry::report_broken_invariant;
 use wk_types::channel::EDITS_CHANNEL;
 use wk_types::{ConnId, DeviceLevel, MessageId};
 use wk_wire::Version;
@@ -14,6 +15,8 @@ use super::command_acks::SentCommands;
 use super::retry::UnackedFrames;
 use crate::gateways::{GatewayIncarnation, SessionFilter};
 use crate::limits::RECENT_IDS_MAX;
+
+const INDEX_IS_VALID: &str = "a listed index refers to a connection";
 
 /// Connection that gets RECVs.
 #[derive(Debug)]
@@ -153,11 +156,14 @@ impl Sessions {
     /// Subscribes a connection to a data channel.
     pub fn subscribe(&mut self, id: ConnId, channel_id: &str) {
         let Some(index) = self.index_of(id) else { return };
-        let Some(conn) = self.conns.get_mut(index) else { return };
+        let Some(conn) = self.conn_mut(index) else { return };
         // Most connections may subscribe to this channel, so use a flag instead of a list. Removing a connection from
         // such a long list would be slow.
         if channel_id == EDITS_CHANNEL {
-            self.edit_subscribers += usize::from(!std::mem::replace(&mut conn.wants_edits, true));
+            if !conn.wants_edits {
+                conn.wants_edits = true;
+                self.edit_subscribers += 1;
+            }
             return;
         }
         if !conn.subscriptions.iter().any(|subscribed_id| **subscribed_id == *channel_id) {
@@ -169,7 +175,7 @@ impl Sessions {
     /// Ends a subscription.
     pub fn unsubscribe(&mut self, id: ConnId, channel_id: &str) {
         let Some(index) = self.index_of(id) else { return };
-        if let Some(conn) = self.conns.get_mut(index) {
+        if let Some(conn) = self.conn_mut(index) {
             conn.subscriptions.retain(|subscribed_id| **subscribed_id != *channel_id);
         }
         self.remove_subscriber(index, channel_id);
@@ -191,13 +197,18 @@ impl Sessions {
     /// Removes a connection. Returns it with its unacknowledged frames.
     pub fn remove(&mut self, id: ConnId) -> Option<Conn> {
         let index = self.by_id.remove(&id)?;
-        let conn = self.conns.try_remove(index)?;
+        let Some(conn) = self.conns.try_remove(index) else {
+            report_broken_invariant(INDEX_IS_VALID);
+            return None;
+        };
         self.edit_subscribers -= usize::from(conn.wants_edits);
         if let Some(list) = self.by_uid.get_mut(&*conn.uid) {
             list.retain(|i| *i != index);
             if list.is_empty() {
                 self.by_uid.remove(&*conn.uid);
             }
+        } else {
+            report_broken_invariant("a connection is listed under its uid");
         }
         for channel_id in &conn.subscriptions {
             self.remove_subscriber(index, channel_id);
@@ -225,8 +236,18 @@ impl Sessions {
         self.by_uid.get(uid).cloned().unwrap_or_default()
     }
 
+    /// Connection at an index that this table has returned since the last removal. Any other index is a bug.
     pub fn conn_mut(&mut self, index: usize) -> Option<&mut Conn> {
-        self.conns.get_mut(index)
+        let conn = self.conns.get_mut(index);
+        if conn.is_none() {
+            report_broken_invariant(INDEX_IS_VALID);
+        }
+        conn
+    }
+
+    /// `None`: the connection has ended, or belongs to another worker.
+    pub fn get_mut(&mut self, id: ConnId) -> Option<&mut Conn> {
+        self.conn_mut(self.index_of(id)?)
     }
 
     pub fn get(&self, id: ConnId) -> Option<&Conn> {

@@ -7,7 +7,7 @@ use prost::Message as _;
 use smallvec::SmallVec;
 use wk_link::item;
 use wk_proto::cluster::v1 as pb;
-use wk_telemetry::Damaged;
+use wk_telemetry::{Damaged, report_broken_invariant};
 use wk_types::{ConnId, DeviceFlag, DeviceLevel};
 use wk_wire::crypto::SessionKeys;
 
@@ -110,6 +110,8 @@ impl Presence {
             if conns.is_empty() {
                 self.users.remove(&*session.uid);
             }
+        } else {
+            report_broken_invariant("a session is listed under its uid");
         }
         Some(session)
     }

@@ -11,7 +11,7 @@ use wk_link::routes::BucketSet;
 use wk_link::{Attempt, Delivery, Kind, Refusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, Incarnation, MessageId, Reason};
 
 use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
@@ -380,8 +380,10 @@ impl UserWorker {
     /// Handles the queued items of a uid in order, until one has to wait.
     pub(super) fn run_queue(&mut self, uid: &str, mut user_queue: UserQueue, now: Now, output: &mut impl Output) {
         while let Some(work) = user_queue.items.pop_front() {
-            // INVARIANT: queued items were readable before.
-            let Some(decoded_item) = DecodedItem::decode(work.kind, &work.body) else { continue };
+            let Some(decoded_item) = DecodedItem::decode(work.kind, &work.body) else {
+                report_broken_invariant("a queued item can be decoded");
+                continue;
+            };
             match self.try_handle(&work, &decoded_item, now, output) {
                 HandleOutcome::Done => continue,
                 HandleOutcome::NeedsRow(kind) => {

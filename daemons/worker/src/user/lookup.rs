@@ -5,6 +5,7 @@ use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::Cause;
+use wk_telemetry::report_broken_invariant;
 use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Bucket, Reason};
@@ -155,7 +156,7 @@ impl UserWorker {
                 Some(closed) => {
                     self.try_handle(&work, &closed, now, output);
                 }
-                None => {}
+                None => report_broken_invariant("a queued item can be decoded"),
             }
         }
     }

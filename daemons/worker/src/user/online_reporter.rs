@@ -8,6 +8,7 @@ use std::sync::Arc;
 use slab::Slab;
 use wk_link::Kind;
 use wk_link::item::{self, Encoder};
+use wk_telemetry::report_broken_invariant;
 
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
@@ -133,7 +134,10 @@ impl OnlineReporter {
     /// Handles the report of a closed connection that the backend has, or that is stored. Returns the item that waited
     /// for it.
     pub fn on_close_reported(&mut self, index: usize) -> Option<SettleToken> {
-        let (entry, settle_token) = self.closes_in_flight.try_remove(index)?;
+        let Some((entry, settle_token)) = self.closes_in_flight.try_remove(index) else {
+            report_broken_invariant("the report of a closed connection is settled once");
+            return None;
+        };
         self.file.remove(entry.conn);
         if let Some(replica) = &mut self.replica {
             replica.record(entry, false);

@@ -3,6 +3,7 @@
 
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
+use wk_telemetry::report_broken_invariant;
 use wk_types::{ConnId, Reason};
 
 use super::handler::{DecodedItem, Output, UserWorker, WorkItem};
@@ -37,7 +38,10 @@ impl UserWorker {
             Some(DecodedItem::Send(send)) => {
                 self.refuse_send(work_item, &send, Reason::SYSTEM_ERROR, output);
             }
-            _ => output.settle(work_item.settle_token),
+            Some(DecodedItem::Closed(_)) | None => {
+                report_broken_invariant("only a CONNECT or a SEND is parked");
+                output.settle(work_item.settle_token);
+            }
         }
     }
 

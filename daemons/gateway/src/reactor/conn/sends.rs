@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use wk_link::item;
+use wk_telemetry::report_broken_invariant;
 use wk_types::Reason;
 use wk_wire::jsonrpc::Id;
 use wk_wire::{SendRef, Sendack};
@@ -134,7 +135,9 @@ impl Conn {
         if !is_admitted {
             return self.shed_send(send, id.as_ref(), size_bytes, cx);
         }
-        let Some(message_id) = cx.message_ids.take() else { return };
+        let Some(message_id) = cx.message_ids.take() else {
+            return report_broken_invariant("a SEND that may be passed on has a reserved message id");
+        };
         let body: Bytes = cx.encoder.encode(&item::Send {
             conn: self.location.conn,
             message_id,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{ChannelType, DeviceLevel, MessageId};
 
 use super::{DeliveryJob, Output, PushWorker};
@@ -180,7 +180,9 @@ impl PushWorker {
         now: Now,
         output: &mut impl Output,
     ) {
-        let Ok(deliver) = item::Deliver::decode(body) else { return };
+        let Ok(deliver) = item::Deliver::decode(body) else {
+            return report_broken_invariant("a deferred Deliver can be decoded");
+        };
         let ctx = FanOut::new(&deliver, body, now, output);
         let recvs_before = self.counts.recvs;
         for DeferredConn { conn, master_uid } in conns {

@@ -2,6 +2,7 @@
 //! suspended (`docs/reference/webhook-protocol.md` §4).
 
 use wk_link::item::{self, Audience, Body as _};
+use wk_telemetry::report_broken_invariant;
 use wk_types::DeviceLevel;
 
 use super::{Output, PushWorker};
@@ -48,7 +49,7 @@ impl PushWorker {
         let Self { unacked_conns, sessions, .. } = self;
         let mut suspended = Vec::new();
         for id in unacked_conns {
-            let Some(conn) = sessions.index_of(*id).and_then(|i| sessions.conn_mut(i)) else { continue };
+            let Some(conn) = sessions.get_mut(*id) else { continue };
             if conn
                 .unacked
                 .oldest_reportable_ms()
@@ -78,10 +79,16 @@ impl PushWorker {
         };
         for (uid, missed) in &due {
             let (count, list) = item::Receivers::encode_list([&**uid]);
-            // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text is
-            // complete.
-            let delivers = missed.iter().filter_map(|(_, body)| item::Deliver::decode(body).ok());
-            for deliver in delivers.filter(|deliver| deliver.audience != Audience::StreamStart) {
+            for (_, body) in missed {
+                let Ok(deliver) = item::Deliver::decode(body) else {
+                    report_broken_invariant("a missed Deliver can be decoded");
+                    continue;
+                };
+                // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text
+                // is complete.
+                if deliver.audience == Audience::StreamStart {
+                    continue;
+                }
                 output.notify_offline(
                     &RecvTemplate::new(&deliver).offline_notice(item::Receivers::new(count, &list)),
                     None,

@@ -9,7 +9,7 @@ use wk_link::codec::Reader;
 use wk_link::item::{Body as _, Deliver};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{ConnId, MessageId};
 
 use super::{Output, PushWorker};
@@ -37,7 +37,7 @@ impl PushWorker {
     pub(super) fn find_resends(&mut self, now: Now) {
         let Self { unacked_conns, sessions, counts, policy, resends, .. } = self;
         unacked_conns.retain(|id| {
-            let Some(conn) = sessions.index_of(*id).and_then(|i| sessions.conn_mut(i)) else { return false };
+            let Some(conn) = sessions.get_mut(*id) else { return false };
             counts.abandoned += conn
                 .unacked
                 .scan(now.mono_ms, *policy, &conn.uid, |deliver| resends.due.push_back((*id, deliver.clone())));
@@ -75,12 +75,15 @@ impl PushWorker {
         let Some(stored_messages) = stored_messages else { return self.resends.due.clear() };
         let mut frame = Vec::new();
         while let Some((id, body)) = self.resends.due.pop_front() {
-            let Ok(mut deliver) = Deliver::decode(&body) else { continue };
+            let Ok(mut deliver) = Deliver::decode(&body) else {
+                report_broken_invariant("an unacknowledged Deliver can be decoded");
+                continue;
+            };
             let message_id = deliver.message.message_id;
             let Some(stored) = in_flight.get(&message_id).and_then(|index| stored_messages.get(*index)) else {
                 return self.resends.due.push_front((id, body));
             };
-            let Some(conn) = self.sessions.index_of(id).and_then(|index| self.sessions.conn_mut(index)) else {
+            let Some(conn) = self.sessions.get_mut(id) else {
                 continue;
             };
             if !conn.unacked.record_resend(message_id, now.mono_ms) {

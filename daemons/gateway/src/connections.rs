@@ -21,8 +21,9 @@ use wk_types::Incarnation;
 
 use crate::hubs::Hubs;
 use crate::limits::{LISTED_CONNS_HEADROOM, LISTED_CONNS_MAX, STATS_BATCH_SLOTS};
-use crate::messages::{Command, Mailbox, MailboxMessage, SharedState};
+use crate::messages::{Mailbox, SharedState};
 use crate::metrics::Metrics;
+use crate::reactor::{Command, MailboxMessage};
 use crate::session::Session;
 use crate::traffic::ConnStats;
 

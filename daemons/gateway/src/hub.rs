@@ -21,10 +21,9 @@ use wk_wire::encode::RecvSealer;
 use crate::config::Settings;
 use crate::inflight::InFlightSends;
 use crate::limits::CLOSED_LOOP_GAP_MS_MAX;
-use crate::messages::{
-    CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage,
-};
+use crate::messages::{CloseReason, ConnLocation, Event, Login, SendEvent, SharedState, WorkerMessage};
 use crate::metrics::Metrics;
+use crate::reactor::{Command, MailboxMessage};
 use crate::session::{LoginState, Session, SessionMap};
 use crate::tokens::{PushToken, SendToken, SubId};
 use crate::uplink::Uplink;

@@ -23,10 +23,9 @@ use wk_types::{Bucket, ConnId, MessageId, Pool, ProcessAddr};
 
 use crate::hub::{Hub, HubDeps, SessionItem};
 use crate::limits::MAILBOX_BYTES_MAX;
-use crate::messages::{
-    Command, Event, EventHandler, Mailbox, MailboxMessage, MemoryBudget, SharedState, WorkerMessage,
-};
+use crate::messages::{Event, Mailbox, MemoryBudget, SharedState, WorkerMessage};
 use crate::metrics::Metrics;
+use crate::reactor::{Command, EventHandler, MailboxMessage};
 use crate::router::ReactorRouter;
 use crate::tokens::{PushToken, SendToken};
 use crate::uplink::Uplink;

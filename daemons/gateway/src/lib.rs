@@ -6,7 +6,8 @@
 //!
 //! Parts: [`reactor`] (threads with sockets, each with its own io_uring or epoll set), the [`hub`] of each reactor
 //! (sessions, unanswered SENDs), and the main thread (links to the workers, life cycle). They communicate through
-//! [`messages`] and [`hubs`]. [`connections`] lists clients for operators.
+//! [`messages`], [`reactor::Command`] and [`hubs`]. [`connections`] lists clients for operators. A module imports only
+//! from layers below it: `messages`, `session`, `reactor`, `hub`, `hubs`, `service`, in ascending order.
 //!
 //! Invariants
 //! - Accepted input is never dropped silently. At a limit, the gateway stops reading from the client, or closes the

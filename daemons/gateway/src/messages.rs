@@ -1,16 +1,14 @@
-//! Messages between reactors and hubs, and the queues that other threads fill for a reactor.
+//! Messages for the hubs, the state that hubs and reactors share, and the queue that other threads fill for a reactor.
 //!
-//! Each reactor calls its own hub ([`EventHandler`]). Other threads collect their messages for a reactor, such as items
-//! from workers, and post them as one batch. They wake the reactor only if it is sleeping. The queue of a reactor is
-//! unbounded, but its content is limited indirectly: responses by the limit of unanswered SENDs, and RECVs by the
-//! output budget ([`MemoryBudget`]).
+//! Each reactor calls its own hub ([`crate::reactor::EventHandler`]). Other threads collect their messages for a
+//! reactor, such as items from workers, and post them as one batch. They wake the reactor only if it is sleeping. The
+//! queue of a reactor is unbounded, but its content is limited indirectly: responses by the limit of unanswered SENDs,
+//! and RECVs by the output budget ([`MemoryBudget`]).
 
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::sync::oneshot;
 use wk_link::Kind;
 use wk_link::item::{ClientProtocol, Receipt};
 use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
@@ -18,9 +16,7 @@ use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, Flags, Sub, Version};
 
 use crate::copy_limit::CopyLimit;
-use crate::reactor::{FreezeRequest, RestoredConns};
 use crate::tokens::{PushToken, SubId};
-use crate::traffic::StatsBatch;
 
 mod mailbox;
 mod tls_handshakes;
@@ -103,8 +99,8 @@ pub struct PendingSend {
     pub flags: Flags,
     /// JSON-RPC: id of the request.
     pub id: Option<Box<Id>>,
-    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`].
-    /// Unit: bytes.
+    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until
+    /// [`crate::reactor::Command::Sendack`]. Unit: bytes.
     pub size_bytes: u32,
     /// Time when the gateway accepted the SEND, for the latency. Unit: monotonic µs.
     pub accepted_us: u64,
@@ -225,21 +221,6 @@ impl CloseReason {
     }
 }
 
-/// Handles the events of reactors. Implemented by their hubs, and by tests.
-pub trait EventHandler: std::fmt::Debug + Send + Sync {
-    /// Runs one round of the hub, on the thread of its reactor. Drains `events` and `messages`. Puts the commands for
-    /// the reactor into `commands`, which must be empty. Returns the time by which the hub must be called again. Unit:
-    /// monotonic ms.
-    fn run_round(
-        &self,
-        reactor: u16,
-        now_ms: u64,
-        events: &mut Vec<Event>,
-        messages: &mut Vec<MailboxMessage>,
-        commands: &mut Vec<Command>,
-    ) -> Option<u64>;
-}
-
 /// Event that a reactor reports to its hub.
 #[derive(Debug)]
 pub enum Event {
@@ -256,32 +237,10 @@ pub enum Event {
     Closed(ConnLocation, CloseReason),
     /// This reactor has stopped accepting connections.
     AcceptStopped(u16),
-    /// This reactor has closed all its connections after [`Command::Drain`].
+    /// This reactor has closed all its connections after [`crate::reactor::Command::Drain`].
     Drained(u16),
     /// The reactor has ended because its driver failed.
     Failed(u16, String),
-}
-
-/// Entry in a reactor's mailbox. Both variants share one queue, so that they stay in order.
-#[derive(Debug)]
-pub enum MailboxMessage {
-    /// Message for the reactor's hub, which turns it into commands.
-    Worker(WorkerMessage),
-    /// Command for the reactor itself.
-    Command(Command),
-}
-
-impl MailboxMessage {
-    /// Returns the command; `None` for a message to the hub.
-    pub fn into_command(self) -> Option<Command> {
-        if let Self::Command(command) = self { Some(command) } else { None }
-    }
-}
-
-impl From<Command> for MailboxMessage {
-    fn from(command: Command) -> Self {
-        Self::Command(command)
-    }
 }
 
 /// Connections that get the same frame. Most messages are for one or two.
@@ -320,54 +279,11 @@ impl WorkerMessage {
     }
 }
 
-/// Command for a reactor.
-#[derive(Debug)]
-pub enum Command {
-    /// Start accepting on all listeners.
-    StartAccept,
-    /// Stop accepting. Answered by [`Event::AcceptStopped`].
-    StopAccept,
-    /// Take over an accepted socket from the main reactor.
-    AdoptSocket(OwnedFd, Transport),
-    /// Response to a login. If the flag is true, the client is logged in once these bytes are written. If it is false,
-    /// the connection is closed after them.
-    Connack(ConnLocation, Bytes, bool),
-    /// Response to a SEND: the bytes to write (may be empty), [`PendingSend::size_bytes`] and
-    /// [`PendingSend::accepted_us`].
-    Sendack(ConnLocation, Bytes, u32, u64),
-    /// Response to a SUB: the bytes to write (may be empty).
-    Suback(ConnLocation, Bytes),
-    /// A RECV for the client.
-    WriteRecv(ConnLocation, Bytes),
-    /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
-    Kick(ConnLocation, Bytes, u32),
-    /// Close at once. A pending binary login on TCP gets reason 15 first.
-    Close(ConnLocation, CloseReason),
-    /// Resume work that had to wait: SENDs that were held back for a full link ([`SharedState::hold_sends`]) or for
-    /// lack of message ids, and TLS handshakes ([`HandshakeTracker::set_hold`]).
-    Resume,
-    /// Permanently stop accepting connections and passing SENDs to workers. Clients that are already connected may
-    /// still log in.
-    Quiesce,
-    /// Reply on this channel, to show that the reactor's loop is still running.
-    HealthCheck(oneshot::Sender<()>),
-    /// Report the connections in the next [`crate::limits::STATS_BATCH_SLOTS`] slots, starting at this slot.
-    CollectStats(usize, oneshot::Sender<StatsBatch>),
-    /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them
-    /// over in this process.
-    Freeze(FreezeRequest),
-    /// Restore connections from the previous gateway program.
-    Restore(RestoredConns),
-    /// Half-close every connection after its last byte, then close it. Answered by [`Event::Drained`]. The reactor then
-    /// ends.
-    Drain,
-}
-
 /// State shared by hubs and reactors.
 #[derive(Debug, Default)]
 pub struct SharedState {
-    /// While true, reactors pass no SENDs to workers, because a link is full. [`Command::Resume`] follows when the link
-    /// has capacity.
+    /// While true, reactors pass no SENDs to workers, because a link is full. [`crate::reactor::Command::Resume`]
+    /// follows when the link has capacity.
     pub hold_sends: AtomicBool,
     /// Output that came from workers and is not sent yet.
     pub output_budget: MemoryBudget,

@@ -6,7 +6,8 @@
 //! Modules:
 //! - `driver` is the interface to the kernel. [`uring`] implements it with io_uring (the only unsafe code), and `epoll`
 //!   with epoll. `driver_selection` selects one of them for all reactors.
-//! - `event_loop` is the loop, `command` carries out commands, and `slot` is the state of one socket.
+//! - `control` defines the commands, and `command` carries them out. `event_loop` is the loop, and `slot` is the state
+//!   of one socket.
 //! - `conn`, with `transport_layers`, `binary_frames`, `json_rpc` and `deadlines`, is the state machine of one
 //!   connection. It does no I/O.
 //! - [`tls`], [`ws`], [`ws_upgrade`], [`timer_wheel`] and [`buffer_pool`] also do no I/O.
@@ -21,20 +22,27 @@
 
 mod accept;
 mod binary_frames;
+mod close_request;
 mod command;
 mod conn;
+mod control;
 mod deadlines;
+mod deps;
 mod driver;
+mod driver_kind;
 mod driver_selection;
 mod epoll;
 mod event_loop;
 mod fd_limit;
 mod handover;
+mod io_op;
 mod json_rpc;
+mod listener;
 mod liveness;
 mod message_ids;
 mod slot;
 mod socket_io;
+mod start_error;
 mod subscriptions;
 mod tls;
 mod tls_record;
@@ -46,80 +54,31 @@ pub mod timer_wheel;
 pub mod ws;
 pub mod ws_upgrade;
 
-use std::io;
 use std::net::TcpListener;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use wk_rpc::IdAllocator;
 
-pub use accept::AddressLimiter;
+pub use control::{Command, EventHandler, FreezeRequest, MailboxMessage, RestoredConns};
+pub use deps::ReactorDeps;
 use driver::DriverOptions;
-pub use driver::{DriverError, DriverKind};
+pub use driver_kind::{DriverError, DriverKind};
 pub use driver_selection::{DriverSelection, probe_driver};
-pub use handover::{ConnsHandover, FreezeRequest, FrozenReactors, RestoredConns};
+pub use handover::{ConnsHandover, FrozenReactors};
+pub use listener::AddressLimiter;
 pub use liveness::Liveness;
 use liveness::ReactorProbe;
+pub use start_error::StartError;
 pub use tls::TlsConfigs;
 pub use uring::UringError;
 
-use crate::config::Settings;
-use crate::messages::{Command, EventHandler, Mailbox, MailboxMessage, SharedState, Transport};
-use crate::metrics::Metrics;
+use crate::messages::{Mailbox, Transport};
 
 /// Delay before the creation of io_uring rings is retried after a lack of memory.
 const IO_URING_RETRY_DELAY: Duration = Duration::from_millis(5);
-
-/// Reactors could not be started.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The event descriptor could not be created.
-    #[error("make the wake-up descriptor")]
-    EventFd(#[source] io::Error),
-    /// A thread could not be started.
-    #[error("start a reactor thread")]
-    Thread(#[source] io::Error),
-    /// A ring or epoll set could not be created.
-    #[error(transparent)]
-    Driver(#[from] DriverError),
-    /// The configuration requires io_uring, which is not available.
-    #[error(
-        "gateway.reactor is io_uring, but io_uring is not available ({cause}); fix this, or set gateway.reactor: auto \
-         to fall back to epoll"
-    )]
-    IoUringRequired {
-        /// Cause, and how to fix it.
-        cause: String,
-        /// Failed step.
-        #[source]
-        source: UringError,
-    },
-    /// A thread ended before it reported whether its driver works.
-    #[error("reactor thread ended at its start")]
-    ThreadDied,
-    /// An option of a listener could not be set.
-    #[error("prepare a listener")]
-    Listener(#[source] io::Error),
-}
-
-/// Dependencies of every reactor.
-#[derive(Debug, Clone)]
-pub struct ReactorDeps {
-    pub settings: Arc<Settings>,
-    /// State shared with the hubs.
-    pub shared: Arc<SharedState>,
-    pub metrics: Metrics,
-    /// Receives the events of all reactors.
-    pub hub: Arc<dyn EventHandler>,
-    /// Message ids for SENDs.
-    pub id_allocator: IdAllocator,
-    /// Certificates of the TLS listeners; `None`: there are no TLS listeners.
-    pub tls_configs: Option<TlsConfigs>,
-}
 
 /// The running reactors. Dropping the handle does not stop them: send [`Command::Drain`] to each.
 #[derive(Debug)]
@@ -185,6 +144,14 @@ impl Reactors {
             driver_selection,
             threads: handles,
         }
+    }
+
+    /// Stops the reactors and serializes all connections. The caller must first stop accepting, with
+    /// [`Command::StopAccept`]. Returns `None` after a timeout, or if the connections buffer more than
+    /// [`crate::limits::HANDOVER_BYTES_MAX`]. In that case the reactors resume.
+    #[must_use]
+    pub fn freeze(&self, timeout: Duration) -> Option<FrozenReactors> {
+        FrozenReactors::freeze(&self.sub_reactors, timeout)
     }
 
     /// Waits for the threads, which end after [`Command::Drain`].
@@ -325,10 +292,4 @@ fn spawn(
         .map_err(StartError::Thread)?;
     ready_rx.recv().map_err(|_| StartError::ThreadDied)??;
     Ok(SpawnedReactor { probe, start_tx, handle })
-}
-
-/// Peer address of an accepted socket; the unspecified address if the peer is gone already.
-fn peer_addr(socket: &OwnedFd) -> std::net::SocketAddr {
-    let unknown = std::net::SocketAddr::from(([0, 0, 0, 0], 0));
-    socket2::SockRef::from(socket).peer_addr().ok().and_then(|a| a.as_socket()).unwrap_or(unknown)
 }

@@ -46,9 +46,9 @@ use crate::limits::{
     CONGESTION_CHECK_INTERVAL, DRAIN_SETTLE_TIMEOUT, HANDSHAKE_TIMEOUT, IO_URING_RETRY_TIMEOUT, LINGER_TIMEOUT,
     QUIESCE_CONNECT_TIMEOUT, QUIET_PERIOD_BEFORE_CLOSE, RECVACK_INTERVAL,
 };
-use crate::messages::{Command, SharedState, Transport};
+use crate::messages::{SharedState, Transport};
 use crate::metrics::Metrics;
-use crate::reactor::{DriverSelection, ReactorDeps, Reactors, TlsConfigs};
+use crate::reactor::{Command, DriverSelection, ReactorDeps, Reactors, TlsConfigs};
 use crate::uplink::{Links, Uplink};
 
 mod monitor;

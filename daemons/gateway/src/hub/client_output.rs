@@ -9,7 +9,8 @@ use wk_wire::{Sendack, decode_recv};
 
 use super::Hub;
 use crate::inflight::AckOutcome;
-use crate::messages::{CloseReason, Command, ConnLocation, PendingSend};
+use crate::messages::{CloseReason, ConnLocation, PendingSend};
+use crate::reactor::Command;
 use crate::responses::{self, encode_login_refusal};
 use crate::session::{LoginState, Session};
 use crate::tokens::PushToken;

@@ -8,7 +8,8 @@ use wk_types::{ConnId, MessageId};
 
 use super::Hub;
 use crate::inflight::InFlightSends;
-use crate::messages::{Command, ConnLocation};
+use crate::messages::ConnLocation;
+use crate::reactor::Command;
 use crate::session::{ConnLocations, Session, SessionMap};
 use crate::tokens::SubId;
 

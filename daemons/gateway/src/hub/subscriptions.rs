@@ -9,7 +9,8 @@ use wk_wire::{SubAction, Suback};
 
 use super::Hub;
 use crate::limits::SUBSCRIPTIONS_MAX;
-use crate::messages::{Command, SubEvent};
+use crate::messages::SubEvent;
+use crate::reactor::Command;
 use crate::responses;
 use crate::tokens::{PushToken, SubId};
 

@@ -9,8 +9,8 @@ use wk_types::ConnId;
 
 use super::Hubs;
 use crate::hub;
-use crate::messages::{CloseReason, Command, Event};
-use crate::reactor::RestoredConns;
+use crate::messages::{CloseReason, Event};
+use crate::reactor::{Command, RestoredConns};
 use crate::session::ConnLocations;
 use crate::tokens::SubId;
 

@@ -19,7 +19,7 @@ struct State {
 pub struct HandshakeGuard(HandshakeTracker);
 
 impl HandshakeTracker {
-    /// Begins a handshake. `None`: new handshakes are held back. Retry after [`super::Command::Resume`].
+    /// Begins a handshake. `None`: new handshakes are held back. Retry after [`crate::reactor::Command::Resume`].
     #[must_use]
     pub fn try_begin(&self) -> Option<HandshakeGuard> {
         // Increment before checking `on_hold`. Then either this call sees `on_hold`, or the caller of `set_hold` sees

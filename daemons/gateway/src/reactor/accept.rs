@@ -1,86 +1,23 @@
-//! Accepts connections on the listeners of a reactor, and enforces the limit of connections per address.
+//! Accepts connections on the listeners of a reactor, within the limits for descriptors and addresses.
 
-use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use wk_base::clock::millis;
 use wk_telemetry::LogRateLimiter;
 use wk_types::ConnId;
 
 use super::conn::{Conn, HubRegistration};
+use super::control::Command;
+use super::driver::Completion;
 use super::event_loop::{ACCEPT_TIMER, Reactor};
 use super::fd_limit::{Admission, log_limit_reached};
-use super::peer_addr;
-use super::slot::{GENERATION_MASK, IoOp, ReceiveState, Slot};
-use super::uring::Completion;
+use super::io_op::{GENERATION_MASK, IoOp};
+use super::slot::{ReceiveState, Slot, peer_addr};
 use crate::limits::ACCEPT_BACKOFF;
-use crate::messages::{CloseReason, Command, ConnLocation, Event, Transport};
+use crate::messages::{CloseReason, ConnLocation, Event, Transport};
 use crate::router::conn_counter;
-
-/// A client listener.
-#[derive(Debug)]
-pub(super) struct Listener {
-    pub(super) transport: Transport,
-    pub(super) socket: TcpListener,
-    /// True while a multishot accept request is active.
-    pub(super) armed: bool,
-}
-
-/// Number of connections per address, over all reactors. If there is no limit, nothing is counted or locked.
-#[derive(Debug)]
-pub struct AddressLimiter {
-    max: u32,
-    counts: Mutex<HashMap<IpAddr, u32>>,
-}
-
-impl AddressLimiter {
-    /// At most `max` connections from one address; 0: no limit.
-    pub fn new(max: u32) -> Self {
-        Self { max, counts: Mutex::default() }
-    }
-
-    /// Counts a new connection. Returns false, without counting it, if the address has reached its limit.
-    pub fn try_acquire(&self, ip: IpAddr) -> bool {
-        if !self.has_limit() {
-            return true;
-        }
-        let mut counts = self.counts.lock();
-        let count = counts.entry(ip).or_insert(0);
-        let fits = *count < self.max;
-        if fits {
-            *count += 1;
-        }
-        fits
-    }
-
-    /// False if there is no limit. Then connections are not counted.
-    pub fn has_limit(&self) -> bool {
-        self.max > 0
-    }
-
-    /// Counts an existing connection, even above the limit.
-    pub fn force_acquire(&self, ip: IpAddr) {
-        *self.counts.lock().entry(ip).or_insert(0) += 1;
-    }
-
-    /// Removes a connection from the count.
-    pub fn release(&self, ip: IpAddr) {
-        if !self.has_limit() {
-            return;
-        }
-        let mut counts = self.counts.lock();
-        if let Some(count) = counts.get_mut(&ip) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&ip);
-            }
-        }
-    }
-}
 
 impl Reactor {
     pub(super) fn on_accept(&mut self, index: usize, completion: Completion) -> io::Result<()> {
@@ -213,25 +150,5 @@ impl Reactor {
         self.deps.metrics.conns.inc();
         self.insert_timer(index, due_ms);
         self.mark_dirty(index);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limits_each_address_separately() {
-        let a = "10.0.0.1".parse().unwrap();
-        let b = "10.0.0.2".parse().unwrap();
-        let limiter = AddressLimiter::new(2);
-        assert!(limiter.try_acquire(a));
-        assert!(limiter.try_acquire(a));
-        assert!(!limiter.try_acquire(a));
-        assert!(limiter.try_acquire(b));
-        limiter.release(a);
-        assert!(limiter.try_acquire(a));
-        assert!(!limiter.try_acquire(a));
-        assert!(AddressLimiter::new(0).try_acquire(a));
     }
 }

@@ -3,7 +3,8 @@
 use wk_wire::limits::FRAME_BYTES_MAX;
 use wk_wire::{ClientFrame, FrameHead, FrameType, decode_client, encode, frame};
 
-use super::conn::{CloseRequest, Conn, ConnContext, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, Stage};
 use crate::limits::CONNECT_BYTES_MAX;
 use crate::messages::CloseReason;
 

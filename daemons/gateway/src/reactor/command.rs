@@ -4,10 +4,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::conn::{CloseRequest, Conn, ConnContext, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, Stage};
+use super::control::Command;
 use super::event_loop::Reactor;
 use crate::limits::{OUTPUT_EVICT_THRESHOLD_BYTES, STATS_BATCH_SLOTS};
-use crate::messages::{CloseReason, Command, ConnLocation};
+use crate::messages::{CloseReason, ConnLocation};
 use crate::traffic::{ConnStats, StatsBatch};
 
 impl Reactor {

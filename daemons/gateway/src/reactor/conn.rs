@@ -14,6 +14,7 @@ use wk_types::{Bucket, Reason};
 use wk_wire::jsonrpc::{Id, Splitter};
 use wk_wire::{Connect, Recvack, Version, ids};
 
+use super::close_request::CloseRequest;
 use super::message_ids::MessageIds;
 use super::tls::{Tls, TlsConfigs};
 use super::ws::{self, Opcode};
@@ -61,28 +62,6 @@ pub(super) enum HubRegistration {
     Registered,
 }
 
-/// Why and how a connection is closed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CloseRequest {
-    pub(super) reason: CloseReason,
-    /// True: send the pending output, half-close the socket, and wait for the peer to close. False: close at once.
-    pub(super) flush: bool,
-}
-
-impl CloseRequest {
-    pub(super) const MALFORMED: Self = Self { reason: CloseReason::Malformed, flush: false };
-    /// TLS error. The output is flushed, so that the client gets the TLS alert, if there is one.
-    pub(super) const TLS: Self = Self { reason: CloseReason::TlsError, flush: true };
-
-    pub(super) const fn after_flush(reason: CloseReason) -> Self {
-        Self { reason, flush: true }
-    }
-
-    pub(super) const fn immediate(reason: CloseReason) -> Self {
-        Self { reason, flush: false }
-    }
-}
-
 /// Context for handling one connection. `out` belongs to the connection; all other fields are borrowed from the
 /// reactor.
 pub(super) struct ConnContext<'a> {
@@ -120,7 +99,7 @@ pub(super) struct Conn {
     /// Counts as binary until the first byte shows JSON-RPC. Never encrypted, because only the hub has the keys.
     pub(super) protocol: ClientProtocol<Version>,
     pub(super) registration: HubRegistration,
-    /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids,
+    /// True while the connection waits for [`crate::reactor::Command::Resume`]. The causes are a lack of message ids,
     /// a full link, or a TLS handshake that is delayed by a reexec to a new gateway program.
     pub(super) awaits_resume: bool,
     pub(super) bucket: Bucket,

@@ -1,6 +1,7 @@
 //! Timeouts of a connection: for the login, for an idle client, and for closing.
 
-use super::conn::{CloseRequest, Conn, ConnContext, HubRegistration, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, HubRegistration, Stage};
 use super::ws::{self, Opcode};
 use crate::config::Settings;
 use crate::messages::CloseReason;

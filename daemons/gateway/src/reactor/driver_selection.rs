@@ -7,8 +7,9 @@ use std::fs;
 use wk_config::Reactor;
 use wk_lifecycle::{Exit, Failure};
 
-use super::StartError;
-use super::driver::{DriverError, DriverKind, DriverOptions};
+use super::driver::DriverOptions;
+use super::driver_kind::{DriverError, DriverKind};
+use super::start_error::StartError;
 use super::uring::UringError;
 
 /// Driver that serves the sockets.

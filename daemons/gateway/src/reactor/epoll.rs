@@ -15,9 +15,8 @@ use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, SocketFlags};
 
-use super::driver::{Driver, DriverOptions, SocketLookup};
-use super::slot::IoOp;
-use super::uring::Completion;
+use super::driver::{Completion, Driver, DriverOptions, SocketLookup};
+use super::io_op::IoOp;
 
 /// Token under which the set of full sockets is registered in the main set. No [`IoOp`] uses this value.
 const WRITE_SET_TOKEN: u64 = 0;
@@ -241,7 +240,7 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
-    use super::super::slot::SlotKey;
+    use super::super::io_op::SlotKey;
     use super::*;
 
     const KEY: SlotKey = SlotKey { slot: 0, generation: 1 };

@@ -16,18 +16,20 @@ use slab::Slab;
 use wk_admission::Admission;
 use wk_link::item::Encoder;
 
-use super::accept::{AddressLimiter, Listener};
 use super::buffer_pool::BufferPool;
-use super::conn::{CloseRequest, Conn, ConnContext, HubRegistration, Stage};
-use super::driver::Driver;
-use super::handover::FreezeRequest;
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, HubRegistration, Stage};
+use super::control::{Command, FreezeRequest, MailboxMessage};
+use super::deps::ReactorDeps;
+use super::driver::{Completion, Driver};
+use super::io_op::{IoOp, SlotKey};
+use super::listener::{AddressLimiter, Listener};
 use super::message_ids::MessageIds;
-use super::slot::{CloseState, IoOp, ReceiveState, Slot, SlotKey};
+use super::slot::{CloseState, ReceiveState, Slot};
 use super::timer_wheel::TimerWheel;
-use super::uring::Completion;
-use super::{ReactorDeps, ws};
+use super::ws;
 use crate::limits::{PROCESS_PAUSE_MS_MIN, TLS_HANDSHAKES_PER_ROUND};
-use crate::messages::{CloseReason, Command, Event, Mailbox, MailboxMessage, Transport};
+use crate::messages::{CloseReason, Event, Mailbox, Transport};
 use wk_base::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 

@@ -1,53 +1,34 @@
 //! Handover of connections to a new gateway program in the same process. The reactors of the old program serialize the
 //! connections, and the reactors of the new program restore them.
 //!
-//! First each reactor cancels all its requests to the kernel ([`Reactors::freeze`]). It processes the bytes that it has
-//! already received; later bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until
-//! the reexec is aborted.
+//! First each reactor cancels all its requests to the kernel ([`super::Reactors::freeze`]). It processes the bytes that
+//! it has already received; later bytes stay in the sockets. Then the reactor blocks until the program is replaced, or
+//! until the reexec is aborted.
 
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use rustix::io::FdFlags;
 use wk_proto::gateway::v1 as pb;
 use wk_types::ConnId;
 
-use super::conn::{CloseRequest, Conn, HubRegistration, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, HubRegistration, Stage};
+use super::control::{Command, FreezeRequest, MailboxMessage, PackedConns, RestoredConns};
 use super::event_loop::Reactor;
-use super::slot::{CloseState, GENERATION_MASK, IoOp, ReceiveState, Slot, SlotKey};
-use super::{Reactors, peer_addr};
+use super::io_op::{GENERATION_MASK, IoOp, SlotKey};
+use super::slot::{CloseState, ReceiveState, Slot, peer_addr};
+use super::ws;
 use crate::limits::{CANCEL_BATCH_SLOTS, HANDOVER_BYTES_MAX};
-use crate::messages::{CloseReason, Command, ConnLocation};
+use crate::messages::{CloseReason, ConnLocation, Mailbox};
 use crate::session::ConnLocations;
 
 /// Timeout of a single wait for the completions of cancelled requests.
 const CANCEL_POLL_TIMEOUT: Duration = Duration::from_millis(10);
-
-/// Request to a reactor to stop, and to serialize its connections.
-#[derive(Debug)]
-pub struct FreezeRequest {
-    /// The reactor reports here that it has stopped. The value is the size of its buffered input and output. Unit:
-    /// bytes.
-    stopped_tx: SyncSender<usize>,
-    /// Delivers a message when all reactors have stopped. No client is disconnected for the reexec before that. If the
-    /// channel closes, the reexec was aborted.
-    all_stopped_rx: Receiver<()>,
-    state_tx: SyncSender<PackedConns>,
-    /// Closes when the reexec is aborted and the reactor must resume.
-    thaw_rx: Receiver<()>,
-}
-
-/// Serialized connections of a reactor.
-#[derive(Debug, Default)]
-struct PackedConns {
-    clients: Vec<pb::ClientState>,
-    /// Number of TLS connections that had to be closed, usually because their handshake was not finished.
-    dropped_tls_conns: usize,
-    conn_ids_issued: u64,
-}
 
 /// Serialized connections of all reactors. The reactors stay stopped until this value is dropped.
 #[derive(Debug)]
@@ -62,17 +43,14 @@ pub struct FrozenReactors {
     _thaw_guards: Vec<SyncSender<()>>,
 }
 
-impl Reactors {
-    /// Stops the reactors and serializes all connections. The caller must first stop accepting, with
-    /// [`Command::StopAccept`]. Returns `None` after a timeout, or if the connections buffer more than
-    /// [`HANDOVER_BYTES_MAX`]. In that case the reactors resume.
-    #[must_use]
-    pub fn freeze(&self, timeout: Duration) -> Option<FrozenReactors> {
+impl FrozenReactors {
+    /// Carries out [`super::Reactors::freeze`].
+    pub(super) fn freeze(sub_reactors: &[Arc<Mailbox<MailboxMessage>>], timeout: Duration) -> Option<Self> {
         let deadline = Instant::now() + timeout;
         let mut stop_channels = Vec::new();
         let mut thaw_guards = Vec::new();
         let mut state_rxs = Vec::new();
-        for reactor in &self.sub_reactors {
+        for reactor in sub_reactors {
             let (stopped_tx, stopped_rx) = sync_channel(1);
             let (all_stopped_tx, all_stopped_rx) = sync_channel(1);
             let (state_tx, state_rx) = sync_channel(1);
@@ -94,7 +72,7 @@ impl Reactors {
         }
         let deadline = Instant::now() + timeout;
         let mut frozen =
-            FrozenReactors { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
+            Self { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
         for state_rx in state_rxs {
             let PackedConns { mut clients, dropped_tls_conns, conn_ids_issued } =
                 state_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?;
@@ -124,16 +102,9 @@ struct DetachedConn {
     eof: bool,
 }
 
-/// Restored connections, with their sockets, for one reactor.
-#[derive(Debug, Default)]
-pub struct RestoredConns {
-    slots: Vec<Slot>,
-    conn_ids_issued: u64,
-}
-
 impl ConnsHandover {
-    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactor_count` reactors.
-    /// `None`: the state is invalid.
+    /// Parses the state from [`super::Reactors::freeze`], and distributes the connections over `reactor_count`
+    /// reactors. `None`: the state is invalid.
     #[must_use]
     pub fn unpack(clients: Vec<pb::ClientState>, conn_ids_issued: u64, reactor_count: usize) -> Option<Self> {
         let mut by_reactor: Vec<Vec<DetachedConn>> =
@@ -278,6 +249,33 @@ impl Slot {
         // The error is ignored: this cannot fail, because the descriptor is open.
         rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC }).ok();
     }
+
+    /// Encrypts the output, and keeps it for the next send. If encryption fails, the session is dropped.
+    fn encrypt_pending(&mut self) {
+        let plaintext = std::mem::take(&mut self.out);
+        self.conn.tls.take_if(|tls| !wk_lifecycle::catch_panic(|| tls.encrypt_pending(&plaintext)).unwrap_or(false));
+    }
+
+    /// Detaches the session from rustls. Returns false if that fails; the session is then dropped.
+    fn detach_tls_session(&mut self) -> bool {
+        let tls = self.conn.tls.take();
+        self.conn.tls = wk_lifecycle::catch_panic(|| tls?.detach_from_rustls()).ok().flatten().map(Box::new);
+        self.conn.tls.is_some()
+    }
+
+    /// Serializes the TLS session, unless the connection is ending. Also appends encrypted records to `output` that
+    /// close the connection. They are a fallback: the new program sends them only if it cannot restore the session.
+    fn pack_tls_session(&self, output: &mut Vec<u8>) -> Option<pb::TlsState> {
+        if self.closing.is_some() {
+            return None;
+        }
+        let tls = self.conn.tls.as_ref()?;
+        let mut close_frame = Vec::new();
+        if self.conn.is_ws {
+            ws::write_close(&mut close_frame, true);
+        }
+        tls.pack(&close_frame, output)
+    }
 }
 
 impl Reactor {
@@ -410,6 +408,27 @@ impl Reactor {
                 self.mark_dirty(index);
             }
         }
+    }
+
+    /// Encrypts the pending output of all TLS connections, so that the new program can send it without the session.
+    /// Then detaches the sessions from rustls. If that is impossible, for example during a handshake, the connection is
+    /// closed. Returns the number of closed connections.
+    fn detach_tls_sessions(&mut self) -> usize {
+        let tls_slots = self.slots.iter().filter(|(_, slot)| slot.conn.tls.is_some());
+        let tls_slots: Vec<(usize, bool)> = tls_slots.map(|(index, slot)| (index, slot.closing.is_none())).collect();
+        let mut closed = 0;
+        for (index, is_open) in tls_slots {
+            let Some(slot) = self.slots.get_mut(index) else { continue };
+            slot.encrypt_pending();
+            if is_open && !slot.detach_tls_session() {
+                closed += 1;
+                self.close_conn(index, CloseRequest::after_flush(CloseReason::Stopping));
+                if let Some(slot) = self.slots.get_mut(index) {
+                    slot.encrypt_pending();
+                }
+            }
+        }
+        closed
     }
 }
 

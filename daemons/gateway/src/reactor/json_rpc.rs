@@ -5,7 +5,8 @@ use wk_wire::jsonrpc::{self, Dialect, ErrorCode, Id, Method, Request, SplitError
 use wk_wire::limits::JSON_BYTES_MAX;
 use wk_wire::{Send, crypto};
 
-use super::conn::{CloseRequest, Conn, ConnContext, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, Stage};
 use crate::messages::CloseReason;
 
 impl Conn {

@@ -8,7 +8,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::messages::{Command, Mailbox, MailboxMessage};
+use super::control::{Command, MailboxMessage};
+use crate::messages::Mailbox;
 
 /// Interval for checking whether a reactor that does not answer has ended.
 const END_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -24,7 +24,7 @@ impl MessageIds {
         self.reserved = Cell::new(None);
     }
 
-    /// True when no id is available, so SENDs have to wait. [`crate::messages::Command::Resume`] follows when ids are
+    /// True when no id is available, so SENDs have to wait. [`crate::reactor::Command::Resume`] follows when ids are
     /// available again.
     pub(super) fn is_exhausted(&self) -> bool {
         let reserved = self.reserved.get().or_else(|| self.allocator.generate());

@@ -5,7 +5,8 @@ use std::num::NonZeroUsize;
 use std::os::fd::OwnedFd;
 
 use super::buffer_pool::BufferPool;
-use super::conn::{CloseRequest, Conn};
+use super::close_request::CloseRequest;
+use super::conn::Conn;
 
 /// State of the multishot receive of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,82 +143,15 @@ impl Slot {
     }
 }
 
-/// The I/O request that a token identifies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum IoOp {
-    /// Accept of a listener.
-    Accept(usize),
-    /// Receive of a slot.
-    Receive(SlotKey),
-    /// Send of a slot.
-    Send(SlotKey),
-    /// Read of the eventfd that wakes the reactor.
-    Wake,
-    /// A cancellation. Its own completion has no effect.
-    Cancel,
-}
-
-/// A slot and its generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SlotKey {
-    pub(super) slot: u32,
-    /// The low 24 bits of the slot's generation.
-    pub(super) generation: u32,
-}
-
-/// Only these low bits of a generation are stored and compared.
-pub(super) const GENERATION_MASK: u32 = 0xff_ffff;
-
-impl SlotKey {
-    /// Packs the key into a number below 2^56, for tokens and for the timing wheel.
-    pub(super) fn pack(self) -> u64 {
-        u64::from(self.generation & GENERATION_MASK) << 32 | u64::from(self.slot)
-    }
-
-    pub(super) fn unpack(bits: u64) -> Self {
-        let slot = u32::try_from(bits & 0xffff_ffff).unwrap_or(u32::MAX);
-        let generation = u32::try_from(bits >> 32).unwrap_or(0) & GENERATION_MASK;
-        Self { slot, generation }
-    }
-}
-
-impl IoOp {
-    /// Token of the request.
-    pub(super) fn token(self) -> u64 {
-        let (kind, payload) = match self {
-            Self::Accept(listener) => (1, listener as u64),
-            Self::Receive(key) => (2, key.pack()),
-            Self::Send(key) => (3, key.pack()),
-            Self::Wake => (4, 0),
-            Self::Cancel => (5, 0),
-        };
-        kind << 56 | payload
-    }
-
-    /// Decodes a token.
-    pub(super) fn from_token(token: u64) -> Self {
-        let payload = token & ((1 << 56) - 1);
-        match token >> 56 {
-            1 => Self::Accept(usize::try_from(payload).unwrap_or(usize::MAX)),
-            2 => Self::Receive(SlotKey::unpack(payload)),
-            3 => Self::Send(SlotKey::unpack(payload)),
-            4 => Self::Wake,
-            _ => Self::Cancel,
-        }
-    }
+/// Peer address of an accepted socket; the unspecified address if the peer is gone already.
+pub(super) fn peer_addr(socket: &OwnedFd) -> std::net::SocketAddr {
+    let unknown = std::net::SocketAddr::from(([0, 0, 0, 0], 0));
+    socket2::SockRef::from(socket).peer_addr().ok().and_then(|a| a.as_socket()).unwrap_or(unknown)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn tokens_round_trip() {
-        let key = SlotKey { slot: u32::MAX, generation: GENERATION_MASK };
-        for op in [IoOp::Accept(3), IoOp::Receive(key), IoOp::Send(key), IoOp::Wake, IoOp::Cancel] {
-            assert_eq!(IoOp::from_token(op.token()), op);
-        }
-    }
 
     #[test]
     fn partial_or_interrupted_send_skips_no_bytes() {

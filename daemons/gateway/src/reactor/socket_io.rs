@@ -6,10 +6,12 @@ use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use super::conn::{CloseRequest, Conn};
+use super::close_request::CloseRequest;
+use super::conn::Conn;
+use super::driver::Completion;
 use super::event_loop::{Reactor, request_close, run_catching_panics};
-use super::slot::{CloseState, IoOp, ReceiveState, SendOutcome, SendProgress, Slot, SlotKey};
-use super::uring::Completion;
+use super::io_op::{IoOp, SlotKey};
+use super::slot::{CloseState, ReceiveState, SendOutcome, SendProgress, Slot};
 use crate::limits::{
     INPUT_EVICT_THRESHOLD_BYTES, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS, OUTPUT_EVICT_THRESHOLD_BYTES,
     TLS_HANDSHAKES_PER_ROUND,

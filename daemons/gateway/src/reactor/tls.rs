@@ -14,7 +14,7 @@ use rustls::unbuffered::{
     ConnectionState, EncodeError, EncryptError, InsufficientSizeError, UnbufferedStatus, WriteTraffic,
 };
 
-use super::conn::CloseRequest;
+use super::close_request::CloseRequest;
 use super::tls_record::{RECORD_BYTES_MAX, RecordLayer};
 use crate::limits::TLS_INPUT_BYTES_MAX;
 use crate::messages::{CloseReason, HandshakeGuard, Transport};

@@ -10,7 +10,7 @@ use ring::aead::{self, Aad, Algorithm, LessSafeKey, NONCE_LEN, Nonce, UnboundKey
 use rustls::{ConnectionTrafficSecrets, ExtractedSecrets, ProtocolVersion};
 use wk_proto::gateway::v1 as pb;
 
-use super::conn::CloseRequest;
+use super::close_request::CloseRequest;
 use crate::messages::CloseReason;
 
 /// Largest content of a record. Source: RFC 8446 §5.1. Unit: bytes.

@@ -7,7 +7,8 @@ use wk_wire::jsonrpc::{ErrorCode, SplitError, Splitter, results};
 use wk_wire::limits::JSON_BYTES_MAX;
 use wk_wire::proxy::{self, Proxy};
 
-use super::conn::{CloseRequest, Conn, ConnContext, HubRegistration, Stage};
+use super::close_request::CloseRequest;
+use super::conn::{Conn, ConnContext, HubRegistration, Stage};
 use super::tls::{self, Tls};
 use super::ws::{self, Opcode, WsEvent};
 use super::ws_upgrade::{self, Upgrade};

@@ -21,7 +21,7 @@ use std::time::Duration;
 use io_uring::types::{BufRingEntry, CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
-use super::driver::{Driver, DriverOptions, SocketLookup};
+use super::driver::{Completion, Driver, DriverOptions, SocketLookup};
 
 /// Id of the group of provided buffers. Each ring has only one group.
 const BUFFER_GROUP: u16 = 0;
@@ -52,19 +52,6 @@ pub enum UringError {
     /// The receive buffers could not be registered.
     #[error("io_uring cannot register a ring of receive buffers (Linux 5.19 or newer is needed)")]
     Buffers(#[source] io::Error),
-}
-
-/// One completion.
-#[derive(Debug)]
-pub(super) struct Completion {
-    /// Token of the request.
-    pub(super) token: u64,
-    /// Result, or the negative error number.
-    pub(super) result: i32,
-    /// Receive buffer that was filled.
-    pub(super) buffer: Option<u16>,
-    /// The request stays active and will complete again.
-    pub(super) more: bool,
 }
 
 impl Completion {

@@ -28,9 +28,8 @@ use crate::hubs;
 use crate::limits::{
     FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, REEXEC_RETRY_DELAY, REEXEC_TIMEOUT, REEXEC_TLS_HANDSHAKE_TIMEOUT,
 };
-use crate::messages::Command;
 use crate::metrics::{Metrics, REEXEC_STEPS};
-use crate::reactor::{self, RestoredConns};
+use crate::reactor::{self, Command, RestoredConns};
 use crate::uplink::Links;
 
 /// Version of the state that this program writes. Raise it only when a program that knows the previous version would

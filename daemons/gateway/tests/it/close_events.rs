@@ -3,7 +3,8 @@
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::messages::{CloseReason, Command, Event, Login};
+use wk_gateway::messages::{CloseReason, Event, Login};
+use wk_gateway::reactor::Command;
 
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};
 use crate::harness::{Harness, settings};

@@ -2,7 +2,8 @@
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::messages::{CloseReason, Command, Event};
+use wk_gateway::messages::{CloseReason, Event};
+use wk_gateway::reactor::Command;
 use wk_gateway::router::reactor_for_conn;
 
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};

@@ -6,8 +6,8 @@ use std::thread;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::messages::{CloseReason, Command, Event, Login};
-use wk_gateway::reactor::{ConnsHandover, FrozenReactors};
+use wk_gateway::messages::{CloseReason, Event, Login};
+use wk_gateway::reactor::{Command, ConnsHandover, FrozenReactors};
 use wk_gateway::session::ConnLocations;
 
 use crate::client::{Client, UPGRADE_REQUEST, connect_frame, send_frame, ws_frame};

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::limits::INPUT_TOTAL_BYTES_MAX;
-use wk_gateway::messages::{CloseReason, Command, Event};
+use wk_gateway::messages::{CloseReason, Event};
+use wk_gateway::reactor::Command;
 
 use crate::client::{Client, connect_frame, send_frame};
 use crate::harness::{Harness, settings};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use wk_config::Reactor;
-use wk_gateway::messages::Command;
+use wk_gateway::reactor::Command;
 
 use crate::harness::{Harness, TIMEOUT, settings};
 

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::messages::{CloseReason, Command, Event};
+use wk_gateway::messages::{CloseReason, Event};
+use wk_gateway::reactor::Command;
 use wk_link::item::{self, Body};
 use wk_types::Reason;
 use wk_wire::detect::ProxyMode;

@@ -12,8 +12,8 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, RootCertStore, StreamOwned, SupportedProtocolVersion};
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
-use wk_gateway::messages::{CloseReason, Command};
-use wk_gateway::reactor::TlsConfigs;
+use wk_gateway::messages::CloseReason;
+use wk_gateway::reactor::{Command, TlsConfigs};
 use wk_testkit::cert_authority::CertAuthority;
 use wk_tls::{CertFiles, Certificates};
 

@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use wk_gateway::hub::{Hub, HubDeps};
 use wk_gateway::messages::{
-    CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, PendingSend, SendEvent, SharedState,
-    WorkerMessage,
+    CloseReason, ConnLocation, Event, Login, PendingSend, SendEvent, SharedState, WorkerMessage,
 };
 use wk_gateway::metrics::Metrics;
+use wk_gateway::reactor::{Command, MailboxMessage};
 use wk_gateway::tokens::PushToken;
 use wk_gateway::uplink::Uplink;
 use wk_link::item_header::put_item;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
-const SOURCE_DIRS: [&str; 8] = [
+const SOURCE_DIRS: [&str; 9] = [
     "supervisor/src/",
     "daemons/api/manager/src/",
     "daemons/cluster/src/",
@@ -14,6 +14,7 @@ const SOURCE_DIRS: [&str; 8] = [
     "daemons/cluster/peer/src/",
     "daemons/cluster/state/src/",
     "daemons/cluster/table-host/src/",
+    "daemons/gateway/src/",
     "daemons/worker/src/",
 ];
 

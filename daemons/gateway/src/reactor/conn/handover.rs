@@ -10,6 +10,7 @@ use wk_wire::limits::JSON_BYTES_MAX;
 
 use super::{Conn, HubRegistration, ParkedFrames, Stage};
 use crate::messages::{ConnLocation, Transport};
+use crate::reactor::tls::Tls;
 use crate::reactor::ws;
 use crate::traffic::{FlowCounters, Traffic};
 
@@ -185,6 +186,15 @@ impl Conn {
             awaits_pong,
             close_deadline_ms,
         })
+    }
+
+    /// Restores the TLS session and moves `output` into it. Returns false if there is no session, or if this program
+    /// does not support its cipher.
+    pub(in crate::reactor) fn restore_tls(&mut self, session: Option<&pb::TlsState>, output: &mut Vec<u8>) -> bool {
+        let Some(tls) = session.and_then(|session| Tls::unpack(session, output)) else { return false };
+        self.transport = if self.transport.is_ws() { Transport::Wss } else { Transport::Tls };
+        self.tls = Some(Box::new(tls));
+        true
     }
 }
 

@@ -15,9 +15,10 @@ use wk_types::Reason;
 use wk_wire::jsonrpc::Id;
 use wk_wire::{SendRef, Sendack};
 
-use super::{CloseRequest, Conn, ConnContext, Stage};
+use super::{Conn, ConnContext, Stage};
 use crate::limits::{BACKLOGGED_CONNS_MIN, PARKED_WAIT_MS_MAX, REFUSAL_DELAY_MS_MAX};
 use crate::messages::{Event, PendingSend, SendEvent};
+use crate::reactor::close_request::CloseRequest;
 use crate::responses::append_sendack;
 
 /// SENDs that are held back, as they were received.

@@ -269,7 +269,7 @@ impl Hub {
     /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true
     /// if the links must be flushed.
     pub fn finish_round(&mut self, commands: &mut Vec<Command>) -> bool {
-        debug_assert!(commands.is_empty(), "what came before has been taken");
+        debug_assert!(commands.is_empty(), "the previous commands must be drained");
         if std::mem::take(&mut self.has_urgent_send)
             && let Some(uplink) = &self.uplink
         {

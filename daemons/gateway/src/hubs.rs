@@ -95,7 +95,7 @@ impl Hubs {
 
     /// Attaches the reactors that hold connections, in the order of their index.
     pub fn attach_reactors(&self, mailboxes: &[Arc<Mailbox<MailboxMessage>>]) {
-        debug_assert_eq!(mailboxes.len(), self.hubs.len(), "each has its hub");
+        debug_assert_eq!(mailboxes.len(), self.hubs.len(), "each reactor has one hub");
         self.mailboxes.get_or_init(|| mailboxes.to_vec());
     }
 

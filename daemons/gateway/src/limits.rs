@@ -111,7 +111,7 @@ const IO_URING_BYTES: u64 =
     IO_URING_SQ_ENTRIES as u64 * (64 + 4) + IO_URING_CQ_ENTRIES as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
 const _: () = assert!(
     IO_URING_BYTES <= IO_URING_LOCKED_BYTES_MAX,
-    "`wksupervisor check` compares the limit with what rings lock"
+    "the rings must fit the locked memory that `wksupervisor check` requires"
 );
 const _: () = assert!(
     IO_URING_BYTES
@@ -194,7 +194,7 @@ pub const LISTED_CONNS_MAX: u32 = 10_000;
 
 const _: () = assert!(
     REEXEC_TLS_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(),
-    "a client that waits is not taken for a silent one"
+    "a TLS client that waits for a reexec must not time out"
 );
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");
 const _: () =

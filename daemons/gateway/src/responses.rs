@@ -58,7 +58,7 @@ pub fn encode_login_refusal(
     };
     // The strings of this frame are empty, so encoding cannot fail.
     if let Err(err) = encode::connack(&mut frame, &connack, version) {
-        tracing::error!(%err, "failing connack was not encoded");
+        tracing::error!(%err, "connack of a refused login was not encoded");
     }
     frame
 }

@@ -140,7 +140,7 @@ mod tests {
             .collect();
         assert!(
             ids.iter().enumerate().all(|(nth, id)| router.route_send(*id).is_none_or(|routed| routed == reactor(nth))),
-            "of another SEND"
+            "a SEND must not be routed to the wrong reactor"
         );
         let recent_hits = found.iter().rev().take(4_096).filter(|found| **found).count();
         assert!(recent_hits > 3_900, "{recent_hits} of the last 4096 are known");

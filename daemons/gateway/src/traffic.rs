@@ -41,7 +41,7 @@ pub struct Traffic {
     pub sent: FlowCounters,
 }
 
-const _: () = assert!(size_of::<Traffic>() <= 48, "every idle connection pays for it");
+const _: () = assert!(size_of::<Traffic>() <= 48, "this size adds to the memory of every idle connection");
 
 impl Traffic {
     /// Counters right after the login. COMPAT: the CONNACK counts as one sent packet of 0 bytes.

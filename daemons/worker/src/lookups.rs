@@ -105,14 +105,15 @@ mod tests {
         for context in 1..=3 {
             lookups.enqueue(context, pb::Query::default());
         }
-        let (request_id, queries) = lookups.next_request(2).expect("three are wanted");
+        let (request_id, queries) = lookups.next_request(2).expect("three queries are queued");
         assert_eq!(queries.len(), 2);
         assert!(lookups.complete(request_id, Some(vec![pb::QueryResult::default()])).is_none(), "an answer is missing");
         assert!(lookups.complete(request_id, None).is_none());
         lookups.requeue_failed(|context| *context += 10);
         let (request_id, _) = lookups.next_request(9).expect("all three");
-        let responses =
-            lookups.complete(request_id, Some(vec![pb::QueryResult::default(); 3])).expect("as many as were asked");
+        let responses = lookups
+            .complete(request_id, Some(vec![pb::QueryResult::default(); 3]))
+            .expect("one response for each query");
         assert_eq!(responses.map(|((context, _), _)| context).collect::<Vec<_>>(), [3, 11, 12]);
         assert!(lookups.next_request(9).is_none());
     }

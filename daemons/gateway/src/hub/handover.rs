@@ -89,8 +89,8 @@ impl Hub {
             now_ms: _,
             reported_in_flight: _,
         } = self;
-        debug_assert!(commands.is_empty(), "a reactor that stands still has nothing to do");
-        debug_assert!(pending_recvacks.is_empty(), "a reactor that stands still has nothing to do");
+        debug_assert!(commands.is_empty(), "a frozen reactor has no pending output");
+        debug_assert!(pending_recvacks.is_empty(), "a frozen reactor has no pending output");
         pb::HubState {
             sessions: sessions.values().map(Session::pack).collect(),
             sends: in_flight.pack(),

@@ -463,7 +463,10 @@ fn login_accepted_by_former_owner_is_sent_to_new_owner() {
         fixture.login(5, false);
         fixture.uplink.0.lock().validity = Some(validity);
         fixture.connack(Reason::SUCCESS);
-        assert!(fixture.hub.session(LOCATION.conn).is_some(), "its CONNECT may be settled: no other answer comes");
+        assert!(
+            fixture.hub.session(LOCATION.conn).is_some(),
+            "the CONNECT may be settled, so no other worker would answer it"
+        );
         let last_user_item = |fixture: &Fixture| fixture.uplink.0.lock().user_items.last().map(|(kind, ..)| *kind);
         assert_eq!(last_user_item(&fixture), Some(Kind::SessionUp), "{validity:?}");
     }
@@ -478,5 +481,5 @@ fn refusal_from_former_owner_is_ignored() {
     assert!(fixture.take_commands().is_empty());
     fixture.uplink.0.lock().validity = None;
     fixture.connack(Reason::SUCCESS);
-    assert!(fixture.hub.session(LOCATION.conn).is_some(), "the owner lets it in");
+    assert!(fixture.hub.session(LOCATION.conn).is_some(), "the owner's CONNACK is accepted");
 }

@@ -178,7 +178,7 @@ fn worker_items_reach_only_the_reactor_of_their_conn() {
         assert!(fixture.run_round(reactor, vec![send(location, id)]).is_empty());
         fixture.deliver(Kind::Sendack, &sendack(id));
         fixture.deliver(Kind::FrameOut, &item::FrameOut { conns: &[location.conn.0.to_le_bytes()], frame: b"frame" });
-        assert!(fixture.hubs.shared.output_budget.used_bytes() > 0, "what waits for a reactor is counted");
+        assert!(fixture.hubs.shared.output_budget.used_bytes() > 0, "messages in mailboxes count against the budget");
         for other in (0..REACTORS).filter(|other| *other != reactor) {
             assert!(fixture.mailboxes[usize::from(other)].is_empty(), "{other} is not woken");
         }
@@ -245,7 +245,7 @@ fn full_link_holds_sends_until_it_has_capacity() {
     fixture.hubs.shared.inc_pre_login_conns();
     fixture.run_round(2, vec![login(fixture.first_conn(2))]);
     assert!(fixture.hubs.is_holding_sends());
-    assert_eq!(fixture.wakes.load(Ordering::Relaxed), 1, "the main thread looks after it");
+    assert_eq!(fixture.wakes.load(Ordering::Relaxed), 1, "the main thread is woken");
     fixture.hubs.maintain(10);
     assert!(fixture.hubs.is_holding_sends());
     assert!(fixture.mailboxes.iter().all(|reactor| reactor.is_empty()));
@@ -321,5 +321,5 @@ fn handover_from_three_reactors_to_one_and_back() {
         );
     }
     assert_eq!(fixture.hubs.pending_requests(), 0);
-    assert!(fixture.uplink.item_count.load(Ordering::Relaxed) == 0, "workers hear of nothing");
+    assert!(fixture.uplink.item_count.load(Ordering::Relaxed) == 0, "no item is sent to workers");
 }

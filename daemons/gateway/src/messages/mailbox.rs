@@ -56,7 +56,7 @@ impl<T> Mailbox<T> {
 
     /// Moves all items into `out`, which must be empty.
     pub fn take_all(&self, out: &mut Vec<T>) {
-        debug_assert!(out.is_empty(), "what was taken before has been handled");
+        debug_assert!(out.is_empty(), "the previous messages must be drained");
         std::mem::swap(&mut *self.queue.lock(), out);
     }
 

@@ -102,7 +102,7 @@ impl Epoll {
     /// Removes a descriptor from the main set, and returns the final completion of its request.
     fn deregister(&self, fd: BorrowedFd<'_>, token: u64, result: Result<usize, Errno>) -> Completion {
         let removed = epoll::delete(&self.read_set, fd);
-        debug_assert!(removed.is_ok(), "a request that lives is registered");
+        debug_assert!(removed.is_ok(), "an active request is registered");
         final_completion(token, result)
     }
 
@@ -140,7 +140,7 @@ impl Driver for Epoll {
         offset: usize,
         token: u64,
     ) -> io::Result<()> {
-        let rest = bytes.get(offset..).expect("the start lies inside the bytes");
+        let rest = bytes.get(offset..).expect("the offset is within the buffer");
         let mut result = rustix::net::send(socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         let would_block = result == Err(Errno::AGAIN);
         if would_block {

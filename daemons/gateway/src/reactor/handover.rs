@@ -401,7 +401,10 @@ impl Reactor {
             let due_ms = slot.conn.due_ms(&self.deps.settings);
             let entry = self.slots.vacant_entry();
             let index = entry.key();
-            debug_assert_eq!(slot.conn.location.slot as usize, index, "the hub was told another place");
+            debug_assert_eq!(
+                slot.conn.location.slot as usize, index,
+                "the slot must match the location that the hub has"
+            );
             entry.insert(slot);
             self.insert_timer(index, due_ms);
             if !self.with_slot(index, Conn::resume) {

@@ -339,7 +339,7 @@ impl Reactor {
     /// Closes the socket and drops the connection, after its last request has completed.
     fn remove_slot(&mut self, index: usize) {
         let slot = self.slots.remove(index);
-        debug_assert!(slot.can_close(), "a socket with requests under way stays open");
+        debug_assert!(slot.can_close(), "a socket with requests in flight must stay open");
         self.deps.shared.output_budget.sub(slot.accounted_output_bytes);
         self.deps.shared.input_budget.sub(usize::try_from(slot.accounted_input_bytes).unwrap_or(0));
         self.params.address_limiter.release(slot.peer_ip);
@@ -347,7 +347,7 @@ impl Reactor {
         let reason = slot.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
         self.deps.metrics.closed.at(reason.index()).inc();
         self.deps.metrics.conns.dec();
-        debug_assert!(!slot.conn.is_registered(), "its end was told when it began");
+        debug_assert!(!slot.conn.is_registered(), "the close must be reported to the hub before the slot is removed");
     }
 }
 

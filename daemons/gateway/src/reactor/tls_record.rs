@@ -287,7 +287,7 @@ mod tests {
                 sent: tx_keys,
                 ..pb::TlsState::default()
             };
-            assert!(!format!("{state:?}").contains("kk"), "keys are in no log");
+            assert!(!format!("{state:?}").contains("kk"), "debug output must not contain keys");
             let mut record_layer = RecordLayer::unpack(&state).unwrap();
             let mut output = Vec::new();
             assert!(record_layer.encrypt(b"the last one", &mut output));

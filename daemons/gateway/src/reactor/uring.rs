@@ -159,7 +159,7 @@ impl Driver for Uring {
         assert!(stored.is_none(), "one send per slot at a time");
         // Moving the vector does not move its heap memory. That memory is not touched until `take_send_buffer` returns
         // the vector.
-        let rest = stored.insert(bytes).get(offset..).expect("the start lies inside the bytes");
+        let rest = stored.insert(bytes).get(offset..).expect("the offset is within the buffer");
         let len = u32::try_from(rest.len()).unwrap_or(u32::MAX);
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), rest.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
         self.sends_in_flight += 1;

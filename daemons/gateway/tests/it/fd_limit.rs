@@ -72,7 +72,7 @@ fn fd_limit_refuses_clients_and_reserves_fds_for_the_node(driver: Reactor) {
         harness.wait_until(|| harness.metrics.conns.get() == 1);
         fill_fds(&mut files, FD_LIMIT - reserved / 2);
         let mut last = Client::connect(harness.tcp_addr);
-        assert!(last.read_to_end().is_empty(), "no word, and no waiting");
+        assert!(last.read_to_end().is_empty(), "the connection is closed at once, without a response");
         drop(last);
         assert_eq!(harness.metrics.accept_errors.get(), 0);
 

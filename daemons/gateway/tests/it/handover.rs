@@ -105,7 +105,7 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     to.accept_login(&Login { location: locations[&login.location.conn], ..login });
     assert_eq!(waiting.read_frame()[0] >> 4, 2);
     assert_eq!(to.next_send().pending.client_seq, 1);
-    assert!(slow.read_bytes(payload.len()) == payload, "a hole, or bytes twice");
+    assert!(slow.read_bytes(payload.len()) == payload, "bytes are missing or duplicated");
     assert_eq!(slow.read_bytes(9), [7; 9]);
     assert_eq!(slow.read_frame()[0] >> 4, 4);
     ws_client.send(&message[9..]);
@@ -179,7 +179,7 @@ fn aborted_reexec_loses_and_duplicates_nothing(driver: Reactor) {
                 for part in 0..PARTS {
                     assert!(
                         client.read_bytes(WORDS_PER_PART as usize * 4) == part_bytes(part),
-                        "a hole, or bytes twice, in part {part}"
+                        "bytes are missing or duplicated in part {part}"
                     );
                 }
                 client
@@ -206,7 +206,7 @@ fn restored_conns_count_against_the_address_limit(driver: Reactor) {
     let (frozen, _) = hand_over(&from, &to);
     to.wait_until(|| to.metrics.conns.get() == 2);
     assert_eq!(to.shared.pre_login_conns(), 2);
-    assert!(Client::connect(to.tcp_addr).read_to_end().is_empty(), "one too many");
+    assert!(Client::connect(to.tcp_addr).read_to_end().is_empty(), "a connection above the limit is closed");
     drop(clients);
     to.wait_until(|| to.metrics.conns.get() == 0 && to.shared.pre_login_conns() == 0);
     stop(frozen, from, to);

@@ -75,7 +75,7 @@ fn clients_stay_connected_through_repeated_reexecs(driver: Reactor) {
             let before = counts.each_ref().map(|count| count.load(Ordering::Relaxed));
             let deadline = Instant::now() + TIMEOUT;
             while counts.iter().zip(before).any(|(count, before)| count.load(Ordering::Relaxed) < before + 40) {
-                assert!(Instant::now() < deadline, "a client is not served after exchange {reexec}: {counts:?}");
+                assert!(Instant::now() < deadline, "a client is not served after reexec {reexec}: {counts:?}");
                 thread::park_timeout(Duration::from_millis(1));
             }
             // A login of the user `next` triggers a reexec. The new program answers this login.
@@ -85,7 +85,7 @@ fn clients_stay_connected_through_repeated_reexecs(driver: Reactor) {
     });
     let ack = slow.read_frame();
     assert_eq!(ack[0] >> 4, 4);
-    assert!(slow.read_bytes(FLOOD_BYTES as usize) == flood_payload(), "a hole, or bytes twice");
+    assert!(slow.read_bytes(FLOOD_BYTES as usize) == flood_payload(), "bytes are missing or duplicated");
 }
 
 fn flood_payload() -> Vec<u8> {

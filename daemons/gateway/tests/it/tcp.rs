@@ -288,7 +288,7 @@ fn proxy_header_of_trusted_peer_sets_client_address(driver: Reactor) {
     let harness = Harness::start(untrusted);
     let mut client = Client::connect(harness.tcp_addr);
     client.send(b"PROXY TCP4 203.0.113.7 10.0.0.1 51234 5100\r\n");
-    assert!(client.read_to_end().is_empty(), "strangers may not say who they are");
+    assert!(client.read_to_end().is_empty(), "a PROXY header of an untrusted peer is refused");
     harness.stop();
 }
 

@@ -62,7 +62,7 @@ fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
             assert_eq!((send.pending.location, send.pending.client_seq), (*location, 7));
             to.write_sendack(&send);
             let received = if *is_ws { client.read_ws_frame().1 } else { client.read_bytes(payload.len()) };
-            assert!(received == payload, "a hole, or bytes twice");
+            assert!(received == payload, "bytes are missing or duplicated");
             assert_eq!(next_frame(client, *is_ws)[0] >> 4, 4);
         }
     }
@@ -82,7 +82,10 @@ fn aborted_reexec_loses_and_duplicates_no_tls_data(driver: Reactor) {
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
             for part in 0..PARTS {
-                assert!(client.read_bytes(4 << 14) == part_bytes(part), "a hole, or bytes twice, in part {part}");
+                assert!(
+                    client.read_bytes(4 << 14) == part_bytes(part),
+                    "bytes are missing or duplicated in part {part}"
+                );
             }
         });
         for part in 0..PARTS {

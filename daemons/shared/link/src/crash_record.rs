@@ -176,12 +176,12 @@ mod tests {
             PreviousExit::Crashed(ItemInProgress { sender: name.to_string(), incarnation: u64::MAX, position: 7 });
         assert_eq!(open().1, crashed);
         let (third, previous_exit) = open();
-        assert_eq!(previous_exit, crashed, "the second life died before it handled anything");
+        assert_eq!(previous_exit, crashed, "the second run crashed before it handled an item");
         third.end_item();
         assert_eq!(open().1, PreviousExit::Unknown);
         third.mark_drained();
         assert_eq!(open().1, PreviousExit::Drained);
-        assert_eq!(open().1, PreviousExit::Unknown, "the life after the drain died");
+        assert_eq!(open().1, PreviousExit::Unknown, "the run after the drain crashed");
     }
 
     #[test]

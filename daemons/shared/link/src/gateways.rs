@@ -214,7 +214,7 @@ mod tests {
             }
             gateways.has_all_snapshots()
         };
-        assert!(!is_complete_after(19, RowState::Starting), "who has just begun does not know whether it is new");
+        assert!(!is_complete_after(19, RowState::Starting), "a starting gateway may already have clients");
         for incarnation in 20..23 {
             for state in [RowState::Spawning, RowState::Starting, RowState::Backoff] {
                 assert!(is_complete_after(incarnation, state), "{incarnation} {state:?}");

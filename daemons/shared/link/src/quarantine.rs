@@ -99,7 +99,8 @@ mod tests {
         let stored = tokio::join!(quarantine.store(item(7)), quarantine.store(item(8)));
         assert_eq!((stored.0.token, stored.1.token), (7, 8));
         let text = std::fs::read_to_string(dir.path().join("quarantine/api@2.jsonl")).expect("the file");
-        let mut lines: Vec<_> = text.lines().map(|line| line.split_once(",").expect("a time comes first").1).collect();
+        let mut lines: Vec<_> =
+            text.lines().map(|line| line.split_once(",").expect("the line begins with a timestamp").1).collect();
         lines.sort_unstable();
         let line = |token: u64| {
             let bucket = Bucket::for_key("x").index();

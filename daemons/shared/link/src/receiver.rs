@@ -334,7 +334,7 @@ impl LinkServer {
         self.inner.closing.cancel();
         self.inner.streams.close();
         if tokio::time::timeout(timeout, self.inner.streams.wait()).await.is_err() {
-            tracing::debug!(streams = self.inner.streams.len(), "senders do not read the end of their links");
+            tracing::debug!(streams = self.inner.streams.len(), "senders did not close their links in time");
         }
     }
 

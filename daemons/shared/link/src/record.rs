@@ -440,7 +440,7 @@ mod tests {
         let edit =
             EditInfo { version: 2, time_ms: 1_789_300_800_000, request_hash: 9, change: MessageChange::Unspecified };
         let mut edited = BytesMut::from(&encode_with_original_hash(&message, Some(original_hash))[..]);
-        assert_eq!(EditInfo::read(&edited[message.encoded_len()..]), None, "a hook is no editor");
+        assert_eq!(EditInfo::read(&edited[message.encoded_len()..]), None, "a change by a hook is not an edit");
         edit.encode(&mut edited);
         assert_eq!(edited.len(), message.encoded_len() + ORIGINAL_HASH_BYTES + EDIT_INFO_BYTES_MAX - 1);
         assert_eq!(

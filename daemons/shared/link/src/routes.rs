@@ -135,7 +135,7 @@ impl<T> Routes<T> {
 
     /// Adds a waiting item.
     pub fn push_waiting(&mut self, bucket: Bucket, item: T) {
-        debug_assert!(self.active_owner(bucket).is_none(), "an open bucket keeps nothing back");
+        debug_assert!(self.active_owner(bucket).is_none(), "items wait only while their bucket has no active owner");
         self.waiting.push((bucket, item));
     }
 
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(
             (validities(0), validities(1)),
             ([ResponseValidity::Valid, ResponseValidity::Moving], [ResponseValidity::Stale; 2]),
-            "what the owner was sent is still to be answered"
+            "the old owner's responses stay valid during the move"
         );
         routes.push_waiting(moving, 1);
         assert_eq!(routes.apply_table(&table(&[0], &[]), POOL), [routed_to(0, 1)]);

@@ -260,7 +260,11 @@ mod tests {
         );
         assert_eq!(required_credential(&rules, "v1___vstr"), Credential::TokenIfSet);
         let unset = Rules { manager_token: "".into(), ..rules.clone() };
-        assert_eq!(required_credential(&unset, "____manager"), Credential::Token, "a name is no proof");
+        assert_eq!(
+            required_credential(&unset, "____manager"),
+            Credential::Token,
+            "the uid alone does not authenticate"
+        );
         let disabled = Rules { token_auth_on: false, ..rules };
         assert_eq!(
             [

@@ -18,7 +18,7 @@ fn suback_waits_for_push_worker_and_sub_is_in_snapshot() {
         fixture.hub.on_event(Event::Sub(Box::new(crate::messages::SubEvent { location: LOCATION, sub, id: None })));
         let (kind, body, token) = fixture.uplink.0.lock().push_items.last().cloned().unwrap();
         assert_eq!(item::Subscription::decode(&body).unwrap(), item::Subscription { conn: LOCATION.conn, channel_id });
-        assert!(fixture.take_commands().is_empty(), "it is not known yet");
+        assert!(fixture.take_commands().is_empty(), "no SUBACK before the push worker has the subscription");
         fixture.hub.on_item_received(PushToken::Sub(SubId(token)));
         let Some(Command::Suback(_, frame)) = fixture.take_commands().pop_front() else { panic!("no answer") };
         assert_eq!((frame[0] >> 4, frame.last()), (11, Some(&Reason::SUCCESS.0)));

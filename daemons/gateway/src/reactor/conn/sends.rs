@@ -58,7 +58,7 @@ impl Conn {
         size_bytes: u32,
         cx: &mut ConnContext<'_>,
     ) -> Result<(), CloseRequest> {
-        debug_assert!(self.pending_sends > 0, "an answer belongs to an open send");
+        debug_assert!(self.pending_sends > 0, "a SENDACK must match a pending SEND");
         self.pending_sends = self.pending_sends.saturating_sub(1);
         self.pending_send_bytes = self.pending_send_bytes.saturating_sub(size_bytes);
         self.unpark(cx)

@@ -719,8 +719,8 @@ fn input_buffer_is_small_before_login_and_grows_after() {
     let mut fixture = Fixture::new(Transport::Tcp, Settings::default());
     fixture.feed(&connect());
     fixture.feed(half);
-    assert!(fixture.close_request.is_none(), "no more is taken before the answer to CONNECT");
-    assert!(!fixture.conn.wants_read(&fixture.settings, 0), "no more is taken before the answer to CONNECT");
+    assert!(fixture.close_request.is_none(), "reading pauses until the CONNACK");
+    assert!(!fixture.conn.wants_read(&fixture.settings, 0), "reading pauses until the CONNACK");
     fixture.complete_login();
     assert!(fixture.conn.wants_read(&fixture.settings, 0));
     assert!(fixture.conn.buffered_input_bytes() >= half.len());

@@ -271,7 +271,7 @@ fn restored_session_rejects_any_corrupted_byte() {
             let mut changed = sent.clone();
             changed[offset] ^= 1;
             let result = server.receive(&changed, &mut Vec::new(), |plaintext| {
-                panic!("{plaintext:?} was taken, byte {offset} is another")
+                panic!("{plaintext:?} was accepted although byte {offset} was changed")
             });
             let response = server.encrypt(&[]).unwrap();
             match result {
@@ -292,8 +292,8 @@ fn close_notify_works_in_both_directions() {
     let fixture = Fixture::new();
     let mut client = fixture.client(&rustls::version::TLS13);
     let mut server = fixture.server();
-    assert!(!server.request_close_notify(), "nobody is there yet");
-    assert!(!server.wants_send(), "nobody is there yet");
+    assert!(!server.request_close_notify(), "the handshake has not begun");
+    assert!(!server.wants_send(), "the handshake has not begun");
     pump(&mut client, &mut server, usize::MAX).unwrap();
     assert!(server.request_close_notify());
     assert!(server.wants_send());

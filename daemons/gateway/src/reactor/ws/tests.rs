@@ -50,7 +50,7 @@ fn decode_all<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Deco
                 }
             }
         }
-        assert!(input.is_empty(), "need more means that everything was taken");
+        assert!(input.is_empty(), "NeedMore must consume all input");
     }
     Ok(decoded)
 }

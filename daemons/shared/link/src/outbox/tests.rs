@@ -46,7 +46,7 @@ fn only_settled_retention_outlasts_a_received_ack() {
     assert_eq!(pump(&mut outbox, &mut inbox), [0, 1]);
     assert_eq!((outbox.len(), outbox.unsettled_count()), (1, 1));
     inbox.settle(position);
-    let acks = inbox.take_acks().expect("something to say");
+    let acks = inbox.take_acks().expect("pending acks");
     outbox.on_acks(&acks, &mut Vec::new());
     assert!(outbox.is_empty());
 }
@@ -72,7 +72,7 @@ fn new_receiver_gets_unsettled_items_in_order() {
     }
     pump(&mut outbox, &mut inbox);
     inbox.settle(2);
-    let acks = inbox.take_acks().expect("something to say");
+    let acks = inbox.take_acks().expect("pending acks");
     outbox.on_acks(&acks, &mut Vec::new());
     push(&mut outbox, 4, RetainUntil::Settled);
 
@@ -111,7 +111,7 @@ fn body_that_ends_like_a_gap_is_not_modified() {
     push(&mut outbox, 2, RetainUntil::Settled);
     pump(&mut outbox, &mut inbox);
     inbox.settle(2);
-    let acks = inbox.take_acks().expect("something to say");
+    let acks = inbox.take_acks().expect("pending acks");
     outbox.on_acks(&acks, &mut Vec::new());
     outbox.on_stream_open(0, Restart::AfterCrash(None));
     let batch = outbox.next_batch().expect("a replay");
@@ -129,10 +129,10 @@ fn only_item_in_progress_at_second_crash_is_poisoned() {
     pump(&mut outbox, &mut Inbox::default());
     assert!(outbox.on_stream_open(0, Restart::AfterCrash(None)).is_none());
     assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 1, 2]);
-    let poisoned = outbox.on_stream_open(0, Restart::AfterCrash(Some(2))).expect("its second death");
+    let poisoned = outbox.on_stream_open(0, Restart::AfterCrash(Some(2))).expect("the receiver's second crash");
     assert_eq!(poisoned.body[0], 1, "{poisoned:?}");
     assert!(matches!(poisoned.completion, Completion::Token(2)), "{poisoned:?}");
-    assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 2], "the others were only there");
+    assert_eq!(pump(&mut outbox, &mut Inbox::default()), [0, 2], "the other items are sent again");
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn culprit_is_isolated_without_a_crash_record() {
             settled.push(item.body[0]);
             inbox.settle(item.position);
         }
-        let acks = inbox.take_acks().expect("something to say");
+        let acks = inbox.take_acks().expect("pending acks");
         outbox.on_acks(&acks, &mut Vec::new());
     }
     assert!(outbox.is_empty());
@@ -362,7 +362,7 @@ proptest! {
                 unnotified += u64::from(!done && !failed.contains(&position));
             }
         }
-        prop_assert!(unnotified <= poisoned, "done, and the waiter was told otherwise");
+        prop_assert!(unnotified <= poisoned, "an item is done, but its waiter was not notified");
     }
 
     #[test]
@@ -384,7 +384,7 @@ fn handover_preserves_tokens_and_refuses_invalid_state() {
     inbox.settle(1);
     restored.on_stream_open(inbox.received(), Restart::NotRestarted);
     let mut done = Vec::new();
-    restored.on_acks(&inbox.take_acks().expect("something to say"), &mut done);
+    restored.on_acks(&inbox.take_acks().expect("pending acks"), &mut done);
     assert!(matches!(done[..], [Completion::Token(7)]), "{done:?}");
     assert!(restored.is_empty(), "{done:?}");
     for invalid in [
@@ -413,7 +413,7 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
     push(&mut outbox, 2, RetainUntil::Settled);
     assert_eq!(pump(&mut outbox, &mut inbox), [0, 1, 2]);
     inbox.settle(1);
-    let acks = inbox.take_acks().expect("something to say");
+    let acks = inbox.take_acks().expect("pending acks");
     outbox.on_acks(&acks, &mut Vec::new());
     outbox.push_routed(item(3), Completion::Ignore, Attempt::First);
     let routed: Vec<_> = outbox.take_routed();
@@ -421,7 +421,7 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
         routed.iter().map(|(item, _, attempt)| (item.body[0], attempt.is_replay())).collect::<Vec<_>>(),
         [(1, true), (3, false)]
     );
-    assert_eq!((outbox.unsettled_count(), outbox.clear().len()), (1, 1), "what was meant for this slot alone is left");
+    assert_eq!((outbox.unsettled_count(), outbox.clear().len()), (1, 1), "only items addressed to this slot remain");
     // The next owner gets the replay flag on items that the old owner may have handled.
     let mut outbox = Outbox::default();
     let mut inbox = Inbox::default();
@@ -490,7 +490,7 @@ fn awaited_item_is_acked_immediately() {
     assert_eq!(
         (last_urgency, escalated),
         (AckUrgency::Immediate, vec![true, false, false, false, false, false, false, true]),
-        "the eighth outcome"
+        "every eighth outcome is acknowledged at once"
     );
 }
 

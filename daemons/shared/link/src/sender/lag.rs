@@ -85,11 +85,11 @@ mod tests {
     fn slow_network_is_reported_but_busy_link_is_not() {
         let never: [u64; 0] = [];
         assert_eq!(reported_lags_s(0, 0, 0), never, "nothing waits");
-        assert_eq!(reported_lags_s(0, 900, 900), never, "all arrives at once");
-        assert_eq!(reported_lags_s(20_000, 900, 2_000), never, "it gets better");
-        assert_eq!(reported_lags_s(20_000, 900, 900), never, "all arrives within some seconds");
-        assert_eq!(reported_lags_s(60_000, 9_000, 9_000), never, "more waits, and all arrives soon");
-        assert_eq!(reported_lags_s(60_000, 900, 900), [20], "all arrives, late");
+        assert_eq!(reported_lags_s(0, 900, 900), never, "items arrive without delay");
+        assert_eq!(reported_lags_s(20_000, 900, 2_000), never, "the backlog shrinks");
+        assert_eq!(reported_lags_s(20_000, 900, 900), never, "items arrive within a few seconds");
+        assert_eq!(reported_lags_s(60_000, 9_000, 9_000), never, "the backlog is large, but drains quickly");
+        assert_eq!(reported_lags_s(60_000, 900, 900), [20], "items arrive late");
         assert_eq!(reported_lags_s(1, 0, 0), [20], "nothing arrives");
     }
 }

@@ -133,7 +133,7 @@ impl Drop for FakeReceiver {
     fn drop(&mut self) {
         self.stop.cancel();
         if let Some(thread) = self.thread.take() {
-            thread.join().expect("the life ends well");
+            thread.join().expect("the receiver exits cleanly");
         }
     }
 }
@@ -202,7 +202,13 @@ impl TestSender {
                 on_refused: None,
                 on_lost: None,
                 on_poison: Arc::new(move |item| {
-                    assert_eq!(std::fs::read_to_string(&file).expect("it is kept first").lines().count(), 1);
+                    assert_eq!(
+                        std::fs::read_to_string(&file)
+                            .expect("the item is quarantined before the callback")
+                            .lines()
+                            .count(),
+                        1
+                    );
                     poisoned_tokens.lock().push(item.token);
                     on_poison_changed.notify_one();
                 }),
@@ -235,7 +241,7 @@ impl TestSender {
                 self.changed.notified().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the sender hears of it");
+        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the sender is notified");
     }
 }
 
@@ -306,7 +312,7 @@ async fn two_crashes_quarantine_only_the_faulty_item() {
     let fourth = FakeReceiver::start(dir.path(), 4);
     sender.publish(&fourth.row);
     fourth.handler.wait_for_items(3).await;
-    assert_eq!(fourth.handler.bodies()[2], 2, "held at two deaths and a drain");
+    assert_eq!(fourth.handler.bodies()[2], 2, "the item was in progress at two exits and a drain");
 }
 
 #[tokio::test]
@@ -414,7 +420,7 @@ async fn close_delivers_final_acks_to_the_sender() {
         let all = receiver.handler.items.lock().clone();
         assert!(
             all.iter().skip(2).all(|(_, item)| !item.attempt.is_replay()),
-            "the life before had settled everything of its own"
+            "the previous run had settled all its items"
         );
         for (peer, item) in all {
             peer.settle(item.position);

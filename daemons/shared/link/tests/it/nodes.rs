@@ -225,7 +225,7 @@ async fn remote_sender_needs_table_entry_and_resends_preamble() {
     receiver.handler.wait_for_removal().await;
     tables.send_replace(table_with_remote_gateway(4, 99));
     receiver.handler.wait_for_items(6).await;
-    assert_eq!(receiver.handler.bodies()[3..], [b'<', b'>', 1], "what it had told was forgotten with its node");
+    assert_eq!(receiver.handler.bodies()[3..], [b'<', b'>', 1], "its preamble was dropped with its node");
 }
 
 #[tokio::test]
@@ -250,7 +250,7 @@ async fn hung_node_congests_only_its_own_link() {
     let local = FakeReceiver::start(dir.path(), 1);
     let mut hung = FakeReceiver::start(dir2.path(), 2);
     hung.stop.cancel();
-    hung.thread.take().map(JoinHandle::join).expect("a thread").expect("the life ends well");
+    hung.thread.take().map(JoinHandle::join).expect("a thread").expect("the receiver exits cleanly");
     let sender = TestSender::start(Window::default());
     sender.table.send_replace(Arc::new(table(1, 1, 0, &[(1, &local), (2, &hung)])));
     let remote_addr = ProcessAddr::new(NodeId(2), 0);

@@ -62,7 +62,7 @@ async fn old_receiver_gets_only_supported_kinds() {
     };
     push(1, Kind::Online);
     push(2, Kind::Send);
-    assert!(!sender.links.supports(Kind::Send), "it has said nothing yet");
+    assert!(!sender.links.supports(Kind::Send), "the receiver has not announced its kinds yet");
     sender.publish(&node::Instance {
         name: format!("{RECEIVER}@0"),
         generation: 1,
@@ -80,7 +80,7 @@ async fn old_receiver_gets_only_supported_kinds() {
         body: Bytes::new(),
         retain_until: RetainUntil::Settled,
     });
-    assert!(done_rx.await.is_err(), "what is never done is no success");
+    assert!(done_rx.await.is_err(), "a dropped item must not count as done");
     sender.wait_until(|s| s.done.lock().len() == 4 && s.links.pending_count() == 0).await;
     assert_eq!(*kinds.lock(), [Kind::SnapshotBegin, Kind::SnapshotEnd, Kind::Send, Kind::Send]);
     assert!(sender.links.supports(Kind::Send));

@@ -112,9 +112,9 @@ fn id(raw: &RawValue) -> Option<Id> {
     Some(Id(raw.to_owned()))
 }
 
-type Refusal = (ErrorCode, &'static str);
+type MethodError = (ErrorCode, &'static str);
 
-fn read(method: &str, envelope: &Object<'_>, has_id: bool) -> Result<(Method, Dialect), Refusal> {
+fn read(method: &str, envelope: &Object<'_>, has_id: bool) -> Result<(Method, Dialect), MethodError> {
     match method {
         // A `disconnect` may have no params.
         "disconnect" if envelope.get("params").is_none() => Ok((
@@ -151,7 +151,7 @@ fn wrong_text(member: &'static str) -> &'static str {
 fn read_params(
     envelope: &Object<'_>,
     read: impl FnOnce(&Object<'_>) -> Result<Method, Wrong>,
-) -> Result<(Method, Dialect), Refusal> {
+) -> Result<(Method, Dialect), MethodError> {
     let raw = envelope.get("params").ok_or((ErrorCode::InvalidParams, "params missing"))?;
     let params: Object<'_> =
         serde_json::from_str(raw.get()).map_err(|_| (ErrorCode::InvalidParams, "params must be an object"))?;

@@ -595,7 +595,7 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
     fixture.deliver(Kind::Connect, connect(conn_id(3), VISITOR, "d3", "t"), false);
     fixture.deliver(Kind::Send, send(conn_id(3), "ann", person), false);
     let [Action::Connack(_, Reason::SUCCESS, _), Action::Forward(..)] = &*fixture.out.take_actions() else {
-        panic!("whoever shows a token is a user like others")
+        panic!("a visitor with a valid token is not restricted")
     };
     fixture.deliver(Kind::Send, send(conn_id(1), "ann", person), false);
     assert_eq!(fixture.out.take_actions(), [refused()], "the older connection without a token stays restricted");

@@ -353,7 +353,7 @@ mod tests {
     const TICKET: Option<Ticket> = Some(Ticket { raw_addr: 0, position: 1 });
 
     fn ack(id: MessageId) -> Sendack {
-        wk_link::Refusal::SYSTEM_ERROR.to_sendack(id)
+        wk_link::SendRefusal::SYSTEM_ERROR.to_sendack(id)
     }
 
     fn pending() -> PendingSend {

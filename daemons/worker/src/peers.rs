@@ -2,7 +2,7 @@
 //! its items are settled.
 
 use hashbrown::{HashMap, HashSet};
-use wk_link::{CrashRecord, Peer, Refusal};
+use wk_link::{CrashRecord, Peer, SendRefusal};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use crate::types::{PEER_ID_MAX, PeerId, SenderInfo, SettleToken};
@@ -97,7 +97,7 @@ impl Peers {
     }
 
     /// Settles a message with a refusal.
-    pub fn refuse(&mut self, settle_token: SettleToken, refusal: Refusal) {
+    pub fn refuse(&mut self, settle_token: SettleToken, refusal: SendRefusal) {
         if let Some(peer) = self.finish_item(settle_token) {
             peer.refuse(settle_token.position(), refusal);
         }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use wk_types::Bucket;
 
 use crate::item::{
-    Body, DatasourceOutcome, DatasourceRequest, DatasourceResponse, Encoder, HookDecision, HookRequest, Verdict,
+    Body, DatasourceOutcome, DatasourceRequest, DatasourceResponse, Encoder, HookDecision, HookRequest, HookResponse,
 };
 use crate::outbox::{Outgoing, Position, RetainUntil};
 use crate::receiver::{Delivery, Peer};
@@ -69,7 +69,7 @@ impl HookResponder {
     /// links must call [`HookResponder::on_done`].
     pub fn send_verdict(&self, links: &LinkSet, origin: RequestOrigin, decision: HookDecision<'_>) {
         let verdict =
-            Verdict { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, decision };
+            HookResponse { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, decision };
         self.send(links, origin, Kind::Verdict, &verdict);
     }
 

@@ -11,7 +11,7 @@ use crate::codec::{DecodeError, Reader};
 use crate::item::Kind;
 use crate::item_header::{Attempt, FLAG_ACK_ON_RECEIVE, FLAG_ACK_ON_SETTLE, KIND_GAP};
 use crate::outbox::Position;
-use crate::refusal::Refusal;
+use crate::refusal::SendRefusal;
 
 /// An item as it was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub struct Acks {
     /// Settled positions whose items failed.
     pub failed: Vec<Position>,
     /// Settled positions whose items were refused.
-    pub refused: Vec<(Position, Refusal)>,
+    pub refused: Vec<(Position, SendRefusal)>,
 }
 
 /// State for one run of a sender, kept across its streams.
@@ -112,7 +112,7 @@ pub struct Inbox {
     /// Number of positions in `unacked`.
     unacked_count: u64,
     /// Failed and refused positions, in the order of their settlement. The sender may not know about them yet.
-    failed: VecDeque<(Position, Option<Refusal>)>,
+    failed: VecDeque<(Position, Option<SendRefusal>)>,
     /// Number of positions at the end of `failed` that are new since the last ack.
     unacked_failed: usize,
     /// True when `received` has changed since the last ack.
@@ -231,11 +231,11 @@ impl Inbox {
     }
 
     /// Like [`Inbox::settle_urgently`], but acknowledges the item as refused.
-    pub fn refuse(&mut self, position: Position, refusal: Refusal) -> bool {
+    pub fn refuse(&mut self, position: Position, refusal: SendRefusal) -> bool {
         self.mark_failed(position, Some(refusal))
     }
 
-    fn mark_failed(&mut self, position: Position, refusal: Option<Refusal>) -> bool {
+    fn mark_failed(&mut self, position: Position, refusal: Option<SendRefusal>) -> bool {
         let old_urgency = self.ack_urgency();
         if !self.mark_done(position) {
             return false;

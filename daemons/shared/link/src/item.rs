@@ -22,7 +22,7 @@ pub use conn::{ConnClosed, Connack, Connect, Kick, Session, Subscription};
 pub use datasource::{DatasourceOutcome, DatasourceRequest, DatasourceResponse};
 pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 pub use frame::{FrameOut, Receipt};
-pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
+pub use hook::{Device, HookDecision, HookRequest, HookResponse, SendHook};
 pub use message::{
     ApiSendack, Audience, ChannelSend, ChannelSendWithDevice, Deliver, PersonRulesChanged, Receivers, RefusedSend,
     Send, Sendack,
@@ -96,7 +96,7 @@ kinds! {
     Sendack = 23,
     /// [`HookRequest`], channel → api and plugin host.
     Ask = 24,
-    /// [`Verdict`], api and plugin host → channel.
+    /// [`HookResponse`], api and plugin host → channel.
     Verdict = 25,
     /// [`DatasourceRequest`], channel → api.
     Pull = 26,

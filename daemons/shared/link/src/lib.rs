@@ -6,7 +6,7 @@
 //!   of the receiver.
 //! - After the death of a receiver, its next run gets all unsettled items again, in the original order and before new
 //!   ones.
-//! - An item whose [`Refusal`] has reached the sender is never sent again.
+//! - An item whose [`SendRefusal`] has reached the sender is never sent again.
 //!
 //! Parts
 //! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without
@@ -54,7 +54,7 @@ pub use item_header::Attempt;
 pub use outbox::{Outgoing, Position, RetainUntil};
 pub use quarantine::Quarantine;
 pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
-pub use refusal::{Refusal, RefusedItem};
+pub use refusal::{RefusedItem, SendRefusal};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};
 

@@ -22,7 +22,7 @@ use crate::crash_record::PreviousExit;
 use crate::inbox::{AckUrgency, Acks, Inbox};
 use crate::item::{Kinds, to_local_clock};
 use crate::outbox::Position;
-use crate::refusal::Refusal;
+use crate::refusal::SendRefusal;
 
 mod ack_timer;
 mod handover;
@@ -178,7 +178,7 @@ impl Peer {
     }
 
     /// Settles a message with a refusal.
-    pub fn refuse(&self, position: Position, refusal: Refusal) {
+    pub fn refuse(&self, position: Position, refusal: SendRefusal) {
         if self.inner.inbox.lock().refuse(position, refusal) {
             self.inner.wake.notify_one();
         }

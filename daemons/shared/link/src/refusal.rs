@@ -11,7 +11,7 @@ use crate::item::Sendack;
 
 /// Why a message is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refusal {
+pub struct SendRefusal {
     /// Reason code for the client.
     pub reason: Reason,
     /// Error of the cluster; `Unspecified`: there was none.
@@ -26,10 +26,10 @@ pub struct RefusedItem {
     /// Token of the item; 0: none.
     pub token: u64,
     /// Response of the receiver.
-    pub refusal: Refusal,
+    pub refusal: SendRefusal,
 }
 
-impl Refusal {
+impl SendRefusal {
     /// Reason 15 without an error of the cluster.
     pub const SYSTEM_ERROR: Self = Self::new(Reason::SYSTEM_ERROR);
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use wk_link::item::{self, HookDecision};
 use wk_link::routes::BucketSet;
 use wk_link::sender::Ticket;
-use wk_link::{Attempt, Delivery, Kind, Refusal, RetainUntil};
+use wk_link::{Attempt, Delivery, Kind, RetainUntil, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1 as node;
 use wk_types::{Bucket, ConnId, Daemon, MessageId, Pool, ProcessAddr, Reason};
@@ -81,7 +81,7 @@ impl Process for ChannelProcess {
             Packet::HookReply(request_id, is_allowed) => {
                 let decision =
                     if is_allowed { HookDecision::Allow } else { HookDecision::Refuse(Reason::NOT_ALLOW_SEND) };
-                let body = output.links.encode(&item::Verdict { worker_incarnation: 0, request_id, decision });
+                let body = output.links.encode(&item::HookResponse { worker_incarnation: 0, request_id, decision });
                 let item = Delivery {
                     position: 0,
                     kind: Kind::Verdict,
@@ -145,7 +145,7 @@ impl Output for SimOutput<'_> {
         self.links.send_to_gateway(conn, Kind::Sendack, ack, token.to_raw());
     }
 
-    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: Refusal, token: SettleToken) {
+    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: SendRefusal, token: SettleToken) {
         self.links.inbox(token).refuse(token.position(), refusal);
     }
 

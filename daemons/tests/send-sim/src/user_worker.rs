@@ -1,6 +1,6 @@
 //! A user worker: the real handler, with a model of its event loop.
 
-use wk_link::{Attempt, Kind, Refusal, item};
+use wk_link::{Attempt, Kind, SendRefusal, item};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1 as node;
 use wk_types::{Bucket, ConnId, Daemon, MessageId, Pool};
@@ -116,7 +116,7 @@ impl Output for SimOutput<'_> {
         self.links.send_to_owner(Kind::RefusedSend, body, token.to_raw(), attempt);
     }
 
-    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: Refusal, token: SettleToken) {
+    fn refuse(&mut self, _: ConnId, _: MessageId, refusal: SendRefusal, token: SettleToken) {
         self.links.inbox(token).refuse(token.position(), refusal);
     }
 

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use slab::Slab;
 use wk_base::clock::millis;
-use wk_link::Refusal;
+use wk_link::SendRefusal;
 use wk_link::record::{ChannelBatch, encode_refusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
@@ -206,7 +206,7 @@ impl ChannelWorker {
             let proposed =
                 if let Verdict::ProposeRefusal(pending) = decided.verdict { Some(pending.refusal) } else { None };
             if seq == 0 && is_duplicate {
-                incoming.send_refusal(proposed.unwrap_or(Refusal::SYSTEM_ERROR), &mut self.counts, output);
+                incoming.send_refusal(proposed.unwrap_or(SendRefusal::SYSTEM_ERROR), &mut self.counts, output);
                 continue;
             }
             if seq == 0 {

@@ -9,7 +9,7 @@ use hashbrown::HashSet;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Kind, Refusal, RetainUntil};
+use wk_link::{Delivery, Kind, RetainUntil, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Bucket, ChannelKey, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr, Reason};
@@ -48,7 +48,7 @@ pub trait Output {
     /// message. The item of `settle_token` is settled with it.
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken);
     /// Settles the item of a message with a refusal.
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken);
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken);
     /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `retain_until`
     /// names.
     fn send_deliver(
@@ -256,7 +256,7 @@ impl ChannelWorker {
                     Kind::Pulled => item::DatasourceResponse::decode(&delivery.body)
                         .map(|item| self.on_datasource_response(&item, now, output)),
                     Kind::Verdict => {
-                        item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
+                        item::HookResponse::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
                     }
                     _ => item::SendHook::decode(&delivery.body)
                         .map(|item| self.on_plugin_report(sender.incarnation, item.enabled)),
@@ -383,7 +383,7 @@ impl ChannelWorker {
                 Some(ThrottleDecision::Pass) => self.next_verdict(index, now),
                 Some(ThrottleDecision::Refuse) => {
                     self.counts.throttled += 1;
-                    Some(Verdict::Refuse(Refusal::for_error(pb::Code::Overloaded)))
+                    Some(Verdict::Refuse(SendRefusal::for_error(pb::Code::Overloaded)))
                 }
                 Some(ThrottleDecision::Wait) | None => None,
             };

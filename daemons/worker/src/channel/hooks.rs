@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wk_link::Refusal;
-use wk_link::item::{Body as _, ChannelSend, Device, HookDecision, HookRequest, Verdict as HookVerdict};
+use wk_link::SendRefusal;
+use wk_link::item::{Body as _, ChannelSend, Device, HookDecision, HookRequest, HookResponse};
 use wk_link::record::encode_with_original_hash;
 use wk_link::sender::Ticket;
 use wk_telemetry::LogRateLimiter;
@@ -309,7 +309,7 @@ impl ChannelWorker {
         let front = channel.incoming.front()?;
         match self.hooks.progress(front, channel.key.kind) {
             HookProgress::Allowed => Some(front.verdict_if_allowed()),
-            HookProgress::Refused(reason) => Some(Verdict::Refuse(Refusal::new(reason))),
+            HookProgress::Refused(reason) => Some(Verdict::Refuse(SendRefusal::new(reason))),
             HookProgress::Next(_) | HookProgress::Pending(_) => {
                 self.queue_hook_requests(index);
                 None
@@ -350,7 +350,7 @@ impl ChannelWorker {
         }
         match self.hooks.progress(first, channel.key.kind) {
             HookProgress::Allowed => Some((position, first.verdict_if_allowed())),
-            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(Refusal::new(reason)))),
+            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(SendRefusal::new(reason)))),
             HookProgress::Next(_) | HookProgress::Pending(_) => None,
         }
     }
@@ -438,7 +438,7 @@ impl ChannelWorker {
     }
 
     /// Handles the response of a hook. Late and repeated responses are ignored.
-    pub(super) fn on_hook_response(&mut self, verdict: &HookVerdict<'_>, output: &mut impl Output) {
+    pub(super) fn on_hook_response(&mut self, verdict: &HookResponse<'_>, output: &mut impl Output) {
         if verdict.worker_incarnation == self.rules.incarnation
             && let Some(request) = self.hooks.in_flight.remove(&verdict.request_id)
         {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use wk_link::item::{self, Encoder};
 use wk_link::sender::Ticket;
-use wk_link::{Kind, LinkSet, Outgoing, Refusal, RetainUntil};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
@@ -98,7 +98,7 @@ impl Output for Links {
         self.push_sendack(conn, ack, pb::Code::Unspecified, settle_token);
     }
 
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         trace::record_response(Step::Decided, message_id, refusal.reason);
         let needs_sendack = self.peers.needs_sendack(settle_token);
         if needs_sendack {

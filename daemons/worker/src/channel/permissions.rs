@@ -1,7 +1,7 @@
 //! Decides whether a message may be sent (its *verdict*). The data for this decision, such as bans and membership, is
 //! cached. Missing data is queried from the cluster.
 
-use wk_link::Refusal;
+use wk_link::SendRefusal;
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::Damaged;
@@ -46,7 +46,7 @@ pub(super) enum Kind {
     /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
     Dedup(i64, bool),
     /// Whether a message that is about to be refused is stored. Has the id of the lookup.
-    Refusal(u64),
+    SendRefusal(u64),
     /// Conversation of a user whose uid is part of the channel id.
     Conversation(Box<str>),
 }
@@ -75,7 +75,7 @@ impl ChannelWorker {
             Some(Ok(Reason::SUCCESS)) if front.is_expired(now) => Some(Verdict::SYSTEM_ERROR),
             Some(Ok(Reason::SUCCESS)) if self.hooks.is_enabled() => self.hooks_verdict(index),
             Some(Ok(Reason::SUCCESS)) => Some(front.verdict_if_allowed()),
-            Some(Ok(reason)) => Some(Verdict::Refuse(Refusal::new(reason))),
+            Some(Ok(reason)) => Some(Verdict::Refuse(SendRefusal::new(reason))),
             // Unreadable message: refuse it, and count a bug of the sending daemon.
             None => {
                 self.counts.malformed += 1;
@@ -253,7 +253,7 @@ impl ChannelWorker {
         for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
-            } else if let Kind::Refusal(lookup_id) = context.kind {
+            } else if let Kind::SendRefusal(lookup_id) = context.kind {
                 self.refusals.on_lookup_result(lookup_id, response);
             } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
                 apply_response(channel, &context, &response);
@@ -272,8 +272,9 @@ impl ChannelWorker {
 
     /// Retries failed queries.
     pub(super) fn retry_lookups(&mut self) {
-        self.lookups
-            .retain_failed(|context| !matches!(context.kind, Kind::Refusal(id) if !self.refusals.is_waiting_for(id)));
+        self.lookups.retain_failed(
+            |context| !matches!(context.kind, Kind::SendRefusal(id) if !self.refusals.is_waiting_for(id)),
+        );
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
             if let Kind::Permission(missing_item, uid) = &context.kind
@@ -296,7 +297,7 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::Qu
     let response = answer.error.is_none().then_some(answer);
     channel.pending_queries = channel.pending_queries.saturating_sub(1);
     match &context.kind {
-        Kind::Dedup(..) | Kind::Refusal(_) => {}
+        Kind::Dedup(..) | Kind::SendRefusal(_) => {}
         Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
         Kind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.

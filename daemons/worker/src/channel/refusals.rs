@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use wk_base::clock::millis;
-use wk_link::Refusal;
+use wk_link::SendRefusal;
 use wk_link::item::Sendack;
 use wk_proto::cluster::v1::{self as pb, Code};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
@@ -73,7 +73,7 @@ impl IncomingMessage {
     }
 
     /// Sends a refusal that is final.
-    pub(super) fn send_refusal(&mut self, refusal: Refusal, counts: &mut Counts, output: &mut impl Output) {
+    pub(super) fn send_refusal(&mut self, refusal: SendRefusal, counts: &mut Counts, output: &mut impl Output) {
         match self.outcome.finish() {
             SendState::Finished => return,
             SendState::Released => {
@@ -86,13 +86,13 @@ impl IncomingMessage {
 
     /// Finishes a message about which the log cannot be asked. A client that gets no response is disconnected by its
     /// gateway in the end, and repeats the SEND.
-    pub(super) fn refuse_without_log(&mut self, refusal: Refusal, counts: &mut Counts, output: &mut impl Output) {
+    pub(super) fn refuse_without_log(&mut self, refusal: SendRefusal, counts: &mut Counts, output: &mut impl Output) {
         if self.outcome.state() < SendState::Contested {
             self.send_refusal(refusal, counts, output);
         } else if !self.wants_ack() {
             // The other codes would tell the api's caller that nothing was stored.
             let code = if refusal.code == Code::Damaged { Code::Damaged } else { Code::UnknownOutcome };
-            self.send_refusal(Refusal::for_error(code), counts, output);
+            self.send_refusal(SendRefusal::for_error(code), counts, output);
         } else if self.outcome.finish() == SendState::Contested {
             output.settle(self.settle_token);
         }
@@ -136,7 +136,7 @@ impl ChannelWorker {
         &mut self,
         index: usize,
         mut message: IncomingMessage,
-        refusal: Refusal,
+        refusal: SendRefusal,
         now: Now,
         output: &mut impl Output,
     ) {
@@ -187,7 +187,7 @@ impl ChannelWorker {
         &mut self,
         index: usize,
         mut message: IncomingMessage,
-        refusal: Refusal,
+        refusal: SendRefusal,
         output: &mut impl Output,
     ) {
         let needs_log = message.wants_ack() && message.outcome.state() >= SendState::Contested;
@@ -212,7 +212,7 @@ impl ChannelWorker {
         self.refusals.last_lookup_id += 1;
         let lookup_id = self.refusals.last_lookup_id;
         if let Some(decoded) = message.decode_message() {
-            let context = QueryContext::new(channel_index, Kind::Refusal(lookup_id));
+            let context = QueryContext::new(channel_index, Kind::SendRefusal(lookup_id));
             self.lookups.enqueue(context, stored_query(&channel.key, &message, &decoded, true));
         }
         self.refusals.lookups.insert(lookup_id, RefusalLookup { channel_index, message, pending, next });

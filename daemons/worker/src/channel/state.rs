@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use wk_link::item::{Audience, ChannelSend};
 use wk_link::record::Message;
-use wk_link::{Attempt, Kind, Refusal};
+use wk_link::{Attempt, Kind, SendRefusal};
 use wk_proto::cluster::v1::Code;
 use wk_types::hash::{hash_payload, mix};
 use wk_types::permission::{ChannelFlags, MissingData};
@@ -108,7 +108,7 @@ impl IncomingMessage {
     pub fn verdict_for_error(&self, code: Code) -> Verdict {
         // The api takes every reason except `SYSTEM_ERROR` as a refusal by the rules, not as an error.
         let is_rule = code == Code::Importing && !self.conn.is_none();
-        Verdict::Refuse(if is_rule { Refusal::new(Reason::NOT_ALLOW_SEND) } else { Refusal::for_error(code) })
+        Verdict::Refuse(if is_rule { SendRefusal::new(Reason::NOT_ALLOW_SEND) } else { SendRefusal::for_error(code) })
     }
 
     /// Verdict if the sender is allowed to write.
@@ -133,11 +133,11 @@ pub enum EarlyRefusal {
 }
 
 impl EarlyRefusal {
-    pub fn to_refusal(self) -> Refusal {
+    pub fn to_refusal(self) -> SendRefusal {
         match self {
-            Self::UserWorker(reason) => Refusal::new(reason),
-            Self::LookupFailed(code) => Refusal::for_error(code),
-            Self::Overtaken => Refusal::SYSTEM_ERROR,
+            Self::UserWorker(reason) => SendRefusal::new(reason),
+            Self::LookupFailed(code) => SendRefusal::for_error(code),
+            Self::Overtaken => SendRefusal::SYSTEM_ERROR,
         }
     }
 }
@@ -145,7 +145,7 @@ impl EarlyRefusal {
 /// Refusal that waits for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingRefusal {
-    pub refusal: Refusal,
+    pub refusal: SendRefusal,
     /// From this time on, the log counts as unavailable. Unit: monotonic ms.
     pub deadline_ms: u64,
 }
@@ -164,7 +164,7 @@ pub enum Verdict {
     /// Distribute it without storing it.
     DistributeOnly,
     /// Refuse it, unless it turns out to be stored. A queued message never has this verdict.
-    Refuse(Refusal),
+    Refuse(SendRefusal),
     /// Append the refusal to the log, which responds with the first outcome that it has.
     ProposeRefusal(PendingRefusal),
     /// It is already stored, under this id and sequence.
@@ -172,7 +172,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    pub const SYSTEM_ERROR: Self = Self::Refuse(Refusal::SYSTEM_ERROR);
+    pub const SYSTEM_ERROR: Self = Self::Refuse(SendRefusal::SYSTEM_ERROR);
 
     pub fn is_allowed(self) -> bool {
         matches!(self, Self::Store | Self::DistributeOnly)
@@ -350,7 +350,7 @@ pub struct Channel {
     /// Messages with a verdict that wait to be appended or answered, in order.
     pub append_queue: VecDeque<DecidedMessage>,
     /// Released messages whose refusals the log could not record. The next message to store retries them.
-    pub unrecorded_refusals: Vec<(IncomingMessage, Refusal)>,
+    pub unrecorded_refusals: Vec<(IncomingMessage, SendRefusal)>,
     /// Append that is in flight or waits for a retry. A channel has at most one.
     pub append: Option<PendingAppend>,
     /// Messages that wait for their distribution, in order.

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::mem::take;
 
-use wk_link::Refusal;
+use wk_link::SendRefusal;
 use wk_link::routes::BucketSet;
 use wk_proto::cluster::v1::Code;
 use wk_types::Bucket;
@@ -43,7 +43,7 @@ impl ChannelWorker {
             self.abandon_append(index, output);
         }
         let Some(channel) = self.channels.get_mut(index) else { return true };
-        let refusal = Verdict::Refuse(Refusal::for_error(code));
+        let refusal = Verdict::Refuse(SendRefusal::for_error(code));
         let undecided =
             take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, verdict: refusal });
         let queued = if is_unavailable { take(&mut channel.append_queue) } else { VecDeque::new() };
@@ -70,7 +70,7 @@ impl ChannelWorker {
                     incoming.refuse_without_log(pending.refusal, &mut self.counts, output)
                 }
                 _ if !incoming.wants_ack() => {
-                    incoming.send_refusal(Refusal::for_error(Code::UnknownOutcome), &mut self.counts, output);
+                    incoming.send_refusal(SendRefusal::for_error(Code::UnknownOutcome), &mut self.counts, output);
                 }
                 _ if append.outcome_unknown => _ = incoming.release(output),
                 _ => {}

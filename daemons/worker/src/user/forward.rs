@@ -6,7 +6,7 @@
 use wk_base::clock::millis;
 use wk_link::item::{self, Body as _};
 use wk_link::record::Message;
-use wk_link::{Attempt, Kind, Refusal};
+use wk_link::{Attempt, Kind, SendRefusal};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::visitors::can_write;
 use wk_types::{Bucket, Reason};
@@ -140,7 +140,7 @@ impl UserWorker {
             output.settle(work_item.settle_token);
         } else {
             output.trace_refused(send.message_id, reason);
-            output.refuse(send.conn, send.message_id, Refusal::new(reason), work_item.settle_token);
+            output.refuse(send.conn, send.message_id, SendRefusal::new(reason), work_item.settle_token);
         }
         HandleOutcome::Done
     }
@@ -151,12 +151,12 @@ impl UserWorker {
             self.counts.refused_sends += 1;
             Reason::SYSTEM_ERROR
         });
-        return_refusal(body, token, Refusal::new(reason), output);
+        return_refusal(body, token, SendRefusal::new(reason), output);
     }
 }
 
 /// Settles the SEND from which the item with this body and token was made.
-pub fn return_refusal(body: &[u8], token: u64, refusal: Refusal, output: &mut impl Output) {
+pub fn return_refusal(body: &[u8], token: u64, refusal: SendRefusal, output: &mut impl Output) {
     if let Ok(send) = item::ChannelSend::decode(body)
         && let Some(settle_token) = SettleToken::from_raw(token)
     {

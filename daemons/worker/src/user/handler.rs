@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 use wk_link::item::{self, Body as _};
 use wk_link::routes::BucketSet;
-use wk_link::{Attempt, Delivery, Kind, Refusal};
+use wk_link::{Attempt, Delivery, Kind, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
 use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
@@ -62,7 +62,7 @@ pub trait Output {
         attempt: Attempt,
     );
     /// Settles a SEND with a refusal.
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken);
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken);
     /// Records that this worker has refused a message.
     fn trace_refused(&mut self, _message_id: MessageId, _reason: Reason) {}
     /// Sends queries to the cluster in one request. The responses come back with `request_id`.

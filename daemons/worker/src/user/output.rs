@@ -2,7 +2,7 @@
 
 use hashbrown::HashMap;
 use wk_link::item::{self, Body, Encoder};
-use wk_link::{Attempt, Kind, LinkSet, Outgoing, Refusal, RetainUntil};
+use wk_link::{Attempt, Kind, LinkSet, Outgoing, RetainUntil, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, MessageId, Reason};
@@ -167,7 +167,7 @@ impl Output for Links {
         self.channel_workers.forward(bucket, Kind::RefusedSend, body, attempt, settle_token.to_raw());
     }
 
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         if self.peers.needs_sendack(settle_token) {
             self.send_to_gateway(conn, Kind::Sendack, &refusal.to_sendack(message_id), None);
         }

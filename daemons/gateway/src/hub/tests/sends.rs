@@ -71,8 +71,9 @@ fn expired_send_gets_reason_15_if_configured_and_late_sendack_settles() {
 
 impl Fixture {
     fn refuse(&mut self, message_id: i64) {
-        self.hub
-            .on_worker_message(WorkerMessage::SendRefused(wk_link::Refusal::new(Reason::BAN).to_sendack(message_id)));
+        self.hub.on_worker_message(WorkerMessage::SendRefused(
+            wk_link::SendRefusal::new(Reason::BAN).to_sendack(message_id),
+        ));
     }
 
     fn take_sendack_ids(&mut self) -> Vec<i64> {

@@ -9,7 +9,7 @@ use crate::codec::{DecodeError, Reader};
 use crate::impl_body;
 use crate::record::Message;
 
-/// Asks whether a message may be sent. Settled when the worker has the [`Verdict`], see [`crate::hook_responses`].
+/// Asks whether a message may be sent. Settled when the worker has the [`HookResponse`], see [`crate::hook_responses`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HookRequest<'a> {
     /// Id of the request. It increases with each request within one run of the worker.
@@ -56,7 +56,7 @@ pub enum HookDecision<'a> {
 
 /// Response to a [`HookRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Verdict<'a> {
+pub struct HookResponse<'a> {
     /// Incarnation of the worker that asked. After a restart, the worker ignores the response.
     pub worker_incarnation: Incarnation,
     /// [`HookRequest::request_id`].
@@ -91,7 +91,7 @@ impl<'a> Body<'a> for HookDecision<'a> {
     }
 }
 
-impl_body!(Verdict<'a>: worker_incarnation, request_id, decision);
+impl_body!(HookResponse<'a>: worker_incarnation, request_id, decision);
 
 /// Tells whether a plugin wants to be asked before a message is sent. Every worker gets it at its start and after each
 /// change.
@@ -136,8 +136,8 @@ mod tests {
             HookDecision::ReplacePayload(b"ho"),
             HookDecision::ReplacePayload(b""),
         ] {
-            let verdict = Verdict { worker_incarnation: 7, request_id: 1, decision };
-            assert_eq!(Verdict::decode(&Encoder::default().encode(&verdict)), Ok(verdict));
+            let verdict = HookResponse { worker_incarnation: 7, request_id: 1, decision };
+            assert_eq!(HookResponse::decode(&Encoder::default().encode(&verdict)), Ok(verdict));
         }
         for enabled in [false, true] {
             assert_eq!(SendHook::decode(&Encoder::default().encode(&SendHook { enabled })), Ok(SendHook { enabled }));

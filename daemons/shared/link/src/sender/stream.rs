@@ -21,7 +21,7 @@ use crate::inbox::Acks;
 use crate::item::Kinds;
 use crate::item_header::put_item;
 use crate::outbox::{Batch, Completion, PoisonedEntry, Position, Restart};
-use crate::refusal::Refusal;
+use crate::refusal::SendRefusal;
 
 /// Interval of the checks for stalled links.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -223,7 +223,7 @@ fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
         })
         .collect();
     let mut done = Vec::new();
-    let refused = acks.refused.iter().map(|refused| (refused.position, Refusal::from_proto(refused))).collect();
+    let refused = acks.refused.iter().map(|refused| (refused.position, SendRefusal::from_proto(refused))).collect();
     let acks = Acks { received: acks.received, settled, failed: acks.failed, refused };
     let refused = link.outbox.lock().on_acks(&acks, &mut done);
     if !refused.is_empty()

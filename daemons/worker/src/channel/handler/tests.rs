@@ -84,7 +84,7 @@ impl Output for FakeOutput {
     fn fail(&mut self, settle_token: SettleToken) {
         self.failed.push(settle_token.position());
     }
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         self.error_codes.extend((conn.is_none() && refusal.code != Code::Unspecified).then_some(refusal.code));
         self.send_sendack(conn, &refusal.to_sendack(message_id), settle_token);
     }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
-use wk_link::Refusal;
+use wk_link::SendRefusal;
 use wk_types::MessageId;
 
 use super::AfterLookup;
@@ -18,12 +18,12 @@ const REFUSALS_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub(super) struct RecentRefusals {
     /// Newest refused attempt, by [`IncomingMessage::identity`].
-    newest: HashMap<u64, (MessageId, Refusal)>,
+    newest: HashMap<u64, (MessageId, SendRefusal)>,
     order: VecDeque<u64>,
 }
 
 impl RecentRefusals {
-    pub(super) fn record(&mut self, message: &IncomingMessage, refusal: Refusal) {
+    pub(super) fn record(&mut self, message: &IncomingMessage, refusal: SendRefusal) {
         if self.find(message).is_none() && self.newest.insert(message.identity, (message.message_id, refusal)).is_none()
         {
             self.order.push_back(message.identity);
@@ -38,7 +38,7 @@ impl RecentRefusals {
         self.find(message).filter(|_| verdict == Verdict::Store).map_or(verdict, Verdict::Refuse)
     }
 
-    fn find(&self, message: &IncomingMessage) -> Option<Refusal> {
+    fn find(&self, message: &IncomingMessage) -> Option<SendRefusal> {
         self.newest.get(&message.identity).filter(|(id, _)| message.message_id <= *id).map(|(_, refusal)| *refusal)
     }
 }

@@ -82,7 +82,7 @@ impl Output for FakeOutput {
     fn forward_refusal(&mut self, _: Bucket, refused: &item::RefusedSend<'_>, _: SettleToken, attempt: Attempt) {
         self.actions.push(Action::ForwardRefusal(refused.reason, refused.send.message.message_id, attempt));
     }
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: Refusal, settle_token: SettleToken) {
+    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         self.send_sendack(conn, &refusal.to_sendack(message_id), settle_token);
     }
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>) {

@@ -14,7 +14,7 @@ impl Fixture {
     /// A hook responds.
     pub(super) fn respond_hook(&mut self, request_id: u64, decision: HookDecision<'_>) -> &mut Self {
         let incarnation = self.worker.rules.incarnation;
-        self.deliver_item(Kind::Verdict, &item::Verdict { worker_incarnation: incarnation, request_id, decision })
+        self.deliver_item(Kind::Verdict, &item::HookResponse { worker_incarnation: incarnation, request_id, decision })
     }
 
     pub(super) fn deliver_item<'a>(&mut self, kind: Kind, item: &impl item::Body<'a>) -> &mut Self {
@@ -155,7 +155,11 @@ fn hook_timeout_applies_configured_default() {
         fixture
             .deliver_item(
                 Kind::Verdict,
-                &item::Verdict { worker_incarnation: 6, request_id: 1, decision: HookDecision::Refuse(Reason::BAN) },
+                &item::HookResponse {
+                    worker_incarnation: 6,
+                    request_id: 1,
+                    decision: HookDecision::Refuse(Reason::BAN),
+                },
             )
             .run_until_idle();
         fixture.now.mono_ms += 1_900;

@@ -39,7 +39,10 @@ impl NodeState {
         let expiries = self.lease_expiries.as_ref()?;
         let cause = expiries.last_cause.clone()?;
         let ago_ms = now_ms.saturating_add(self.clock_ms).abs_diff(expiries.last_at_ms);
-        (ago_ms < LEASE_NOTE_TTL_MS).then(|| match expiries.count {
+        if ago_ms >= LEASE_NOTE_TTL_MS {
+            return None;
+        }
+        Some(match expiries.count {
             1 => reasons::lease_lost_once(format_ms(ago_ms), cause),
             count => reasons::lease_lost_often(count, format_ms(ago_ms), cause),
         })

@@ -20,7 +20,7 @@ impl Reason {
 
     /// Returns the value for a field of a message. `None`: there is no code, so the text is enough.
     pub fn to_field(&self) -> Option<Self> {
-        (!self.code.is_empty()).then(|| self.clone())
+        if self.code.is_empty() { None } else { Some(self.clone()) }
     }
 
     /// The English text.

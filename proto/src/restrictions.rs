@@ -19,8 +19,12 @@ impl ChannelInfoRow {
         };
         self.ban &= !is_expired(&self.banned);
         self.send_ban &= !is_expired(&self.muted);
-        self.banned = self.banned.filter(|_| self.ban);
-        self.muted = self.muted.filter(|_| self.send_ban);
+        if !self.ban {
+            self.banned = None;
+        }
+        if !self.send_ban {
+            self.muted = None;
+        }
         self
     }
 }

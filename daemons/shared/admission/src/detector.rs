@@ -48,19 +48,28 @@ struct Period {
     sum: Sample,
 }
 
+impl Period {
+    fn begin(previous_peak: u32, previous_delay_ms: f64, now_ms: u64) -> Self {
+        Self { previous_peak, previous_delay_ms, sum: Sample { start_ms: now_ms, ..Sample::default() } }
+    }
+}
+
 impl Detector {
     /// Handles a sample that has just ended. `queue_delay_ms` is the part of its delay that was spent in queues. If the
     /// node is overloaded, returns its throughput. Unit: responses per ms.
     pub(crate) fn on_sample(&mut self, sample: Sample, queue_delay_ms: f64, now_ms: u64) -> Option<f64> {
-        let begin_period = |previous_peak| Period {
-            previous_peak,
-            previous_delay_ms: queue_delay_ms,
-            sum: Sample { start_ms: now_ms, ..Sample::default() },
-        };
-        let is_late = queue_delay_ms > QUEUE_DELAY_MS;
-        let Some(period) = self.0.as_mut().filter(|_| is_late) else {
+        if queue_delay_ms > QUEUE_DELAY_MS {
+            self.on_late_sample(sample, queue_delay_ms, now_ms)
+        } else {
+            self.0 = None;
+            None
+        }
+    }
+
+    fn on_late_sample(&mut self, sample: Sample, queue_delay_ms: f64, now_ms: u64) -> Option<f64> {
+        let Some(period) = &mut self.0 else {
             // The first late sample is only the baseline, because it may have lasted for a whole stall.
-            self.0 = is_late.then(|| begin_period(sample.peak_in_flight));
+            self.0 = Some(Period::begin(sample.peak_in_flight, queue_delay_ms, now_ms));
             return None;
         };
         period.sum.responses = period.sum.responses.saturating_add(sample.responses);
@@ -74,9 +83,9 @@ impl Detector {
         let is_standing =
             is_over && period.previous_delay_ms > STANDING_DELAY_MS && queue_delay_ms > period.previous_delay_ms * 0.8;
         if is_over {
-            *period = begin_period(period.sum.peak_in_flight);
+            *period = Period::begin(period.sum.peak_in_flight, queue_delay_ms, now_ms);
         }
-        ((is_growing || is_standing) && backlog > throughput * BACKLOG_DELAY_MIN_MS).then_some(throughput)
+        if (is_growing || is_standing) && backlog > throughput * BACKLOG_DELAY_MIN_MS { Some(throughput) } else { None }
     }
 }
 

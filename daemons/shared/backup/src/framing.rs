@@ -40,7 +40,10 @@ pub(crate) fn tar_header(file_entry: &FileEntry, mtime_ms: u64) -> io::Result<Ve
 /// Returns the padding after the data of a member: zeros.
 pub(crate) fn padding(bytes: u64) -> &'static [u8] {
     let remainder = usize::try_from(bytes).map_or(0, |bytes| bytes % BLOCK_BYTES);
-    END_OF_ARCHIVE.get(remainder..BLOCK_BYTES).filter(|_| remainder > 0).unwrap_or_default()
+    if remainder == 0 {
+        return &[];
+    }
+    END_OF_ARCHIVE.get(remainder..BLOCK_BYTES).unwrap_or_default()
 }
 
 /// Checksums of one file, eight digits for each MiB.
@@ -59,14 +62,12 @@ pub(crate) struct Checksums {
 impl Checksums {
     /// Creates placeholders with the final length, before any file is read.
     pub(crate) fn placeholder(manifest: &Manifest) -> Self {
-        let zeros = |bytes: u64| "0".repeat(usize::try_from(bytes.div_ceil(CHUNK_BYTES)).unwrap_or(0) * CRC_HEX_DIGITS);
-        Self {
-            files: manifest
-                .files
-                .iter()
-                .map(|file| FileChecksums { name: file.name.clone(), crc32c: zeros(file.bytes) })
-                .collect(),
+        let mut files = Vec::with_capacity(manifest.files.len());
+        for file in &manifest.files {
+            let chunk_count = usize::try_from(file.bytes.div_ceil(CHUNK_BYTES)).unwrap_or(0);
+            files.push(FileChecksums { name: file.name.clone(), crc32c: "0".repeat(chunk_count * CRC_HEX_DIGITS) });
         }
+        Self { files }
     }
 }
 

@@ -156,13 +156,13 @@ impl Manifest {
             bytes =
                 bytes.checked_add(file.bytes).filter(|total| *total < u64::MAX / 2).ok_or(ManifestError::TooLarge)?;
         }
-        let is_below_file = |name: &str| {
-            name.match_indices('/').filter_map(|(index, _)| name.get(..index)).any(|folder| names.contains(folder))
-        };
-        match self.files.iter().chain(base_files).find(|file| is_below_file(&file.name)) {
-            Some(file) => Err(ManifestError::Duplicate(file.name.clone())),
-            None => Ok(()),
+        for file in self.files.iter().chain(base_files) {
+            let mut parents = file.name.match_indices('/').filter_map(|(index, _)| file.name.get(..index));
+            if parents.any(|parent| names.contains(parent)) {
+                return Err(ManifestError::Duplicate(file.name.clone()));
+            }
         }
+        Ok(())
     }
 }
 

@@ -288,7 +288,8 @@ impl<R: Read> Reader<R> {
         let mut out =
             destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
         let is_checked = self.damaged_tables.is_some() && file_entry.is_table();
-        let mut spool = (is_checked && out.is_none()).then(|| SpooledTempFile::new(TABLE_IN_MEMORY_BYTES_MAX));
+        let mut spool =
+            if is_checked && out.is_none() { Some(SpooledTempFile::new(TABLE_IN_MEMORY_BYTES_MAX)) } else { None };
         let mut checksummer = Checksummer::default();
         let mut offset = 0;
         while offset < file_entry.bytes {
@@ -320,10 +321,10 @@ impl<R: Read> Reader<R> {
         if let Some(out) = out {
             out.sync_all().map_err(write_error)?;
         }
-        let checked = match (spool, destination.filter(|_| is_checked)) {
+        let checked = match (spool, destination) {
             (Some(spool), _) => check_table(spool),
-            (None, Some(path)) => File::open(path).and_then(check_table),
-            (None, None) => Ok(None),
+            (None, Some(path)) if is_checked => File::open(path).and_then(check_table),
+            (None, _) => Ok(None),
         };
         if checked.map_err(|source| self.read_error(&file_entry.name, 0, source))?.is_some() {
             self.damaged_tables.get_or_insert_default().push(file_entry.name.clone());
@@ -349,10 +350,12 @@ impl<R: Read> Reader<R> {
             self.result.add(CHECKSUMS_NAME, DamageKind::Truncated(u64::try_from(bytes_read).unwrap_or(0)));
             return Ok(());
         }
-        let stored: Option<Checksums> = serde_json::from_slice(&text).ok().filter(|_| has_valid_checksum(&text));
-        let Some(stored) = stored.filter(|stored| stored.files.len() == checksums.files.len()) else {
-            self.result.add(CHECKSUMS_NAME, DamageKind::ChecksumMismatch(0));
-            return Ok(());
+        let stored = match serde_json::from_slice::<Checksums>(&text) {
+            Ok(stored) if has_valid_checksum(&text) && stored.files.len() == checksums.files.len() => stored,
+            _ => {
+                self.result.add(CHECKSUMS_NAME, DamageKind::ChecksumMismatch(0));
+                return Ok(());
+            }
         };
         self.result.verified = true;
         for (computed, recorded) in checksums.files.iter().zip(&stored.files) {

@@ -13,10 +13,9 @@ use crate::manifest::{FileEntry, Manifest};
 /// # Errors
 /// The manifest has a name that is not possible in a tar.
 pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
-    let entry = |name: &str, json: &[u8]| FileEntry::new(name, u64::try_from(json.len()).unwrap_or(u64::MAX));
     let metadata_files = [
-        entry(MANIFEST_NAME, &to_json_with_checksum(manifest)?),
-        entry(CHECKSUMS_NAME, &to_json_with_checksum(&Checksums::placeholder(manifest))?),
+        FileEntry::new(MANIFEST_NAME, size(&to_json_with_checksum(manifest)?)),
+        FileEntry::new(CHECKSUMS_NAME, size(&to_json_with_checksum(&Checksums::placeholder(manifest))?)),
     ];
     let mut framing_bytes = END_OF_ARCHIVE.len();
     let mut data_bytes = 0;
@@ -33,15 +32,21 @@ pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
 /// # Errors
 /// See [`total_size`].
 pub fn file_offsets(manifest: &Manifest) -> io::Result<Vec<u64>> {
-    let size = |bytes: &[u8]| u64::try_from(bytes.len()).unwrap_or(0);
-    let mut end = 0;
-    let mut append = |file: &FileEntry| -> io::Result<u64> {
-        let start = end + size(&framing::tar_header(file, manifest.created_at_ms)?);
-        end = start + file.bytes + size(padding(file.bytes));
-        Ok(start)
-    };
-    append(&FileEntry::new(MANIFEST_NAME, size(&to_json_with_checksum(manifest)?)))?;
-    manifest.files.iter().map(append).collect()
+    let manifest_entry = FileEntry::new(MANIFEST_NAME, size(&to_json_with_checksum(manifest)?));
+    let mut offsets = Vec::with_capacity(manifest.files.len());
+    let mut offset = size(&framing::tar_header(&manifest_entry, manifest.created_at_ms)?);
+    let mut previous = &manifest_entry;
+    for file in &manifest.files {
+        offset += previous.bytes + size(padding(previous.bytes));
+        offset += size(&framing::tar_header(file, manifest.created_at_ms)?);
+        offsets.push(offset);
+        previous = file;
+    }
+    Ok(offsets)
+}
+
+fn size(bytes: &[u8]) -> u64 {
+    u64::try_from(bytes.len()).unwrap_or(u64::MAX)
 }
 
 /// Writes a backup: first the manifest, then the files, then the checksums.

@@ -98,8 +98,8 @@ impl Memory {
             // A container may see its own group as the root. Then the path does not exist, and the root has the limit.
             let group = mount.join(group.trim_start_matches('/'));
             for dir in group.ancestors().take_while(|dir| dir.starts_with(&mount)) {
-                let read = |file| fs::read_to_string(dir.join(file)).ok()?.trim().parse::<u64>().ok();
-                let found = files.iter().filter_map(read).filter(|bytes| *bytes < CGROUP_V1_UNLIMITED).min();
+                let limits = files.iter().filter_map(|file| read_number(&dir.join(file)));
+                let found = limits.filter(|bytes| *bytes < CGROUP_V1_UNLIMITED).min();
                 let limit = if is_daemon_group(dir) { &mut memory.daemon } else { &mut memory.node };
                 *limit = smaller(*limit, found);
             }
@@ -116,6 +116,10 @@ impl Memory {
         let by_daemon = self.daemon.map(|bytes| bytes.saturating_mul(FULL_LIMITS_BYTES / FULL_DAEMON_BYTES));
         smaller(self.node, by_daemon).unwrap_or(FULL_LIMITS_BYTES)
     }
+}
+
+fn read_number(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 /// Memory of the machine, or the limit of this process's control groups if that is smaller. `None`: unknown. Unit:

@@ -15,7 +15,7 @@ impl Config {
     /// Returns the address of the port for clients. `None`: it is off. If users need no token, it is always off.
     #[must_use]
     pub fn clients_addr(&self) -> Option<ListenAddr> {
-        self.clients.addr.filter(|_| self.requires_tokens())
+        if self.requires_tokens() { self.clients.addr } else { None }
     }
 
     /// Returns the users who can log in without a token while other users need one.
@@ -73,7 +73,6 @@ pub(crate) fn warn_open_api_in_pod(config: &Config, sources: &KeySources, warnin
 
 fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     let is_explicit = |key: &str| sources.contains_key(&key.to_ascii_lowercase());
-    let is_exposed = |addr: &ListenAddr| !addr.0.ip().is_loopback();
     if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_exposed(&addr)) {
         warnings.push(
             "other machines reach clients.addr without TLS, so tokens can be read in transit: set clients.tls: true, \
@@ -81,12 +80,11 @@ fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<
                 .into(),
         );
     }
-    let plaintext =
-        [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
-    let exposed = plaintext
-        .into_iter()
-        .chain([("httpsAddr", config.https_addr)])
-        .filter_map(|(key, addr)| Some((key, addr.filter(is_exposed)?)));
+    let manager_addr = if config.manager.on { Some(config.manager.addr) } else { None };
+    let exposed =
+        [("httpAddr", Some(config.http_addr)), ("manager.addr", manager_addr), ("httpsAddr", config.https_addr)]
+            .into_iter()
+            .filter_map(|(key, addr)| Some((key, addr.filter(is_exposed)?)));
     if config.manager_token.is_empty() {
         // Warn only about addresses that were set explicitly.
         // A default address is open only in a container, where the published ports control access.
@@ -104,6 +102,10 @@ fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<
             implicit.join(" and ")
         ));
     }
+}
+
+fn is_exposed(addr: &ListenAddr) -> bool {
+    !addr.0.ip().is_loopback()
 }
 
 fn warn_tokenless_clients(config: &Config, warnings: &mut Vec<String>) {

@@ -193,9 +193,17 @@ fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &s
         ("cluster.addr", config.cluster.addr),
     ];
     listeners.extend(config.tls_listeners());
-    listeners.extend(config.manager.on.then_some(("manager.addr", config.manager.addr)));
-    listeners.extend(config.demo.on.then_some(("demo.addr", config.demo.addr)));
-    listeners.extend(config.clients_addr().filter(|_| !config.clients.tls).map(|addr| ("clients.addr", addr)));
+    if config.manager.on {
+        listeners.push(("manager.addr", config.manager.addr));
+    }
+    if config.demo.on {
+        listeners.push(("demo.addr", config.demo.addr));
+    }
+    if !config.clients.tls
+        && let Some(addr) = config.clients_addr()
+    {
+        listeners.push(("clients.addr", addr));
+    }
     for (i, (key, addr)) in listeners.iter().enumerate() {
         let conflict = listeners.iter().take(i).find(|(_, other)| {
             let same_ip = other.0.ip() == addr.0.ip() || other.0.ip().is_unspecified() || addr.0.ip().is_unspecified();
@@ -210,7 +218,9 @@ fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &s
 /// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through
 /// it.
 fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
-    if let Some(addr) = config.clients.addr.filter(|_| !config.requires_tokens()) {
+    if let Some(addr) = config.clients.addr
+        && !config.requires_tokens()
+    {
         refuse(
             "clients.addr",
             addr.to_string(),
@@ -325,14 +335,13 @@ fn check_nodes_without_token(config: &Config, refuse: &mut impl FnMut(&str, Stri
 fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
     let local_id = config.cluster.node_id.id;
     let external = &config.external;
-    let peers = || config.cluster.listed_nodes().filter(|peer| !config.cluster.lacks_id(peer));
+    let peers: Vec<&PeerNode> = config.cluster.listed_nodes().filter(|peer| !config.cluster.lacks_id(peer)).collect();
     for (key, address) in [("ip", &external.ip), ("tcpAddr", &external.tcp_addr), ("wsAddr", &external.ws_addr)] {
         let host = address.split_once("://").map_or(address.as_str(), |(_, rest)| rest);
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
-        let has_host = |node: &&PeerNode| node.addr.host == host;
         // Several nodes may run on one machine.
-        if let Some(other) =
-            peers().find(has_host).filter(|_| !peers().filter(has_host).any(|node| node.id == local_id))
+        if let Some(other) = peers.iter().find(|node| node.addr.host == host)
+            && !peers.iter().any(|node| node.addr.host == host && node.id == local_id)
         {
             warnings.push(format!(
                 "external.{key} is the address of node {}: node {local_id} would send its clients there. Give each \

@@ -9,9 +9,9 @@ use crate::value::{HostPort, PeerNode};
 impl PeerNode {
     /// Whether this entry is the node with this configured id and this address. The ids decide if both have one.
     pub fn is_node(&self, id: Option<u16>, addr: Option<&HostPort>) -> bool {
-        match id.filter(|_| self.id != 0) {
-            Some(id) => self.id == id,
-            None => addr.is_some_and(|addr| addr.is_same(&self.addr.to_string())),
+        match id {
+            Some(id) if self.id != 0 => self.id == id,
+            _ => addr.is_some_and(|addr| addr.is_same(&self.addr.to_string())),
         }
     }
 
@@ -45,12 +45,14 @@ impl Cluster {
     /// `serverAddr`, or else the entry of `initNodes` that leads to this node, if no id identifies it. Blocks while
     /// the names of such entries are resolved.
     pub fn own_addr(&self) -> Option<HostPort> {
-        let is_local = |addr: &HostPort| {
-            addr.port == self.addr.port()
-                && addr.to_string().to_socket_addrs().is_ok_and(|mut found| found.any(|found| self.listens_on(found)))
-        };
         let mut addrs = self.init_nodes.iter().filter(|peer| self.lacks_id(peer)).map(|peer| &peer.addr);
-        self.server_addr.as_ref().or_else(|| addrs.find(|addr| is_local(addr))).cloned()
+        self.server_addr.as_ref().or_else(|| addrs.find(|addr| self.is_local(addr))).cloned()
+    }
+
+    /// Whether an address leads to this node. Blocks while its name is resolved.
+    fn is_local(&self, addr: &HostPort) -> bool {
+        addr.port == self.addr.port()
+            && addr.to_string().to_socket_addrs().is_ok_and(|mut found| found.any(|found| self.listens_on(found)))
     }
 
     /// Entries of `seed` and `initNodes`.

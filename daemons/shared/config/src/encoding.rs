@@ -64,22 +64,25 @@ pub(crate) fn has_undecodable(text: &str) -> bool {
 /// Returns a message that helps the user to find the encoding of a line (from 1). `is_secret`: the line has a secret.
 pub(crate) fn encoding_advice(bytes: &[u8], line: usize, is_secret: bool) -> String {
     let advice = "save the file as UTF-8, or name its encoding in the first line, such as `# coding: gbk`";
-    let preview = |encoding: &'static Encoding| {
-        let text = normalize_newlines(decode_strict(encoding, bytes)?);
-        Some(format!("`{}` as {}", text.lines().nth(line.saturating_sub(1))?.trim(), encoding.name()))
-    };
-    let previews = LIKELY_ENCODINGS.into_iter().filter_map(preview);
-    let previews: Vec<String> = previews.filter(|_| !is_secret).collect();
+    let mut previews = Vec::new();
+    if !is_secret {
+        previews.extend(LIKELY_ENCODINGS.into_iter().filter_map(|encoding| preview_line(encoding, bytes, line)));
+    }
     match previews.as_slice() {
         [] => format!("characters that are not UTF-8: {advice}"),
         list => format!("characters that are not UTF-8: {}; {advice}", list.join(", ")),
     }
 }
 
+fn preview_line(encoding: &'static Encoding, bytes: &[u8], line: usize) -> Option<String> {
+    let text = normalize_newlines(decode_strict(encoding, bytes)?);
+    Some(format!("`{}` as {}", text.lines().nth(line.saturating_sub(1))?.trim(), encoding.name()))
+}
+
 /// Decodes without replacing or skipping invalid bytes.
 fn decode_strict(encoding: &'static Encoding, bytes: &[u8]) -> Option<String> {
     let (text, had_errors) = encoding.decode_with_bom_removal(bytes);
-    (!had_errors).then(|| text.into_owned())
+    if had_errors { None } else { Some(text.into_owned()) }
 }
 
 /// Detects UTF-16 without a byte order mark. This relies on the first character being ASCII. Source: YAML 1.2.2, 5.2.

@@ -41,13 +41,7 @@ impl Env {
     /// Reads the environment of this process. No other code reads it.
     #[expect(clippy::disallowed_methods, reason = "the one place that the ban points to")]
     pub fn from_process() -> Self {
-        let decode = |name: &str, value: OsString| match value.into_string() {
-            Ok(value) => Some(value),
-            // Keep the variable, so that loading reports it. Skipping it would silently change the configuration.
-            Err(value) => name.starts_with("WK_").then(|| value.to_string_lossy().into_owned()),
-        };
-        let vars = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-        let vars = vars.filter_map(|(name, value)| decode(&name, value).map(|value| (name, value))).collect();
+        let vars = std::env::vars_os().filter_map(|(name, value)| decode_var(name, value)).collect();
         // A working folder that was deleted has no path.
         Self { vars, working_dir: std::env::current_dir().ok() }
     }
@@ -101,8 +95,17 @@ impl Env {
     }
 }
 
+fn decode_var(name: OsString, value: OsString) -> Option<(String, String)> {
+    let name = name.into_string().ok()?;
+    match value.into_string() {
+        Ok(value) => Some((name, value)),
+        // Keep the variable, so that loading reports it. Skipping it would silently change the configuration.
+        Err(value) if name.starts_with("WK_") => Some((name, value.to_string_lossy().into_owned())),
+        Err(_) => None,
+    }
+}
+
 /// Returns the environment variable of a key, or the prefix of the variables for a section.
 pub(crate) fn env_var_name(key: &str) -> String {
-    let upper = |c: char| if matches!(c, '.' | '-') { '_' } else { c.to_ascii_uppercase() };
-    ENV_PREFIX.chars().chain(key.chars().map(upper)).collect()
+    format!("{ENV_PREFIX}{}", key.replace(['.', '-'], "_").to_ascii_uppercase())
 }

@@ -27,12 +27,16 @@ impl Webhook {
 
     /// Returns the names of all endpoints that want this event.
     pub fn subscribers(&self, event: &str) -> Vec<&str> {
-        let others = self
-            .endpoints
-            .iter()
-            .filter(|endpoint| endpoint.subscribes_to(event))
-            .map(|endpoint| endpoint.name.as_str());
-        self.subscribes_to(event).then_some(DEFAULT_ENDPOINT).into_iter().chain(others).collect()
+        let mut names = Vec::new();
+        if self.subscribes_to(event) {
+            names.push(DEFAULT_ENDPOINT);
+        }
+        for endpoint in &self.endpoints {
+            if endpoint.subscribes_to(event) {
+                names.push(endpoint.name.as_str());
+            }
+        }
+        names
     }
 }
 

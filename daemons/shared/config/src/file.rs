@@ -70,20 +70,23 @@ pub(crate) fn parse(name: &str, text: &str) -> ParsedFile {
 /// true if the line may contain a secret. Comments in an unknown encoding are ignored.
 pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<usize, bool> {
     let parsed = parse("", lossy_text);
-    let lines = || (1..).zip(lossy_text.lines()).filter(|(_, line)| encoding::has_undecodable(line));
+    let lines = (1_usize..).zip(lossy_text.lines()).filter(|(_, line)| encoding::has_undecodable(line));
     if parsed.problems.is_empty() {
-        let entries = parsed
-            .entries
-            .values()
-            .filter(|entry| encoding::has_undecodable(&entry.key) || encoding::has_undecodable(&entry.raw.to_text()));
-        // Items of a list are in their own lines below the key.
-        let first_line = |entry: &Entry| {
-            lines().map(|(line_number, _)| line_number).find(|line_number| *line_number as u64 >= entry.line)
-        };
-        return entries.filter_map(|entry| Some((first_line(entry)?, is_secret_key(&entry.key)))).collect();
+        let mut found = BTreeMap::new();
+        for entry in parsed.entries.values() {
+            let is_undecodable =
+                encoding::has_undecodable(&entry.key) || encoding::has_undecodable(&entry.raw.to_text());
+            // Items of a list are in their own lines below the key.
+            if is_undecodable
+                && let Some((line_number, _)) = lines.clone().find(|(number, _)| *number as u64 >= entry.line)
+            {
+                found.insert(line_number, is_secret_key(&entry.key));
+            }
+        }
+        return found;
     }
     let uncommented =
-        lines().map(|(line_number, line)| (line_number, line.trim_start())).filter(|(_, line)| !line.starts_with('#'));
+        lines.map(|(line_number, line)| (line_number, line.trim_start())).filter(|(_, line)| !line.starts_with('#'));
     uncommented.map(|(line_number, line)| (line_number, may_be_secret(line))).collect()
 }
 
@@ -201,17 +204,16 @@ impl Flattener<'_> {
     fn scalar_text(&self, yaml_node: &Spanned<YamlNode>) -> Option<String> {
         match &yaml_node.value {
             YamlNode::Text(text) => Some(text.clone()),
-            YamlNode::Typed(text) => {
-                let span = yaml_node.referenced.span();
-                let source_text = || {
-                    let start = usize::try_from(span.byte_offset()?).ok()?;
-                    let end = start.checked_add(usize::try_from(span.byte_len()?).ok()?)?;
-                    self.text.get(start..end).map(str::trim).filter(|t| !t.is_empty())
-                };
-                Some(source_text().unwrap_or(text).to_owned())
-            }
+            YamlNode::Typed(text) => Some(self.source_text(yaml_node).unwrap_or(text).to_owned()),
             _ => None,
         }
+    }
+
+    fn source_text(&self, yaml_node: &Spanned<YamlNode>) -> Option<&str> {
+        let span = yaml_node.referenced.span();
+        let start = usize::try_from(span.byte_offset()?).ok()?;
+        let end = start.checked_add(usize::try_from(span.byte_len()?).ok()?)?;
+        self.text.get(start..end).map(str::trim).filter(|t| !t.is_empty())
     }
 
     fn add_entry(&mut self, key: String, raw: RawValue, line: u64, empty_section_above: Option<(String, u64)>) {

@@ -18,15 +18,15 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
     if suffixes.any(|rest| !rest.trim_start_matches('.').starts_with(|c: char| c.is_ascii_digit())) {
         return ", it is a list: each item begins with `- name: …`".to_owned();
     }
-    if let Some((section, line)) = entry.empty_section_above.as_ref().filter(|_| is_missing_indent(entry, known_keys)) {
+    if let Some((section, line)) = &entry.empty_section_above
+        && is_missing_indent(entry, known_keys)
+    {
         return format!(", it belongs to {section} in line {line}: indent it");
     }
     if known_keys.keys().any(|key| is_in_section(key, &lower)) {
         return ", it is a section: write its keys below it, indented, each as `key: value`".to_owned();
     }
-    if let Some(key) =
-        known_keys.iter().find_map(|(key, documented_key)| is_in_section(&lower, key).then_some(documented_key))
-    {
+    if let Some((_, key)) = known_keys.iter().find(|(key, _)| is_in_section(&lower, key)) {
         return format!(", {key} takes a value and no keys");
     }
     let nearest =
@@ -52,7 +52,10 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
         .filter(|(key, _)| is_in_section(key, "") && key.ends_with(&format!(".{leaf}")))
         .map(|(_, documented_key)| documented_key.as_str())
         .collect();
-    let candidates = (1..=SECTIONS_MAX).contains(&same_name_keys.len()).then(|| same_name_keys.join(" or "));
+    let candidates = match same_name_keys.len() {
+        1..=SECTIONS_MAX => Some(same_name_keys.join(" or ")),
+        _ => None,
+    };
     match nearest_within(1).or(candidates).or_else(|| nearest_within(3)) {
         Some(suggestion) => format!(", did you mean {suggestion}?"),
         None if same_name_keys.is_empty() => String::new(),

@@ -73,10 +73,12 @@ pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>)
         Ok(Decoded::Lossy(lossy_text)) => {
             let lines = file::undecodable_lines(&lossy_text);
             if !lines.is_empty() {
-                let problem = |(line, is_secret)| {
-                    file_problem(&format!("{file_name}:{line}"), &encoding::encoding_advice(&bytes, line, is_secret))
-                };
-                return Err(ConfigError { problems: lines.into_iter().map(problem).collect() });
+                let mut problems = Vec::new();
+                for (line, is_secret) in lines {
+                    let advice = encoding::encoding_advice(&bytes, line, is_secret);
+                    problems.push(file_problem(&format!("{file_name}:{line}"), &advice));
+                }
+                return Err(ConfigError { problems });
             }
             lossy_text
         }
@@ -308,8 +310,8 @@ impl Loader {
                 continue;
             }
             if let Some(documented_key) = self.known_keys.get(lower) {
-                if let Some((section, line)) =
-                    entry.empty_section_above.as_ref().filter(|_| key_hints::is_missing_indent(entry, &self.known_keys))
+                if let Some((section, line)) = &entry.empty_section_above
+                    && key_hints::is_missing_indent(entry, &self.known_keys)
                 {
                     let source = format!("{}:{}", self.file_name, entry.line);
                     let text = format!(
@@ -480,17 +482,16 @@ impl Config {
     /// configuration for operators.
     #[must_use]
     pub fn entries(&self) -> Vec<(String, String)> {
-        let mask_secret = |(k, v, secret, _): (_, String, _, _)| {
-            (
-                k,
-                if secret {
-                    "***".to_owned()
-                } else {
-                    v.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ")
-                },
-            )
-        };
-        self.dump(format_human).into_iter().map(mask_secret).collect()
+        let mut entries = Vec::new();
+        for (key, value, is_secret, _) in self.dump(format_human) {
+            let shown = if is_secret {
+                "***".to_owned()
+            } else {
+                value.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ")
+            };
+            entries.push((key, shown));
+        }
+        entries
     }
 
     /// Returns the whole configuration as JSON, including secrets, for the sealed descriptor `config`.

@@ -30,30 +30,45 @@ pub fn machine_ip() -> IpAddr {
 fn detect_ipv6() -> Option<IpAddr> {
     // An address that no machine has (RFC 3849).
     let ip = local_ip_for(SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9))).ok()?;
-    matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local()).then_some(ip)
+    match ip {
+        IpAddr::V6(v6) if !v6.is_unicast_link_local() => Some(ip),
+        _ => None,
+    }
 }
 
 fn detect_ip() -> Option<IpAddr> {
     // An address that no machine has (RFC 5737).
     let test_net_addr = SocketAddr::from(([192, 0, 2, 1], 9));
-    let is_physical = |interface: &str| Path::new("/sys/class/net").join(interface).join("device").exists();
-    let lan_ip = || local_ip_for(lan_address(&fs::read_to_string("/proc/net/route").ok()?, is_physical)?).ok();
-    local_ip_for(test_net_addr).ok().or_else(lan_ip)
+    local_ip_for(test_net_addr).ok().or_else(detect_lan_ip)
+}
+
+fn detect_lan_ip() -> Option<IpAddr> {
+    let routes = fs::read_to_string("/proc/net/route").ok()?;
+    local_ip_for(lan_address(&routes, is_physical_interface)?).ok()
+}
+
+fn is_physical_interface(interface: &str) -> bool {
+    Path::new("/sys/class/net").join(interface).join("device").exists()
 }
 
 /// Returns an address in a network of this machine. `routes` is the text of `/proc/net/route`. `is_physical` returns
 /// true for a physical interface, and false for a bridge of containers.
 fn lan_address(routes: &str, is_physical: impl Fn(&str) -> bool) -> Option<SocketAddr> {
-    let network = |line: &str| {
-        let mut fields = line.split_ascii_whitespace();
-        let interface = fields.next()?;
-        let network = u32::from_str_radix(fields.next()?, 16).ok()?;
-        // The kernel prints the address as a number in the byte order of this machine.
-        let first_host = u32::from_be_bytes(network.to_ne_bytes()) | 1;
-        (network != 0).then(|| (is_physical(interface), SocketAddr::from((Ipv4Addr::from(first_host), 9))))
-    };
-    let networks: Vec<(bool, SocketAddr)> = routes.lines().skip(1).filter_map(network).collect();
-    networks.iter().find(|(physical, _)| *physical).or(networks.first()).map(|(_, address)| *address)
+    let networks: Vec<(&str, SocketAddr)> = routes.lines().skip(1).filter_map(parse_route).collect();
+    networks.iter().find(|(interface, _)| is_physical(interface)).or(networks.first()).map(|(_, address)| *address)
+}
+
+/// Returns the interface of a route and the first host of its network. `None` for the default route.
+fn parse_route(line: &str) -> Option<(&str, SocketAddr)> {
+    let mut fields = line.split_ascii_whitespace();
+    let interface = fields.next()?;
+    let network = u32::from_str_radix(fields.next()?, 16).ok()?;
+    if network == 0 {
+        return None;
+    }
+    // The kernel prints the address as a number in the byte order of this machine.
+    let first_host = u32::from_be_bytes(network.to_ne_bytes()) | 1;
+    Some((interface, SocketAddr::from((Ipv4Addr::from(first_host), 9))))
 }
 
 #[cfg(test)]

@@ -115,13 +115,15 @@ impl Config {
     /// Returns a warning if only this machine can reach the HTTP API. It is meant for users of the original, whose API
     /// is open to all machines.
     pub fn local_api_warning(&self) -> Option<String> {
-        let text = format!(
+        if !self.http_addr.0.ip().is_loopback() {
+            return None;
+        }
+        Some(format!(
             "the HTTP API answers this machine only (httpAddr is {}), unlike the original: set managerToken and send \
              it from your backend, or set httpAddr: 0.0.0.0:{}",
             self.http_addr,
             self.http_addr.port()
-        );
-        self.http_addr.0.ip().is_loopback().then_some(text)
+        ))
     }
 
     /// Base folder.
@@ -238,7 +240,7 @@ impl Config {
 
     /// Returns the TLS listeners with their keys.
     pub fn tls_listeners(&self) -> Vec<(&'static str, ListenAddr)> {
-        let clients = self.clients_addr().filter(|_| self.clients.tls);
+        let clients = if self.clients.tls { self.clients_addr() } else { None };
         let all = [
             ("wssAddr", self.wss_addr),
             ("tlsAddr", self.tls_addr),

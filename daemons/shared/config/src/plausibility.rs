@@ -65,11 +65,15 @@ pub(crate) fn mistake_advice(
         } else {
             number.map_or(true, |bytes| bytes >= bytes_min)
         };
-        let is_valid = is_plausible && validate(text) == Ok(None);
-        return (!is_valid).then(|| unit_advice(kind, text, units, validate));
+        if is_plausible && validate(text) == Ok(None) {
+            return None;
+        }
+        return Some(unit_advice(kind, text, units, validate));
     }
-    let out_of_range = || if target.is_optional() { validate(text).ok().flatten() } else { None };
-    check_advertised_addr(&key, text).map(str::to_owned).or_else(out_of_range)
+    if let Some(advice) = check_advertised_addr(&key, text) {
+        return Some(advice.to_owned());
+    }
+    if target.is_optional() { validate(text).ok().flatten() } else { None }
 }
 
 /// Returns advice that lists the number with each unit that would make it valid.
@@ -91,15 +95,17 @@ fn unit_advice(
 
 /// If an address that is advertised to clients is invalid, returns a description of valid ones.
 fn check_advertised_addr(key: &str, text: &str) -> Option<&'static str> {
-    let is_ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>().is_ok();
-    let is_name = || text.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '_' | '.'));
     match key.split_once('.') {
-        Some(("external", "ip")) => {
-            (!is_ip() && !is_name()).then_some("an IP address or the name of a host, without a port")
-        }
-        Some(("external" | "intranet", _)) => text.contains(char::is_whitespace).then_some("an address without blanks"),
+        Some(("external", "ip")) if is_ip_or_host_name(text) => None,
+        Some(("external", "ip")) => Some("an IP address or the name of a host, without a port"),
+        Some(("external" | "intranet", _)) if text.contains(char::is_whitespace) => Some("an address without blanks"),
         _ => None,
     }
+}
+
+fn is_ip_or_host_name(text: &str) -> bool {
+    text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>().is_ok()
+        || text.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '_' | '.'))
 }
 
 /// True when the key has values of this type.

@@ -85,14 +85,14 @@ impl From<ProductionRisk> for Reason {
 impl Config {
     /// Returns the settings that are unsafe in production. An open demo counts only with `mode: release`.
     pub fn production_risks(&self) -> Vec<ProductionRisk> {
-        let open_demo = self.open_demo_risk().filter(|_| self.mode == Mode::Release);
+        let open_demo = if self.mode == Mode::Release { self.open_demo_risk() } else { None };
         placeholder_secrets(self).into_iter().chain(open_demo).chain(short_retentions(self)).collect()
     }
 
     /// Returns [`ProductionRisk::OpenDemo`] if other machines can reach the demo, in any mode.
     pub fn open_demo_risk(&self) -> Option<ProductionRisk> {
         let addr = self.demo.addr;
-        (self.demo.on && !addr.0.ip().is_loopback()).then_some(ProductionRisk::OpenDemo { addr })
+        if self.demo.on && !addr.0.ip().is_loopback() { Some(ProductionRisk::OpenDemo { addr }) } else { None }
     }
 }
 

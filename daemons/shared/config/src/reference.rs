@@ -47,20 +47,24 @@ struct Collector {
 impl Table {
     /// Renders the table. The most frequent effect of a reload is stated once, above the rows.
     fn render(&self) -> String {
-        let reloads = || self.rows.iter().filter_map(|row| row.reload.as_ref());
-        let usual = reloads().rev().max_by_key(|reload| reloads().filter(|other| other == reload).count());
-        let note = |reload: Option<&String>| reload.map(|reload| format!(" *Reload: {reload}.*")).unwrap_or_default();
+        let reloads: Vec<&String> = self.rows.iter().filter_map(|row| row.reload.as_ref()).collect();
+        let usual =
+            reloads.iter().copied().rev().max_by_key(|reload| reloads.iter().filter(|other| *other == reload).count());
         let title = if self.section.is_empty() { "Top level".to_owned() } else { format!("`{}`", self.section) };
-        let mut text = format!("\n### {title}\n\n{}{}\n\n", self.introduction, note(usual));
+        let mut text = format!("\n### {title}\n\n{}{}\n\n", self.introduction, reload_note(usual));
         text += "| Key | Default (range) | Meaning |\n|---|---|---|\n";
         for Row { key, default, range, meaning, reload } in &self.rows {
             let default = if default.is_empty() { "none".to_owned() } else { format!("`{default}`") };
             let range = range.as_ref().map(|range| format!(" ({range})")).unwrap_or_default();
-            let exception = note(reload.as_ref().filter(|reload| Some(*reload) != usual));
+            let exception = reload_note(reload.as_ref().filter(|reload| Some(*reload) != usual));
             writeln!(text, "| `{key}` | {default}{range} | {meaning}{exception} |").unwrap();
         }
         text
     }
+}
+
+fn reload_note(reload: Option<&String>) -> String {
+    reload.map(|reload| format!(" *Reload: {reload}.*")).unwrap_or_default()
 }
 
 impl KeyVisitor for Collector {
@@ -82,7 +86,7 @@ impl KeyVisitor for Collector {
             default: format_human(value),
             range: range.map(|range| range.replace("0ns", "0")),
             meaning,
-            reload: (!meaning.starts_with("No effect")).then(|| describe_reload(reload)),
+            reload: if meaning.starts_with("No effect") { None } else { Some(describe_reload(reload)) },
         });
     }
 

@@ -83,7 +83,7 @@ fn machine_specific_port(text: &str) -> Option<Option<u16>> {
         Err(_) => text.rsplit_once(':').map(|(host, port)| (host, port.parse().ok()))?,
     };
     let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-    (!ip.is_unspecified() && !ip.is_loopback()).then_some(port)
+    if ip.is_unspecified() || ip.is_loopback() { None } else { Some(port) }
 }
 
 /// Quotes a text for YAML, if it contains special characters.

@@ -87,12 +87,13 @@ impl Config {
     /// Takes over the assigned id, if there is one. A process that starts together with the cluster daemon finds it in
     /// the identity file (`docs/internals/storage.md`).
     pub fn resolve_node_id(&mut self, runtime_dir: &Path) {
-        let stored_id = || {
-            let identity = fs::read_to_string(self.data_path().join("cluster/identity")).ok()?;
-            identity.lines().find_map(|line| line.strip_prefix("node ")?.parse().ok())
-        };
         self.cluster.node_id.id =
-            self.current_node_id(runtime_dir).or_else(stored_id).unwrap_or(self.cluster.node_id.id);
+            self.current_node_id(runtime_dir).or_else(|| self.stored_node_id()).unwrap_or(self.cluster.node_id.id);
+    }
+
+    fn stored_node_id(&self) -> Option<u16> {
+        let identity = fs::read_to_string(self.data_path().join("cluster/identity")).ok()?;
+        identity.lines().find_map(|line| line.strip_prefix("node ")?.parse().ok())
     }
 }
 
@@ -102,12 +103,11 @@ pub fn is_trusted_base(base: &Path, uid: u32) -> bool {
     let is_ours = |metadata: &Metadata| metadata.uid() == 0 || metadata.uid() == uid;
     let Ok(base_metadata) = base.metadata() else { return true };
     // Another owner is also trusted if only root or this user can create folders in the parent, as for `/run/wukongim`.
-    let is_parent_protected = || {
-        base.parent()
+    is_ours(&base_metadata)
+        || base
+            .parent()
             .and_then(|parent| parent.metadata().ok())
             .is_some_and(|metadata| is_ours(&metadata) && metadata.mode() & 0o002 == 0)
-    };
-    is_ours(&base_metadata) || is_parent_protected()
 }
 
 /// True when systemd removes the folder at the end of the user's last session. It does not if lingering is enabled for

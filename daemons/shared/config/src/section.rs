@@ -134,7 +134,7 @@ impl<T: Value + PartialOrd + Default> Constraint for Bounds<T> {
             Some(value) => value.as_ref().filter(|value| **value != T::default())?,
             None => target.downcast_ref::<T>()?,
         };
-        (!self.0.contains(value)).then(|| self.allowed())
+        if self.0.contains(value) { None } else { Some(self.allowed()) }
     }
 
     fn set_zero(&self, target: &mut dyn Value) -> bool {

@@ -95,15 +95,7 @@ impl Config {
             !(path.starts_with("webhook.endpoints.") && is_ignored)
         });
         let defaults = Self::default().normalized().to_map();
-        let fingerprint = |key: &&str| {
-            let text = values_under(&actual, key);
-            if text == self::values_under(&defaults, key) {
-                0
-            } else {
-                u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX)
-            }
-        };
-        SHARED_KEYS.iter().map(fingerprint).collect()
+        SHARED_KEYS.iter().map(|key| fingerprint(&values_under(&actual, key), &values_under(&defaults, key))).collect()
     }
 
     /// Returns an equivalent configuration in a normal form.
@@ -139,6 +131,11 @@ impl Config {
     }
 }
 
+/// Returns 0 for the default, and else a hash from 1 to 255.
+fn fingerprint(text: &str, default: &str) -> u8 {
+    if text == default { 0 } else { u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX) }
+}
+
 /// Returns the settings in which two nodes differ, by their [fingerprints](Config::fingerprints). Settings that one of
 /// the releases does not know are ignored.
 pub fn differing_settings(left: &[u8], right: &[u8]) -> Vec<&'static str> {
@@ -152,9 +149,15 @@ pub fn differing_settings(left: &[u8], right: &[u8]) -> Vec<&'static str> {
 
 /// Returns the values of a key, or of all keys of a section.
 fn values_under(values: &BTreeMap<String, String>, key: &str) -> String {
-    let suffix =
-        |path: &str| path.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(str::to_owned);
-    values.iter().filter_map(|(path, value)| Some(format!("{}={}\n", suffix(path)?, sort_items(value)))).collect()
+    let mut text = String::new();
+    for (path, value) in values {
+        if let Some(suffix) = path.strip_prefix(key)
+            && (suffix.is_empty() || suffix.starts_with('.'))
+        {
+            text += &format!("{suffix}={}\n", sort_items(value));
+        }
+    }
+    text
 }
 
 /// Sorts the items of a list, so that their order does not matter.

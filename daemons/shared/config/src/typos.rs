@@ -118,12 +118,8 @@ impl<'a> KeyLine<'a> {
             gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", describe_char(c))),
         );
         // The content of a comment does not matter, but there must be a space before it.
-        let starts_comment =
-            |(index, c): &(usize, char)| *c == '#' && (*index == 0 || value.split_at(*index).0.ends_with(is_blank));
         let is_quoted = value.starts_with(['"', '\'']);
-        let (value, comment) = value.split_at(
-            value.char_indices().find(starts_comment).filter(|_| !is_quoted).map_or(value.len(), |(index, _)| index),
-        );
+        let (value, comment) = value.split_at(if is_quoted { value.len() } else { comment_start(value) });
         let space =
             value.chars().next_back().filter(|c| !comment.is_empty() && is_blank(*c) && !matches!(c, ' ' | '\t'));
         errors.extend(space.map(|c| format!("{} before the comment", describe_char(c))));
@@ -143,6 +139,12 @@ impl<'a> KeyLine<'a> {
         let line = format!("{:indent$}{}: {value}  {}", "", self.key, self.comment, indent = self.indent);
         line.trim_end().to_owned()
     }
+}
+
+/// Returns the position of the comment after an unquoted value, or the length of the text if there is none.
+fn comment_start(text: &str) -> usize {
+    let mut hashes = text.match_indices('#').map(|(index, _)| index);
+    hashes.find(|index| *index == 0 || text.split_at(*index).0.ends_with(is_blank)).unwrap_or(text.len())
 }
 
 fn is_secret(key: &str) -> bool {

@@ -265,7 +265,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
         total = total.checked_add(Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?)?;
         rest = tail;
     }
-    (!text.is_empty()).then_some(total)
+    if text.is_empty() { None } else { Some(total) }
 }
 
 fn format_duration(d: &Duration) -> String {
@@ -402,7 +402,8 @@ impl HostPort {
     /// Parses the address of a node, whose port may be left out. A plain number is an id, not an address.
     pub fn parse_cluster_addr(text: &str) -> Option<Self> {
         let addr = Self::parse(text).or_else(|| Self::parse(&format!("{text}:{CLUSTER_PORT_DEFAULT}")))?;
-        addr.host.parse::<u32>().is_err().then_some(addr)
+        let is_number = addr.host.parse::<u32>().is_ok();
+        if is_number { None } else { Some(addr) }
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -410,7 +411,10 @@ impl HostPort {
         let (host, port) = text.rsplit_once(':')?;
         let port: u16 = port.parse().ok()?;
         let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
-        (port != 0 && !host.is_empty() && host.chars().all(is_host_char)).then(|| Self { host: host.to_owned(), port })
+        if port == 0 || host.is_empty() || !host.chars().all(is_host_char) {
+            return None;
+        }
+        Some(Self { host: host.to_owned(), port })
     }
 }
 

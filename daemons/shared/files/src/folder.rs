@@ -51,7 +51,6 @@ pub struct DamagedFile {
 impl ProtectedFolder {
     /// Whether the file with this relative path is protected.
     pub fn protects(self, name: &str) -> bool {
-        let is_visible = |part| matches!(part, Component::Normal(part) if !part.as_encoded_bytes().starts_with(b"."));
         Path::new(name).components().all(is_visible) && (self.selects)(name)
     }
 
@@ -89,6 +88,10 @@ impl ProtectedFolder {
         }
         Ok(damaged)
     }
+}
+
+fn is_visible(part: Component<'_>) -> bool {
+    matches!(part, Component::Normal(part) if !part.as_encoded_bytes().starts_with(b"."))
 }
 
 /// Pause after a check of all files that took this long. So the checks take at most 0.5 % of the time, unless there

@@ -37,15 +37,18 @@ impl Format {
 
     /// Whether a release can have written this content.
     pub fn accepts(self, content: &[u8]) -> bool {
-        let text = || str::from_utf8(content).ok().filter(|text| !text.contains('\0'));
         match self {
             Self::Json => serde_json::from_slice::<serde_json::Value>(content).is_ok(),
             Self::AuditLog => content.is_empty() || content.contains(&b'{'),
-            Self::PasswordHash => text()
+            Self::PasswordHash => as_text(content)
                 .and_then(|text| text.trim().strip_prefix("$argon2")?.rsplit_once('$'))
                 .is_some_and(|(_, digest)| digest.len() >= PASSWORD_DIGEST_CHARS),
-            Self::Secret => text().is_some_and(|text| text.len() >= SECRET_BYTES_MIN),
+            Self::Secret => as_text(content).is_some_and(|text| text.len() >= SECRET_BYTES_MIN),
             Self::Marker => true,
         }
     }
+}
+
+fn as_text(content: &[u8]) -> Option<&str> {
+    str::from_utf8(content).ok().filter(|text| !text.contains('\0'))
 }

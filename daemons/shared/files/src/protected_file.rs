@@ -36,15 +36,10 @@ pub struct Inspection {
 impl Inspection {
     /// Compares a content with a checksum.
     pub fn new(format: Format, content: Option<Vec<u8>>, checksum: Option<Checksum>) -> Self {
-        let matches = |content: &[u8], checksum: Checksum| match format {
-            // After a rotation, the next line begins a new file.
-            Format::AuditLog => checksum == Checksum::Removed || checksum.matches_prefix(content),
-            _ => checksum == Checksum::for_content(content),
-        };
         let state = match (&content, checksum) {
             (None, Some(Checksum::Removed)) => State::Verified,
             (None, Some(_)) => State::Damaged("it is missing"),
-            (Some(content), Some(checksum)) if matches(content, checksum) => State::Verified,
+            (Some(content), Some(checksum)) if matches_checksum(format, content, checksum) => State::Verified,
             (Some(_), Some(_)) => State::Damaged("its checksum does not match"),
             (Some(content), None) if !format.accepts(content) => State::Damaged("its format is invalid"),
             (_, None) => State::Unverified,
@@ -76,6 +71,14 @@ impl Inspection {
             }
             State::Verified | State::Unverified => Ok(self.content),
         }
+    }
+}
+
+fn matches_checksum(format: Format, content: &[u8], checksum: Checksum) -> bool {
+    match format {
+        // After a rotation, the next line begins a new file.
+        Format::AuditLog => checksum == Checksum::Removed || checksum.matches_prefix(content),
+        _ => checksum == Checksum::for_content(content),
     }
 }
 

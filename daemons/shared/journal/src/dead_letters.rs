@@ -138,8 +138,11 @@ pub async fn retry(
     // First remove the accepted dead letters, so that they are not sent again if a later step fails.
     store.remove(&to_remove).await?;
     store.put(refused).await?;
-    reply.next = last_key.filter(|_| has_more);
-    error.map_or(Ok(reply), Err)
+    reply.next = if has_more { last_key } else { None };
+    match error {
+        Some(err) => Err(err),
+        None => Ok(reply),
+    }
 }
 
 /// Removes the dead letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the

@@ -283,7 +283,8 @@ impl Feed {
             return;
         }
         match next_step {
-            NextStep::RetryAfter(delay) => self.resume_at = (!delay.is_zero()).then(|| Instant::now() + delay),
+            NextStep::RetryAfter(delay) if delay.is_zero() => self.resume_at = None,
+            NextStep::RetryAfter(delay) => self.resume_at = Some(Instant::now() + delay),
             NextStep::SingleMessageFailed => self.on_single_failure(failure, request_seqs).await,
         }
     }

@@ -227,12 +227,14 @@ impl Queue {
     /// which may be accepted even if many older ones are refused.
     pub(crate) fn fallback_probes(&self, batch_key: u8, except: Option<usize>, round: usize) -> Vec<usize> {
         let mut seen = HashSet::new();
-        let to_candidate = |(position, item): (usize, &QueueItem)| {
-            let message = item.message.as_ref()?;
+        let mut candidates = Vec::new();
+        for (position, item) in self.items.iter().enumerate() {
+            let Some(message) = &item.message else { continue };
             let is_first = seen.insert(message.id) || message.change == MessageChange::Unspecified;
-            (is_first && Some(position) != except && message.batch_key == batch_key).then_some(position)
-        };
-        let candidates: Vec<usize> = self.items.iter().enumerate().filter_map(to_candidate).collect();
+            if is_first && Some(position) != except && message.batch_key == batch_key {
+                candidates.push(position);
+            }
+        }
         let next = candidates.iter().skip(2 * round % candidates.len().max(1)).take(2);
         next.chain(candidates.last()).copied().collect()
     }

@@ -111,7 +111,7 @@ impl ConsumerRegistry {
         let (starts, _) = resolve_starts(name, &loaded);
         let pb::LoadCursorsReply { cursors, applied, stopped_groups } = loaded;
         let registration = Registration { stopped_groups, ..self.registration(name, starts, Some(applied)) };
-        Ok((!cursors.is_empty()).then_some(registration))
+        Ok(if cursors.is_empty() { None } else { Some(registration) })
     }
 
     fn registration(&self, name: &str, start_indexes: Vec<u64>, end_indexes: Option<Vec<u64>>) -> Registration {

@@ -93,9 +93,10 @@ pub(crate) async fn count_messages(
     let mut summary = RangeSummary::default();
     while after < upto && Instant::now() < deadline {
         let reply = journal.read(metadata_request(group, after, METADATA_ENTRIES_MAX)).await?;
-        let is_wanted =
-            |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
-        for entry in reply.entries.iter().filter(is_wanted) {
+        for entry in &reply.entries {
+            if entry.index > upto || entry.channel.is_none() || !consumer.wants(entry) {
+                continue;
+            }
             summary.messages += u64::from(entry.count);
             summary.last_timestamp_s = entry.timestamp;
             summary.first_timestamp_s =

@@ -226,21 +226,17 @@ impl Spool {
             all_nodes: true,
         };
         let reply = self.cluster.call(request).await?;
-        let row = |row: pb::SpoolRow| {
+        let mut rows = Vec::with_capacity(reply.rows.len());
+        for row in reply.rows {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);
             let position = (key.time_ms, key.number);
             if key.queue != self.queue_name {
                 self.foreign_queues.lock().insert(position, key.queue);
             }
-            Row { position, bytes, items: decode(&row.value.into()) }
-        };
-        Ok(RowPage {
-            rows: reply.rows.into_iter().map(row).collect(),
-            total_bytes: reply.bytes,
-            has_more: reply.more,
-            clocks_differ: reply.clocks_differ,
-        })
+            rows.push(Row { position, bytes, items: decode(&row.value.into()) });
+        }
+        Ok(RowPage { rows, total_bytes: reply.bytes, has_more: reply.more, clocks_differ: reply.clocks_differ })
     }
 
     /// Removes rows.
@@ -248,16 +244,19 @@ impl Spool {
     /// # Errors
     /// [`CallError`].
     pub async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError> {
-        let command = |position: &RowPosition| {
+        let mut commands = Vec::with_capacity(positions.len());
+        for position in positions {
             let queue_name = self.foreign_queues.lock().get(position).unwrap_or(&self.queue_name).clone();
-            pb::Command {
+            commands.push(pb::Command {
                 routing_id: queue_name.clone(),
                 change: Some(Change::Unspool(pb::SpoolKey { queue: queue_name, ..self.key(*position) })),
-            }
-        };
-        self.cluster.propose(positions.iter().map(command).collect()).await?;
+            });
+        }
+        self.cluster.propose(commands).await?;
         let mut foreign_queues = self.foreign_queues.lock();
-        positions.iter().for_each(|position| drop(foreign_queues.remove(position)));
+        for position in positions {
+            foreign_queues.remove(position);
+        }
         Ok(())
     }
 

@@ -136,24 +136,30 @@ impl SubscriptionState {
     /// Waits until a group has a quorum again. Returns the start and the end index of its feed.
     async fn wait_for_position(&self, group: u32, has_end: bool) -> (u64, Option<u64>) {
         let registered_ms = self.journal().now_ms();
-        let position = || async move {
-            let (cursor, applied) = self.load_position(group).await?;
-            let start = match cursor {
-                Some(index) => index,
-                None if has_end => applied,
-                // The group may have stored messages just before this attempt.
-                None => seek::last_older_than(self.journal(), group, 0, applied, registered_ms).await?,
-            };
-            self.consumers.cursors.advance(&self.name, group, start);
-            Ok::<_, CallError>((start, has_end.then_some(applied)))
-        };
         loop {
-            match position().await {
+            match self.resolve_position(group, has_end, registered_ms).await {
                 Ok(position) => return position,
                 Err(err) => tracing::debug!(consumer = &*self.name, group, %err, "feed has not started yet"),
             }
             sleep(READ_RETRY_DELAY).await;
         }
+    }
+
+    async fn resolve_position(
+        &self,
+        group: u32,
+        has_end: bool,
+        registered_ms: i64,
+    ) -> Result<(u64, Option<u64>), CallError> {
+        let (cursor, applied) = self.load_position(group).await?;
+        let start = match cursor {
+            Some(index) => index,
+            None if has_end => applied,
+            // The group may have stored messages just before this attempt.
+            None => seek::last_older_than(self.journal(), group, 0, applied, registered_ms).await?,
+        };
+        self.consumers.cursors.advance(&self.name, group, start);
+        Ok((start, has_end.then_some(applied)))
     }
 
     /// Sends a batch to the consumer. `None`: the process stopped first.

@@ -225,7 +225,10 @@ impl Context {
     /// The process has too many open descriptors.
     pub fn dup_listener(&self, name: &str) -> std::io::Result<Option<TcpListener>> {
         let launch = self.inner.launch.lock();
-        launch.fds.contains(name).then(|| launch.fds.dup(name).map(TcpListener::from)).transpose()
+        if !launch.fds.contains(name) {
+            return Ok(None);
+        }
+        Ok(Some(TcpListener::from(launch.fds.dup(name)?)))
     }
 
     /// Takes the listener of the link socket, on which other daemons of the node connect.
@@ -244,8 +247,9 @@ impl Context {
         raw_handlers: impl IntoIterator<Item = RawHandler>,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), ServeError> {
-        let missing = || ServeError::Listener(std::io::Error::other("the descriptor link was not passed or is taken"));
-        let listener = self.take_link_listener().ok_or_else(missing)?;
+        let Some(listener) = self.take_link_listener() else {
+            return Err(ServeError::Listener(std::io::Error::other("the descriptor link was not passed or is taken")));
+        };
         let options = ServeOptions {
             identity: Some(self.inner.identity.clone()),
             raw_handlers: raw_handlers.into_iter().collect(),
@@ -257,15 +261,16 @@ impl Context {
     /// runtime.
     #[must_use]
     pub fn node_table(&self) -> NodeTableWatch {
-        let start = || {
-            let socket = self.inner.runtime_dir.join(wk_rpc::table::NODE_SOCKET);
-            let instance = self.inner.instance.to_string();
-            match self.config().cluster.is_multi_node() {
-                true => wk_rpc::table::watch_in_cluster(socket, &instance, self.incarnation()),
-                false => wk_rpc::table::watch(socket, &instance, self.incarnation()),
-            }
-        };
-        self.inner.node_table.get_or_init(start).clone()
+        self.inner.node_table.get_or_init(|| self.start_table_watch()).clone()
+    }
+
+    fn start_table_watch(&self) -> NodeTableWatch {
+        let socket = self.inner.runtime_dir.join(wk_rpc::table::NODE_SOCKET);
+        let instance = self.inner.instance.to_string();
+        match self.config().cluster.is_multi_node() {
+            true => wk_rpc::table::watch_in_cluster(socket, &instance, self.incarnation()),
+            false => wk_rpc::table::watch(socket, &instance, self.incarnation()),
+        }
     }
 
     /// Creates a client of the cluster daemon, with one stream. Create one for each process and clone it.

@@ -86,13 +86,13 @@ impl NamedFds {
         if TAKEN.swap(true, Ordering::SeqCst) {
             return Err(FdError::AlreadyTaken);
         }
-        let numbered = || (FIRST_FD..).zip(&list);
-        for (fd, name) in numbered() {
+        let numbered = (FIRST_FD..).zip(&list);
+        for (fd, name) in numbered.clone() {
             set_cloexec(fd).map_err(|source| FdError::NotOpen { fd, name: name.clone(), source })?;
         }
         // SAFETY: `set_cloexec` has just shown that the descriptor is open.
         // The launch contract gives this process its ownership, and `TAKEN` prevents a second owner.
-        let fds = numbered().map(|(fd, name)| (name.clone(), unsafe { OwnedFd::from_raw_fd(fd) })).collect();
+        let fds = numbered.map(|(fd, name)| (name.clone(), unsafe { OwnedFd::from_raw_fd(fd) })).collect();
         Ok((Self { fds }, UnnamedFds(())))
     }
 
@@ -203,12 +203,14 @@ fn local_port(fd: &OwnedFd) -> Option<u16> {
 }
 
 fn parse_names(count: &str, names: &str) -> Result<Vec<String>, FdError> {
-    let error = || FdError::BadNames { names: names.to_owned(), count: count.to_owned() };
     let list: Vec<String> = if names.is_empty() { Vec::new() } else { names.split(':').map(str::to_owned).collect() };
     let distinct: BTreeSet<&String> = list.iter().collect();
-    let count: usize = count.parse().map_err(|_| error())?;
-    if count != list.len() || count > FDS_MAX || distinct.len() != count || list.iter().any(String::is_empty) {
-        return Err(error());
+    if count.parse::<usize>() != Ok(list.len())
+        || list.len() > FDS_MAX
+        || distinct.len() != list.len()
+        || list.iter().any(String::is_empty)
+    {
+        return Err(FdError::BadNames { names: names.to_owned(), count: count.to_owned() });
     }
     Ok(list)
 }

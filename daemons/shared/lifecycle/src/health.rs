@@ -95,18 +95,21 @@ impl HealthRegistry {
 
     /// Returns the components of the daemon, without the common names.
     pub(crate) fn components(&self) -> Vec<pb::Component> {
-        let is_component = |n: &str| ![OVERALL_SERVICE, READY_SERVICE, LIVE_SERVICE, DRAIN_SERVICE].contains(&n);
         let messages = self.messages.lock();
-        let component = |name: &String, serving: &watch::Sender<bool>| {
+        let mut components = Vec::new();
+        for (name, serving) in &self.states {
+            if [OVERALL_SERVICE, READY_SERVICE, LIVE_SERVICE, DRAIN_SERVICE].contains(&name.as_str()) {
+                continue;
+            }
             let reason = messages.get(name).cloned().unwrap_or_default();
-            pb::Component {
+            components.push(pb::Component {
                 name: name.clone(),
                 serving: *serving.borrow(),
                 reason: reason.to_field(),
                 why: reason.text,
-            }
-        };
-        self.states.iter().filter(|(n, _)| is_component(n)).map(|(name, serving)| component(name, serving)).collect()
+            });
+        }
+        components
     }
 
     /// Sets the state of a component and its message.

@@ -34,10 +34,9 @@ impl LastExit {
     /// process hung. A crash is recognised by its core dump or signal. Source: systemd.exec(5), `$SERVICE_RESULT`,
     /// `$EXIT_CODE`, `$EXIT_STATUS`.
     fn from_systemd_env(env: &Env) -> Self {
-        let var = |name| env.get(name).unwrap_or_default();
-        match (var("SERVICE_RESULT"), var("EXIT_CODE"), var("EXIT_STATUS")) {
-            ("watchdog", _, _) => Self::NotKilled,
-            (_, "killed", "KILL" | "TERM") => Self::Killed,
+        match (env.get("SERVICE_RESULT"), env.get("EXIT_CODE"), env.get("EXIT_STATUS")) {
+            (Some("watchdog"), _, _) => Self::NotKilled,
+            (_, Some("killed"), Some("KILL" | "TERM")) => Self::Killed,
             _ => Self::NotKilled,
         }
     }

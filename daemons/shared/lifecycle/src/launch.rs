@@ -305,14 +305,16 @@ fn load_config_and_dir(args: &Args, env: &Env) -> Result<(LoadedConfig, PathBuf)
     let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
     let loaded_config = wk_config::load_file(args.config.as_deref(), args.ignore_missing_config, &inputs)?;
     let uid = Uid::effective().as_raw();
-    let is_usable = |base: &Path| {
-        fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok()
-    };
     let dir = match &args.runtime {
         Some(dir) => dir.clone(),
-        None => wk_config::runtime_dir(&loaded_config.config, env, uid, is_usable)?,
+        None => wk_config::runtime_dir(&loaded_config.config, env, uid, ensure_writable)?,
     };
     Ok((loaded_config, dir))
+}
+
+/// Creates the folder if it is missing, and returns whether it is writable.
+fn ensure_writable(base: &Path) -> bool {
+    fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok()
 }
 
 /// Takes the descriptor with this name, or else the listener on this port. A socket unit has one name for all its
@@ -346,8 +348,10 @@ fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
     let generation = parts.next()?;
     let nonce = parts.next()?;
     let incarnation = Incarnation::from_str_radix(nonce, 16).ok().filter(|n| *n != 0)?;
-    let name = instance.contains('@').then(|| instance.parse().ok())??;
-    parts.next().is_none().then_some((name, generation.parse().ok()?, incarnation))
+    if !instance.contains('@') || parts.next().is_some() {
+        return None;
+    }
+    Some((instance.parse().ok()?, generation.parse().ok()?, incarnation))
 }
 
 /// Parses `WK_SLOTS`: a list of slots (`0,1,2`), or their number (`3`: 0 to 2). The slot of this process is always

@@ -29,7 +29,7 @@ fn parse_socket_addr(socket: &str) -> io::Result<SocketAddr> {
 
 impl Notifier {
     pub(crate) fn new(env: &Env, supervised: bool) -> Self {
-        let socket = env.get("NOTIFY_SOCKET").filter(|_| !supervised);
+        let socket = if supervised { None } else { env.get("NOTIFY_SOCKET") };
         Self { enabled: socket.is_some(), socket: socket.and_then(|s| parse_socket_addr(s).ok()) }
     }
 

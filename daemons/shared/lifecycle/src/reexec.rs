@@ -171,8 +171,14 @@ impl Context {
     pub fn find_invalid_fd(&self, fds: &[RawFd]) -> Option<RawFd> {
         let handover = self.inner.reexec_state.handover.lock();
         let is_inherited = |fd: RawFd| handover.as_ref().is_some_and(|handover| handover.fds.contains(fd));
-        let duplicate = fds.windows(2).find_map(|pair| (pair.first() == pair.last()).then(|| pair.first().copied())?);
-        duplicate.or_else(|| fds.iter().copied().find(|fd| !is_inherited(*fd)))
+        for pair in fds.windows(2) {
+            if let [first, second] = pair
+                && first == second
+            {
+                return Some(*first);
+            }
+        }
+        fds.iter().copied().find(|fd| !is_inherited(*fd))
     }
 
     /// Completes the reexec: this program is now serving, and a rollback is no longer possible. `text` describes the

@@ -12,6 +12,7 @@ use wk_proto::lifecycle::v1 as pb;
 use wk_proto::lifecycle::v1::admin_server::{Admin, AdminServer};
 use wk_proto::lifecycle::v1::lifecycle_server::{Lifecycle, LifecycleServer};
 use wk_telemetry::trace;
+use wk_types::MessageId;
 
 use crate::context::Context;
 use crate::health::HealthService;
@@ -39,7 +40,8 @@ impl Lifecycle for LifecycleService {
 
     async fn quiesce(&self, request: Request<pb::QuiesceRequest>) -> Result<Response<pb::QuiesceReply>, Status> {
         let duration = Duration::from_millis(request.get_ref().deadline_ms);
-        self.0.inner.quiesce.request((!duration.is_zero()).then(|| Instant::now() + duration)).await;
+        let deadline = if duration.is_zero() { None } else { Some(Instant::now() + duration) };
+        self.0.inner.quiesce.request(deadline).await;
         Ok(Response::new(pb::QuiesceReply {}))
     }
 
@@ -79,24 +81,10 @@ impl Admin for AdminService {
     }
 
     async fn hops(&self, request: Request<pb::TraceRequest>) -> Result<Response<pb::TraceReply>, Status> {
-        let encode = |entry: trace::Entry| pb::TraceEntry {
-            step: entry.step.into(),
-            at_us: entry.at_us,
-            number: entry.value.into(),
-        };
-        let encode_refused = |(message_id, message): (_, trace::RefusedMessage)| pb::RefusedMessage {
-            message_id,
-            from_uid: message.uid,
-            channel_id: message.channel_id,
-            channel_type: message.channel_type.into(),
-            client_msg_no: message.client_msg_no,
-            reason: message.reason.into(),
-            by: message.refused_by,
-        };
         let id = request.get_ref().message_id;
         Ok(Response::new(pb::TraceReply {
             on: trace::is_enabled(),
-            entries: trace::entries(id).into_iter().map(encode).collect(),
+            entries: trace::entries(id).into_iter().map(encode_entry).collect(),
             refused: trace::refused_messages(id).into_iter().map(encode_refused).collect(),
         }))
     }
@@ -123,5 +111,21 @@ impl Admin for AdminService {
         }
         *self.reset_timer.lock() = reset_timer;
         Ok(Response::new(pb::SetLogFilterReply {}))
+    }
+}
+
+fn encode_entry(entry: trace::Entry) -> pb::TraceEntry {
+    pb::TraceEntry { step: entry.step.into(), at_us: entry.at_us, number: entry.value.into() }
+}
+
+fn encode_refused((message_id, message): (MessageId, trace::RefusedMessage)) -> pb::RefusedMessage {
+    pb::RefusedMessage {
+        message_id,
+        from_uid: message.uid,
+        channel_id: message.channel_id,
+        channel_type: message.channel_type.into(),
+        client_msg_no: message.client_msg_no,
+        reason: message.reason.into(),
+        by: message.refused_by,
     }
 }

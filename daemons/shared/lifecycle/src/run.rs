@@ -99,8 +99,11 @@ fn start(spec: DaemonSpec, args: &Args, main: BoxedMain<'_>) -> Result<Exit, Fai
     let mut launch = launch;
     let own_sockets = launch.is_systemd_native.then(|| Launch::socket_paths(launch.instance, &launch.runtime_dir));
     // The cluster daemon hosts the node table. The other daemons get their spawn counter when they join.
-    let membership = (launch.is_systemd_native && spec.daemon != Daemon::Cluster)
-        .then(|| runtime.block_on(Membership::for_launch(&launch)));
+    let membership = if launch.is_systemd_native && spec.daemon != Daemon::Cluster {
+        Some(runtime.block_on(Membership::for_launch(&launch)))
+    } else {
+        None
+    };
     if let Some(membership) = &membership {
         launch.generation = membership.generation();
     }

@@ -35,14 +35,16 @@ impl BlockHandle {
 /// XXH3 checksum of `bytes` at `offset` of a file. `salt` is random for each file, so a block that was written to the
 /// wrong place is found too.
 pub(crate) fn checksum(bytes: &[u8], salt: u32, offset: u64) -> u32 {
-    let halves = |number: u64| {
-        let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
-        (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]))
-    };
     let Some((last, rest)) = bytes.split_last() else { return 0 };
     let hash = halves(XxHash3_64::oneshot(rest)).0 ^ u32::from(*last).wrapping_mul(0x6b90_83d9);
     let (low, high) = halves(offset);
     hash.wrapping_add(salt ^ low.wrapping_add(high))
+}
+
+/// Returns the low and the high half of a number.
+fn halves(number: u64) -> (u32, u32) {
+    let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
+    (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]))
 }
 
 /// A block without entries that fills the place of `handle`, with its trailer. RocksDB skips a block of zeros.

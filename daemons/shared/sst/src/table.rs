@@ -34,10 +34,18 @@ pub fn check(file: impl Read + Seek) -> io::Result<Option<TableError>> {
 fn check_blocks(file: impl Read + Seek) -> Result<(), TableError> {
     let mut table = Table::open(file)?;
     let blocks = table.blocks()?;
-    blocks.iter().try_for_each(|handle| table.read_block(*handle).map(drop))?;
+    for handle in &blocks {
+        table.read_block(*handle)?;
+    }
     // Bytes between the blocks would not have been checked.
-    let covered = blocks.iter().try_fold(0, |offset, handle| (offset == handle.offset).then(|| handle.end()));
-    covered.map(drop).ok_or(TableError::Unsupported("sequence of blocks"))
+    let mut offset = 0;
+    for handle in &blocks {
+        if handle.offset != offset {
+            return Err(TableError::Unsupported("sequence of blocks"));
+        }
+        offset = handle.end();
+    }
+    Ok(())
 }
 
 /// Copies a table file, and replaces its damaged blocks with empty ones. Returns their number. RocksDB can iterate over

@@ -102,9 +102,11 @@ impl Record {
     /// Returns the events if they belong to this message. The id is checked before and after, because another thread
     /// may overwrite the record meanwhile.
     fn read(&self, id: u64) -> Option<[u64; STEPS_MAX]> {
-        let id_matches = || self.id.load(Ordering::Acquire) == id;
-        let events = id_matches().then(|| self.events.each_ref().map(|event| event.load(Ordering::Acquire)))?;
-        id_matches().then_some(events)
+        if self.id.load(Ordering::Acquire) != id {
+            return None;
+        }
+        let events = self.events.each_ref().map(|event| event.load(Ordering::Acquire));
+        if self.id.load(Ordering::Acquire) == id { Some(events) } else { None }
     }
 
     fn write(&self, id: u64, events: [u64; STEPS_MAX]) {
@@ -159,7 +161,9 @@ pub fn record_partial(step: Step, id: MessageId, value: u64) {
 
 /// Records sender and channel of a refused message. Do not call it for accepted messages, because it allocates.
 pub fn record_refusal(id: MessageId, message: impl FnOnce() -> Option<RefusedMessage>) {
-    if let Some(message) = is_enabled().then(message).flatten() {
+    if is_enabled()
+        && let Some(message) = message()
+    {
         let mut queue = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
         if queue.len() >= RETAINED_MAX {
             queue.pop_front();
@@ -179,14 +183,24 @@ pub fn refused_messages(id: MessageId) -> Vec<(MessageId, RefusedMessage)> {
 /// Returns the known steps of a message.
 pub fn entries(id: MessageId) -> Vec<Entry> {
     let id = id.cast_unsigned();
+    if id == 0 {
+        return Vec::new();
+    }
     let now_us = monotonic_us();
-    let read = |table: &[Record]| {
-        let events = table.get(table_index(id, table.len())).filter(|_| id != 0)?.read(id)?;
-        let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
-        steps.first().is_some_and(|first| now_us.saturating_sub(first.at_us) < RETENTION_US).then_some(steps)
-    };
     // Use the table with more steps: the record in `RECENT` may have been overwritten and then begun again.
-    [read(&RECENT), read(&RETAINED)].into_iter().flatten().max_by_key(Vec::len).unwrap_or_default()
+    [read_steps(&RECENT, id, now_us), read_steps(&RETAINED, id, now_us)]
+        .into_iter()
+        .flatten()
+        .max_by_key(Vec::len)
+        .unwrap_or_default()
+}
+
+/// Returns the steps of a message in one table, unless they have expired.
+fn read_steps(table: &[Record], id: u64, now_us: u64) -> Option<Vec<Entry>> {
+    let events = table.get(table_index(id, table.len()))?.read(id)?;
+    let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
+    let age_us = now_us.saturating_sub(steps.first()?.at_us);
+    if age_us < RETENTION_US { Some(steps) } else { None }
 }
 
 fn decode_entry(event: u64) -> Entry {

@@ -9,7 +9,7 @@ use rustls::client::verify_server_name;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use x509_cert::der::{DateTime, Decode, Encode};
 use x509_cert::{Certificate, Version};
 
@@ -199,20 +199,14 @@ impl CertPair {
             pem::parse_certificates(&read_file(file)?).map_err(|err| CertError::from_pem_error(file, false, err))?;
         let private_key = pem::parse_key(&read_file(key)?).map_err(|err| CertError::from_pem_error(key, true, err))?;
         let signing_key = any_supported_type(&private_key).map_err(|_| CertError::UnsupportedKey(key.clone()))?;
-        let parse = |der: &CertificateDer<'_>| Certificate::from_der(der).map_err(|_| CertError::Damaged(file.clone()));
-        let mut certs = found.into_iter().map(|der| Ok((parse(&der)?, der))).collect::<Result<Vec<_>, CertError>>()?;
-        let matches_key = |der: &CertificateDer<'static>| {
-            CertifiedKey::new(vec![der.clone()], Arc::clone(&signing_key)).keys_match().is_ok()
-        };
-        let Some(leaf_index) = certs.iter().position(|(_, der)| matches_key(der)) else {
+        let mut certs = Vec::with_capacity(found.len());
+        for der in found {
+            let parsed = Certificate::from_der(&der).map_err(|_| CertError::Damaged(file.clone()))?;
+            certs.push((parsed, der));
+        }
+        let Some(leaf_index) = certs.iter().position(|(_, der)| matches_key(der, &signing_key)) else {
             // `keys_match` always fails for a version 1 certificate. Compare the keys here, to report the right error.
-            let is_matching_v1 = |(parsed, _): &(Certificate, CertificateDer<'_>)| {
-                let tbs = parsed.tbs_certificate();
-                let key = tbs.subject_public_key_info().to_der().ok();
-                tbs.version() == Version::V1
-                    && signing_key.public_key().is_some_and(|public_key| key.as_deref() == Some(public_key.as_ref()))
-            };
-            return Err(if certs.iter().any(is_matching_v1) {
+            return Err(if certs.iter().any(|(parsed, _)| is_matching_v1(parsed, &*signing_key)) {
                 CertError::X509Version1(files.clone())
             } else {
                 CertError::KeyMismatch(files.clone())
@@ -303,6 +297,17 @@ impl CertPair {
         let name = ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']')).ok();
         parsed.zip(name).is_some_and(|(leaf, name)| verify_server_name(&leaf, &name).is_ok())
     }
+}
+
+fn matches_key(der: &CertificateDer<'static>, signing_key: &Arc<dyn SigningKey>) -> bool {
+    CertifiedKey::new(vec![der.clone()], Arc::clone(signing_key)).keys_match().is_ok()
+}
+
+fn is_matching_v1(certificate: &Certificate, signing_key: &dyn SigningKey) -> bool {
+    let tbs = certificate.tbs_certificate();
+    let key = tbs.subject_public_key_info().to_der().ok();
+    tbs.version() == Version::V1
+        && signing_key.public_key().is_some_and(|public_key| key.as_deref() == Some(public_key.as_ref()))
 }
 
 fn format_date(time: &DateTime) -> String {

@@ -82,10 +82,6 @@ fn split_sections(text: &str) -> Vec<Section<'_>> {
 }
 
 fn decode_text(bytes: &[u8]) -> Result<String, PemError> {
-    let decode_utf16 = |rest: &[u8], to_u16: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks::<2>().0.iter().map(|unit| to_u16(*unit)).collect();
-        String::from_utf16_lossy(&units)
-    };
     match bytes {
         [0xff, 0xfe, rest @ ..] => Ok(decode_utf16(rest, u16::from_le_bytes)),
         [0xfe, 0xff, rest @ ..] => Ok(decode_utf16(rest, u16::from_be_bytes)),
@@ -94,6 +90,11 @@ fn decode_text(bytes: &[u8]) -> Result<String, PemError> {
         [0x30, 0x81 | 0x82, ..] => Err(PemError::NotPem("der")),
         _ => Ok(String::from_utf8_lossy(bytes).into_owned()),
     }
+}
+
+fn decode_utf16(rest: &[u8], to_u16: fn([u8; 2]) -> u16) -> String {
+    let units: Vec<u16> = rest.as_chunks::<2>().0.iter().map(|unit| to_u16(*unit)).collect();
+    String::from_utf16_lossy(&units)
 }
 
 #[cfg(test)]

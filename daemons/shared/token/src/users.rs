@@ -125,10 +125,10 @@ impl UserTokenKeys {
     }
 
     fn verified_claims(&self, token: &str) -> Result<Claims, TokenRefusal> {
-        let parts = (token.len() <= TOKEN_BYTES_MAX)
-            .then(|| TokenParts::parse(token).ok())
-            .flatten()
-            .ok_or(TokenRefusal::Malformed)?;
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(TokenRefusal::Malformed);
+        }
+        let parts = TokenParts::parse(token).map_err(|_| TokenRefusal::Malformed)?;
         let algorithm_index = ALGORITHMS
             .iter()
             .position(|(name, _)| *name == parts.algorithm)
@@ -145,31 +145,44 @@ impl UserTokenKeys {
     /// The first cause for which the token is not valid for this login.
     pub fn verify_login(&self, token: &str, login: &LoginAttempt<'_>) -> Result<DeviceLevel, TokenRefusal> {
         let Claims { sub, exp, iat, nbf, flag, level } = self.verified_claims(token)?;
-        let require = |condition: bool, refusal| if condition { Ok(()) } else { Err(refusal) };
-        let as_u8 = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
-        require(
-            sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid),
-            TokenRefusal::SubjectMismatch,
-        )?;
+        let is_subject = sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid);
+        if !is_subject {
+            return Err(TokenRefusal::SubjectMismatch);
+        }
         // The system account may write to everybody. A backend might sign a token for it if it lets users choose their
         // uids.
-        require(login.uid != SYSTEM_UID, TokenRefusal::SystemAccount)?;
-        require(as_u8(&flag).ok_or(TokenRefusal::InvalidFlag)? == login.device_flag.0, TokenRefusal::FlagMismatch)?;
+        if login.uid == SYSTEM_UID {
+            return Err(TokenRefusal::SystemAccount);
+        }
+        if as_u8(&flag).ok_or(TokenRefusal::InvalidFlag)? != login.device_flag.0 {
+            return Err(TokenRefusal::FlagMismatch);
+        }
         let level = if level.is_null() { 0 } else { as_u8(&level).ok_or(TokenRefusal::InvalidLevel)? };
         // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens
         // would expire at once.
-        require(
-            exp.as_f64().ok_or(TokenRefusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64,
-            TokenRefusal::Expired,
-        )?;
+        let expires_ms = exp.as_f64().ok_or(TokenRefusal::InvalidExpiry)? * 1000.0;
+        if expires_ms < login.now_ms.saturating_add(1) as f64 {
+            return Err(TokenRefusal::Expired);
+        }
         let latest_ms = login.now_ms.saturating_add(NBF_TOLERANCE_MS) as f64;
         let not_before = nbf.as_f64().or_else(|| nbf.as_str()?.parse().ok());
-        require(not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms), TokenRefusal::NotYetValid)?;
+        // A text can be parsed as NaN, which must not count as started.
+        let has_started = not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms);
+        if !has_started {
+            return Err(TokenRefusal::NotYetValid);
+        }
         let issued_ms =
             if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(TokenRefusal::InvalidIssuedAt)?, login.uid) };
-        require(login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64, TokenRefusal::SignedOut)?;
+        let is_current = login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64;
+        if !is_current {
+            return Err(TokenRefusal::SignedOut);
+        }
         Ok(if level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
     }
+}
+
+fn as_u8(claim: &Value) -> Option<u8> {
+    claim.as_u64().and_then(|number| u8::try_from(number).ok())
 }
 
 /// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller

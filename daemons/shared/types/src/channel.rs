@@ -150,8 +150,11 @@ pub fn external_id<'a>(kind: ChannelType, internal_id: &'a str, requested_id: &'
         return internal_id;
     }
     let base = strip_cmd_suffix(if requested_id.is_empty() { internal_id } else { requested_id });
-    let peer = (kind == ChannelType::PERSON && requested_id.is_empty()).then(|| person_peer(base, sender)).flatten();
-    peer.unwrap_or(base)
+    if kind == ChannelType::PERSON && requested_id.is_empty() {
+        person_peer(base, sender).unwrap_or(base)
+    } else {
+        base
+    }
 }
 
 /// True when an id holds one of the characters that the protocol reserves: `@`, `#`, `&`.

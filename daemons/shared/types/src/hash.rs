@@ -6,17 +6,20 @@
 pub fn hash_payload(payload: &[u8]) -> u64 {
     let mut hash = 0x9e37_79b9_7f4a_7c15_u64;
     let mut words = payload.chunks_exact(8);
-    let mut absorb = |word: [u8; 8]| {
-        hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-        hash ^= hash >> 32;
-    };
     for word in &mut words {
-        absorb(word.try_into().unwrap_or_default());
+        hash = absorb(hash, word.try_into().unwrap_or_default());
     }
     let mut last = [0; 8];
-    last.iter_mut().zip(words.remainder()).for_each(|(to, from)| *to = *from);
-    absorb(last);
+    for (to, from) in last.iter_mut().zip(words.remainder()) {
+        *to = *from;
+    }
+    hash = absorb(hash, last);
     mix(hash ^ payload.len() as u64)
+}
+
+fn absorb(hash: u64, word: [u8; 8]) -> u64 {
+    let hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(0xff51_afd7_ed55_8ccd);
+    hash ^ (hash >> 32)
 }
 
 /// Mixes the bits of a hash, so that every input bit affects every output bit.

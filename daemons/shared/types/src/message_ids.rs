@@ -140,8 +140,9 @@ impl IdGenerator {
 
     /// Number of ids that are left in the lease.
     pub fn remaining(&self) -> i64 {
-        let ms = |id: &AtomicI64| id.load(Ordering::Relaxed) >> TIME_SHIFT;
-        (ms(&self.end) - ms(&self.last)).max(0) * IDS_PER_MS
+        let end_ms = self.end.load(Ordering::Relaxed) >> TIME_SHIFT;
+        let last_ms = self.last.load(Ordering::Relaxed) >> TIME_SHIFT;
+        (end_ms - last_ms).max(0) * IDS_PER_MS
     }
 }
 

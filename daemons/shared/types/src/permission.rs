@@ -145,9 +145,8 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
     }
     // Senders that may always write (`docs/reference/semantics.md` §4.2, rows 1 to 5).
     let base = strip_cmd_suffix(query.channel_id);
-    let is_participant = || split_person_id(base).is_some_and(|(a, b)| a == query.from_uid || b == query.from_uid);
     if matches!(query.kind, ChannelType::INFO | ChannelType::CUSTOMER_SERVICE)
-        || (query.kind == ChannelType::AGENT && is_participant())
+        || (query.kind == ChannelType::AGENT && is_participant(base, query.from_uid))
         || (query.kind == ChannelType::VISITORS && query.from_uid == base)
         || query.system_device
         || eval.require(data.system_sender, MissingData::SYSTEM)
@@ -159,6 +158,10 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
     } else {
         check_member(query.kind, data, eval)
     }
+}
+
+fn is_participant(channel_id: &str, uid: &str) -> bool {
+    split_person_id(channel_id).is_some_and(|(a, b)| a == uid || b == uid)
 }
 
 /// Person channels (`docs/reference/semantics.md` §4.2, rows 6 to 9).

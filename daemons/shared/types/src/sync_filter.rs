@@ -52,7 +52,10 @@ fn parse_entry(entry: &str) -> Option<((&str, u8), u32)> {
     let kind = parts.next()?;
     let seq = parts.next()?;
     let seq: u64 = seq.parse().unwrap_or(0);
-    parts.next().is_none().then(|| ((id, kind.parse().unwrap_or(0)), u32::try_from(seq).unwrap_or(u32::MAX)))
+    if parts.next().is_some() {
+        return None;
+    }
+    Some(((id, kind.parse().unwrap_or(0)), u32::try_from(seq).unwrap_or(u32::MAX)))
 }
 
 /// Returns the channel id as the user sees it. For a person channel, this is the uid of the other user.

@@ -70,7 +70,7 @@ pub(crate) fn fold_segments(text: &str, out: &mut String, mut on_boundary: impl 
         let mut segment_start = out.len();
         let mut needs_composing = false;
         for (offset, c) in text.char_indices() {
-            let entry = (!skips_cache(c)).then(|| cache[c as usize % CACHE_ENTRIES].load(c));
+            let entry = if skips_cache(c) { None } else { Some(cache[c as usize % CACHE_ENTRIES].load(c)) };
             match entry {
                 Some(entry) if entry.folded.is_empty() => continue,
                 Some(entry) if entry.is_combining && (1..SEGMENT_BYTES_MAX).contains(&(out.len() - segment_start)) => {

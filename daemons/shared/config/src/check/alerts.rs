@@ -17,8 +17,10 @@ fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) 
     let bad_url = if kind == AlertKind::Mail { check_smtp_url(url) } else { check_http_url(url) };
     let bad_secret = match kind {
         AlertKind::Webhook => check_secrets(&receiver.secret),
-        AlertKind::Feishu | AlertKind::DingTalk => (receiver.secret.len() > 1).then_some("one secret"),
-        _ => (!receiver.secret.is_empty()).then_some("nothing: this kind of receiver has its secret in url"),
+        AlertKind::Feishu | AlertKind::DingTalk if receiver.secret.len() > 1 => Some("one secret"),
+        AlertKind::Feishu | AlertKind::DingTalk => None,
+        _ if receiver.secret.is_empty() => None,
+        _ => Some("nothing: this kind of receiver has its secret in url"),
     };
     let bad_to = match (kind, receiver.to.as_slice()) {
         (AlertKind::Mail, to) if to.is_empty() || !to.iter().all(|to| is_mailbox(to)) => {
@@ -30,8 +32,11 @@ fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) 
     // Never show the URL, because anybody who knows it can post to the chat.
     let masked_url = if url.is_empty() { "" } else { "***" };
     let to = receiver.to.first().map_or("", String::as_str);
-    let bad_from =
-        (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
+    let bad_from = if receiver.from.is_empty() || is_mailbox(&receiver.from) {
+        None
+    } else {
+        Some("an address such as node@example.com")
+    };
     let other_errors = [
         ("url", masked_url, bad_url),
         ("secret", "***", bad_secret),
@@ -46,7 +51,7 @@ fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) 
 fn check_http_url(url: &str) -> Option<&'static str> {
     let host = url.split_once("://").map_or("", |(_, rest)| rest);
     let is_valid = has_http_scheme(url) && !host.is_empty() && !host.starts_with(['/', ':', '?', '#']);
-    (!is_valid).then_some("http://… or https://…, or smtps://user:password@host for mail")
+    if is_valid { None } else { Some("http://… or https://…, or smtps://user:password@host for mail") }
 }
 
 /// Roughly checks the form of the URL, and returns the expected form if it is wrong. The api daemon parses it
@@ -62,7 +67,9 @@ fn check_smtp_url(url: &str) -> Option<&'static str> {
         Some((user, _)) if user.contains(':') && scheme == "smtp" && !rest.contains("tls=required") => {
             Some("smtps://…, or ?tls=required at its end: a password is never sent unencrypted")
         }
-        found => found.map_or(server, |(_, host)| host).is_empty().then_some("a host after smtps://"),
+        Some((_, "")) => Some("a host after smtps://"),
+        None if server.is_empty() => Some("a host after smtps://"),
+        _ => None,
     }
 }
 

@@ -57,8 +57,10 @@ pub(super) fn check_name<'a>(name: &str, kind: &str, mut used_names: impl Iterat
         Some("a name".to_owned())
     } else if name.len() > NAME_BYTES_MAX || !name.chars().all(is_allowed) {
         Some(format!("at most {NAME_BYTES_MAX} letters from a to z, digits, - and _"))
+    } else if used_names.any(|other| other.eq_ignore_ascii_case(name)) {
+        Some(format!("a name that no other {kind} has"))
     } else {
-        used_names.any(|other| other.eq_ignore_ascii_case(name)).then(|| format!("a name that no other {kind} has"))
+        None
     }
 }
 
@@ -85,9 +87,10 @@ pub(super) fn check_secrets(secrets: &[Secret]) -> Option<&'static str> {
     if secrets.len() > 2 {
         return Some("one secret, or two while it is being changed");
     }
-    let has_invalid = secrets.iter().any(|secret| signing::decode_key(secret).is_none());
-    has_invalid
-        .then_some("whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one")
+    if secrets.iter().any(|secret| signing::decode_key(secret).is_none()) {
+        return Some("whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one");
+    }
+    None
 }
 
 fn is_endpoint_url(url: &str) -> bool {

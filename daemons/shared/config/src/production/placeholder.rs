@@ -30,9 +30,12 @@ pub(super) fn is_placeholder(text: &str) -> bool {
 
 /// True for `$NAME`, and for a text that contains `${NAME}`.
 fn has_variable(text: &str) -> bool {
-    let is_name = |name: &str| name.len() > 1 && name.bytes().all(|b| matches!(b, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
     let embedded = text.split("${").skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
-    embedded.chain(text.strip_prefix('$')).any(is_name)
+    embedded.chain(text.strip_prefix('$')).any(is_variable_name)
+}
+
+fn is_variable_name(name: &str) -> bool {
+    name.len() > 1 && name.bytes().all(|b| matches!(b, b'A'..=b'Z' | b'0'..=b'9' | b'_'))
 }
 
 #[cfg(test)]

@@ -79,7 +79,11 @@ impl ListItem for PluginMemoryLimit {
     fn parse(text: &str) -> Option<Self> {
         let (plugin_no, size) = text.rsplit_once('=')?;
         let bytes = ByteSize::parse(size.trim()).filter(|bytes| *bytes >= ByteSize::mib(16))?;
-        (!plugin_no.trim().is_empty()).then(|| Self { plugin_no: plugin_no.trim().to_owned(), bytes })
+        let plugin_no = plugin_no.trim();
+        if plugin_no.is_empty() {
+            return None;
+        }
+        Some(Self { plugin_no: plugin_no.to_owned(), bytes })
     }
     fn show(&self) -> String {
         format!("{}={}", self.plugin_no, self.bytes.0)
@@ -100,7 +104,11 @@ impl ListItem for EnvVar {
     const SECRET: bool = true;
     fn parse(text: &str) -> Option<Self> {
         let (name, value) = text.split_once('=')?;
-        (!name.trim().is_empty()).then(|| Self { name: name.trim().to_owned(), value: Secret::new(value) })
+        let name = name.trim();
+        if name.is_empty() {
+            return None;
+        }
+        Some(Self { name: name.to_owned(), value: Secret::new(value) })
     }
     fn show(&self) -> String {
         format!("{}={}", self.name, self.value.expose())

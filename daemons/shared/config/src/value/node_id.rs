@@ -27,7 +27,7 @@ impl NodeIdSetting {
 
     /// The id, if the operator has chosen it.
     pub fn configured(self) -> Option<u16> {
-        (!self.is_auto).then_some(self.id)
+        if self.is_auto { None } else { Some(self.id) }
     }
 }
 

@@ -22,7 +22,10 @@ impl Value for PoolSize {
             return Ok(true);
         }
         let mut size = self.0;
-        let is_set = size.set(raw).ok().filter(|_| size <= 64).ok_or("1 to 64, or auto")?;
+        let is_set = match size.set(raw) {
+            Ok(is_set) if size <= 64 => is_set,
+            _ => return Err("1 to 64, or auto".to_owned()),
+        };
         self.0 = size;
         Ok(is_set)
     }

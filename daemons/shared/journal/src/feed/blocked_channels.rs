@@ -47,11 +47,11 @@ impl Feed {
 
     /// Blocked channels for which a retry can start, each with the time of this retry.
     pub(super) fn retry_times(&self) -> impl Iterator<Item = (usize, Instant)> {
-        let can_start = |blocked: &BlockedChannel| !blocked.is_in_flight && self.retries.len() < RETRIES_IN_FLIGHT_MAX;
+        let can_start = self.retries.len() < RETRIES_IN_FLIGHT_MAX;
         self.blocked_channels
             .iter()
             .enumerate()
-            .filter(move |(_, blocked)| can_start(blocked))
+            .filter(move |(_, blocked)| can_start && !blocked.is_in_flight)
             .map(|(index, blocked)| (index, blocked.resume_at))
     }
 

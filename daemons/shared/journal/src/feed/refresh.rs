@@ -58,9 +58,16 @@ impl Feed {
     /// be sent.
     pub(super) async fn refresh(&mut self, positions: &[usize]) -> bool {
         let epoch = self.change_epoch.current(self.shared.journal());
-        let outdated = |position: &usize| Some((*position, self.queue.get_if_outdated(*position, epoch)?.clone()));
-        let (deletions, messages): (Vec<_>, Vec<_>) =
-            positions.iter().filter_map(outdated).partition(|(_, message)| message.change == pb::MessageChange::Delete);
+        let mut deletions = Vec::new();
+        let mut messages = Vec::new();
+        for &position in positions {
+            let Some(message) = self.queue.get_if_outdated(position, epoch) else { continue };
+            if message.change == pb::MessageChange::Delete {
+                deletions.push((position, message.clone()));
+            } else {
+                messages.push((position, message.clone()));
+            }
+        }
         let copies: Vec<_> = messages.iter().map(|(_, message)| to_message_copy(message)).collect();
         let versions = match self.stop.run_until_cancelled(self.shared.journal().current_versions(&copies)).await {
             Some(Ok(versions)) if versions.len() == copies.len() => versions,
@@ -76,7 +83,7 @@ impl Feed {
         };
         for ((position, message), current) in messages.iter().zip(versions) {
             if current.deleted || !current.record.is_empty() {
-                let updated = (!current.deleted).then(|| self.rebuild_message(message, current.record)).flatten();
+                let updated = if current.deleted { None } else { self.rebuild_message(message, current.record) };
                 if updated.is_none() {
                     self.adjust_pending(-1);
                     self.change_epoch.has_deleted = true;
@@ -84,7 +91,9 @@ impl Feed {
                 self.queue.replace(*position, updated);
             }
         }
-        deletions.iter().chain(&messages).for_each(|(position, _)| self.queue.mark_current(*position, epoch));
+        for (position, _) in deletions.iter().chain(&messages) {
+            self.queue.mark_current(*position, epoch);
+        }
         true
     }
 

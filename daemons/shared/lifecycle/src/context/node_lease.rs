@@ -208,9 +208,10 @@ impl Context {
 
     /// Exits if the node has got another id since this process started. The cluster daemon itself publishes the id.
     fn restart_if_node_id_changed(&self) {
-        let current_id =
-            self.config().current_node_id(self.runtime_dir()).filter(|_| self.instance().daemon != Daemon::Cluster);
-        if let Some(node) = current_id.filter(|id| *id != self.config().cluster.node_id.id) {
+        if self.instance().daemon != Daemon::Cluster
+            && let Some(node) = self.config().current_node_id(self.runtime_dir())
+            && node != self.config().cluster.node_id.id
+        {
             tracing::info!(node, "the cluster has assigned an id to this node: this daemon restarts with it");
             std::process::exit(Exit::Superseded.code().into());
         }

@@ -76,9 +76,9 @@ impl Context {
     pub(crate) async fn reexec(&self, request: pb::ReexecRequest) -> pb::ReexecReply {
         let pb::ReexecRequest { program, config, number: reexec_number } = request;
         let command_tx = self.inner.reexec_commands.lock().clone();
-        let Some((formats, command_tx)) = command_tx.filter(|_| self.inner.reexec_state.named_fds.lock().is_some())
-        else {
-            return restart_reply("it does not support reexec");
+        let (formats, command_tx) = match command_tx {
+            Some(commands) if self.inner.reexec_state.named_fds.lock().is_some() => commands,
+            _ => return restart_reply("it does not support reexec"),
         };
         if let Some(changed_settings) = changed_fixed_settings(self.config(), &config, self.instance().daemon) {
             return restart_reply(format!("only a new process gets {changed_settings}"));
@@ -99,8 +99,12 @@ impl Context {
 
 /// True when a process gets the value of this key at its start, so that a reexec cannot change it.
 fn is_fixed_at_spawn(key: &str, daemon: Daemon) -> bool {
-    let limit = || key.strip_prefix("supervisor.daemons.")?.strip_prefix(daemon.name())?.strip_prefix('.');
-    ADDRESS_KEYS.contains(&key) || limit().is_some_and(|limit| LIMIT_KEYS.contains(&limit))
+    ADDRESS_KEYS.contains(&key) || policy_key(key, daemon).is_some_and(|limit| LIMIT_KEYS.contains(&limit))
+}
+
+/// Returns the part of a key after `supervisor.daemons.<daemon>.`.
+fn policy_key(key: &str, daemon: Daemon) -> Option<&str> {
+    key.strip_prefix("supervisor.daemons.")?.strip_prefix(daemon.name())?.strip_prefix('.')
 }
 
 /// Returns all values that a reexec cannot change, as `key=value`.
@@ -119,11 +123,12 @@ fn changed_fixed_settings(old: &Config, new: &str, daemon: Daemon) -> Option<&'s
     let (new, invalid_keys) = Config::from_json_lenient(new).ok()?;
     let old = old.to_map();
     let new = new.to_map();
-    let differs = |key: &&String| {
-        is_fixed_at_spawn(key, daemon) && (old.get(*key) != new.get(*key) || invalid_keys.contains(key))
-    };
-    let key = old.keys().find(differs)?;
-    Some(if ADDRESS_KEYS.contains(&key.as_str()) { "other addresses" } else { "other limits" })
+    for (key, old_value) in &old {
+        if is_fixed_at_spawn(key, daemon) && (new.get(key) != Some(old_value) || invalid_keys.contains(key)) {
+            return Some(if ADDRESS_KEYS.contains(&key.as_str()) { "other addresses" } else { "other limits" });
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -103,25 +103,35 @@ pub(super) fn exec_program(
     named_fds: &mut NamedFds,
     config: &OwnedFd,
 ) -> io::Error {
-    let mut execute = || -> io::Result<Infallible> {
-        let to_cstring = |text: &OsStr| CString::new(text.as_bytes());
-        let args = std::iter::once(name.to_owned()).chain(std::env::args_os().skip(1));
-        let args = args.map(|arg| to_cstring(&arg)).collect::<Result<Vec<_>, _>>()?;
-        let vars = vars.iter().map(|(name, value)| (name.into(), value.into())).chain(inherited_env());
-        let vars =
-            vars.map(|(name, value)| to_cstring(&[name, value].join("=".as_ref()))).collect::<Result<Vec<_>, _>>()?;
-        let program = to_cstring(program)?;
-        named_fds.replace("config", config)?;
-        named_fds.set_inheritable(true)?;
-        // Block signals until the next program has installed its handlers: the mask survives the exec, handlers do not.
-        SigSet::all().thread_block()?;
-        // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this
-        // if the exec fails.
-        Ok(nix::unistd::execve(&program, &args, &vars)?)
-    };
-    let Err(error) = execute();
+    let Err(error) = try_exec(program, name, vars, named_fds, config);
     unblock_signals();
     error
+}
+
+fn try_exec(
+    program: &OsStr,
+    name: &OsStr,
+    vars: &[(&str, String)],
+    named_fds: &mut NamedFds,
+    config: &OwnedFd,
+) -> io::Result<Infallible> {
+    let args = std::iter::once(name.to_owned()).chain(std::env::args_os().skip(1));
+    let args = args.map(|arg| to_cstring(&arg)).collect::<Result<Vec<_>, _>>()?;
+    let vars = vars.iter().map(|(name, value)| (name.into(), value.into())).chain(inherited_env());
+    let vars =
+        vars.map(|(name, value)| to_cstring(&[name, value].join("=".as_ref()))).collect::<Result<Vec<_>, _>>()?;
+    let program = to_cstring(program)?;
+    named_fds.replace("config", config)?;
+    named_fds.set_inheritable(true)?;
+    // Block signals until the next program has installed its handlers: the mask survives the exec, handlers do not.
+    SigSet::all().thread_block()?;
+    // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this
+    // if the exec fails.
+    Ok(nix::unistd::execve(&program, &args, &vars)?)
+}
+
+fn to_cstring(text: &OsStr) -> Result<CString, std::ffi::NulError> {
+    CString::new(text.as_bytes())
 }
 
 /// Returns the environment of this process, without the variables of an earlier reexec.

@@ -52,9 +52,12 @@ impl ReexecStep {
     /// False for the steps of the new program after a rollback, so that the restored program does not hit the same
     /// fault.
     fn can_fail(self, reexec_state: &ReexecState) -> bool {
-        let can_roll_back =
-            || reexec_state.handover.lock().as_ref().is_some_and(|handover| handover.rollback.is_some());
-        !matches!(self, Self::Start | Self::LoadState | Self::Resume) || can_roll_back()
+        match self {
+            Self::Start | Self::LoadState | Self::Resume => {
+                reexec_state.handover.lock().as_ref().is_some_and(|handover| handover.rollback.is_some())
+            }
+            _ => true,
+        }
     }
 }
 
@@ -72,8 +75,11 @@ pub fn state_formats(own_format: u32, mode: Mode) -> RangeInclusive<u32> {
 
 /// Reads the current fault setting.
 fn read_fault_setting(mode: Mode) -> Option<String> {
+    if mode != Mode::Test {
+        return None;
+    }
     let env = Env::from_process();
-    let value = env.get(FAULT_VAR).filter(|_| mode == Mode::Test)?;
+    let value = env.get(FAULT_VAR)?;
     Some(fs::read_to_string(value).unwrap_or_else(|_| value.to_owned()))
 }
 

@@ -33,7 +33,6 @@ const ERROR_CHARS_MAX: usize = 500;
 
 /// Runs the trial. Returns the newest of `formats` that the program reads. The error is the reply for the supervisor.
 pub(super) async fn run(program: &Path, config: &str, formats: &RangeInclusive<u32>) -> Result<u32, pb::ReexecReply> {
-    let failure = |reason: String| pb::ReexecReply { why: reason, restart: false };
     let output = async {
         let mut input = File::from(rustix::fs::memfd_create("wk-trial", MemfdFlags::CLOEXEC)?);
         input.write_all(config.as_bytes())?;
@@ -44,11 +43,17 @@ pub(super) async fn run(program: &Path, config: &str, formats: &RangeInclusive<u
     };
     match timeout(TRIAL_TIMEOUT, output).await {
         Ok(Ok(output)) => evaluate(&output, formats),
-        Ok(Err(err)) => Err(failure(format!("{} cannot be tried: {err}", program.display()))),
-        Err(_) => {
-            Err(failure(format!("{} does not end its trial within {} s", program.display(), TRIAL_TIMEOUT.as_secs())))
-        }
+        Ok(Err(err)) => Err(failure_reply(format!("{} cannot be tried: {err}", program.display()))),
+        Err(_) => Err(failure_reply(format!(
+            "{} does not end its trial within {} s",
+            program.display(),
+            TRIAL_TIMEOUT.as_secs()
+        ))),
     }
+}
+
+fn failure_reply(reason: String) -> pb::ReexecReply {
+    pb::ReexecReply { why: reason, restart: false }
 }
 
 fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::ReexecReply> {
@@ -67,15 +72,12 @@ fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::R
                 "the program is too {age} for a reexec from this one: install a release between them first; `wkctl \
                  restart gateway --fast` starts it anyway, and clients reconnect"
             );
-            Err(pb::ReexecReply { why: reason, restart: false })
+            Err(failure_reply(reason))
         }
         Some(newest) if output.status.success() => Ok(newest.min(*formats.end())),
         _ => {
             let stderr: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(ERROR_CHARS_MAX).collect();
-            Err(pb::ReexecReply {
-                why: format!("the program was tried and failed ({}): {stderr}", output.status),
-                restart: false,
-            })
+            Err(failure_reply(format!("the program was tried and failed ({}): {stderr}", output.status)))
         }
     }
 }
@@ -83,18 +85,7 @@ fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::R
 /// Performs the trial run in the new program. Prints the state formats that it reads (`format` is its own), then calls
 /// `check_config` to check the configuration from standard input.
 pub fn respond_to_trial(format: u32, check_config: impl FnOnce(&Config) -> Result<(), Failure>) -> ExitCode {
-    let respond = || {
-        let mut text = String::new();
-        io::stdin().take(CONFIG_BYTES_MAX).read_to_string(&mut text).or_exit(Exit::Failed)?;
-        let config = Config::from_json(&text);
-        let formats = state_formats(format, config.as_ref().map_or(Mode::default(), |config| config.mode));
-        writeln!(io::stdout(), "{FORMAT_MAX_PREFIX}{}\n{FORMAT_MIN_PREFIX}{}", formats.end(), formats.start())
-            .or_exit(Exit::Failed)?;
-        let config = config.or_exit(Exit::BadConfig)?;
-        inject_fault(ReexecStep::Trial, config.mode, &ReexecState::default())?;
-        check_config(&config)
-    };
-    match respond() {
+    match check_as_trial(format, check_config) {
         Ok(()) => Exit::Success.into(),
         Err(failure) => {
             // The output may be closed.
@@ -102,6 +93,18 @@ pub fn respond_to_trial(format: u32, check_config: impl FnOnce(&Config) -> Resul
             failure.exit.into()
         }
     }
+}
+
+fn check_as_trial(format: u32, check_config: impl FnOnce(&Config) -> Result<(), Failure>) -> Result<(), Failure> {
+    let mut text = String::new();
+    io::stdin().take(CONFIG_BYTES_MAX).read_to_string(&mut text).or_exit(Exit::Failed)?;
+    let config = Config::from_json(&text);
+    let formats = state_formats(format, config.as_ref().map_or(Mode::default(), |config| config.mode));
+    writeln!(io::stdout(), "{FORMAT_MAX_PREFIX}{}\n{FORMAT_MIN_PREFIX}{}", formats.end(), formats.start())
+        .or_exit(Exit::Failed)?;
+    let config = config.or_exit(Exit::BadConfig)?;
+    inject_fault(ReexecStep::Trial, config.mode, &ReexecState::default())?;
+    check_config(&config)
 }
 
 #[cfg(test)]

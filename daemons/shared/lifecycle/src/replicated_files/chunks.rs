@@ -31,12 +31,16 @@ pub(super) fn count(bytes: u64) -> usize {
 
 /// Stores a file from the chunk `first` on. `tail` is its content from there.
 pub(super) fn put(queue: &str, name: &str, first: usize, tail: &[u8]) -> Vec<pb::Command> {
-    let chunks = tail.chunks(CHUNK_BYTES).chain(tail.len().is_multiple_of(CHUNK_BYTES).then_some(&[][..]));
-    let to_command = |(index, data): (usize, &[u8])| {
+    let mut chunks: Vec<&[u8]> = tail.chunks(CHUNK_BYTES).collect();
+    if tail.len().is_multiple_of(CHUNK_BYTES) {
+        chunks.push(&[]);
+    }
+    let mut commands = Vec::with_capacity(chunks.len());
+    for (index, data) in (first..).zip(chunks) {
         let row = pb::SpoolRow { key: Some(key(queue, name, index)), value: [name.as_bytes(), &[0], data].concat() };
-        command(queue, Change::Spool(row))
-    };
-    (first..).zip(chunks).map(to_command).collect()
+        commands.push(command(queue, Change::Spool(row)));
+    }
+    commands
 }
 
 pub(super) fn remove(queue: &str, name: &str, indexes: std::ops::Range<usize>) -> Vec<pb::Command> {

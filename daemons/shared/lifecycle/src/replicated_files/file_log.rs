@@ -156,13 +156,13 @@ impl Inner {
     fn current_term(&self) -> Result<u64, CommitError> {
         // A node without a lease is alone.
         let Some(lease) = self.context.current_lease() else { return Ok(0) };
-        lease.is_held_by(self.files.node).then_some(lease.serving_term).ok_or(CommitError::NotServing)
+        if lease.is_held_by(self.files.node) { Ok(lease.serving_term) } else { Err(CommitError::NotServing) }
     }
 
     /// Returns the term in which this process has begun to serve, if it still lasts.
     fn check_term(&self) -> Result<u64, CommitError> {
         let term = self.current_term()?;
-        (self.serving_term.get() == Some(&term)).then_some(term).ok_or(CommitError::NotServing)
+        if self.serving_term.get() == Some(&term) { Ok(term) } else { Err(CommitError::NotServing) }
     }
 
     /// The client knows the feature level only from replies, so an idle daemon has to ask.

@@ -32,8 +32,11 @@ enum Tracked {
 impl Tracked {
     /// `content`: the file from the start of any chunk on.
     fn stored(name: &str, state: FileState, content: &[u8]) -> Self {
-        let last_chunk = || content.chunks_exact(CHUNK_BYTES).remainder().to_vec();
-        Self::Stored { state, last_chunk: (Format::for_file(name) == Format::AuditLog).then(last_chunk) }
+        let last_chunk = match Format::for_file(name) {
+            Format::AuditLog => Some(content.chunks_exact(CHUNK_BYTES).remainder().to_vec()),
+            _ => None,
+        };
+        Self::Stored { state, last_chunk }
     }
 }
 
@@ -164,7 +167,10 @@ impl LoggedFiles {
         let offset = old.bytes - last_chunk.len() as u64;
         let mut tail = vec![0; usize::try_from(state.bytes.checked_sub(offset)?).ok()?];
         file.read_exact_at(&mut tail, offset).ok()?;
-        (state.inode == old.inode && tail.starts_with(last_chunk)).then(|| Update {
+        if state.inode != old.inode || !tail.starts_with(last_chunk) {
+            return None;
+        }
+        Some(Update {
             name: name.to_owned(),
             result: Some(Tracked::stored(name, state, &tail)),
             commands: chunks::put(&self.queue, name, chunks::count(old.bytes) - 1, &tail),

@@ -1,6 +1,6 @@
 //! Receives the files of the serving node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io;
@@ -19,6 +19,7 @@ use wk_rpc::dial::{DialOptions, dial_with};
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::LogRateLimiter;
+use wk_types::{Daemon, Incarnation};
 
 use super::{ReplicatedFiles, spawn_on_thread};
 
@@ -65,12 +66,10 @@ pub(super) struct FileReceiver {
 
 impl FileReceiver {
     pub(super) fn new(files: ReplicatedFiles) -> Self {
-        let local_files = files
-            .list_folder("")
-            .ok()
-            .filter(|_| files.delete_extraneous)
-            .map(|(states, _)| states)
-            .unwrap_or_default();
+        let local_files = match files.list_folder("") {
+            Ok((states, _)) if files.delete_extraneous => states,
+            _ => BTreeMap::new(),
+        };
         // The default state matches no node, so the serving node sends each of these files again or deletes it.
         let received = local_files.into_keys().map(|name| (name, pb::FileState::default())).collect();
         Self { files, received, partial: None }
@@ -81,12 +80,8 @@ impl FileReceiver {
         let mut backoff = RECONNECT_BACKOFF;
         let warn_limit = LogRateLimiter::every(WARN_INTERVAL);
         let daemon = self.files.daemon;
-        let find_source = move |table: &Table| {
-            let found = table.serving_row(daemon).filter(|row| !table.serving_addr().is_local() && row.is_dialable());
-            found.map(|row| (row.incarnation, row.link_socket.clone()))
-        };
         loop {
-            let source = table.wait_for(find_source).await;
+            let source = table.wait_for(|table| find_source(table, daemon)).await;
             let mut table_watch = table.clone();
             // Cancel-safe: each part of a file is written completely or not at all.
             tokio::select! {
@@ -99,7 +94,7 @@ impl FileReceiver {
                         );
                     }
                 },
-                () = table_watch.wait_for(|table| (find_source(table).as_ref() != Some(&source)).then_some(())) => {}
+                () = source_changed(&mut table_watch, daemon, &source) => {}
             }
             sleep(backoff.next_delay()).await;
         }
@@ -133,8 +128,11 @@ impl FileReceiver {
     /// Makes the next connection fetch the damaged and lost files again. Returns whether there are any.
     fn forget_damaged(&mut self) -> io::Result<bool> {
         let mut names = self.files.scrub()?;
-        let is_lost = |name: &&String| self.files.protected.protects(name) && !self.files.folder.join(name).exists();
-        names.extend(self.received.keys().filter(is_lost).cloned());
+        for name in self.received.keys() {
+            if self.files.protected.protects(name) && !self.files.folder.join(name).exists() {
+                names.push(name.clone());
+            }
+        }
         let has_damage = !names.is_empty();
         self.received.extend(names.into_iter().map(|name| (name, pb::FileState::default())));
         Ok(has_damage)
@@ -143,15 +141,14 @@ impl FileReceiver {
     /// Replaces a file, or removes it if there is no `replacement`. Updates its checksum if it has one.
     fn change_file(&self, name: &str, replacement: Option<AtomicFile>) -> io::Result<()> {
         let path = self.path(name)?;
-        let change = |new: Option<AtomicFile>| new.map_or_else(|| file::remove(&path), AtomicFile::commit);
         if !self.files.protected.protects(name) {
-            return change(replacement);
+            return commit_or_remove(&path, replacement);
         }
         // Read it before the rename, so that the checksum cannot cover a later change of the file.
         let content = replacement.as_ref().map(AtomicFile::read).transpose()?;
         let lock = wk_files::Lock::acquire(&path)?;
         lock.remove_checksum()?;
-        change(replacement)?;
+        commit_or_remove(&path, replacement)?;
         match (content, lock.inspect()?.into_content()) {
             (Some(content), Ok(Some(_))) => lock.accept(&content),
             // UNTIL 0.7: a serving node of 0.5 also sends damaged files. Without a checksum they are still reported.
@@ -193,7 +190,7 @@ impl FileReceiver {
                     return Err(io::Error::other("a file is shorter than it was"));
                 }
                 file.write_all_at(&part.data, part.offset)?;
-                if let Some(previous) = previous.filter(|_| !is_complete) {
+                if !is_complete && let Some(previous) = previous {
                     self.received.insert(part.name.clone(), previous);
                 }
             }
@@ -210,4 +207,25 @@ impl FileReceiver {
             !name.is_empty() && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
         if is_inside { Ok(self.files.folder.join(name)) } else { Err(io::ErrorKind::InvalidInput.into()) }
     }
+}
+
+fn commit_or_remove(path: &Path, replacement: Option<AtomicFile>) -> io::Result<()> {
+    match replacement {
+        Some(new) => new.commit(),
+        None => file::remove(path),
+    }
+}
+
+async fn source_changed(table: &mut NodeTableWatch, daemon: Daemon, source: &(Incarnation, PathBuf)) {
+    table.wait_for(|table| if find_source(table, daemon).as_ref() == Some(source) { None } else { Some(()) }).await;
+}
+
+/// Returns the process on the serving node that sends the files. `None` if this node serves, or if that process cannot
+/// be dialed.
+fn find_source(table: &Table, daemon: Daemon) -> Option<(Incarnation, PathBuf)> {
+    let row = table.serving_row(daemon)?;
+    if table.serving_addr().is_local() || !row.is_dialable() {
+        return None;
+    }
+    Some((row.incarnation, row.link_socket.clone()))
 }

@@ -83,10 +83,12 @@ impl FileSender {
             send(out, pb::FilePart { name, ..pb::FilePart::default() }).await?;
         }
         let charts_due = self.charts_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= CHARTS_INTERVAL);
-        let needs_sending = |(name, state): &(String, pb::FileState)| {
-            self.peer_files.get(name) != Some(state) && (charts_due || name != self.files.charts_file)
-        };
-        let mut changed: Vec<_> = current.into_iter().filter(needs_sending).collect();
+        let mut changed = Vec::new();
+        for (name, state) in current {
+            if self.peer_files.get(&name) != Some(&state) && (charts_due || name != self.files.charts_file) {
+                changed.push((name, state));
+            }
+        }
         // Small files first, so that passwords and permissions do not wait for large files.
         changed.sort_by_key(|(_, state)| state.bytes);
         for (name, _) in changed {
@@ -128,8 +130,10 @@ impl FileSender {
         let previous = self.peer_files.get(&name).filter(|previous| {
             (previous.node, previous.inode) == (state.node, state.inode) && previous.bytes < state.bytes
         });
-        let mut offset =
-            previous.filter(|_| self.files.append_only.contains(&name.as_str())).map_or(0, |previous| previous.bytes);
+        let mut offset = match previous {
+            Some(previous) if self.files.append_only.contains(&name.as_str()) => previous.bytes,
+            _ => 0,
+        };
         if offset == 0 && !self.may_send(&name, Some(state))? {
             return Ok(());
         }

@@ -34,7 +34,7 @@ pub struct RequestSeqs {
 
 /// Next step for a message that failed alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RetryDecision {
     /// Send it alone again after this delay.
     RetryAfter(Duration),
     /// The message is faulty: store it as a dead letter.
@@ -122,14 +122,14 @@ impl PoisonDetector {
 
     /// Handles a failure of the message when it was sent alone. Not for [`FailureKind::Unavailable`], which says
     /// nothing about the message.
-    pub fn record_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs, now: Instant) -> Verdict {
+    pub fn record_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs, now: Instant) -> RetryDecision {
         self.tries = self.tries.saturating_add(1);
         let others_accepted = request_seqs.last_accepted > self.last_failure_seq;
         let was_refused = matches!(failure.kind, FailureKind::Refused | FailureKind::TooLarge);
         self.last_failure_seq = request_seqs.last_started;
         let Some((others_accepted, first_refused)) = self.first_try.take() else {
             self.first_try = Some((others_accepted, was_refused));
-            return Verdict::RetryAfter(requested_delay(failure));
+            return RetryDecision::RetryAfter(requested_delay(failure));
         };
         let was_refused = was_refused && first_refused;
         self.last_attempt_refused = was_refused;
@@ -145,7 +145,7 @@ impl PoisonDetector {
         self.last_attempt_at = now;
         let is_over_limit = was_refused && self.counted_refusals >= self.refusals_max;
         if others_accepted && self.refusals_max > 0 && (is_over_limit || self.failed_for >= POISON_FAILURE_TIME_MAX) {
-            return Verdict::DeadLetter;
+            return RetryDecision::DeadLetter;
         }
         let (backoff_min, backoff_max, backoff_steps) = match (was_refused, others_accepted) {
             (true, true) => (REFUSAL_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.counted_refusals),
@@ -157,7 +157,7 @@ impl PoisonDetector {
             ),
         };
         let delay = Backoff::new(backoff_min, backoff_max).delay_after(backoff_steps);
-        Verdict::RetryAfter(delay.max(requested_delay(failure)))
+        RetryDecision::RetryAfter(delay.max(requested_delay(failure)))
     }
 }
 
@@ -183,8 +183,8 @@ mod tests {
             }
             let failure = Failure { kind, reason: String::new(), retry_after: None };
             match detector.record_failure(&failure, request_seqs, now) {
-                Verdict::DeadLetter => return Some(index),
-                Verdict::RetryAfter(delay) => now += delay,
+                RetryDecision::DeadLetter => return Some(index),
+                RetryDecision::RetryAfter(delay) => now += delay,
             }
         }
         None

@@ -14,7 +14,7 @@ use crate::dead_letter_builder;
 use crate::limits::{
     BLOCKED_CHANNELS_MAX, PROBE_MESSAGES_MAX, RETRIES_IN_FLIGHT_MAX, RETRY_BACKOFF_MIN, RETRY_RESULT_TIMEOUT,
 };
-use crate::poison_detector::{PoisonDetector, RequestSeqs, Verdict};
+use crate::poison_detector::{PoisonDetector, RequestSeqs, RetryDecision};
 use crate::queue::Batch;
 use crate::subscription::SendResult;
 
@@ -85,7 +85,7 @@ impl Feed {
             resume_at: now,
             is_in_flight: false,
         });
-        self.apply_verdict(self.blocked_channels.len() - 1, failure, request_seqs).await;
+        self.retry_or_dead_letter(self.blocked_channels.len() - 1, failure, request_seqs).await;
     }
 
     /// Sends the oldest message of a blocked channel again, alone.
@@ -144,18 +144,18 @@ impl Feed {
         if failure.kind == FailureKind::Unavailable {
             self.back_off_group(&failure)
         } else {
-            self.apply_verdict(index, &failure, request_seqs).await
+            self.retry_or_dead_letter(index, &failure, request_seqs).await
         }
     }
 
     /// Decides what the failure of a single message means for that message and for the others.
-    async fn apply_verdict(&mut self, index: usize, failure: &Failure, request_seqs: RequestSeqs) {
+    async fn retry_or_dead_letter(&mut self, index: usize, failure: &Failure, request_seqs: RequestSeqs) {
         let now = Instant::now();
         let Some(blocked) = self.blocked_channels.get_mut(index) else { return };
         let last_failure_seq = blocked.poison_detector.last_failure_seq();
         match blocked.poison_detector.record_failure(failure, request_seqs, now) {
-            Verdict::DeadLetter => return self.dead_letter_message(index, failure).await,
-            Verdict::RetryAfter(delay) => blocked.resume_at = now + delay,
+            RetryDecision::DeadLetter => return self.dead_letter_message(index, failure).await,
+            RetryDecision::RetryAfter(delay) => blocked.resume_at = now + delay,
         }
         let is_first_try = blocked.resume_at <= now;
         let others_succeed = request_seqs.last_accepted > last_failure_seq && self.queue.unblocked_count() > 0;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wk_journal::batch_sizer::{BatchSizer, NextStep};
-use wk_journal::poison_detector::{PoisonDetector, RequestSeqs, Verdict};
+use wk_journal::poison_detector::{PoisonDetector, RequestSeqs, RetryDecision};
 use wk_journal::{Failure, FailureKind};
 
 use super::requests::{DeliveryUnit, Notice, NoticeLocation, RequestRules, can_split_receivers};
@@ -200,11 +200,11 @@ impl Batch {
     ) -> Option<(DeliveryUnit, u32)> {
         let detector = self.poison_detector.get_or_insert_with(|| PoisonDetector::new(refusals_max, now));
         match detector.record_failure(failure, request_seqs, now) {
-            Verdict::RetryAfter(delay) => {
+            RetryDecision::RetryAfter(delay) => {
                 self.resume_at = Some(now + delay);
                 None
             }
-            Verdict::DeadLetter => {
+            RetryDecision::DeadLetter => {
                 let attempts = detector.tries();
                 self.units.pop_front().map(|unit| (unit, attempts))
             }

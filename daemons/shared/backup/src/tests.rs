@@ -77,7 +77,7 @@ fn backup_is_a_tar_of_precomputed_size() {
 fn reads_format_1_sample() {
     let sample = include_bytes!("../testdata/v1/backup.tar");
     assert_eq!(check(sample).unwrap(), CheckResult { damage: Vec::new(), verified: true });
-    assert_eq!(write_backup(&sample_files()), sample, "a backup that differs is another format");
+    assert_eq!(write_backup(&sample_files()), sample, "different bytes need a new format version");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn resized_files_keep_their_manifest_size() {
     let mut writer = Writer::new(Vec::new(), manifest(files)).unwrap();
     writer.write_file(b"abc".as_slice()).unwrap();
     writer.write_file(b"defg".as_slice()).unwrap();
-    assert!(writer.write_file(b"".as_slice()).is_err(), "there are two");
+    assert!(writer.write_file(b"".as_slice()).is_err(), "the manifest lists only two files");
     let folder = tempfile::tempdir().unwrap();
     let reader = Reader::new(Cursor::new(writer.finish().unwrap())).unwrap();
     assert_eq!(reader.read(|file_entry| Some(folder.path().join(&file_entry.name)), |_| true).unwrap().damage, []);

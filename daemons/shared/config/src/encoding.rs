@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(
             text(format!("# coding: gbk\n{TEXT}").as_bytes()),
             format!("# coding: gbk\n{TEXT}"),
-            "it was saved as UTF-8 since"
+            "valid UTF-8 overrides the declared encoding"
         );
         assert!(decode(b"# coding: gbk\nrootDir: /\xff\xff").unwrap_err().1.contains("but uses another one"));
     }
@@ -178,6 +178,6 @@ mod tests {
     #[test]
     fn reports_damage_with_its_line() {
         assert_eq!(decode(b"mode: debug\naddr\0\0\0").unwrap_err().0, 2);
-        assert!(decode(b"\xff\xfea\0b").is_err(), "half a letter");
+        assert!(decode(b"\xff\xfea\0b").is_err(), "truncated UTF-16 code unit");
     }
 }

@@ -195,11 +195,11 @@ mod tests {
             differing_settings(&fingerprints(first), &fingerprints(&first.replace("secret", "typo"))),
             ["managerToken"]
         );
-        assert!(differing_settings(&fingerprints(first), &[]).is_empty(), "an older release says nothing");
+        assert!(differing_settings(&fingerprints(first), &[]).is_empty(), "an older release sends no fingerprints");
         assert_eq!(
             differing_settings(&fingerprints(first), &fingerprints("")[..2]),
             ["tokenAuthOn", "managerToken"],
-            "nor does it know newer keys"
+            "keys unknown to one release are ignored"
         );
     }
 

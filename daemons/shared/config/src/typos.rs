@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn secrets_are_masked() {
         let (typos, corrected) = find("managerToken：“hunter—2”\n", words);
-        assert_eq!(corrected, "managerToken: \"hunter—2\"\n", "a secret may have any sign");
+        assert_eq!(corrected, "managerToken: \"hunter—2\"\n", "a secret may contain any character");
         assert!(!typos[0].text.contains("hunter"), "{typos:?}");
     }
 }

@@ -217,7 +217,7 @@ mod tests {
                 tries_until_dead_letter(0, attempts(UnknownOutcome, true))
             ),
             (None, None),
-            "none is ever put aside"
+            "no message becomes a dead letter"
         );
         // The first try is refused, the second has an unknown result.
         let half_refused = (0..30).map(|index| if index % 2 == 0 { (Refused, true) } else { (UnknownOutcome, false) });

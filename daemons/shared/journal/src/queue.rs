@@ -372,13 +372,13 @@ mod tests {
         assert_eq!((queue.complete(&positions), queue.unblocked_count()), (None, 0), "the cursor waits");
         assert!(queue.next_batch(9, 1_000).is_none(), "{queue:?}");
         assert!(queue.items.len() <= 7, "{queue:?}");
-        let first = queue.first_in_channel(&channel_a).expect("it waits");
+        let first = queue.first_in_channel(&channel_a).expect("the blocked message is still queued");
         assert_eq!((ids(&queue, [first]), queue.complete(&[first])), (vec![1], None));
         queue.set_blocked(&channel_a, false);
         let rest = queue
             .next_batch(9, 1_000)
             .map(|batch| (batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), batch.positions));
-        let (rest, positions) = rest.expect("they go on");
+        let (rest, positions) = rest.expect("the remaining messages form a batch");
         assert_eq!((rest, queue.blocked_bytes()), (vec![2, 6, 9], 0));
         assert_eq!((queue.complete(&positions), queue.message_count()), (Some(7), 0));
     }

@@ -453,5 +453,5 @@ async fn in_flight_save_does_not_restore_removed_consumer() {
     consumers.remove(CONSUMER_NAME).await.unwrap();
     saving.await.unwrap();
     consumers.cursors.save(&*journal).await;
-    assert!(journal.cursors.lock().is_empty(), "the journal would be kept for it for ever");
+    assert!(journal.cursors.lock().is_empty(), "a leftover cursor would retain the journal forever");
 }

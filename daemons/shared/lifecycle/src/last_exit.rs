@@ -111,7 +111,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let instance = "worker.user@1".parse().unwrap();
         let other = "worker.user@2".parse().unwrap();
-        assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled, "there was none");
+        assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled, "no exit was recorded");
         let killed = env("signal", "killed", "KILL");
         LastExit::record(&killed, dir.path(), instance).unwrap();
         assert_eq!(LastExit::take(dir.path(), other), LastExit::NotKilled);
@@ -119,6 +119,6 @@ mod tests {
         assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled);
         LastExit::record(&killed, dir.path(), instance).unwrap();
         LastExit::record(&env("core-dump", "dumped", "ABRT"), dir.path(), instance).unwrap();
-        assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled, "the life between them never looked");
+        assert_eq!(LastExit::take(dir.path(), instance), LastExit::NotKilled, "a newer exit replaces an unread one");
     }
 }

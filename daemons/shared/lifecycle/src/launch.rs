@@ -428,7 +428,7 @@ mod tests {
         let listener_fd = take_passed_listener(&mut passed_fds, "ws", Some(ports[1])).unwrap();
         assert_eq!(TcpListener::from(listener_fd).local_addr().unwrap().port(), ports[1]);
         assert!(take_passed_listener(&mut passed_fds, "wss", None).is_none());
-        assert!(take_passed_listener(&mut passed_fds, "public", Some(1)).is_some(), "by its name");
+        assert!(take_passed_listener(&mut passed_fds, "public", Some(1)).is_some(), "the descriptor is found by name");
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Notifier {
             sender.send_to_addr(text.as_bytes(), socket)
         });
         match result {
-            Err(err) if err.kind() != io::ErrorKind::WouldBlock => tracing::warn!(%err, "notify systemd"),
+            Err(err) if err.kind() != io::ErrorKind::WouldBlock => tracing::warn!(%err, "cannot notify systemd"),
             _ => {}
         }
     }
@@ -83,7 +83,7 @@ impl Notifier {
         if self.enabled
             && let Err(err) = sd_notify::notify(std::slice::from_ref(state))
         {
-            tracing::warn!(%err, "notify systemd");
+            tracing::warn!(%err, "cannot notify systemd");
         }
     }
 }

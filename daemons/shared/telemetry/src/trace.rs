@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(steps(1), [(3, 0), (5, 1), (7, 1030)]);
         assert!(entries(1).is_sorted_by_key(|entry| entry.at_us));
         record_partial(Step::Distributed, 1, 9000);
-        assert_eq!(steps(1)[2], (7, 4095), "more is not told apart");
+        assert_eq!(steps(1)[2], (7, 4095), "the value saturates");
 
         // Another message overwrites the record.
         let other =

@@ -185,8 +185,8 @@ fn warns_about_insecure_access() {
         assert_eq!(warns(file, needle), should_warn, "{file}");
     }
     let closed = load_yaml("managerToken: t\nhttpsOnly: true\nhttpAddr: 0.0.0.0:5001").unwrap().config;
-    assert!(closed.manager.addr.0.ip().is_loopback(), "an address that is given holds");
-    assert!(closed.http_addr == ListenAddr::any(5001), "an address that is given holds");
+    assert!(closed.manager.addr.0.ip().is_loopback(), "an explicit address is kept");
+    assert!(closed.http_addr == ListenAddr::any(5001), "an explicit address is kept");
 }
 
 #[test]
@@ -219,13 +219,13 @@ fn original_config_warns_that_api_is_local() {
     let warns = |text: &str| {
         load_yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"))
     };
-    assert!(warns("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "its example");
+    assert!(warns("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "the example file of the original");
     assert!(warns("ginMode: release\n"));
     assert!(warns("auth: {kind: jwt}\n"));
     assert!(!warns("benchApi: {on: false, token: t}\n"));
     assert!(!warns("ginMode: release\nmanagerToken: t\n"));
     assert!(!warns("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
-    assert!(!warns("mode: release\n"), "one of ours");
+    assert!(!warns("mode: release\n"), "a file that is not from the original");
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn container_binds_all_addresses_by_default() {
     assert!(!open.warnings.iter().any(|w| w.contains("WK_CONTAINER")), "{:?}", open.warnings);
     assert!(
         in_container("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(),
-        "an address that is given holds"
+        "an explicit address is kept"
     );
 }
 
@@ -375,7 +375,7 @@ fn reports_all_invalid_policy_values() {
     ] {
         assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
-    assert_eq!(error.matches("is refused").count(), 11, "nothing is told twice: {error}");
+    assert_eq!(error.matches("is refused").count(), 11, "no problem is reported twice: {error}");
 }
 
 #[test]

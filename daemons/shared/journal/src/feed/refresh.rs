@@ -75,7 +75,7 @@ impl Feed {
                 tracing::debug!(
                     consumer = &*self.shared.name,
                     outcome = ?result,
-                    "waiting messages could not be compared with the stored ones"
+                    "cannot check queued messages for edits and deletions"
                 );
                 self.sleep_unless_stopped(READ_RETRY_DELAY).await;
                 return false;

@@ -48,7 +48,7 @@ async fn refused_head_messages_do_not_block_channel_forever() {
     assert_eq!(fixture.dead_letter_ids(), [1, 2, 3, 4]);
     let mut accepted = fixture.consumer.accepted_ids();
     accepted.sort_unstable();
-    assert_eq!(accepted, (5..=20).collect::<Vec<u8>>(), "each once");
+    assert_eq!(accepted, (5..=20).collect::<Vec<u8>>(), "each message is accepted once");
     fixture.shutdown().await;
 }
 

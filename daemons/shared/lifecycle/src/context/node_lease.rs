@@ -402,7 +402,7 @@ mod tests {
         NodeLease::write(Some(&lease), folder.path()).unwrap();
         assert_eq!(NodeLease::read(folder.path()), Some(lease));
         let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
-        assert!(text.starts_with(earlier_text), "that release reads the same there: {text}");
+        assert!(text.starts_with(earlier_text), "the older format is a prefix: {text}");
     }
 
     #[test]
@@ -440,7 +440,7 @@ mod tests {
         });
         write_lease(&new_lease(7, 2, 1));
         sleep(3 * POLL_INTERVAL).await;
-        assert!(!standby.is_finished(), "its time is over");
+        assert!(!standby.is_finished(), "the lease has expired");
         write_lease(&new_lease(7, 2, valid_until));
         assert!(standby.await.unwrap());
 
@@ -450,11 +450,11 @@ mod tests {
         });
         write_lease(&new_lease(7, 2, valid_until + 1));
         sleep(3 * POLL_INTERVAL).await;
-        assert!(!superseded.is_finished(), "the time was prolonged");
+        assert!(!superseded.is_finished(), "the lease was extended");
         fs::remove_file(folder.path().join(LEASE_FILE)).unwrap();
         fs::create_dir(folder.path().join(LEASE_FILE)).unwrap();
         sleep(3 * POLL_INTERVAL).await;
-        assert!(!superseded.is_finished(), "what cannot be read says nothing new");
+        assert!(!superseded.is_finished(), "an unreadable lease file is ignored");
         fs::remove_dir(folder.path().join(LEASE_FILE)).unwrap();
         write_lease(&new_lease(7, 4, valid_until));
         assert_eq!(superseded.await.unwrap(), "the serving node has changed");

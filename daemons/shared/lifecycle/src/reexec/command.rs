@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(
             changed_fixed_settings(&old, new_addr, Daemon::Gateway),
             Some("other addresses"),
-            "beside a value that is not known here"
+            "an unknown value does not hide the change"
         );
         let settings = fixed_settings(&old, Daemon::Gateway);
         assert_eq!(settings.len(), ADDRESS_KEYS.len() + LIMIT_KEYS.len(), "{settings:?}");

@@ -129,7 +129,7 @@ async fn follower_replicates_files_across_failover() {
                 && has("gone", "x")
         })
         .await;
-    assert!(has("erased/2a.json", "[0]"), "what this node alone has stays");
+    assert!(has("erased/2a.json", "[0]"), "a file that exists only on this node is kept");
     assert_eq!(read_file(follower_dir.path(), "erased/lock"), None);
     let mode =
         |name: &str| fs::metadata(follower_dir.path().join("api").join(name)).unwrap().permissions().mode() & 0o777;

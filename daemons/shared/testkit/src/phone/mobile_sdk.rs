@@ -148,6 +148,6 @@ mod tests {
         assert_eq!(requested_range(&[1, 2, 5, 6, 10_003], 10_004), Some((3, 6, true)));
         assert_eq!(requested_range(&[], 10_004), Some((10_003, 0, false)));
         assert_eq!((requested_range(&[1, 2, 3], 4), requested_range(&[], 1)), (None, None));
-        assert!(MobileSdk::Ios.sort_key(4_294_967) > MobileSdk::Ios.sort_key(4_294_968), "it breaks there");
+        assert!(MobileSdk::Ios.sort_key(4_294_967) > MobileSdk::Ios.sort_key(4_294_968), "the sort key overflows");
     }
 }

@@ -40,9 +40,9 @@ fn two_lanes_have_exact_time_and_differ_as_f64() {
         let mut doubles = HashSet::new();
         for ms in now + 1..now + 2_000 {
             for _ in 0..4 {
-                for id in [gateway.generate(ms), api.generate(ms)].map(|id| id.expect("there is room")) {
+                for id in [gateway.generate(ms), api.generate(ms)].map(|id| id.expect("the lease has ids left")) {
                     assert_eq!(time_ms(id), ms);
-                    assert!(doubles.insert(as_f64_bits(id)), "{id} was there");
+                    assert!(doubles.insert(as_f64_bits(id)), "duplicate id {id}");
                 }
             }
         }
@@ -55,12 +55,12 @@ fn bursts_differ_as_f64_and_stay_near_the_clock() {
         let generator = new_generator(now, 5_000, 2);
         let mut doubles = HashSet::new();
         for _ in 0..64 {
-            assert!(doubles.insert(as_f64_bits(generator.generate(now).expect("there is room"))));
+            assert!(doubles.insert(as_f64_bits(generator.generate(now).expect("the lease has ids left"))));
         }
         let mut last = generator.last();
         for ms in now + 100..now + 1_100 {
             for _ in 0..200 {
-                let id = generator.generate(ms).expect("there is room");
+                let id = generator.generate(ms).expect("the lease has ids left");
                 assert!(id > last, "{} at {ms}", time_ms(id));
                 assert!((ms..ms + 20).contains(&time_ms(id)), "{} at {ms}", time_ms(id));
                 last = id;
@@ -77,7 +77,7 @@ fn ids_increase_after_clock_is_set_back() {
     let mut doubles = HashSet::new();
     // The clock was ahead and has been corrected. Now a message arrives every 10 ms.
     for ms in (now..now + 60_000).step_by(10) {
-        let id = generator.generate(ms).expect("there is room");
+        let id = generator.generate(ms).expect("the lease has ids left");
         assert!(id > last);
         assert!(doubles.insert(as_f64_bits(id)));
         last = id;
@@ -95,7 +95,7 @@ fn out_of_range_clock_is_ignored() {
     let generator = new_generator(now, 8_000, 0);
     let mut last = 0;
     for bad_time in [0, 5_000, EPOCH_MS.cast_signed() - 1, i64::MIN, i64::MAX, 4_102_444_800_000] {
-        let id = generator.generate(bad_time).expect("there is room");
+        let id = generator.generate(bad_time).expect("the lease has ids left");
         assert!(id > last, "{bad_time}: {}", time_ms(id));
         assert!(time_ms(id) < now + 100, "{bad_time}: {}", time_ms(id));
         last = id;
@@ -115,7 +115,7 @@ fn exhausted_lease_continues_on_another_lane() {
     assert!(generator.needs_renewal());
     assert_eq!((generator.generate(now + 1), generator.generate(now + 2)), (None, None));
     generator.renew(lease(now + 1, 8_000, 5));
-    let id = generator.generate(now + 3).expect("there is room");
+    let id = generator.generate(now + 3).expect("the lease has ids left");
     assert_eq!((time_ms(id), id >> 5 & 0xf, generator.needs_renewal()), (now + 3, 5, false));
 }
 
@@ -125,7 +125,7 @@ fn threads_never_get_the_same_id() {
     let generator = new_generator(now, 8_000, 0);
     // All threads share a simulated clock, which advances by 1 ms for every 200 ids.
     let clock = AtomicI64::new(now * 200);
-    let id = |_| generator.generate(clock.fetch_add(1, Ordering::Relaxed) / 200).expect("there is room");
+    let id = |_| generator.generate(clock.fetch_add(1, Ordering::Relaxed) / 200).expect("the lease has ids left");
     let ids: Vec<MessageId> = std::thread::scope(|scope| {
         let run = || (0..20_000).map(id).collect::<Vec<_>>();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(run)).collect();

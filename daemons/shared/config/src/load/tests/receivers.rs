@@ -83,7 +83,7 @@ fn infers_alert_kind_from_url() {
         loaded.config.alerts.receivers.iter().map(|receiver| receiver.effective_kind().name()).collect();
     assert_eq!(kinds, ["slack", "feishu", "dingtalk", "wecom", "webhook", "slack", "mail"]);
     assert_eq!(loaded.config.alerts.language, crate::Language::Chinese);
-    assert!(!format!("{:?}", loaded.config.entries()).contains("://hooks.slack"), "it lets everybody write there");
+    assert!(!format!("{:?}", loaded.config.entries()).contains("://hooks.slack"), "the URL is a secret");
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
 

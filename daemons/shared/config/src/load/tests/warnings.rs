@@ -136,7 +136,7 @@ fn likely_mistakes_are_ignored_with_advice() {
         let from_env = Inputs { env: Env::from_pairs([(variable.as_str(), value)]), ..Inputs::default() };
         for inputs in [from_flag, from_env] {
             let loaded = load(&inputs).unwrap();
-            assert_eq!(loaded.config, load(&Inputs::default()).unwrap().config, "{key}: {value} holds");
+            assert_eq!(loaded.config, load(&Inputs::default()).unwrap().config, "{key}: {value} must have no effect");
             let messages: Vec<String> = loaded.ignored_values.iter().map(Problem::to_ignored_warning).collect();
             assert!(
                 matches!(messages.as_slice(), [warning] if warning.starts_with(key) && warning.contains(advice)),

@@ -17,22 +17,23 @@ const BAR_COLUMNS_MIN: u64 = 10;
 pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: OutputFormat) -> Result<Exit, Failure> {
     let starts = client.analyze(pb::AnalyzeRequest {}).await?.into_inner().starts;
     let Some(last) = starts.first() else { return Err(Failure::new(Exit::NotRunning, "no start has completed yet")) };
-    let table = || match view {
-        AnalyzeView::Table => {
-            let earlier_totals: Vec<String> =
-                starts.iter().skip(1).map(|s| format!("{} ms", format_us_as_ms(s.total_us))).collect();
-            let footer = if earlier_totals.is_empty() {
-                String::new()
-            } else {
-                format!("\nstarts before it: {}", earlier_totals.join(", "))
-            };
-            format!("{}{footer}", report::timing_table(last))
-        }
+    let names = last.rows.iter().map(|row| row.name.as_str()).collect();
+    json::print(output, &json::to_value(&starts), names, || match view {
+        AnalyzeView::Table => render_table(last, &starts),
         AnalyzeView::Blame => render_blame(last),
         AnalyzeView::CriticalChain => render_critical_chain(last),
         AnalyzeView::Plot => render_plot(last, crate::screen::width()),
-    };
-    json::print(output, &json::to_value(&starts), last.rows.iter().map(|row| row.name.as_str()).collect(), table)
+    })
+}
+
+fn render_table(last: &pb::Timing, starts: &[pb::Timing]) -> String {
+    let earlier_totals: Vec<String> =
+        starts.iter().skip(1).map(|s| format!("{} ms", format_us_as_ms(s.total_us))).collect();
+    let table = report::timing_table(last);
+    if earlier_totals.is_empty() {
+        return table;
+    }
+    format!("{table}\nstarts before it: {}", earlier_totals.join(", "))
 }
 
 fn render_blame(timing: &pb::Timing) -> String {
@@ -45,16 +46,16 @@ fn render_blame(timing: &pb::Timing) -> String {
 }
 
 fn render_critical_chain(timing: &pb::Timing) -> String {
-    let format_row = |(depth, (from_us, row)): (usize, (u64, &pb::TimingRow))| {
+    let mut lines = Vec::new();
+    for (depth, (from_us, row)) in report::critical_path(timing).into_iter().rev().enumerate() {
         let indent = if depth == 0 { String::new() } else { format!("{}└─", "  ".repeat(depth - 1)) };
-        format!(
+        lines.push(format!(
             "{indent}{} @{} ms +{} ms",
             row.name,
             format_us_as_ms(row.ready_at_us),
             format_us_as_ms(row.ready_at_us - from_us)
-        )
-    };
-    let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(format_row).collect();
+        ));
+    }
     format!(
         "ready @{} ms; @ shows when a component was ready, + shows the time that it added to the total\n{}",
         format_us_as_ms(timing.total_us),
@@ -71,7 +72,10 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
     });
     let total_us = timing.rows.iter().map(|row| row.ready_at_us).max().unwrap_or(0).max(1);
     let to_columns = |us: u64| usize::try_from(us * columns / total_us).unwrap_or(0);
-    let format_row = |row: &pb::TimingRow| {
+    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
+    rows.sort_by_key(|row| row.ready_at_us);
+    let mut lines = Vec::new();
+    for row in rows {
         // Exec and initialisation come first, then the wait for requirements, and the handshake last.
         let startup = to_columns(row.exec_us + row.init_us);
         let handshake = to_columns(row.handshake_us).max(1);
@@ -79,16 +83,13 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
         let wait = end.saturating_sub(startup + handshake);
         let bar = format!("{}{}{}", "=".repeat(startup), "-".repeat(wait), "=".repeat(handshake));
         let mark = if row.critical { " *" } else { "" };
-        format!(
+        lines.push(format!(
             "{:<name_width$}  |{bar:<width$}| {:>9} ms{mark}",
             row.name,
             format_us_as_ms(row.ready_at_us),
             width = usize::try_from(columns).unwrap_or(60) + 1
-        )
-    };
-    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
-    rows.sort_by_key(|row| row.ready_at_us);
-    let lines: Vec<String> = rows.into_iter().map(format_row).collect();
+        ));
+    }
     format!(
         "{}\n= works, - waits for others, * decided the total of {} ms",
         lines.join("\n"),

@@ -276,9 +276,6 @@ async fn record_as_last(cluster: &mut AdminClient<DaemonChannel>, completed: &Co
 }
 
 fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest {
-    let sst_names = |base: &BackupFile| {
-        base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect()
-    };
     BackupRequest {
         base_tables: base.map(sst_names).unwrap_or_default(),
         base_cluster: base.map(|base| base.manifest.cluster.clone()).unwrap_or_default(),
@@ -287,6 +284,10 @@ fn build_request(args: &BackupArgs, base: Option<&BackupFile>) -> BackupRequest 
         no_plugins: args.no_plugins,
         rescue: args.rescue,
     }
+}
+
+fn sst_names(base: &BackupFile) -> Vec<String> {
+    base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect()
 }
 
 /// Target of the received data.

@@ -542,9 +542,14 @@ pub(crate) enum NodeRef {
 }
 
 fn parse_node(text: &str) -> Result<NodeRef, &'static str> {
-    let id = text.parse().ok().filter(|id| (1..=1023).contains(id)).map(NodeRef::Id);
-    let address = || wk_config::HostPort::parse_cluster_addr(text).map(NodeRef::Address);
-    id.or_else(address).ok_or("expected an id in 1..=1023, or host:port")
+    if let Ok(id) = text.parse()
+        && (1..=1023).contains(&id)
+    {
+        return Ok(NodeRef::Id(id));
+    }
+    wk_config::HostPort::parse_cluster_addr(text)
+        .map(NodeRef::Address)
+        .ok_or("expected an id in 1..=1023, or host:port")
 }
 
 /// Number of nodes that keep the messages of each shard.

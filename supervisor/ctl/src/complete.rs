@@ -74,12 +74,13 @@ fn clap_candidates(words: &[String]) -> Candidates {
     let args = words.iter().map(|word| if word == "-" { "--".into() } else { word.into() }).collect();
     let found = complete(&mut with_placeholders(Cli::command()), args, words.len() - 1, None).unwrap_or_default();
     let wants_options = words.last().is_some_and(|word| word.starts_with('-'));
-    let to_candidate = |candidate: &CompletionCandidate| {
-        let help = candidate.get_help().map(ToString::to_string).unwrap_or_default();
-        (candidate.get_value().to_string_lossy().into_owned(), help)
-    };
-    let visible = found.iter().filter(|candidate| !candidate.is_hide_set()).map(to_candidate);
+    let visible = found.iter().filter(|candidate| !candidate.is_hide_set()).map(value_and_help);
     visible.filter(|(value, _)| wants_options || !value.starts_with('-')).collect()
+}
+
+fn value_and_help(candidate: &CompletionCandidate) -> (String, String) {
+    let help = candidate.get_help().map(ToString::to_string).unwrap_or_default();
+    (candidate.get_value().to_string_lossy().into_owned(), help)
 }
 
 /// Marks the arguments whose values are files, folders, or names that the node knows.
@@ -102,9 +103,8 @@ fn with_placeholders(command: Command) -> Command {
             _ => return arg,
         };
         // `clap_complete` also calls this completer for words that begin with `-`. Offer nothing for those.
-        let is_value = |word: &OsStr| !word.as_encoded_bytes().starts_with(b"-");
         arg.add(ArgValueCompleter::new(move |word: &OsStr| {
-            Vec::from_iter(is_value(word).then(|| CompletionCandidate::new(kind)))
+            if word.as_encoded_bytes().starts_with(b"-") { Vec::new() } else { vec![CompletionCandidate::new(kind)] }
         }))
     });
     command.mut_subcommands(with_placeholders)
@@ -127,19 +127,24 @@ async fn dynamic_names(kind: &str, words: &[String], env: &Env) -> Candidates {
 
 /// Names that are the same on all nodes.
 fn static_names(kind: &str) -> Candidates {
-    let without_help = |name: String| (name, String::new());
     match kind {
         "pools" => Pool::ALL.map(|pool| without_help(format!("{}=", Daemon::Worker(pool)))).into(),
         "signals" => Signal::iterator()
             .map(|s| (s.as_str().trim_start_matches("SIG").to_owned(), format!("signal {}", s as i32)))
             .collect(),
         "names" | "logs" => {
-            let daemons = names::valid_names(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
-            let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
-            daemons.into_iter().filter(|name| !name.contains('@')).chain(supervisor_log).map(without_help).collect()
+            let mut daemons = names::valid_names(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
+            if kind == "logs" {
+                daemons.push("supervisor".to_owned());
+            }
+            daemons.into_iter().filter(|name| !name.contains('@')).map(without_help).collect()
         }
         _ => Vec::new(),
     }
+}
+
+fn without_help(name: String) -> (String, String) {
+    (name, String::new())
 }
 
 /// Names of daemons and instances, or numbers of operations. `None`: no supervisor answers.
@@ -148,27 +153,33 @@ async fn supervisor_names(kind: &str, node: NodeSelector<'_>) -> Option<Candidat
     let mut client = client::dial(&dir, TIMEOUT).await.ok()?;
     if matches!(kind, "operations" | "running") {
         let ops = client.ops(pb::OpsRequest {}).await.ok()?.into_inner().ops;
-        let targets =
-            |op: &pb::OpSummary| if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
         let visible = ops.iter().rev().filter(|op| kind == "operations" || op.state != "done");
         return Some(
-            visible.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, targets(op), op.state))).collect(),
+            visible.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, op_targets(op), op.state))).collect(),
         );
     }
     let instances = client.status(pb::StatusRequest::default()).await.ok()?.into_inner().instances;
     let state_of =
         |name: &str| instances.iter().find(|i| i.name == name).map_or_else(String::new, |i| state_name(i.state));
-    let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
-    let names =
-        names::valid_names(instances.iter().filter_map(|i| i.name.parse().ok())).into_iter().chain(supervisor_log);
-    Some(names.map(|name| (name.clone(), state_of(&name))).collect())
+    let mut names = names::valid_names(instances.iter().filter_map(|i| i.name.parse().ok()));
+    if kind == "logs" {
+        names.push("supervisor".to_owned());
+    }
+    Some(names.into_iter().map(|name| (name.clone(), state_of(&name))).collect())
+}
+
+fn op_targets(op: &pb::OpSummary) -> String {
+    if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") }
 }
 
 /// Part of a candidate that bash inserts. Bash replaces only the text after the last word break character, but it
 /// replaces a typed `@` too. Source: `rl_special_prefixes` in bash's bashline.c.
 fn bash_replacement<'a>(value: &'a str, input: &str, word_breaks: &str) -> &'a str {
-    let start_after_break = |(index, c): (usize, char)| if c == '@' { index } else { index + c.len_utf8() };
-    let start = input.char_indices().rev().find(|(_, c)| word_breaks.contains(*c)).map_or(0, start_after_break);
+    let start = match input.char_indices().rev().find(|(_, c)| word_breaks.contains(*c)) {
+        Some((index, '@')) => index,
+        Some((index, c)) => index + c.len_utf8(),
+        None => 0,
+    };
     value.get(start..).unwrap_or(value)
 }
 

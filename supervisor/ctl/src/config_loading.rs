@@ -55,13 +55,11 @@ pub struct Loaded {
 impl ConfigSource {
     /// Source of the options `--config`, `--data` and `--runtime`, with absolute paths.
     pub fn new(file: Option<&Path>, data: Option<&Path>, runtime: Option<&Path>) -> Self {
-        // A slash at the end, which shell completion adds, must not make another configuration.
-        let folder = |path: &Path| Path::new(&absolute(path)).components().collect::<PathBuf>();
         Self {
             // The file follows a link such as `current`. The folders do not, because the node would lose its data.
             file: file.map(|path| absolute_keeping_links(path).unwrap_or_else(|_| path.to_owned())),
-            data: data.map(folder),
-            runtime: runtime.map(folder),
+            data: data.map(normalize_folder),
+            runtime: runtime.map(normalize_folder),
             ..Self::default()
         }
     }
@@ -109,6 +107,11 @@ impl ConfigSource {
         }
         flags
     }
+}
+
+/// A slash at the end, which shell completion adds, must not make another configuration.
+fn normalize_folder(path: &Path) -> PathBuf {
+    Path::new(&absolute(path)).components().collect::<PathBuf>()
 }
 
 /// Makes a path absolute. The path need not exist.

@@ -32,15 +32,16 @@ pub(crate) const LOCATE_TIMEOUT: Duration =
 /// all nodes.
 pub async fn locate(node_socket: &Path, daemon: Daemon) -> pb::LocateReply {
     match find_rows(node_socket, daemon).await {
-        Ok(rows) => {
-            let to_socket = |row: InstanceRow| pb::DaemonSocket {
-                instance: row.name.to_string(),
-                incarnation: row.incarnation,
-                path: row.link_socket.display().to_string(),
-            };
-            pb::LocateReply { sockets: rows.into_iter().map(to_socket).collect(), ..Default::default() }
-        }
+        Ok(rows) => pb::LocateReply { sockets: rows.iter().map(to_socket).collect(), ..Default::default() },
         Err(message) => pb::LocateReply { code: Exit::Unreachable.code().into(), message, sockets: Vec::new() },
+    }
+}
+
+fn to_socket(row: &InstanceRow) -> pb::DaemonSocket {
+    pb::DaemonSocket {
+        instance: row.name.to_string(),
+        incarnation: row.incarnation,
+        path: row.link_socket.display().to_string(),
     }
 }
 

@@ -70,8 +70,7 @@ impl NodeSelector<'_> {
             return Ok(state);
         }
         if self.is_default() && UnitStates::query().effective_mode() == SystemdMode::UnitPerDaemon {
-            let has_table = |dir: &PathBuf| !matches!(dir.join(wk_rpc::table::NODE_SOCKET).try_exists(), Ok(false));
-            return Ok(NodeState::Units { dir: usual_dirs.into_iter().find(has_table) });
+            return Ok(NodeState::Units { dir: usual_dirs.into_iter().find(|dir| may_have_node_table(dir)) });
         }
         let records = self.records();
         if let Some(state) = find_running(&own_runtime_dirs(&records), &evidence)? {
@@ -97,11 +96,7 @@ impl NodeSelector<'_> {
 
     /// Whether the options allow the node of this runtime folder.
     pub(crate) fn selects(&self, dir: &Path) -> bool {
-        let is_in_runtime = |runtime: &Path| {
-            let runtime = std::path::absolute(runtime).unwrap_or_default();
-            dir == runtime || dir.parent() == Some(&runtime)
-        };
-        self.has_id(dir) && self.runtime.is_none_or(is_in_runtime)
+        self.has_id(dir) && self.runtime.is_none_or(|runtime| is_in_runtime(dir, runtime))
     }
 
     pub(crate) fn has_id(&self, dir: &Path) -> bool {
@@ -174,11 +169,22 @@ impl NodeSelector<'_> {
     }
 }
 
+fn may_have_node_table(dir: &Path) -> bool {
+    !matches!(dir.join(wk_rpc::table::NODE_SOCKET).try_exists(), Ok(false))
+}
+
+fn is_in_runtime(dir: &Path, runtime: &Path) -> bool {
+    let runtime = std::path::absolute(runtime).unwrap_or_default();
+    dir == runtime || dir.parent() == Some(&runtime)
+}
+
 /// Logs of the node that was last started in this runtime folder.
 pub(crate) fn logs_dir_of(dir: &Path) -> Option<PathBuf> {
+    if let Ok(target) = fs::read_link(dir.join(LOGS_LINK)) {
+        return Some(target);
+    }
     // UNTIL 0.8: a supervisor of 0.6 makes no link.
-    let saved = || Some(SavedConfig::read(dir)?.settings()?.logs_path());
-    fs::read_link(dir.join(LOGS_LINK)).ok().or_else(saved)
+    Some(SavedConfig::read(dir)?.settings()?.logs_path())
 }
 
 /// Runtime folders of the records. After a reboot, another user can have created one with the same name.

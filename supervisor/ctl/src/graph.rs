@@ -101,14 +101,20 @@ fn draw_dot(graph: &pb::GraphReply, live: bool) -> String {
 }
 
 fn draw_mermaid(graph: &pb::GraphReply, live: bool) -> String {
-    let id = |name: &str| name.replace(['.', '-'], "_");
     let mut lines = vec!["graph LR".to_owned()];
-    lines.extend(graph.nodes.iter().map(|n| format!("  {}[\"{}\"]", id(&n.daemon), label(n, live))));
+    lines.extend(graph.nodes.iter().map(|n| format!("  {}[\"{}\"]", mermaid_id(&n.daemon), label(n, live))));
     for n in &graph.nodes {
-        lines
-            .extend(direct_requirements(graph, n).iter().map(|r| format!("  {} --> {}", id(&n.daemon), id(&r.daemon))));
+        lines.extend(
+            direct_requirements(graph, n)
+                .iter()
+                .map(|r| format!("  {} --> {}", mermaid_id(&n.daemon), mermaid_id(&r.daemon))),
+        );
     }
     lines.join("\n")
+}
+
+fn mermaid_id(name: &str) -> String {
+    name.replace(['.', '-'], "_")
 }
 
 #[cfg(test)]

@@ -206,7 +206,6 @@ fn progress_line(state: &ImportState, now_ms: u64) -> String {
 fn render_table(state: &ImportState) -> String {
     let mut table = plain_table(&["", "THERE", "TAKEN", "REPLACED HERE"], 1);
     for row in state.rows.iter().filter(|row| row.there + row.taken > 0) {
-        let format_count = |count: u64| if count == 0 { "-".to_owned() } else { format_thousands(count) };
         table.add_row(vec![
             row.what.clone(),
             format_thousands(row.there),
@@ -228,6 +227,10 @@ fn render_table(state: &ImportState) -> String {
         text += &format!("\nwarning: {warning}");
     }
     text
+}
+
+fn format_count(count: u64) -> String {
+    if count == 0 { "-".to_owned() } else { format_thousands(count) }
 }
 
 fn print_result(state: &ImportState, output: OutputFormat) -> Result<Exit, Failure> {

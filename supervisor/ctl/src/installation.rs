@@ -132,8 +132,11 @@ impl Unit {
 
 /// Whether the source is this configuration file, without options for folders.
 fn names_only(source: &ConfigSource, file: &Path) -> bool {
-    let canonical = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     source.data.is_none() && source.runtime.is_none() && source.file.as_deref().map(canonical) == Some(canonical(file))
+}
+
+fn canonical(path: &Path) -> PathBuf {
+    fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
 fn supervisor_unit() -> Option<Unit> {
@@ -178,9 +181,12 @@ pub fn are_units_stale() -> bool {
 }
 
 fn is_older_than(generated: &Path, sources: &[&Path]) -> bool {
-    let modified = |path: &Path| fs::metadata(path).and_then(|m| m.modified()).ok();
-    modified(generated)
-        .is_some_and(|generated| sources.iter().filter_map(|path| modified(path)).any(|changed| changed > generated))
+    modified_at(generated)
+        .is_some_and(|generated| sources.iter().filter_map(|path| modified_at(path)).any(|changed| changed > generated))
+}
+
+fn modified_at(path: &Path) -> Option<std::time::SystemTime> {
+    fs::metadata(path).and_then(|m| m.modified()).ok()
 }
 
 /// Whether the node last ran as separate units, since the machine was booted.

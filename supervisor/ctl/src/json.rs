@@ -85,13 +85,14 @@ pub(crate) fn print_warning(output: OutputFormat, text: &str) {
 
 /// Document of `wkctl status -o json`.
 pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
-    let op_json = |summary: &pb::OpSummary| {
-        json!({ "op": summary.op, "kind": summary.kind, "names": summary.names,
-        "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by })
-    };
     let instances = snapshot.instances.iter().map(instance_json);
-    let ops = snapshot.ops.iter().map(op_json);
+    let ops = snapshot.ops.iter().map(op_summary_json);
     merge(snapshot, json!({ "schema": 1, "instances": instances.collect::<Value>(), "ops": ops.collect::<Value>() }))
+}
+
+fn op_summary_json(summary: &pb::OpSummary) -> Value {
+    json!({ "op": summary.op, "kind": summary.kind, "names": summary.names,
+        "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by })
 }
 
 /// One instance in the status document.
@@ -110,25 +111,34 @@ pub(crate) fn to_yaml(value: &Value) -> String {
 }
 
 fn yaml_lines(value: &Value) -> Vec<String> {
-    let indented = |value: &Value| yaml_lines(value).into_iter().map(|line| format!("  {line}"));
-    let is_nested = |value: &Value| {
-        value.as_object().is_some_and(|map| !map.is_empty()) || value.as_array().is_some_and(|list| !list.is_empty())
-    };
-    let entry = |(key, value): (&String, &Value)| match is_nested(value) {
-        true => std::iter::once(format!("{key}:")).chain(indented(value)).collect(),
-        false => vec![format!("{key}: {value}")],
-    };
-    let item = |value: &Value| {
-        let mut lines: Vec<String> = indented(value).collect();
-        // The dash replaces the first character of the indentation.
-        lines.iter_mut().take(1).for_each(|line| line.replace_range(..1, "-"));
-        lines
-    };
     match value {
-        Value::Object(map) if !map.is_empty() => map.iter().flat_map(entry).collect(),
-        Value::Array(list) if !list.is_empty() => list.iter().flat_map(item).collect(),
+        Value::Object(map) if !map.is_empty() => map.iter().flat_map(|(key, value)| yaml_entry(key, value)).collect(),
+        Value::Array(list) if !list.is_empty() => list.iter().flat_map(yaml_item).collect(),
         scalar => vec![scalar.to_string()],
     }
+}
+
+fn yaml_entry(key: &str, value: &Value) -> Vec<String> {
+    let is_nested =
+        value.as_object().is_some_and(|map| !map.is_empty()) || value.as_array().is_some_and(|list| !list.is_empty());
+    if is_nested {
+        std::iter::once(format!("{key}:")).chain(indented_yaml(value)).collect()
+    } else {
+        vec![format!("{key}: {value}")]
+    }
+}
+
+fn yaml_item(value: &Value) -> Vec<String> {
+    let mut lines = indented_yaml(value);
+    // The dash replaces the first character of the indentation.
+    if let Some(first) = lines.first_mut() {
+        first.replace_range(..1, "-");
+    }
+    lines
+}
+
+fn indented_yaml(value: &Value) -> Vec<String> {
+    yaml_lines(value).into_iter().map(|line| format!("  {line}")).collect()
 }
 
 #[cfg(test)]

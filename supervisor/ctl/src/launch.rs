@@ -233,16 +233,17 @@ fn read_starts(env: &Env) -> Result<Vec<StartRecord>, Failure> {
 
 /// Refuses a pipe or standard input. The supervisor would find them empty, and start with the defaults.
 fn ensure_readable_twice(config: Option<&Path>) -> Result<(), Failure> {
-    let is_stream = |path: &&Path| {
-        ["/dev/stdin", "/dev/fd", "/proc/self"].iter().any(|prefix| path.starts_with(prefix))
-            || path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
-    };
-    match config.filter(is_stream) {
+    match config.filter(|path| is_stream(path)) {
         Some(path) => {
             Err(Failure::new(Exit::Usage, format!("--config needs a file, but {} is a stream", path.display())))
         }
         None => Ok(()),
     }
+}
+
+fn is_stream(path: &Path) -> bool {
+    ["/dev/stdin", "/dev/fd", "/proc/self"].iter().any(|prefix| path.starts_with(prefix))
+        || path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
 }
 
 async fn ensure_same_settings(client: &mut Client, selection: &Selection) -> Result<(), Failure> {

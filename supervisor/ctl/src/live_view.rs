@@ -96,7 +96,11 @@ struct TerminalGuard {
 
 impl TerminalGuard {
     fn acquire() -> io::Result<Self> {
-        let guard = Self { saved_modes: tcgetattr(io::stdin()).ok().filter(|_| !is_background()) };
+        let saved_modes = match tcgetattr(io::stdin()) {
+            Ok(modes) if !is_background() => Some(modes),
+            _ => None,
+        };
+        let guard = Self { saved_modes };
         if let Some(mut modes) = guard.saved_modes.clone() {
             modes.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             // Reads return at once. `O_NONBLOCK` would also affect standard output and the shell.

@@ -106,12 +106,11 @@ enum End<'a> {
 }
 
 fn find_end(events: &[pb::Event]) -> End<'_> {
-    let code = |event: &pb::Event| event.details.as_ref().and_then(|details| details.code);
     let mut latest_first = events.iter().rev();
-    let Some(last) = latest_first.find(|event| event.kind == "operation" || code(event).is_some()) else {
+    let Some(last) = latest_first.find(|event| event.kind == "operation" || exit_code_of(event).is_some()) else {
         return End::Unrecorded(events.last());
     };
-    match (last.cause.as_str(), code(last)) {
+    match (last.cause.as_str(), exit_code_of(last)) {
         ("stop", Some(_)) => End::Stop(last),
         ("start", Some(1..)) => {
             let of_this_start = latest_first.take_while(|event| event.kind == "state");
@@ -120,6 +119,10 @@ fn find_end(events: &[pb::Event]) -> End<'_> {
         }
         _ => End::Unrecorded(events.last()),
     }
+}
+
+fn exit_code_of(event: &pb::Event) -> Option<u32> {
+    event.details.as_ref().and_then(|details| details.code)
 }
 
 /// `wkctl why` for a stopped node.

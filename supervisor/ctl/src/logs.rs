@@ -109,10 +109,10 @@ pub(crate) async fn print(
         if header.time < since_ms {
             continue;
         }
-        let value = || serde_json::json!({ "instance": line.instance, "text": line.text });
         match output {
             OutputFormat::Json | OutputFormat::Yaml => {
-                writeln!(io::stdout(), "{}", json::stream_item(&value(), output))?
+                let value = serde_json::json!({ "instance": line.instance, "text": line.text });
+                writeln!(io::stdout(), "{}", json::stream_item(&value, output))?
             }
             // Print the name of each instance that has log lines, once.
             OutputFormat::Name if printed_names.insert(line.instance.clone()) => {

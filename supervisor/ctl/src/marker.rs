@@ -34,7 +34,10 @@ impl EnvMarker {
             generation: parts.next()?.parse().ok()?,
             incarnation: u64::from_str_radix(parts.next()?, 16).ok()?,
         };
-        parts.next().is_none().then_some(marker)
+        if parts.next().is_some() {
+            return None;
+        }
+        Some(marker)
     }
 }
 
@@ -59,19 +62,14 @@ pub struct MarkerScan(Vec<MarkedProcess>);
 impl MarkerScan {
     /// Searches all processes.
     pub fn scan() -> Self {
-        let inspect = |process: procfs::process::Process| {
-            let (marker, runtime_dir) = parse_environment(&process.environ().ok()?)?;
-            let status = process.status().ok()?;
-            Some(MarkedProcess {
-                uid: status.ruid,
-                gid: status.rgid,
-                pid: process.pid().unsigned_abs(),
-                marker,
-                runtime_dir,
-                is_session_leader: process.stat().ok()?.session == process.pid(),
-            })
-        };
-        Self(procfs::process::all_processes().into_iter().flatten().flatten().filter_map(inspect).collect())
+        Self(
+            procfs::process::all_processes()
+                .into_iter()
+                .flatten()
+                .flatten()
+                .filter_map(|process| inspect_process(&process))
+                .collect(),
+        )
     }
 
     /// Runtime folders of the nodes to which these processes belong.
@@ -93,6 +91,19 @@ impl MarkerScan {
     }
 }
 
+fn inspect_process(process: &procfs::process::Process) -> Option<MarkedProcess> {
+    let (marker, runtime_dir) = parse_environment(&process.environ().ok()?)?;
+    let status = process.status().ok()?;
+    Some(MarkedProcess {
+        uid: status.ruid,
+        gid: status.rgid,
+        pid: process.pid().unsigned_abs(),
+        marker,
+        runtime_dir,
+        is_session_leader: process.stat().ok()?.session == process.pid(),
+    })
+}
+
 /// Device and inode of a folder, as a process sees it. `None`: the folder does not exist there, or the kernel is too
 /// old to tell (before Linux 5.6).
 fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
@@ -106,8 +117,8 @@ pub type Environment = HashMap<OsString, OsString>;
 
 /// Marker in an environment, and the runtime folder of the node.
 pub fn parse_environment(vars: &Environment) -> Option<(EnvMarker, PathBuf)> {
-    let var = |name: &str| vars.get(OsStr::new(name));
-    Some((EnvMarker::parse(var("WK_INSTANCE")?.to_str()?)?, var("WK_RUNTIME")?.into()))
+    let marker = EnvMarker::parse(vars.get(OsStr::new("WK_INSTANCE"))?.to_str()?)?;
+    Some((marker, vars.get(OsStr::new("WK_RUNTIME"))?.into()))
 }
 
 /// # Errors

@@ -53,11 +53,13 @@ pub fn matches_instance(name: &str, instance: &str) -> bool {
 
 /// Checks that all names could exist on some node. The error names the first one that could not.
 pub fn validate(names: &[String]) -> Result<(), String> {
-    let is_valid =
-        |name: &String| name == "worker" || name.parse::<Daemon>().is_ok() || name.parse::<InstanceName>().is_ok();
-    let first_instance = |daemon| InstanceName { daemon, slot: 0 };
-    let invalid = names.iter().find(|name| !is_valid(name));
-    invalid.map_or(Ok(()), |name| Err(unknown_name_message(name, &valid_names(Daemon::ALL.map(first_instance)))))
+    let Some(invalid) = names.iter().find(|name| !is_valid_name(name)) else { return Ok(()) };
+    let known = valid_names(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
+    Err(unknown_name_message(invalid, &known))
+}
+
+fn is_valid_name(name: &str) -> bool {
+    name == "worker" || name.parse::<Daemon>().is_ok() || name.parse::<InstanceName>().is_ok()
 }
 
 /// Message about an unknown name, with similar names or, if there are none, all known ones. `known` lists daemons

@@ -129,11 +129,11 @@ pub(crate) async fn missing_quorum_warning(node: NodeSelector<'_>) -> Option<Str
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
     let unreachable: Vec<String> =
         reply.voters.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
-    let text =
-        format!("waits up to a minute for node {} to confirm the newest messages", unreachable.join(" and node "));
-    (reply.lacks_any_quorum() || 2 * unreachable.len() >= reply.voters.len())
-        .then_some(text)
-        .filter(|_| !unreachable.is_empty())
+    let lacks_quorum = reply.lacks_any_quorum() || 2 * unreachable.len() >= reply.voters.len();
+    if !lacks_quorum || unreachable.is_empty() {
+        return None;
+    }
+    Some(format!("waits up to a minute for node {} to confirm the newest messages", unreachable.join(" and node ")))
 }
 
 fn is_reachable(reply: &NodesReply, id: u32) -> bool {

@@ -186,9 +186,10 @@ async fn await_with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Failure> {
-    let timeout_failure =
-        || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", timeout.as_secs()));
-    let response = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
+    let Ok(response) = tokio::time::timeout(timeout, call).await else {
+        let text = format!("the plugin host does not answer within {} s", timeout.as_secs());
+        return Err(Failure::new(Exit::Unreachable, text));
+    };
     response.map(Response::into_inner).map_err(|status| {
         let exit = match status.code() {
             Code::PermissionDenied => Exit::Denied,

@@ -27,12 +27,15 @@ impl ProgramLocation {
         match self {
             Self::Folder(folder) => folder.join(name),
             Self::SiblingOf(program) => {
-                let target = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
-                let chain = std::iter::successors(Some(program.clone()), target).take(LINKS_MAX);
+                let chain = std::iter::successors(Some(program.clone()), |link| link_target(link)).take(LINKS_MAX);
                 chain.last().unwrap_or_default().with_file_name(name)
             }
         }
     }
+}
+
+fn link_target(link: &Path) -> Option<PathBuf> {
+    Some(link.parent()?.join(fs::read_link(link).ok()?))
 }
 
 /// Absolute path by which this program was executed. If it was started by its name, this is the path that the search in

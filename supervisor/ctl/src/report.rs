@@ -74,17 +74,17 @@ const TIMING_COLUMNS: [&str; 9] =
 const TIMING_OPTIONAL_COLUMNS: [&str; 4] = ["FORK+EXEC", "SHARE", "INIT", "HANDSHAKE"];
 
 fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
-    let to_cells = |row: &pb::TimingRow| {
-        let critical = if row.critical { "*" } else { "" };
-        let times =
-            [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(format_us_as_ms);
-        let cells = std::iter::once(row.name.clone())
-            .chain(times)
-            .chain([share_of_total(timing, &row.name), critical.to_owned()]);
-        TIMING_COLUMNS.into_iter().zip(cells).collect()
-    };
-    let rows: Vec<TableRow> = timing.rows.iter().map(to_cells).collect();
+    let rows: Vec<TableRow> = timing.rows.iter().map(|row| timing_row(timing, row)).collect();
     fit_columns(&rows, &TIMING_COLUMNS, &TIMING_OPTIONAL_COLUMNS, 1, width.unwrap_or(usize::MAX)).0.join("\n")
+}
+
+fn timing_row(timing: &pb::Timing, row: &pb::TimingRow) -> TableRow {
+    let critical = if row.critical { "*" } else { "" };
+    let times =
+        [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(format_us_as_ms);
+    let cells =
+        std::iter::once(row.name.clone()).chain(times).chain([share_of_total(timing, &row.name), critical.to_owned()]);
+    TIMING_COLUMNS.into_iter().zip(cells).collect()
 }
 
 /// Cells of one line, by column title.
@@ -138,20 +138,23 @@ pub fn stop_table(end: &pb::OpEnd) -> String {
 /// Steps of a dry run.
 pub fn plan_table(plan: &pb::PlanReply) -> String {
     let mut table = plain_table(&["STEP", "T+ MS", "ACTION", "BECAUSE"], 4);
-    let format_time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), format_us_as_ms);
     for (index, step) in plan.steps.iter().enumerate() {
         table.add_row(vec![
             (index + 1).to_string(),
-            format_time(step.at_us),
+            format_planned_time(step.at_us),
             step.action.clone(),
             step.because.clone(),
         ]);
     }
     if plan.total_us.is_some() && !plan.steps.is_empty() {
-        table.add_row(vec![String::new(), format_time(plan.total_us), "done".to_owned(), String::new()]);
+        table.add_row(vec![String::new(), format_planned_time(plan.total_us), "done".to_owned(), String::new()]);
     }
     let steps = if plan.steps.is_empty() { String::new() } else { format!("{}\n", table_to_string(&table)) };
     format!("{steps}{}{}", plan.summary, disconnect_warning(plan).map(|text| format!("\n{text}")).unwrap_or_default())
+}
+
+fn format_planned_time(us: Option<u64>) -> String {
+    us.map_or_else(|| "?".to_owned(), format_us_as_ms)
 }
 
 /// Warning to show if an operation disconnects clients.

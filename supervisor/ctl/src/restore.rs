@@ -192,12 +192,13 @@ fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u6
 
 /// Additional space that the first start needs to merge the databases of other nodes: the size of the largest one.
 fn merge_bytes(manifest: &Manifest) -> u64 {
-    let part_bytes = |part: &BackupPart| {
-        let folder = format!("{}/", part.folder());
-        let files = manifest.files.iter().chain(manifest.base.iter().flat_map(|base| &base.files));
-        files.filter(|file| file.name.starts_with(&folder)).map(|file| file.bytes).sum::<u64>()
-    };
-    manifest.parts.iter().map(part_bytes).max().unwrap_or(0)
+    manifest.parts.iter().map(|part| part_bytes(manifest, part)).max().unwrap_or(0)
+}
+
+fn part_bytes(manifest: &Manifest, part: &BackupPart) -> u64 {
+    let folder = format!("{}/", part.folder());
+    let files = manifest.files.iter().chain(manifest.base.iter().flat_map(|base| &base.files));
+    files.filter(|file| file.name.starts_with(&folder)).map(|file| file.bytes).sum::<u64>()
 }
 
 /// Options that accept the loss of data or protection.
@@ -305,7 +306,7 @@ fn restore(
 
 /// Security settings of the backup that will be missing at the first start.
 fn missing_security_settings(paths: &TargetPaths, marker: &RestoreMarker, settings_file: Option<&Path>) -> Vec<String> {
-    let file = settings_file.filter(|_| paths.has_no_config);
+    let file = if paths.has_no_config { settings_file } else { None };
     let loaded = wk_config::load_file(file, true, &wk_config::Inputs::default());
     let from_backup = loaded.map(|loaded| loaded.config.security_settings()).unwrap_or_default();
     let is_set = |setting: &&String| {

@@ -104,8 +104,7 @@ impl SavedConfig {
 impl ConfigOrigin {
     pub fn new(source: &ConfigSource, env: &Env) -> Self {
         let ConfigSource { file, data, runtime, .. } = source.absolute_paths();
-        let is_relevant = |name: &str| name.starts_with("WK_") && !IGNORED_ENV_VARS.iter().any(|a| name.starts_with(a));
-        let relevant = env.iter().filter(|(name, _)| is_relevant(name));
+        let relevant = env.iter().filter(|(name, _)| is_relevant_variable(name));
         let vars = relevant.map(|(name, value)| (name.to_owned(), fnv1a64(value.as_bytes()))).collect();
         Self { paths: [file, data, runtime], vars }
     }
@@ -118,6 +117,10 @@ impl ConfigOrigin {
     pub(crate) fn has_variable(&self, name: &str, value: &str) -> bool {
         self.vars.contains(&(name.to_owned(), fnv1a64(value.as_bytes())))
     }
+}
+
+fn is_relevant_variable(name: &str) -> bool {
+    name.starts_with("WK_") && !IGNORED_ENV_VARS.iter().any(|a| name.starts_with(a))
 }
 
 #[cfg(test)]

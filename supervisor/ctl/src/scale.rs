@@ -120,13 +120,16 @@ pub(crate) fn with_skipped_pools(mut failure: Failure, skipped: &[PoolResize]) -
 /// Size that was last requested: by an unfinished operation, an earlier command, or the configuration. The number of
 /// processes can differ from it, because a roll adds temporary workers, and removed workers take time to stop.
 fn requested_size(pool: &str, snapshot: &pb::Snapshot, settings: &[pb::Setting]) -> Option<u32> {
-    let size = |op: &pb::OpSummary| {
-        Some((op.op, op.names.first()?.strip_prefix(pool)?.strip_prefix('=')?.parse::<u32>().ok()?))
-    };
-    let pending = snapshot.ops.iter().filter(|op| op.kind == "scale").filter_map(size).max().map(|(_, size)| size);
+    let scale_ops = snapshot.ops.iter().filter(|op| op.kind == "scale");
+    let pending = scale_ops.filter_map(|op| op_and_size(op, pool)).max().map(|(_, size)| size);
     let overridden = snapshot.overrides.iter().find(|o| o.daemon == pool).map(|o| o.slots);
     let key = pool.replacen("worker.", "workers.", 1);
     pending.or(overridden).or_else(|| settings.iter().find(|setting| setting.key == key)?.value.parse().ok())
+}
+
+/// The number of an operation, and the size that it requests for `pool`.
+fn op_and_size(op: &pb::OpSummary, pool: &str) -> Option<(u64, u32)> {
+    Some((op.op, op.names.first()?.strip_prefix(pool)?.strip_prefix('=')?.parse::<u32>().ok()?))
 }
 
 #[cfg(test)]

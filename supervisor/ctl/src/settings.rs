@@ -37,11 +37,14 @@ pub(crate) async fn show(mut client: Client, key: Option<&str>, output: OutputFo
         reply.settings.retain(|setting| is_selected(&setting.key, wanted));
         reply.pending.retain(|change| is_selected(&change.key, wanted));
     }
-    let to_json = |setting: &pb::Setting| json!({ "key": setting.key, "value": setting.value, "source": source(setting), "overrides": setting.overruled });
-    let settings: Vec<_> = reply.settings.iter().map(to_json).collect();
+    let settings: Vec<_> = reply.settings.iter().map(setting_json).collect();
     let value =
         json!({ "file": reply.file, "settings": settings, "pending": reply.pending, "warnings": reply.warnings });
     json::print(output, &value, reply.settings.iter().map(|setting| setting.key.as_str()).collect(), || render(&reply))
+}
+
+fn setting_json(setting: &pb::Setting) -> serde_json::Value {
+    json!({ "key": setting.key, "value": setting.value, "source": source(setting), "overrides": setting.overruled })
 }
 
 /// Warning for a command that starts daemons without reading the configuration. `None`: it has no changes, or the
@@ -128,35 +131,37 @@ pub(crate) async fn reload(
     if reply.code != 0 {
         return Err(Failure::with_code(reply.code, reply.message));
     }
-    let summary = || {
-        reply.warnings.iter().fold(reply.message.clone(), |summary, warning| format!("{summary}\nwarning: {warning}"))
-    };
-    let table = || {
-        if reply.changes.is_empty() {
-            return summary();
-        }
-        let mut table = plain_table(&["KEY", "APPLIES", "READ BY"], 3);
-        for change in &reply.changes {
-            let effect = match change.effect.as_str() {
-                "live" => "at once",
-                "restart" => "after restart",
-                _ => "after supervisor restart",
-            };
-            let readers = if change.daemons.is_empty() { "supervisor".to_owned() } else { change.daemons.join(", ") };
-            table.add_row(vec![change.key.clone(), effect.to_owned(), readers]);
-        }
-        format!("{}\n{}", table_to_string(&table), summary())
-    };
     json::print(
         output,
         &json::to_value(&reply),
         reply.changes.iter().map(|change| change.key.as_str()).collect(),
-        table,
+        || render_reload(&reply),
     )?;
     if reply.op == 0 {
         return Ok(Exit::Success);
     }
     ops::run(client, Operation::Wait(reply.op), &OpOptions::default(), output).await
+}
+
+fn render_reload(reply: &pb::ReloadReply) -> String {
+    let mut summary = reply.message.clone();
+    for warning in &reply.warnings {
+        summary.push_str(&format!("\nwarning: {warning}"));
+    }
+    if reply.changes.is_empty() {
+        return summary;
+    }
+    let mut table = plain_table(&["KEY", "APPLIES", "READ BY"], 3);
+    for change in &reply.changes {
+        let effect = match change.effect.as_str() {
+            "live" => "at once",
+            "restart" => "after restart",
+            _ => "after supervisor restart",
+        };
+        let readers = if change.daemons.is_empty() { "supervisor".to_owned() } else { change.daemons.join(", ") };
+        table.add_row(vec![change.key.clone(), effect.to_owned(), readers]);
+    }
+    format!("{}\n{summary}", table_to_string(&table))
 }
 
 #[cfg(test)]

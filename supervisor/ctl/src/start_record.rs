@@ -70,7 +70,7 @@ impl StartRecord {
             runtime_dir: runtime_dir.into(),
             logs_dir: Some(config.logs_path()),
             variables: variables.collect(),
-            file_hash: (!file_lines.is_empty()).then(|| fnv1a64(file_lines.join("\n").as_bytes())),
+            file_hash: if file_lines.is_empty() { None } else { Some(fnv1a64(file_lines.join("\n").as_bytes())) },
         }
     }
 
@@ -84,22 +84,23 @@ impl StartRecord {
     }
 
     pub(crate) fn logs_dir(&self, caller_env: &Env) -> Option<PathBuf> {
-        let configured = || Some(self.paths.load(&self.env(caller_env), &[]).ok()?.values.config.logs_path());
-        self.logs_dir.clone().or_else(configured)
+        if let Some(dir) = &self.logs_dir {
+            return Some(dir.clone());
+        }
+        Some(self.paths.load(&self.env(caller_env), &[]).ok()?.values.config.logs_path())
     }
 
     /// The start as a shell command. Secrets are replaced by dots.
     pub(crate) fn command_line(&self, program: &str) -> String {
-        let quote = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
         let mut words = Vec::new();
         for (name, variable) in &self.variables {
             words.push(match variable {
-                Variable::Value(value) => format!("{name}={}", quote(value)),
+                Variable::Value(value) => format!("{name}={}", shell_quote(value)),
                 Variable::Hash(_) => format!("{name}=..."),
             });
         }
         words.push(program.to_owned());
-        words.extend(self.paths.to_args().iter().map(|arg| quote(arg)));
+        words.extend(self.paths.to_args().iter().map(|arg| shell_quote(arg)));
         words.join(" ")
     }
 
@@ -143,6 +144,10 @@ impl StartRecord {
         };
         Some(Difference::Unexpected(text))
     }
+}
+
+fn shell_quote(word: &str) -> String {
+    shlex::try_quote(word).unwrap_or_default().into_owned()
 }
 
 impl Variable {

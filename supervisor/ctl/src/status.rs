@@ -173,10 +173,16 @@ pub(crate) fn render(
     let value = json::merge(&json::status_document(snapshot), extras.to_json());
     let mut shown = extras.clone();
     // It is no problem that the api of a stopped node does not answer.
-    shown.problems.take_if(|_| snapshot.overall == "down");
-    let lines = || shown.render(layout.paint, unix_ms_u64());
+    if snapshot.overall == "down" {
+        shown.problems = None;
+    }
     json::render(output, &value, names, || {
-        format!("{}{}\n\n{}", header(), lines(), status_table::render_tree(snapshot, layout, &BTreeMap::new()))
+        format!(
+            "{}{}\n\n{}",
+            header(),
+            shown.render(layout.paint, unix_ms_u64()),
+            status_table::render_tree(snapshot, layout, &BTreeMap::new())
+        )
     })
 }
 
@@ -191,11 +197,13 @@ pub(crate) fn render_stream_item(snapshot: &pb::Snapshot, output: OutputFormat) 
 /// CPU use between two snapshots, by instance. Unit: tenths of a percent.
 fn cpu_rates(before: &pb::Snapshot, now: &pb::Snapshot) -> BTreeMap<String, u64> {
     let elapsed_ms = (now.up_ms.saturating_sub(before.up_ms)).max(1);
-    let rate = |i: &pb::InstanceStatus| {
-        let old = before.instances.iter().find(|b| b.name == i.name && b.pid == i.pid)?;
-        Some((i.name.clone(), i.cpu_ms.saturating_sub(old.cpu_ms) * 1000 / elapsed_ms))
-    };
-    now.instances.iter().filter_map(rate).collect()
+    let mut rates = BTreeMap::new();
+    for instance in &now.instances {
+        if let Some(old) = before.instances.iter().find(|old| old.name == instance.name && old.pid == instance.pid) {
+            rates.insert(instance.name.clone(), instance.cpu_ms.saturating_sub(old.cpu_ms) * 1000 / elapsed_ms);
+        }
+    }
+    rates
 }
 
 /// `wkctl top`: traffic, processes by CPU use, operations, and the last events.

@@ -48,14 +48,10 @@ impl StatusExtras {
             tokio::time::timeout(QUERY_TIMEOUT, admin.status(StatusRequest {})),
             tokio::time::timeout(QUERY_TIMEOUT, nodes.list(NodesRequest {}))
         );
-        let to_last_backup = |reply: wk_proto::cluster::v1::StatusReply| LastBackup {
-            created_at_ms: reply.backup_ms,
-            bytes: reply.backup_bytes,
-        };
         let backup = backup.ok().and_then(Result::ok);
         let cluster = cluster.ok().and_then(Result::ok);
         Self {
-            backup: backup.map(|reply| to_last_backup(reply.into_inner())),
+            backup: backup.map(|reply| to_last_backup(reply.get_ref())),
             cluster: cluster.map(tonic::Response::into_inner),
             ..Self::default()
         }
@@ -72,8 +68,7 @@ impl StatusExtras {
             value.insert("cluster".into(), json!(nodes::cluster_health_json(reply)));
         }
         if let Some(Ok(reply)) = &self.problems {
-            let to_json = |Problem { key, node, critical, title, text }: &Problem| json!({ "key": key, "node": node, "critical": critical, "title": title, "text": text });
-            value.insert("problems".into(), reply.problems.iter().map(to_json).collect());
+            value.insert("problems".into(), reply.problems.iter().map(problem_json).collect());
         }
         if let Some(error) = self.problems_error() {
             value.insert("problems_error".into(), error.into());
@@ -103,16 +98,22 @@ impl StatusExtras {
             }
             // This node may see a fault that the serving node does not, such as a broken link to a third node.
             let unlisted = reply.problems.iter().filter(|seen| problems.iter().all(|listed| listed.node != seen.node));
-            unlisted.for_each(|problem| push_line(&nodes::format_problem(problem), false));
+            for problem in unlisted {
+                push_line(&nodes::format_problem(problem), false);
+            }
         }
-        problems.iter().for_each(|problem| push_line(&format_problem(problem), false));
+        for problem in problems {
+            push_line(&format_problem(problem), false);
+        }
         if let Some(error) = error {
             push_line(&format!("Problems may be missing here: {error}."), false);
         }
         if let Some((text, is_healthy)) = self.backup.map(|last_backup| last_backup.status_line(now_ms)) {
             push_line(&text, is_healthy);
         }
-        self.units_warning.iter().for_each(|warning| push_line(warning, false));
+        if let Some(warning) = &self.units_warning {
+            push_line(warning, false);
+        }
         lines
     }
 
@@ -135,6 +136,14 @@ impl StatusExtras {
     fn multi_node_cluster(&self) -> Option<&NodesReply> {
         self.cluster.as_ref().filter(|reply| !reply.summary.is_empty())
     }
+}
+
+fn to_last_backup(reply: &wk_proto::cluster::v1::StatusReply) -> LastBackup {
+    LastBackup { created_at_ms: reply.backup_ms, bytes: reply.backup_bytes }
+}
+
+fn problem_json(Problem { key, node, critical, title, text }: &Problem) -> Value {
+    json!({ "key": key, "node": node, "critical": critical, "title": title, "text": text })
 }
 
 /// Asks the api of the serving node, which also shows the manager.

@@ -117,7 +117,7 @@ pub(crate) fn render_flat(snapshot: &pb::Snapshot, layout: Layout, rates: &CpuRa
 
 fn draw(rows: &[TableRow], layout: Layout, columns: &[&'static str], optional: &[&'static str]) -> String {
     let optional = if layout.wide { &[] } else { optional };
-    let width = layout.width.filter(|_| !layout.wide).unwrap_or(usize::MAX);
+    let width = if layout.wide { usize::MAX } else { layout.width.unwrap_or(usize::MAX) };
     let (mut lines, visible) = fit_columns(rows, columns, optional, columns.len(), width);
     if !visible.contains(&"WHY") {
         lines = with_reasons_below(lines, rows, width);
@@ -151,9 +151,12 @@ const COLORED_STATES: [&str; 12] = [
 /// Colours the state in a line. The state is also a word, so no information depends on colour. Reasons below their
 /// lines stay plain.
 fn colorize_state(line: &str, paint: Paint) -> String {
-    let is_reason = line.starts_with(REASON_INDENT);
-    let state = line.split_whitespace().find(|word| COLORED_STATES.contains(word)).filter(|_| !is_reason);
-    state.map_or_else(|| line.to_owned(), |word| line.replacen(word, &paint.for_state(word, word), 1))
+    if !line.starts_with(REASON_INDENT)
+        && let Some(state) = line.split_whitespace().find(|word| COLORED_STATES.contains(word))
+    {
+        return line.replacen(state, &paint.for_state(state, state), 1);
+    }
+    line.to_owned()
 }
 
 fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<TableRow> {
@@ -187,23 +190,23 @@ fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<TableRow> {
 
 /// Components of an instance.
 fn component_rows(instance: &pb::InstanceStatus) -> Vec<TableRow> {
+    instance.components.iter().map(|component| component_row(instance, component)).collect()
+}
+
+fn component_row(instance: &pb::InstanceStatus, component: &pb::Component) -> TableRow {
     // If a ready daemon gives no reason why a component is not serving, the configuration does not use that component.
-    let state = |component: &pb::Component| match (
-        component.serving,
-        instance.state() == State::Ready && component.why.is_empty(),
-    ) {
-        (true, _) => "serving".to_owned(),
-        (false, true) => "not used".to_owned(),
-        (false, false) => "not serving".to_owned(),
+    let state = if component.serving {
+        "serving"
+    } else if instance.state() == State::Ready && component.why.is_empty() {
+        "not used"
+    } else {
+        "not serving"
     };
-    let to_row = |component: &pb::Component| {
-        TableRow::from([
-            ("NAME", format!("   · {}", component.name)),
-            ("STATE", state(component)),
-            ("WHY", component.why.clone()),
-        ])
-    };
-    instance.components.iter().map(to_row).collect()
+    TableRow::from([
+        ("NAME", format!("   · {}", component.name)),
+        ("STATE", state.to_owned()),
+        ("WHY", component.why.clone()),
+    ])
 }
 
 fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
@@ -250,12 +253,22 @@ fn restarts_text(instances: &[pb::InstanceStatus]) -> String {
 /// Text about an instance: why it is not ready, or what is unusual about a ready one.
 pub(crate) fn instance_reason(instance: &pb::InstanceStatus) -> String {
     let mut parts: Vec<String> = Vec::new();
-    parts.extend((!instance.why.is_empty()).then(|| instance.why.clone()));
+    if !instance.why.is_empty() {
+        parts.push(instance.why.clone());
+    }
     // During a backoff, the reason names the crash loop already.
-    parts.extend((instance.crash_loop && instance.state() != State::Backoff).then(|| "crash loop".to_owned()));
-    parts.extend((instance.held && !instance.why.contains(ON_HOLD_REASON)).then(|| ON_HOLD_REASON.to_owned()));
-    parts.extend((!instance.means_why.is_empty()).then(|| format!("uses {}: {}", instance.means, instance.means_why)));
-    parts.extend(is_gateway_full(instance).then(|| GATEWAY_FULL_MESSAGE.to_owned()));
+    if instance.crash_loop && instance.state() != State::Backoff {
+        parts.push("crash loop".to_owned());
+    }
+    if instance.held && !instance.why.contains(ON_HOLD_REASON) {
+        parts.push(ON_HOLD_REASON.to_owned());
+    }
+    if !instance.means_why.is_empty() {
+        parts.push(format!("uses {}: {}", instance.means, instance.means_why));
+    }
+    if is_gateway_full(instance) {
+        parts.push(GATEWAY_FULL_MESSAGE.to_owned());
+    }
     if !instance.pending_restart.is_empty() {
         parts.push(format!("pending restart: {} changed", instance.pending_restart.join(" and ")));
     }

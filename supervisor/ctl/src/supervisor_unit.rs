@@ -20,11 +20,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether the unit would start the node that the options select.
 pub(crate) fn is_selected(node: NodeSelector<'_>) -> bool {
-    let is_installed_node =
-        |id: u16| installation::load_config().is_ok_and(|config| config.cluster.node_id.configured() == Some(id));
     node.runtime.is_none_or(|dir| dir == Path::new(RUNTIME_BASE))
         && node.id.is_none_or(is_installed_node)
         && UnitStates::query().effective_mode() == SystemdMode::Supervised
+}
+
+fn is_installed_node(id: u16) -> bool {
+    installation::load_config().is_ok_and(|config| config.cluster.node_id.configured() == Some(id))
 }
 
 /// Starts the unit, and waits until its required daemons are ready. Returns the pid of the supervisor.
@@ -34,7 +36,6 @@ pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure
         // reason.
         drop(systemctl::capture_output("systemctl", &["reset-failed", SUPERVISOR_UNIT]));
     }
-    let numeric_property = |property| systemctl::property(SUPERVISOR_UNIT, property).ok()?.parse::<u32>().ok();
     match systemctl::run(&["start", SUPERVISOR_UNIT], op_options, "journalctl -u wukongim -e").await {
         Err(failure)
             if failure.code == Exit::Incomplete.code()
@@ -47,6 +48,10 @@ pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure
         }
         started => started.map(|()| numeric_property("MainPID")),
     }
+}
+
+fn numeric_property(property: &str) -> Option<u32> {
+    systemctl::property(SUPERVISOR_UNIT, property).ok()?.parse::<u32>().ok()
 }
 
 /// Waits until the supervisor has exited, so that the next `wkctl start` starts another one instead of calling this

@@ -88,8 +88,8 @@ async fn show_status(names: &[String], layout: Layout, output: OutputFormat, env
     } else {
         StatusExtras::default()
     };
-    extras.units_warning =
-        systemd_mode::boot_warning((snapshot.overall != "down").then_some(SystemdMode::UnitPerDaemon));
+    let running_mode = if snapshot.overall == "down" { None } else { Some(SystemdMode::UnitPerDaemon) };
+    extras.units_warning = systemd_mode::boot_warning(running_mode);
     writeln!(io::stdout(), "{}", render_status(&snapshot, layout, output, &extras))?;
     Ok(status::exit_code(&snapshot, !names.is_empty()))
 }

@@ -41,13 +41,6 @@ impl SystemdMode {
 
 /// Warning and advice if both modes are enabled, or if a boot would replace the running mode by the other one.
 pub fn boot_conflict(enabled: &[SystemdMode], running: Option<SystemdMode>) -> Option<(String, String)> {
-    let disable_other = |mode: SystemdMode| {
-        format!(
-            "systemctl disable {}",
-            if mode == SystemdMode::Supervised { SystemdMode::UnitPerDaemon } else { SystemdMode::Supervised }
-                .unit_name()
-        )
-    };
     match (enabled, running) {
         ([_, _], _) => {
             let text = format!("{SUPERVISOR_UNIT} and {TARGET_UNIT} are both enabled, so a boot may start either");
@@ -60,6 +53,14 @@ pub fn boot_conflict(enabled: &[SystemdMode], running: Option<SystemdMode>) -> O
         }
         _ => None,
     }
+}
+
+/// The command that disables the other mode.
+fn disable_other(mode: SystemdMode) -> String {
+    format!(
+        "systemctl disable {}",
+        if mode == SystemdMode::Supervised { SystemdMode::UnitPerDaemon } else { SystemdMode::Supervised }.unit_name()
+    )
 }
 
 /// Line for the status of a node that runs in this mode.
@@ -95,10 +96,14 @@ impl UnitStates {
         let is_running = |unit_filter: fn(&str) -> bool| {
             self.any_has_property(unit_filter, "ActiveState", &["active", "activating", "deactivating", "reloading"])
         };
-        match () {
-            () if is_running(|unit| unit == TARGET_UNIT) => Some(SystemdMode::UnitPerDaemon),
-            () if is_running(|unit| unit == SUPERVISOR_UNIT) => Some(SystemdMode::Supervised),
-            () => is_running(is_daemon_unit).then_some(SystemdMode::UnitPerDaemon),
+        if is_running(|unit| unit == TARGET_UNIT) {
+            Some(SystemdMode::UnitPerDaemon)
+        } else if is_running(|unit| unit == SUPERVISOR_UNIT) {
+            Some(SystemdMode::Supervised)
+        } else if is_running(is_daemon_unit) {
+            Some(SystemdMode::UnitPerDaemon)
+        } else {
+            None
         }
     }
 

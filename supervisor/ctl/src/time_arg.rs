@@ -41,10 +41,11 @@ fn parse_timestamp(text: &str, zone: &impl TimeZone) -> Option<i64> {
     if let Some(time) = offset_formats.into_iter().find_map(|format| DateTime::parse_from_str(&text, format).ok()) {
         return Some(time.timestamp_millis());
     }
-    let day = || NaiveDate::parse_from_str(&text, "%Y-%m-%d").ok().map(|day| day.and_time(NaiveTime::MIN));
     let local_formats = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
-    let naive =
-        local_formats.into_iter().find_map(|format| NaiveDateTime::parse_from_str(&text, format).ok()).or_else(day)?;
+    let naive = local_formats
+        .into_iter()
+        .find_map(|format| NaiveDateTime::parse_from_str(&text, format).ok())
+        .or_else(|| parse_day(&text))?;
     if without_utc_suffix.is_some() {
         return Some(naive.and_utc().timestamp_millis());
     }
@@ -53,6 +54,10 @@ fn parse_timestamp(text: &str, zone: &impl TimeZone) -> Option<i64> {
     let local_millis = |naive: NaiveDateTime| Some(zone.from_local_datetime(&naive).earliest()?.timestamp_millis());
     local_millis(naive)
         .or_else(|| Some(local_millis(naive - TimeDelta::hours(1))? + TimeDelta::hours(1).num_milliseconds()))
+}
+
+fn parse_day(text: &str) -> Option<NaiveDateTime> {
+    NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().map(|day| day.and_time(NaiveTime::MIN))
 }
 
 #[cfg(test)]

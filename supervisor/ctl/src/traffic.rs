@@ -51,10 +51,18 @@ impl Sample {
     }
 
     fn format_line(&self, before: &Self) -> String {
-        let or_dash = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), format_thousands);
-        let rates = MESSAGE_COUNTERS.map(|(counter, label)| format!("{} {label}", or_dash(self.rate(before, counter))));
-        format!("clients {}   messages/s: {}", or_dash(self.values.get(CLIENTS_METRIC).copied()), rates.join(", "))
+        let rates =
+            MESSAGE_COUNTERS.map(|(counter, label)| format!("{} {label}", format_or_dash(self.rate(before, counter))));
+        format!(
+            "clients {}   messages/s: {}",
+            format_or_dash(self.values.get(CLIENTS_METRIC).copied()),
+            rates.join(", ")
+        )
     }
+}
+
+fn format_or_dash(number: Option<u64>) -> String {
+    number.map_or_else(|| "–".to_owned(), format_thousands)
 }
 
 /// Measures the traffic between its calls.

@@ -40,13 +40,9 @@ impl BaseCheck {
     /// Compares the manifests.
     pub(super) fn new(base: &BackupFile, increment: &Manifest) -> Result<Self, Failure> {
         check_increment_base(&base.manifest, increment).map_err(|_| mismatch_failure(&base.path))?;
-        let is_shared = |folder: &Path| {
-            let mut needed = increment.base.iter().flat_map(|base| &base.files);
-            needed.any(|file| Path::new(&file.name).parent() == Some(folder))
-        };
         let in_base = id_offsets(&base.manifest)?;
         let mut ids = Vec::new();
-        for (folder, offset) in id_offsets(increment)?.into_iter().filter(|(folder, _)| is_shared(folder)) {
+        for (folder, offset) in id_offsets(increment)?.into_iter().filter(|(folder, _)| is_shared(increment, folder)) {
             let found = in_base.iter().find(|(other, _)| *other == folder);
             let (_, base_offset) = found.ok_or_else(|| mismatch_failure(&base.path))?;
             let mut id = [0; ID_RECORD_BYTES];
@@ -67,6 +63,12 @@ impl BaseCheck {
             false => Err(mismatch_failure(&self.path)),
         }
     }
+}
+
+/// Whether the increment needs files of this folder from its base.
+fn is_shared(increment: &Manifest, folder: &Path) -> bool {
+    let mut needed = increment.base.iter().flat_map(|base| &base.files);
+    needed.any(|file| Path::new(&file.name).parent() == Some(folder))
 }
 
 /// Folder of each database in a backup, with the offset of its id.

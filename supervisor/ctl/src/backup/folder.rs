@@ -61,9 +61,6 @@ pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Op
 
 /// Complete backups in a folder, newest first. Those of a rescue do not count, and are never deleted.
 fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
-    let is_backup_file = |entry: &fs::DirEntry| {
-        entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file())
-    };
     let mut found: Vec<BackupFile> = fs::read_dir(folder)?
         .flatten()
         .filter(is_backup_file)
@@ -74,10 +71,13 @@ fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
     Ok(found)
 }
 
+fn is_backup_file(entry: &fs::DirEntry) -> bool {
+    entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file())
+}
+
 /// Finds the full backup for `--since`. If `path` is a folder, this is the newest one of the node in it.
 pub(super) fn find_full_backup(path: &Path, node: u32) -> Result<BackupFile, Failure> {
     let is_own = |backup: &BackupFile| u32::from(backup.manifest.node) == node;
-    let usage_failure = |text: String| Failure::new(Exit::Usage, text);
     if path.is_dir() {
         let found = list_backups(path)
             .map_err(|err| io_failure(path, &err))?
@@ -108,6 +108,10 @@ pub(super) fn find_full_backup(path: &Path, node: u32) -> Result<BackupFile, Fai
     }
 }
 
+fn usage_failure(text: String) -> Failure {
+    Failure::new(Exit::Usage, text)
+}
+
 /// Deletes incomplete files of killed runs.
 pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)?.flatten() {
@@ -121,17 +125,9 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
 /// Deletes incomplete files of killed runs. Then deletes old backups of the same node as `newest`, so that
 /// `keep_count` are left. Returns the deleted backups.
 pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
-    let delete_failure = |path: &Path, err: &io::Error| {
-        let text = format!(
-            "{} is complete, but an older one could not be deleted: {}: {err}",
-            newest.display(),
-            path.display()
-        );
-        Failure::new(Exit::Incomplete, text)
-    };
-    remove_partial_files(folder).map_err(|err| delete_failure(folder, &err))?;
+    remove_partial_files(folder).map_err(|err| delete_failure(newest, folder, &err))?;
     let Some(keep_count) = keep_count else { return Ok(Vec::new()) };
-    let found = list_backups(folder).map_err(|err| delete_failure(folder, &err))?;
+    let found = list_backups(folder).map_err(|err| delete_failure(newest, folder, &err))?;
     let origin = |backup: &BackupFile| (backup.manifest.cluster.clone(), backup.manifest.node);
     let Some(own) = found.iter().find(|backup| backup.path == newest).map(origin) else { return Ok(Vec::new()) };
     let mut backups: Vec<BackupFile> = found.into_iter().filter(|backup| origin(backup) == own).collect();
@@ -139,27 +135,38 @@ pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Re
     backups.sort_by_key(|backup| backup.path != newest);
     let expired = select_expired(&backups, usize::try_from(keep_count).unwrap_or(usize::MAX));
     for path in &expired {
-        fs::remove_file(path).map_err(|err| delete_failure(path, &err))?;
+        fs::remove_file(path).map_err(|err| delete_failure(newest, path, &err))?;
     }
     Ok(expired)
+}
+
+fn delete_failure(newest: &Path, path: &Path, err: &io::Error) -> Failure {
+    let text =
+        format!("{} is complete, but an older one could not be deleted: {}: {err}", newest.display(), path.display());
+    Failure::new(Exit::Incomplete, text)
 }
 
 /// Selects the backups to delete, so that `keep_count` are left. `backups`: newest first. A full backup also stays
 /// while one of the kept increments needs it. An increment whose full backup is gone does not count.
 fn select_expired(backups: &[BackupFile], keep_count: usize) -> Vec<PathBuf> {
-    let base_time_ms = |backup: &BackupFile| backup.manifest.base.as_ref().map(|base| base.created_at_ms);
     let has_full_backup = |created_at_ms: u64| {
         backups.iter().any(|backup| backup.manifest.created_at_ms == created_at_ms && base_time_ms(backup).is_none())
     };
     let retained: Vec<&BackupFile> =
         backups.iter().filter(|backup| base_time_ms(backup).is_none_or(has_full_backup)).take(keep_count).collect();
-    let oldest_ms = retained.iter().map(|backup| backup.manifest.created_at_ms).min();
-    let Some(oldest_ms) = oldest_ms.filter(|_| retained.len() == keep_count) else { return Vec::new() };
+    if retained.len() != keep_count {
+        return Vec::new();
+    }
+    let Some(oldest_ms) = retained.iter().map(|backup| backup.manifest.created_at_ms).min() else { return Vec::new() };
     let is_needed = |created_at_ms: u64| retained.iter().any(|backup| base_time_ms(backup) == Some(created_at_ms));
     let expired = backups
         .iter()
         .filter(|backup| backup.manifest.created_at_ms < oldest_ms && !is_needed(backup.manifest.created_at_ms));
     expired.map(|backup| backup.path.clone()).collect()
+}
+
+fn base_time_ms(backup: &BackupFile) -> Option<u64> {
+    backup.manifest.base.as_ref().map(|base| base.created_at_ms)
 }
 
 #[cfg(test)]

@@ -111,18 +111,24 @@ fn scale_syntax_hint(words: &[&str]) -> Option<String> {
 
 fn unknown_command_hint(name: &str) -> String {
     let input = name.to_ascii_lowercase();
-    let commands = || COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
     let distance =
         |command: &str| if command.starts_with(&input) { 0 } else { strsim::damerau_levenshtein(command, &input) };
-    let min_distance = commands().map(distance).min().filter(|edits| *edits <= EDIT_DISTANCE_MAX.min(input.len() / 2));
+    let min_distance =
+        command_names().map(distance).min().filter(|edits| *edits <= EDIT_DISTANCE_MAX.min(input.len() / 2));
     let suggested: Vec<&str> = match SYNONYMS.iter().find(|(words, _)| words.contains(&input.as_str())) {
         Some((_, command)) => vec![command],
-        None => commands().filter(|command| !input.is_empty() && Some(distance(command)) == min_distance).collect(),
+        None => {
+            command_names().filter(|command| !input.is_empty() && Some(distance(command)) == min_distance).collect()
+        }
     };
     if suggested.is_empty() {
         return format!("there is no command {name:?}; `wkctl --help` lists the commands");
     }
     format!("there is no command {name:?}, did you mean `wkctl {}`?", suggested.join("` or `wkctl "))
+}
+
+fn command_names() -> impl Iterator<Item = &'static str> {
+    COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied())
 }
 
 #[cfg(test)]

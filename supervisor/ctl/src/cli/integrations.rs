@@ -85,7 +85,6 @@ impl PluginCommand {
     /// Converts a command about stored messages into the matching webhook command. Plugins receive stored messages like
     /// webhooks do.
     pub(crate) fn to_webhook_command(&self) -> Option<WebhookCommand> {
-        let endpoint_name = |plugin: &str| format!("plugin:{plugin}");
         Some(match self {
             Self::Dead { plugin, forget } => WebhookCommand::Dead { webhook: endpoint_name(plugin), forget: *forget },
             Self::RetryDead { plugin } => WebhookCommand::RetryDead { webhook: endpoint_name(plugin) },
@@ -94,6 +93,10 @@ impl PluginCommand {
             _ => return None,
         })
     }
+}
+
+fn endpoint_name(plugin: &str) -> String {
+    format!("plugin:{plugin}")
 }
 
 /// Commands about one webhook.

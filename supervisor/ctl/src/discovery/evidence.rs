@@ -154,7 +154,7 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
     }
     let pid = fs::read_to_string(&lock).ok()?.trim().strip_prefix("pid ")?.parse().ok()?;
     let lock = fs::canonicalize(lock).ok()?;
-    open_files(pid).any(|file| file == lock).then_some(pid)
+    if open_files(pid).any(|file| file == lock) { Some(pid) } else { None }
 }
 
 /// Runtime folder of the supervisor with this pid, which has the lock file in it open. `None` if this user cannot see

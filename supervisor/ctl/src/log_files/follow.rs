@@ -53,7 +53,6 @@ impl LogTail {
     /// Whether the open file was replaced or emptied, so that nothing will be added at this position.
     fn is_rotated(&mut self) -> bool {
         let Ok(metadata) = fs::metadata(&self.path) else { return false };
-        let inode_and_offset = |file: &mut File| Some((file.metadata().ok()?.ino(), file.stream_position().ok()?));
         metadata.len() > 0
             && self
                 .file
@@ -61,6 +60,10 @@ impl LogTail {
                 .and_then(inode_and_offset)
                 .is_none_or(|(inode, offset)| inode != metadata.ino() || offset > metadata.len())
     }
+}
+
+fn inode_and_offset(file: &mut File) -> Option<(u64, u64)> {
+    Some((file.metadata().ok()?.ino(), file.stream_position().ok()?))
 }
 
 /// Removes control characters, so that a daemon cannot send them to the terminal of a reader.

@@ -49,11 +49,14 @@ struct LevelFilter {
 impl LevelFilter {
     /// The selected lines, each with its time.
     fn select(&mut self, lines: Vec<String>) -> Vec<(Duration, pb::LogLine)> {
-        let select = |text: String| {
+        let mut selected = Vec::new();
+        for text in lines {
             let header = self.header.update(&text);
-            (header.level >= self.level).then(|| (header.time, pb::LogLine { instance: self.instance.clone(), text }))
-        };
-        lines.into_iter().filter_map(select).collect()
+            if header.level >= self.level {
+                selected.push((header.time, pb::LogLine { instance: self.instance.clone(), text }));
+            }
+        }
+        selected
     }
 }
 

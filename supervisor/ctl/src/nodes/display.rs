@@ -15,39 +15,7 @@ const IN_FLIGHT_ENTRIES_MAX: u64 = 100;
 
 /// Values for programs.
 pub(super) fn nodes_json(reply: &NodesReply) -> Value {
-    let node_json = |node: &NodeState| {
-        json!({
-            "id": node.id,
-            "address": node.address,
-            "zone": Some(&node.zone).filter(|zone| !zone.is_empty()),
-            "state": state_label(node),
-            "drained": node.drained,
-            "serves": node.id == reply.serving_node,
-            "homes": node.home_shards,
-            "copies": node.replica_shards,
-            "down": node.down,
-            "replacement": node.replacement.as_ref().map(|note| note.code.trim_start_matches("replacement_")),
-            "silent_ms": node.silent_ms,
-            "clock_ms": node.clock_ms,
-            "version": node.version,
-            "entries_behind": node.lag_entries,
-            "groups_missing": node.groups_missing,
-            "groups": node.groups,
-            "waits_for": node.waits_for,
-            "settings_unlike": node.differing_keys,
-            "cannot_store": node.cannot_store,
-            "damaged": node.damaged,
-            "lacks": node.lost_entries,
-            "troubles": node.process_problems,
-            "takes_clients": !node.no_clients,
-            "lease_expiries": node.lease_expiries.as_ref().map(|expiries| json!({
-                "count": expiries.count,
-                "last_at_ms": expiries.last_at_ms,
-                "last_cause": expiries.last_cause.as_ref().map(|cause| &cause.text),
-            })),
-        })
-    };
-    let nodes: Vec<Value> = reply.nodes.iter().map(node_json).collect();
+    let nodes: Vec<Value> = reply.nodes.iter().map(|node| node_json(node, reply)).collect();
     let value = json!({
         "node": reply.node,
         "features": reply.features,
@@ -61,16 +29,41 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
     json::merge(&json::merge(&value, copies::to_json(reply)), cluster_health_json(reply))
 }
 
+fn node_json(node: &NodeState, reply: &NodesReply) -> Value {
+    json!({
+        "id": node.id,
+        "address": node.address,
+        "zone": Some(&node.zone).filter(|zone| !zone.is_empty()),
+        "state": state_label(node),
+        "drained": node.drained,
+        "serves": node.id == reply.serving_node,
+        "homes": node.home_shards,
+        "copies": node.replica_shards,
+        "down": node.down,
+        "replacement": node.replacement.as_ref().map(|note| note.code.trim_start_matches("replacement_")),
+        "silent_ms": node.silent_ms,
+        "clock_ms": node.clock_ms,
+        "version": node.version,
+        "entries_behind": node.lag_entries,
+        "groups_missing": node.groups_missing,
+        "groups": node.groups,
+        "waits_for": node.waits_for,
+        "settings_unlike": node.differing_keys,
+        "cannot_store": node.cannot_store,
+        "damaged": node.damaged,
+        "lacks": node.lost_entries,
+        "troubles": node.process_problems,
+        "takes_clients": !node.no_clients,
+        "lease_expiries": node.lease_expiries.as_ref().map(|expiries| json!({
+            "count": expiries.count,
+            "last_at_ms": expiries.last_at_ms,
+            "last_cause": expiries.last_cause.as_ref().map(|cause| &cause.text),
+        })),
+    })
+}
+
 /// State of the cluster, for programs.
 pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
-    let problem_json = |problem: &NodeProblem| {
-        let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
-        json!({ "node": problem.node, "kind": kind, "text": problem.text })
-    };
-    let outage_json = |outage: &ShardOutage| {
-        let cause = outage.cause().as_str_name().trim_start_matches("OUTAGE_CAUSE_").to_ascii_lowercase();
-        json!({ "shards": outage.shards, "cause": cause, "nodes": outage.nodes, "text": outage.text })
-    };
     json!({
         "outages": reply.outages.iter().map(outage_json).collect::<Vec<_>>(),
         "outlook": reply.summary,
@@ -79,6 +72,16 @@ pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
         "nothing_stored": reply.write_blocker,
         "troubles": reply.problems.iter().map(problem_json).collect::<Vec<_>>(),
     })
+}
+
+fn problem_json(problem: &NodeProblem) -> Value {
+    let kind = problem.kind().as_str_name().trim_start_matches("TROUBLE_KIND_").to_ascii_lowercase();
+    json!({ "node": problem.node, "kind": kind, "text": problem.text })
+}
+
+fn outage_json(outage: &ShardOutage) -> Value {
+    let cause = outage.cause().as_str_name().trim_start_matches("OUTAGE_CAUSE_").to_ascii_lowercase();
+    json!({ "shards": outage.shards, "cause": cause, "nodes": outage.nodes, "text": outage.text })
 }
 
 /// Text about a problem of a node.
@@ -118,7 +121,6 @@ fn replica_status(node: &NodeState) -> String {
 }
 
 fn node_row(node: &NodeState, reply: &NodesReply) -> TableRow {
-    let or_dash = |text: &str| if text.is_empty() { "-" } else { text }.to_owned();
     let state = match node.silent_ms.filter(|silent_ms| *silent_ms > UNREACHABLE_AFTER_MS) {
         Some(silent_ms) => format!("unreachable {}", format_duration(silent_ms)),
         None if node.down && node.silent_ms.is_some() => "marked down".to_owned(),
@@ -136,6 +138,10 @@ fn node_row(node: &NodeState, reply: &NodesReply) -> TableRow {
         ("VERSION", or_dash(&node.version)),
         ("ZONE", or_dash(&node.zone)),
     ])
+}
+
+fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.to_owned()
 }
 
 /// One line for each node. A narrow terminal loses minor columns, but only those that are equal for all nodes.
@@ -159,10 +165,7 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
     let mut text = render_rows(reply, width);
     reply.problems.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
     for node in &reply.nodes {
-        let is_reported = |reason: &&String| {
-            reply.problems.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()))
-        };
-        for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
+        for reason in node.waits_for.iter().filter(|reason| !is_reported(reply, node, reason)) {
             text.push_str(&format!("\nnode {}: {reason}", node.id));
         }
         for note in node.notes(unix_ms(), format_duration) {
@@ -205,4 +208,8 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         );
     }
     text
+}
+
+fn is_reported(reply: &NodesReply, node: &NodeState, reason: &str) -> bool {
+    reply.problems.iter().any(|problem| problem.node == node.id && problem.text.contains(reason))
 }

@@ -46,17 +46,18 @@ fn render(reply: &ClusterEventsReply, paint: Paint, width: Option<usize>) -> Str
     if reply.events.is_empty() {
         return format!("{}.", reply.disabled.as_deref().unwrap_or("No events"));
     }
-    let format_event = |event: &ClusterEvent| {
-        let severity = if event.kind().is_critical() { paint.error("critical") } else { "info    ".to_owned() };
-        let mut words = vec![format!("{}  {severity} ", format_utc(event.at_ms))];
-        words.extend(event.description.iter().flat_map(|text| text.split_whitespace()).map(str::to_owned));
-        screen::wrap_parts(&words, " ", INDENT, width)
-    };
-    let mut lines: Vec<String> = reply.events.iter().map(format_event).collect();
+    let mut lines: Vec<String> = reply.events.iter().map(|event| format_event(event, paint, width)).collect();
     if let Some(index) = reply.events.iter().position(|event| event.seq == 0) {
         lines.insert(index, "\nSeen only by this node, which has no quorum:".to_owned());
     }
     lines.join("\n")
+}
+
+fn format_event(event: &ClusterEvent, paint: Paint, width: Option<usize>) -> String {
+    let severity = if event.kind().is_critical() { paint.error("critical") } else { "info    ".to_owned() };
+    let mut words = vec![format!("{}  {severity} ", format_utc(event.at_ms))];
+    words.extend(event.description.iter().flat_map(|text| text.split_whitespace()).map(str::to_owned));
+    screen::wrap_parts(&words, " ", INDENT, width)
 }
 
 #[cfg(test)]

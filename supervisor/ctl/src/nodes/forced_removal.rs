@@ -135,17 +135,18 @@ fn describe_result(ids: &[u32], done: &ForceRemoveReply) -> String {
 }
 
 fn to_json(ids: &[u32], done: &ForceRemoveReply) -> Value {
-    let shard_json = |restarted: &RestartedShard| {
-        json!({
-            "shard": restarted.shard,
-            "node": restarted.node,
-            "newest_message_ms": restarted.newest_message_ms,
-            "missing_entries": restarted.missing_entries,
-            "last_contact_ms": (restarted.last_contact_ms > 0).then_some(restarted.last_contact_ms),
-        })
-    };
     let shards: Vec<Value> = done.shards.iter().map(shard_json).collect();
     json!({"removed": ids, "restarted_shards": shards, "unreachable": done.unreachable})
+}
+
+fn shard_json(restarted: &RestartedShard) -> Value {
+    json!({
+        "shard": restarted.shard,
+        "node": restarted.node,
+        "newest_message_ms": restarted.newest_message_ms,
+        "missing_entries": restarted.missing_entries,
+        "last_contact_ms": (restarted.last_contact_ms > 0).then_some(restarted.last_contact_ms),
+    })
 }
 
 #[cfg(test)]

@@ -133,10 +133,15 @@ fn shard_count(reply: &NodesReply, id: u32) -> u32 {
 
 /// Number of shards that a drained node has yet to hand over. 0 if no other node can take them.
 pub(super) fn movable_shards(reply: &NodesReply, id: u32) -> u32 {
-    let can_take_shards = |node: &NodeState| {
-        node.id != id && state_label(node) == "up" && !node.down && !node.drained && node.cannot_store.is_empty()
-    };
-    if reply.distributed && reply.nodes.iter().any(can_take_shards) { shard_count(reply, id) } else { 0 }
+    if reply.distributed && reply.nodes.iter().any(|node| node.id != id && can_take_shards(node)) {
+        shard_count(reply, id)
+    } else {
+        0
+    }
+}
+
+fn can_take_shards(node: &NodeState) -> bool {
+    state_label(node) == "up" && !node.down && !node.drained && node.cannot_store.is_empty()
 }
 
 pub(super) fn drained_message(reply: &NodesReply, id: u32) -> String {

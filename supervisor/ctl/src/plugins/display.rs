@@ -25,13 +25,6 @@ pub(super) fn state_label(plugin: &pb::Plugin) -> &'static str {
 
 /// Values for programs. This is a stable schema: fields are added, but never renamed or removed.
 pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
-    let calls_json = |calls: &pb::Calls| {
-        json!({
-            "method": calls.method, "calls": calls.calls, "failed": calls.failed, "median_us": calls.median_us,
-                "p99_us": calls.p99_us,
-            "waiting": calls.waiting, "dropped": calls.dropped, "paused": calls.paused,
-        })
-    };
     json!({
         "no": plugin.no, "file": plugin.name, "state": state_label(plugin), "version": plugin.version,
             "methods": plugin.methods,
@@ -40,6 +33,13 @@ pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
         "last_error": plugin.last_error, "external": plugin.external,
             "calls": plugin.calls.iter().map(calls_json).collect::<Vec<_>>(),
         "log": log_lines, "failing": plugin.failing,
+    })
+}
+
+fn calls_json(calls: &pb::Calls) -> Value {
+    json!({
+        "method": calls.method, "calls": calls.calls, "failed": calls.failed, "median_us": calls.median_us,
+        "p99_us": calls.p99_us, "waiting": calls.waiting, "dropped": calls.dropped, "paused": calls.paused,
     })
 }
 
@@ -81,10 +81,13 @@ pub(super) fn render_table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, 
         for calls in plugin.calls.iter().filter(|calls| calls.dropped > 0) {
             text.push_str(&format!("\n  ↳ {}: {} dropped, {} waiting", calls.method, calls.dropped, calls.waiting));
         }
-        let truncate = |line: &String| {
-            screen::width().map_or_else(|| line.clone(), |width| screen::truncate(line, width.saturating_sub(4)))
-        };
-        log.iter().filter(|line| !line.is_empty()).for_each(|line| text.push_str(&format!("\n  │ {}", truncate(line))));
+        for line in log.iter().filter(|line| !line.is_empty()) {
+            let shown = match screen::width() {
+                Some(width) => screen::truncate(line, width.saturating_sub(4)),
+                None => line.clone(),
+            };
+            text.push_str(&format!("\n  │ {shown}"));
+        }
     }
     text
 }
@@ -104,11 +107,6 @@ pub(super) fn render_settings(plugin: &pb::Plugin, config: &Map<String, Value>) 
         return format!("{} has nothing to configure", plugin_name(plugin));
     }
     let mut table = plain_table(&["KEY", "TYPE", "VALUE", "MEANING"], 4);
-    let format_value = |value: Option<&Value>| match value {
-        None => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(other) => other.to_string(),
-    };
     for field in &plugin.template {
         table.add_row(vec![
             field.name.clone(),
@@ -121,6 +119,14 @@ pub(super) fn render_settings(plugin: &pb::Plugin, config: &Map<String, Value>) 
         table.add_row(vec![key.clone(), String::new(), format_value(Some(value)), String::new()]);
     }
     table_to_string(&table)
+}
+
+fn format_value(value: Option<&Value>) -> String {
+    match value {
+        None => String::new(),
+        Some(Value::String(text)) => text.clone(),
+        Some(other) => other.to_string(),
+    }
 }
 
 #[cfg(test)]

@@ -52,7 +52,6 @@ impl BackupInputs {
     pub(super) fn open(file: &Path, increment: Option<&Path>) -> Result<Self, Failure> {
         let first = BackupInput::open(file)?;
         let second = increment.map(BackupInput::open).transpose()?;
-        let is_increment = |input: &BackupInput| input.reader.manifest().base.is_some();
         let (first, increment) = match second {
             Some(second) if is_increment(&first) && !is_increment(&second) => (second, Some(first)),
             second => (first, second),
@@ -71,9 +70,7 @@ impl BackupInputs {
 
     /// Size of the data in both. Unit: bytes.
     pub(super) fn total_bytes(&self) -> u64 {
-        let size_of_input =
-            |input: &BackupInput| input.reader.manifest().files.iter().map(|file| file.bytes).sum::<u64>();
-        size_of_input(&self.first) + self.increment.as_ref().map_or(0, size_of_input)
+        input_bytes(&self.first) + self.increment.as_ref().map_or(0, input_bytes)
     }
 
     /// Refuses an increment without its full backup.
@@ -96,6 +93,14 @@ impl BackupInputs {
     pub(super) fn into_ordered(self) -> impl Iterator<Item = BackupInput> {
         std::iter::once(self.first).chain(self.increment)
     }
+}
+
+fn is_increment(input: &BackupInput) -> bool {
+    input.reader.manifest().base.is_some()
+}
+
+fn input_bytes(input: &BackupInput) -> u64 {
+    input.reader.manifest().files.iter().map(|file| file.bytes).sum::<u64>()
 }
 
 /// Checks that an increment belongs to this full backup.

@@ -43,7 +43,9 @@ pub(super) fn ensure_stopped(paths: &TargetPaths) -> Result<(), Failure> {
 fn stop_advice(paths: &TargetPaths) -> Option<String> {
     let uses_target_data = |config: Config| resolve_symlinks(&config.data_path()) == resolve_symlinks(&paths.data);
     let running_mode = UnitStates::query().running_mode();
-    if let Some(mode) = running_mode.filter(|_| installation::load_config().is_ok_and(uses_target_data)) {
+    if let Some(mode) = running_mode
+        && installation::load_config().is_ok_and(uses_target_data)
+    {
         let command = match mode {
             SystemdMode::Supervised => "`systemctl stop wukongim`",
             SystemdMode::UnitPerDaemon => "`wkctl stop`, or `systemctl stop wukongim.target`",
@@ -53,18 +55,21 @@ fn stop_advice(paths: &TargetPaths) -> Option<String> {
     // Several nodes can have the same default runtime folder, so compare the data folder wherever it is known: that of
     // the installed node was compared above, and a supervisor records its own.
     let is_installed = |dir: &Path| running_mode.is_some() && dir.starts_with(RUNTIME_BASE);
-    let matches_node_id =
-        |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
-    let is_target_node = |dir: &Path| {
-        SavedConfig::read(dir).and_then(|saved| saved.settings()).map_or_else(|| matches_node_id(dir), uses_target_data)
+    let is_target_node = |dir: &Path| match SavedConfig::read(dir).and_then(|saved| saved.settings()) {
+        Some(config) => uses_target_data(config),
+        None => paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir),
     };
     if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
         return Some(format!("`wkctl --runtime {} stop --supervisor`", dir.display()));
     }
-    let is_locked = |lock: &str| {
-        File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
-    };
-    LOCK_FILES.into_iter().any(is_locked).then(|| "`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned())
+    if LOCK_FILES.into_iter().any(|lock| is_locked(&paths.data.join(lock))) {
+        return Some("`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned());
+    }
+    None
+}
+
+fn is_locked(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 /// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have
@@ -89,11 +94,14 @@ fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
 
 /// Whether a supervisor or a daemon listens in this runtime folder. `h` has the health sockets of the daemons.
 fn has_listener(dir: &Path) -> bool {
-    let is_socket = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_socket());
     dir_entries(dir)
         .chain(dir_entries(&dir.join("h")))
-        .filter(is_socket)
+        .filter(|path| is_socket(path))
         .any(|socket| UnixStream::connect(socket).is_ok())
+}
+
+fn is_socket(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.file_type().is_socket())
 }
 
 fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

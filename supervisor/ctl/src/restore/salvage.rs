@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
@@ -102,11 +102,14 @@ fn salvage_databases(
         }
     }
     let ended = child.wait_with_output()?;
-    report.filter(|_| ended.status.success()).ok_or_else(|| {
-        let reason = String::from_utf8_lossy(&ended.stderr);
-        let reason = if reason.is_empty() { format!("wk-cluster ended with {}", ended.status).into() } else { reason };
-        Failure::new(Exit::Failed, format!("nothing was salvaged: {}", reason.trim()))
-    })
+    if ended.status.success()
+        && let Some(report) = report
+    {
+        return Ok(report);
+    }
+    let reason = String::from_utf8_lossy(&ended.stderr);
+    let reason = if reason.is_empty() { format!("wk-cluster ended with {}", ended.status).into() } else { reason };
+    Err(Failure::new(Exit::Failed, format!("nothing was salvaged: {}", reason.trim())))
 }
 
 /// Copies a file or folder, if it exists. Files that cannot be read are added to `lost`.
@@ -157,11 +160,13 @@ fn render(report: &SalvageReport, old: &TargetPaths, new: &Path, output: OutputF
                 .to_owned(),
         );
     }
-    lines.extend(old.is_multi_node.then(|| super::CLUSTER_STEPS.to_owned()));
+    if old.is_multi_node {
+        lines.push(super::CLUSTER_STEPS.to_owned());
+    }
     lines.push("to use it, keep the old data under another name, and start the node:".to_owned());
-    let rename = |path: &Path| -> PathBuf { unused_path(&path.with_extension("damaged")) };
     for folder in std::iter::once(&old.data).chain(&old.raft) {
-        lines.push(format!("  mv {} {} &&", folder.display(), rename(folder).display()));
+        let renamed = unused_path(&folder.with_extension("damaged"));
+        lines.push(format!("  mv {} {} &&", folder.display(), renamed.display()));
     }
     lines.push(format!("  mv {} {} &&\n  {}", new.display(), old.data.display(), old.start_command));
     let value = json!({
@@ -173,7 +178,10 @@ fn render(report: &SalvageReport, old: &TargetPaths, new: &Path, output: OutputF
 }
 
 fn describe_channel(DamagedChannel { id, kind, missing }: &DamagedChannel) -> String {
-    let range = |[first, last]: &[u64; 2]| if first == last { first.to_string() } else { format!("{first} to {last}") };
-    let ranges: Vec<String> = missing.iter().map(range).collect();
+    let ranges: Vec<String> = missing.iter().map(|range| format_range(*range)).collect();
     format!("missing: messages {} of channel {id:?} (type {kind})", ranges.join(", "))
+}
+
+fn format_range([first, last]: [u64; 2]) -> String {
+    if first == last { first.to_string() } else { format!("{first} to {last}") }
 }

@@ -206,10 +206,11 @@ fn choose_owner(data: &Path) -> Option<(u32, u32)> {
         return None;
     }
     let mut metadatas = [Some(data), data.parent()].into_iter().flatten().filter_map(|path| fs::metadata(path).ok());
-    let non_root = metadatas.find(|metadata| metadata.uid() != 0);
-    let service_user =
-        || nix::unistd::User::from_name(SERVICE_USER).ok().flatten().map(|user| (user.uid.as_raw(), user.gid.as_raw()));
-    non_root.map(|metadata| (metadata.uid(), metadata.gid())).or_else(service_user)
+    if let Some(non_root) = metadatas.find(|metadata| metadata.uid() != 0) {
+        return Some((non_root.uid(), non_root.gid()));
+    }
+    let service_user = nix::unistd::User::from_name(SERVICE_USER).ok().flatten()?;
+    Some((service_user.uid.as_raw(), service_user.gid.as_raw()))
 }
 
 fn chown(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {

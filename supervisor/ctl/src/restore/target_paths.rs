@@ -98,7 +98,7 @@ impl TargetPaths {
         let raft = config.raft_path();
         let bases = runtime_bases(config, env, rustix::process::geteuid().as_raw());
         Self {
-            raft: (raft != data.join("raft")).then(|| canonical(raft)),
+            raft: if raft == data.join("raft") { None } else { Some(canonical(raft)) },
             data: canonical(data),
             plugins: config.plugins_path(),
             plugin_data: config.plugin_data_path(),
@@ -146,11 +146,10 @@ impl TargetPaths {
     /// Refuses folders that are not empty. Removes the leftovers of a killed restore.
     pub(super) fn ensure_empty(&self) -> Result<(), Failure> {
         let entries = list_names(&self.data)?;
-        let has_only_lock = |name: &String| {
-            list_names(&self.data.join(name)).is_ok_and(|names| names.iter().all(|name| name == "lock"))
-        };
         let is_leftover = |name: &String| {
-            LEFTOVER_SUBDIRS.contains(&name.as_str()) || name == RESTORE_TEMP_DIR || has_only_lock(name)
+            LEFTOVER_SUBDIRS.contains(&name.as_str())
+                || name == RESTORE_TEMP_DIR
+                || has_only_lock(&self.data.join(name))
         };
         if entries.iter().any(|name| name == RESTORE_TEMP_DIR) && entries.iter().all(is_leftover) {
             for name in &entries {
@@ -159,6 +158,10 @@ impl TargetPaths {
         }
         [Some(&self.data), self.raft.as_ref()].into_iter().flatten().try_for_each(|folder| ensure_dir_empty(folder))
     }
+}
+
+fn has_only_lock(dir: &Path) -> bool {
+    list_names(dir).is_ok_and(|names| names.iter().all(|name| name == "lock"))
 }
 
 /// Names in a folder. Empty if the folder does not exist.
@@ -195,9 +198,8 @@ fn ensure_dir_empty(folder: &Path) -> Result<(), Failure> {
     if is_empty_dir(folder)? {
         return Ok(());
     }
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     let display_path = folder.display();
-    let advice = if folder.parent().is_some_and(|parent| device(parent) != device(folder)) {
+    let advice = if folder.parent().is_some_and(|parent| device_of(parent) != device_of(folder)) {
         "it is a mount point: move its contents away, or mount an empty disk".to_owned()
     } else {
         format!("mv {display_path} {}", unused_path(&folder.with_extension("old")).display())
@@ -208,4 +210,8 @@ fn ensure_dir_empty(folder: &Path) -> Result<(), Failure> {
             "{display_path} is not empty, and a restore replaces nothing. This moves away what is there:\n  {advice}"
         ),
     ))
+}
+
+fn device_of(path: &Path) -> Option<u64> {
+    fs::metadata(path).map(|metadata| metadata.dev()).ok()
 }

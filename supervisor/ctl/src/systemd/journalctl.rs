@@ -15,18 +15,17 @@ const LEVEL_SCAN_LINES: u32 = 100_000;
 
 /// Prints the lines of these units.
 pub(super) fn run(units: &[String], log_query: &LogQuery) -> Result<Exit, Failure> {
-    let journalctl = |options: &[&str]| {
-        let mut command = Command::new("journalctl");
-        command.arg("--no-hostname").args(units.iter().map(|unit| format!("--unit={unit}"))).args(options);
-        command
-    };
     let tail_command = |lines: u32| {
-        let mut command = journalctl(&[&format!("--lines={lines}")]);
+        let mut command = journalctl(units, &[&format!("--lines={lines}")]);
         command.args(log_query.since_ms.map(|since_ms| format!("--since=@{}", since_ms / 1000)));
         command
     };
     if log_query.level.is_none() {
-        return to_exit(tail_command(log_query.lines).args(log_query.follow.then_some("--follow")).status());
+        let mut command = tail_command(log_query.lines);
+        if log_query.follow {
+            command.arg("--follow");
+        }
+        return to_exit(command.status());
     }
     // All lines of the daemons have the same priority in the journal, so journalctl cannot filter them.
     let mut headers = BTreeMap::new();
@@ -46,9 +45,15 @@ pub(super) fn run(units: &[String], log_query: &LogQuery) -> Result<Exit, Failur
     if !log_query.follow {
         return Ok(Exit::Success);
     }
-    for_each_line(&mut journalctl(&["--follow", &cursor_arg]), |line| {
+    for_each_line(&mut journalctl(units, &["--follow", &cursor_arg]), |line| {
         if matches_level(line) { writeln!(io::stdout(), "{line}") } else { Ok(()) }
     })
+}
+
+fn journalctl(units: &[String], options: &[&str]) -> Command {
+    let mut command = Command::new("journalctl");
+    command.arg("--no-hostname").args(units.iter().map(|unit| format!("--unit={unit}"))).args(options);
+    command
 }
 
 /// Header of a line such as `May 01 08:00:00 wk-api[12]: TEXT`. `headers`: the last one of each process.

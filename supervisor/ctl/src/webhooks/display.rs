@@ -18,10 +18,6 @@ const PLUGIN_PREFIX: &str = "plugin:";
 
 /// Values of an endpoint, for programs.
 pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
-    let replay_json = |replay: &pb::ReplayProgress| {
-        json!({ "from_ms": replay.from_ms, "at_ms": replay.at_ms,
-        "messages": replay.messages })
-    };
     // Scripts treat a webhook with an `error` as one that does not work. So the last error of a working endpoint is
     // shown as a refusal.
     let (error, refusal) =
@@ -44,6 +40,11 @@ pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
         "dead": endpoint.dead_letters,
         "replay": endpoint.replay.as_ref().map(replay_json),
     })
+}
+
+fn replay_json(replay: &pb::ReplayProgress) -> Value {
+    json!({ "from_ms": replay.from_ms, "at_ms": replay.at_ms,
+        "messages": replay.messages })
 }
 
 fn state_label(endpoint: &pb::Endpoint) -> &'static str {
@@ -84,16 +85,19 @@ pub(super) fn render_table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint
             endpoint.dead_letters.to_string(),
         ]);
     }
-    let colorize = |(line, endpoint): (&str, &pb::Endpoint)| match endpoint.state() {
+    let text = table_to_string(&table);
+    let (header, lines) = text.split_once('\n').unwrap_or((&text, ""));
+    let lines = lines.lines().zip(endpoints).map(|(line, endpoint)| colorize_state(line, endpoint, paint));
+    let advice = endpoints.iter().flat_map(|endpoint| advice_lines(endpoint, now_ms));
+    std::iter::once(header.to_owned()).chain(lines).chain(advice).collect::<Vec<_>>().join("\n")
+}
+
+fn colorize_state(line: &str, endpoint: &pb::Endpoint, paint: Paint) -> String {
+    match endpoint.state() {
         EndpointState::Down => line.replacen(" down ", &format!(" {} ", paint.error("down")), 1),
         EndpointState::Slow => line.replacen(" slow ", &format!(" {} ", paint.warn("slow")), 1),
         _ => line.to_owned(),
-    };
-    let text = table_to_string(&table);
-    let (header, lines) = text.split_once('\n').unwrap_or((&text, ""));
-    let lines = lines.lines().zip(endpoints).map(colorize);
-    let advice = endpoints.iter().flat_map(|endpoint| advice_lines(endpoint, now_ms));
-    std::iter::once(header.to_owned()).chain(lines).chain(advice).collect::<Vec<_>>().join("\n")
+    }
 }
 
 /// Number of waiting messages, such as `12`, with notices about users counted separately. Both can be waiting at the

@@ -192,8 +192,10 @@ async fn run_requests(load: Load, options: &Options) -> anyhow::Result<Report> {
     let work = async {
         if matches!(load, Load::Marks) {
             let chats = (0..options.connections).flat_map(|index| (0..CONTACTS).map(move |contact| (index, contact)));
-            let mark = |(index, contact)| read_mark(&contact_uid(options, index, contact), &uid(options, index));
-            let mut marks: Vec<Request> = chats.map(mark).collect();
+            let mut marks = Vec::new();
+            for (index, contact) in chats {
+                marks.push(read_mark(&contact_uid(options, index, contact), &uid(options, index)));
+            }
             fastrand::shuffle(&mut marks);
             return post_all(options, options.in_flight, marks).await;
         }

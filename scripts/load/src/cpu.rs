@@ -50,15 +50,9 @@ pub(crate) struct ProcSnapshot {
 impl ProcSnapshot {
     /// Reads the current counters.
     pub(crate) fn read(pids: &[(String, u32)]) -> Self {
-        let named_threads = |(name, pid): &(String, u32)| {
-            let entry = |thread: Task| {
-                Some((thread.tid, (format!("{name} {}", thread.stat().ok()?.comm), thread_cpu_ns(&thread))))
-            };
-            threads(*pid).filter_map(entry).collect::<Vec<_>>()
-        };
         Self {
             cpu_ns: pids.iter().map(|(name, pid)| (name.clone(), process_cpu_ns(*pid))).collect(),
-            threads: pids.iter().flat_map(named_threads).collect(),
+            threads: pids.iter().flat_map(|(name, pid)| named_threads(name, *pid)).collect(),
             context_switches: pids.iter().map(|(_, pid)| context_switches(*pid)).sum(),
             writes: pids.iter().filter_map(|(_, pid)| process(*pid)?.io().ok()).map(|io| io.syscw).sum(),
         }
@@ -74,10 +68,11 @@ impl ProcSnapshot {
     /// CPU µs per message of the busiest threads since `before`, by process and name. If several threads have the same
     /// name, the busiest one counts.
     pub(crate) fn busiest_threads(&self, before: &Self, messages: u64) -> BTreeMap<String, f64> {
-        let spent_ns = |(id, (name, ns)): (&i32, &(String, u64))| {
-            (ns.saturating_sub(before.threads.get(id).map_or(0, |(_, ns)| *ns)), name.clone())
-        };
-        let mut all: Vec<(u64, String)> = self.threads.iter().map(spent_ns).collect();
+        let mut all = Vec::new();
+        for (id, (name, ns)) in &self.threads {
+            let before_ns = before.threads.get(id).map_or(0, |(_, ns)| *ns);
+            all.push((ns.saturating_sub(before_ns), name.clone()));
+        }
         all.sort_unstable();
         let first = all.len().saturating_sub(TOP_THREADS);
         all.drain(first..).map(|(ns, name)| (name, round_to_3_decimals(micros(ns) / as_f64(messages.max(1))))).collect()
@@ -96,25 +91,41 @@ impl ProcSnapshot {
     }
 }
 
+/// The id, the name and the CPU time in ns of each thread of a process.
+fn named_threads(process_name: &str, pid: u32) -> Vec<(i32, (String, u64))> {
+    let mut found = Vec::new();
+    for thread in threads(pid) {
+        if let Ok(stat) = thread.stat() {
+            found.push((thread.tid, (format!("{process_name} {}", stat.comm), thread_cpu_ns(&thread))));
+        }
+    }
+    found
+}
+
 /// Runs two busy threads for half a second, and returns the share of two cores that they got. 1.0: nothing else uses
 /// the machine.
 pub(crate) fn available_cpu_share() -> f64 {
-    let own_cpu_ns = || Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime);
-    let spin = || {
-        let start = Instant::now();
-        let before = own_cpu_ns();
-        let mut x = 0_u64;
-        while start.elapsed() < Duration::from_millis(500) {
-            x = std::hint::black_box(x.wrapping_add(1));
-        }
-        let cpu_ns = own_cpu_ns().saturating_sub(before);
-        micros(cpu_ns) / (start.elapsed().as_secs_f64() * 1e6)
-    };
     let shares = std::thread::scope(|scope| {
         let handles = [scope.spawn(spin), scope.spawn(spin)];
         handles.map(|handle| handle.join().unwrap_or(0.0))
     });
     round_to_3_decimals(shares.iter().sum::<f64>() / 2.0)
+}
+
+/// Keeps this thread busy, and returns the share of a core that it got.
+fn spin() -> f64 {
+    let start = Instant::now();
+    let before = own_cpu_ns();
+    let mut x = 0_u64;
+    while start.elapsed() < Duration::from_millis(500) {
+        x = std::hint::black_box(x.wrapping_add(1));
+    }
+    let cpu_ns = own_cpu_ns().saturating_sub(before);
+    micros(cpu_ns) / (start.elapsed().as_secs_f64() * 1e6)
+}
+
+fn own_cpu_ns() -> u64 {
+    Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime)
 }
 
 /// Nanoseconds as microseconds.

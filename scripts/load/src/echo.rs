@@ -8,12 +8,13 @@ use crate::report::Report;
 use crate::runner::{self, SharedCounter};
 
 pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
-    let spawn_tasks = |clients: Vec<Client>, counter: &SharedCounter, tasks: &mut tokio::task::JoinSet<_>| {
-        for client in clients {
-            tasks.spawn_local(ping_loop(client, counter.clone()));
-        }
-    };
     runner::run(options, "echo", 1, spawn_tasks).await
+}
+
+fn spawn_tasks(clients: Vec<Client>, counter: &SharedCounter, tasks: &mut tokio::task::JoinSet<anyhow::Result<()>>) {
+    for client in clients {
+        tasks.spawn_local(ping_loop(client, counter.clone()));
+    }
 }
 
 async fn ping_loop(mut client: Client, counter: SharedCounter) -> anyhow::Result<()> {

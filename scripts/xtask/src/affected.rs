@@ -63,10 +63,13 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
 /// Files that differ from the commit, including new and deleted ones. A renamed file counts under both names.
 fn changed_files(root: &Path, commit: &str) -> anyhow::Result<Vec<PathBuf>> {
-    let git = |args: &[&str]| stdout_of(Command::new("git").current_dir(root).args(args));
-    let tracked = git(&["diff", "-z", "--name-only", "--no-renames", commit, "--"])?;
-    let untracked = git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
+    let tracked = git(root, &["diff", "-z", "--name-only", "--no-renames", commit, "--"])?;
+    let untracked = git(root, &["ls-files", "-z", "--others", "--exclude-standard"])?;
     Ok((tracked + &untracked).split_terminator('\0').map(PathBuf::from).collect())
+}
+
+fn git(root: &Path, args: &[&str]) -> anyhow::Result<String> {
+    stdout_of(Command::new("git").current_dir(root).args(args))
 }
 
 impl Workspace {

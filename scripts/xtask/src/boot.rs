@@ -135,14 +135,6 @@ fn unsupported_reason(vm: bool) -> Option<String> {
     if !nix::unistd::geteuid().is_root() {
         return Some("it needs root".into());
     }
-    let is_installed = |name: &str| {
-        Command::new(name)
-            .arg("--version")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()
-            .is_ok_and(|status| status.success())
-    };
     let tools = [("debootstrap", "debootstrap"), ("systemd-nspawn", "systemd-container")];
     let missing_tool = tools.into_iter().take(if vm { 1 } else { 2 }).find(|(name, _)| !is_installed(name));
     if let Some((_, package)) = missing_tool {
@@ -156,8 +148,19 @@ fn unsupported_reason(vm: bool) -> Option<String> {
         .args(["--mount", "--pid", "--fork", "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
         .stderr(Stdio::null())
         .status();
-    (!unshare.is_ok_and(|status| status.success()))
-        .then(|| "this machine does not allow mounts in a namespace of its own".into())
+    if unshare.is_ok_and(|status| status.success()) {
+        return None;
+    }
+    Some("this machine does not allow mounts in a namespace of its own".into())
+}
+
+fn is_installed(name: &str) -> bool {
+    Command::new(name)
+        .arg("--version")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok_and(|status| status.success())
 }
 
 /// Boots the file tree. Returns when it has powered off.

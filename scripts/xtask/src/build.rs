@@ -66,20 +66,26 @@ pub fn build(root: &Path, profile: Profile, extra_packages: &[&str], env: &[(&st
 /// Creates a `cargo` command that compiles with this profile. It gets the variables that `scripts/rocksdb` prints,
 /// unless the caller has set `ROCKSDB_LIB_DIR` to a library that is suitable.
 pub(crate) fn cargo_for(root: &Path, profile: Profile) -> anyhow::Result<Command> {
-    #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
-    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let mut command = cargo(root);
-    if is_set("ROCKSDB_LIB_DIR") && (profile == Profile::Dev || !is_set("ROCKSDB_QUICK")) {
+    if is_env_set("ROCKSDB_LIB_DIR") && (profile == Profile::Dev || !is_env_set("ROCKSDB_QUICK")) {
         return Ok(command);
     }
     let mut script = Command::new(root.join("scripts/rocksdb"));
-    script.args((profile == Profile::Dev).then_some("--quick")).stderr(Stdio::inherit());
+    if profile == Profile::Dev {
+        script.arg("--quick");
+    }
+    script.stderr(Stdio::inherit());
     for line in stdout_of(&mut script)?.lines() {
         let assignment = line.strip_prefix("export ").and_then(|rest| rest.split_once('='));
         let (name, value) = assignment.with_context(|| format!("scripts/rocksdb printed {line:?}"))?;
         command.env(name, value.trim_matches('\''));
     }
     Ok(command)
+}
+
+#[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
+fn is_env_set(name: &str) -> bool {
+    std::env::var_os(name).is_some_and(|value| !value.is_empty())
 }
 
 /// Folder in which the programs of a profile are.

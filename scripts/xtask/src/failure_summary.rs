@@ -76,7 +76,9 @@ fn summarize(output: &str) -> String {
     let mut in_summary = false;
     for (index, line) in lines.iter().enumerate() {
         in_summary = has_status(line, "Summary") || (in_summary && !has_status(line, "Starting"));
-        if let Some(start) = failure_start.filter(|_| is_failure_start(line) || is_failure_end(line)) {
+        if let Some(start) = failure_start
+            && (is_failure_start(line) || is_failure_end(line))
+        {
             found.push(abbreviate(&lines[start..index]));
             failure_start = None;
         }

@@ -154,7 +154,9 @@ fn parse_metrics(code: &str) -> Vec<Metric<'_>> {
             names.push(text);
         } else if let Some(entry) = REGISTRATION_KEYWORDS.iter().find(|(keyword, ..)| *keyword == text) {
             kind = Some(entry);
-        } else if let Some(&(_, kind, labels)) = kind.filter(|_| !names.is_empty()) {
+        } else if let Some(&(_, kind, labels)) = kind
+            && !names.is_empty()
+        {
             let labels = tokens.iter().skip(index + 1).filter_map(Token::label).take(labels).collect();
             found.push(Metric { names: std::mem::take(&mut names), kind, labels, help: text });
         }
@@ -178,8 +180,10 @@ impl<'a> Token<'a> {
 /// String literals and other words of a line.
 fn tokenize(line: &str) -> impl Iterator<Item = Token<'_>> {
     line.split('"').enumerate().flat_map(|(index, part)| {
-        let text = (index % 2 == 1).then_some(Token::Literal(part));
-        let code = if text.is_none() { part } else { "" };
+        let (text, code) = match index % 2 {
+            1 => (Some(Token::Literal(part)), ""),
+            _ => (None, part),
+        };
         let code = code.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|token| !token.is_empty());
         text.into_iter().chain(code.map(Token::Ident))
     })

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::deb;
@@ -35,26 +35,32 @@ pub fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -
     }
     let staging = cache.join(format!("{folder}.new"));
     let progress = spinner("debootstrap, once per machine");
-    let bootstrap = || {
-        for old in [&rootfs, &staging] {
-            if old.exists() {
-                fs::remove_dir_all(old)?;
-            }
-        }
-        let mut command = Command::new("debootstrap");
-        command.arg("--variant=minbase");
-        if !packages.is_empty() {
-            command.arg(format!("--include={packages}"));
-        }
-        run_quiet(command.arg(SUITE).arg(&staging).arg(mirror()))
-    };
     // Retry, because debootstrap gives up at the first interrupted download.
-    let result = bootstrap().or_else(|_| bootstrap()).or_else(|_| bootstrap());
+    let mut result = bootstrap(&rootfs, &staging, packages);
+    for _ in 0..2 {
+        if result.is_err() {
+            result = bootstrap(&rootfs, &staging, packages);
+        }
+    }
     progress.finish_and_clear();
     result?;
     fs::set_permissions(&staging, fs::Permissions::from_mode(0o755))?;
     fs::rename(&staging, &rootfs)?;
     Ok(rootfs)
+}
+
+fn bootstrap(rootfs: &Path, staging: &Path, packages: &str) -> anyhow::Result<()> {
+    for old in [rootfs, staging] {
+        if old.exists() {
+            fs::remove_dir_all(old)?;
+        }
+    }
+    let mut command = Command::new("debootstrap");
+    command.arg("--variant=minbase");
+    if !packages.is_empty() {
+        command.arg(format!("--include={packages}"));
+    }
+    run_quiet(command.arg(SUITE).arg(staging).arg(mirror()))
 }
 
 /// First Debian mirror in the configuration of apt.

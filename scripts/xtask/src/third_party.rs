@@ -93,9 +93,6 @@ fn render_licenses(root: &Path, metadata: &Metadata) -> anyhow::Result<String> {
 
 /// Licence texts in the folder of a crate. If it has none, those of another crate from the same repository.
 fn license_texts(root: &Path, package: &Package, packages: &[&Package]) -> anyhow::Result<Vec<String>> {
-    let read = |path: &Path| {
-        Ok(String::from_utf8_lossy(&fs::read(path).with_context(|| path.display().to_string())?).into_owned())
-    };
     let mut paths = license_files(package)?;
     let siblings = packages.iter().filter(|other| other.repository.is_some() && other.repository == package.repository);
     for sibling in siblings {
@@ -110,19 +107,24 @@ fn license_texts(root: &Path, package: &Package, packages: &[&Package]) -> anyho
     }
     let vendored = VENDORED_LICENSES.iter().filter(|(name, _)| *name == package.name).flat_map(|(_, files)| *files);
     paths.extend(vendored.map(|file| package.folder().join(file)));
-    paths.iter().map(|path| read(path)).collect()
+    paths.iter().map(|path| read_lossy(path)).collect()
+}
+
+fn read_lossy(path: &Path) -> anyhow::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read(path).with_context(|| path.display().to_string())?).into_owned())
 }
 
 /// Licence files in the folder of a crate, sorted.
 fn license_files(package: &Package) -> anyhow::Result<Vec<PathBuf>> {
-    let is_license = |path: &PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        path.is_file() && LICENSE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-    };
     let mut files: Vec<PathBuf> =
-        fs::read_dir(package.folder())?.flatten().map(|entry| entry.path()).filter(is_license).collect();
+        fs::read_dir(package.folder())?.flatten().map(|entry| entry.path()).filter(|path| is_license(path)).collect();
     files.sort();
     Ok(files)
+}
+
+fn is_license(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    path.is_file() && LICENSE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 #[cfg(test)]

@@ -86,14 +86,8 @@ impl Backend {
     /// The lag lasts from the time when a message was due to the arrival of its request.
     pub(super) fn summarize(&self, start: Instant, notify: u64, offline: u64) -> [(&'static str, f64); 7] {
         let events = self.events.borrow();
-        let sorted_lags_us = |arrivals: &Arrivals| {
-            let lags = arrivals.values().map(|(due, arrived)| arrived.saturating_duration_since(start + *due));
-            let mut lags: Vec<u32> = lags.map(|lag| u32::try_from(lag.as_micros()).unwrap_or(u32::MAX)).collect();
-            lags.sort_unstable();
-            lags
-        };
-        let notify_lags = sorted_lags_us(&events.notify);
-        let push_lags = sorted_lags_us(&events.offline);
+        let notify_lags = sorted_lags_us(&events.notify, start);
+        let push_lags = sorted_lags_us(&events.offline, start);
         let last_push = events.offline.values().map(|(_, arrived)| *arrived).max().unwrap_or_else(Instant::now);
         [
             ("notify_p50_ms", percentile(&notify_lags, 50)),
@@ -105,4 +99,11 @@ impl Backend {
             ("pushes_per_s", (as_f64(push_lags.len() as u64) / (last_push - start).as_secs_f64()).round()),
         ]
     }
+}
+
+fn sorted_lags_us(arrivals: &Arrivals, start: Instant) -> Vec<u32> {
+    let lags = arrivals.values().map(|(due, arrived)| arrived.saturating_duration_since(start + *due));
+    let mut lags: Vec<u32> = lags.map(|lag| u32::try_from(lag.as_micros()).unwrap_or(u32::MAX)).collect();
+    lags.sort_unstable();
+    lags
 }

@@ -56,17 +56,23 @@ impl Outcomes {
         if self.measured.contains(&due) {
             self.light_prompt += u64::from(is_light && is_prompt);
             self.light_refused += u64::from(is_light && !is_success);
-            self.light_latencies_us.extend((is_light && is_success).then(|| latency_us(due, now)));
+            if is_light && is_success {
+                self.light_latencies_us.push(latency_us(due, now));
+            }
             self.counts.messages += u64::from(is_success && now <= due + RESPONSE_DEADLINE);
             self.counts.refused += u64::from(!is_success);
-            self.counts.latencies_us.extend(is_success.then(|| latency_us(due, now)));
+            if is_success {
+                self.counts.latencies_us.push(latency_us(due, now));
+            }
         }
     }
 
     pub(super) fn on_recv(&mut self, due: Duration, now: Duration, is_light: bool) {
         if self.measured.contains(&due) {
             self.counts.received += 1;
-            self.light_delivery_latencies_us.extend(is_light.then(|| latency_us(due, now)));
+            if is_light {
+                self.light_delivery_latencies_us.push(latency_us(due, now));
+            }
             self.delivery_latencies_us.push(latency_us(due, now));
         }
     }

@@ -230,8 +230,10 @@ fn test_json_logs(image: &Image, run_options: &RunOptions) -> anyhow::Result<()>
     let mut node = ContainerNode::start(image, &run_options)?;
     stop_gracefully(&mut node)?;
     let log = node.log();
-    let parse = |line| serde_json::from_str::<Value>(line).with_context(|| format!("not JSON: {line}"));
-    let lines: Vec<Value> = log.lines().map(parse).collect::<Result<_, _>>()?;
+    let mut lines: Vec<Value> = Vec::new();
+    for line in log.lines() {
+        lines.push(serde_json::from_str(line).with_context(|| format!("not JSON: {line}"))?);
+    }
     for process in ["entrypoint", "supervisor", "cluster@0"] {
         ensure!(lines.iter().any(|line| line["logger"] == process), "no line of {process}:\n{log}");
     }

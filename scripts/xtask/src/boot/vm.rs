@@ -25,8 +25,6 @@ pub(super) fn unsupported_reason() -> Option<String> {
     if !cfg!(target_arch = "x86_64") {
         return Some("the machine is of another architecture".into());
     }
-    let is_installed =
-        |name: &str| Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
     let tools = [
         ("qemu-system-x86_64", "qemu-system-x86"),
         ("mke2fs", "e2fsprogs"),
@@ -35,6 +33,10 @@ pub(super) fn unsupported_reason() -> Option<String> {
     ];
     let (_, package) = tools.into_iter().find(|(name, _)| !is_installed(name))?;
     Some(format!("the Debian package {package} is not installed"))
+}
+
+fn is_installed(name: &str) -> bool {
+    Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
 /// Boots a disk image. Returns when it has powered off. The output of the script is in `out/log`.

@@ -46,15 +46,11 @@ pub(super) fn hooks(package: &Path) -> anyhow::Result<()> {
 }
 
 pub(super) fn backup(package: &Path) -> anyhow::Result<()> {
-    let sidecar = |settings| -> anyhow::Result<Value> {
-        let manifests = Manifests::render(package, &["--set", settings])?;
-        Ok(manifests.object("StatefulSet")?["spec"]["template"]["spec"]["containers"][1].clone())
-    };
     for settings in ["replicas=3", "backup=null"] {
-        ensure!(sidecar(settings)?.is_null(), "{settings} turns backups on");
+        ensure!(render_sidecar(package, settings)?.is_null(), "{settings} turns backups on");
     }
     // `helm upgrade --reuse-values` lacks the defaults.
-    let sidecar = sidecar("backup.secretName=restic,backup.time=null,backup.keep=null")?;
+    let sidecar = render_sidecar(package, "backup.secretName=restic,backup.time=null,backup.keep=null")?;
     let script = sidecar["command"][2].as_str().context("there is no script")?;
     let script = format!("exec() {{ echo \"$@\"; exit; }}; sleep() {{ :; }}; {script}");
     for (pod, expected) in [("chat-0", "wkctl backup --restic --daily 03:00 --keep 7"), ("chat-10", "")] {
@@ -65,6 +61,11 @@ pub(super) fn backup(package: &Path) -> anyhow::Result<()> {
     let restore = &manifests.object("Pod")?["spec"]["containers"][0];
     ensure!(restore["envFrom"][0]["secretRef"]["name"] == "restic", "a restore has no credentials: {restore}");
     Ok(())
+}
+
+fn render_sidecar(package: &Path, settings: &str) -> anyhow::Result<Value> {
+    let manifests = Manifests::render(package, &["--set", settings])?;
+    Ok(manifests.object("StatefulSet")?["spec"]["template"]["spec"]["containers"][1].clone())
 }
 
 pub(super) fn numeric_tag(package: &Path) -> anyhow::Result<()> {

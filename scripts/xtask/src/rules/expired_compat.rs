@@ -16,8 +16,10 @@ pub(crate) fn check(version: &str, files: &[SourceFile]) -> anyhow::Result<()> {
         for (line_no, line) in (1..).zip(file.text.lines()) {
             let problem = markers(line).find_map(|marker| match marker.split_once(": ") {
                 Some((expiry, description)) if major_minor(expiry).is_some() && !description.trim().is_empty() => {
-                    (major_minor(version) >= major_minor(expiry))
-                        .then(|| format!("this is {version}, delete the code needed until {expiry}: {description}"))
+                    if major_minor(version) < major_minor(expiry) {
+                        return None;
+                    }
+                    Some(format!("this is {version}, delete the code needed until {expiry}: {description}"))
                 }
                 _ => Some("expected a version such as 1.2, a colon, and what to delete".to_owned()),
             });

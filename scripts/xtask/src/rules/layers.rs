@@ -106,14 +106,16 @@ fn check_dependency(dependent: &str, target: &str, dev: bool) -> Option<String> 
     let restriction = RESTRICTED_CRATES.iter().find(|(name, _)| *name == target);
     if let Some((_, allowed_crates)) = restriction.filter(|(_, allowed_crates)| !allowed_crates.contains(&dependent)) {
         let testkit = layer_of(dependent) == Some(Layer::Testkit);
-        return (!dev && !testkit)
-            .then(|| format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
+        if dev || testkit {
+            return None;
+        }
+        return Some(format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
     }
     let from = layer_of(dependent)?;
     let to = layer_of(target)?;
     let allowed = may_use(dependent, from, target, to)
         || (dev && (to <= Layer::Framework || to == Layer::Testkit || dependent == target));
-    (!allowed).then(|| format!("{dependent} ({from:?}) uses {target} ({to:?})"))
+    if allowed { None } else { Some(format!("{dependent} ({from:?}) uses {target} ({to:?})")) }
 }
 
 fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {

@@ -103,7 +103,7 @@ fn prose_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     (1..).zip(text.lines()).filter_map(move |(line_no, line)| {
         let fence = line.trim_start().starts_with("```");
         in_code_block ^= fence;
-        (!in_code_block && !fence).then_some((line_no, line))
+        if in_code_block || fence { None } else { Some((line_no, line)) }
     })
 }
 
@@ -175,7 +175,7 @@ fn section_problem(file: &str, document: Document<'_>, section: &str, pages: &Pa
             }
         }
     };
-    (!page.sections.contains(section)).then(|| format!("{name} has no chapter {section}"))
+    if page.sections.contains(section) { None } else { Some(format!("{name} has no chapter {section}")) }
 }
 
 /// Paths in a line that begin with the folder of the manual and name a page.
@@ -187,10 +187,12 @@ fn manual_pages(line: &str) -> impl Iterator<Item = &str> {
 
 /// Paths in backticks. A text with placeholders or shell characters is not a path.
 fn quoted_paths(line: &str) -> impl Iterator<Item = &str> {
-    let is_path_like =
-        |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-' | '_'));
     let quoted = line.split('`').skip(1).step_by(2).map(|text| text.trim_start_matches("../").trim_start_matches("./"));
-    quoted.filter(is_path_like).filter(|text| text.starts_with(|c: char| c.is_ascii_alphanumeric()))
+    quoted.filter(|text| is_path_like(text)).filter(|text| text.starts_with(|c: char| c.is_ascii_alphanumeric()))
+}
+
+fn is_path_like(text: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-' | '_'))
 }
 
 /// Whether the file or folder exists. Also true for a path that does not belong to this tree.

@@ -41,16 +41,10 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     if services.len() != EXPOSURE_MAX.len() {
         bail!("{} services are shipped, {} have a bound here", services.len(), EXPOSURE_MAX.len());
     }
-    let analyze = || {
-        let mut command = Command::new("systemd-analyze");
-        // The colon at the end keeps the search path of this machine, because our units refer to units of the system,
-        // such as `network-online.target`.
-        command.current_dir(dir.path()).env("SYSTEMD_UNIT_PATH", format!("{}:", dir.path().display()));
-        command
-    };
     // A template is verified through one of its instances.
     let names = units.iter().filter_map(|unit| Some(unit.file_name()?.to_str()?.replace("@.", "@0.")));
-    let output = analyze().args(["verify", "--man=no", "--recursive-errors=one"]).args(names).output()?;
+    let output =
+        systemd_analyze(dir.path()).args(["verify", "--man=no", "--recursive-errors=one"]).args(names).output()?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     // Ignore messages about other units of this machine.
     let our_messages: Vec<&str> =
@@ -60,9 +54,21 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     }
     for (name, threshold) in EXPOSURE_MAX {
         let threshold = format!("--threshold={threshold}");
-        run_quiet(analyze().args(["security", "--offline=yes", "--no-pager", &threshold]).arg(dir.path().join(name)))?;
+        run_quiet(
+            systemd_analyze(dir.path())
+                .args(["security", "--offline=yes", "--no-pager", &threshold])
+                .arg(dir.path().join(name)),
+        )?;
     }
     Ok(())
+}
+
+fn systemd_analyze(dir: &Path) -> Command {
+    let mut command = Command::new("systemd-analyze");
+    // The colon at the end keeps the search path of this machine, because our units refer to units of the system,
+    // such as `network-online.target`.
+    command.current_dir(dir).env("SYSTEMD_UNIT_PATH", format!("{}:", dir.display()));
+    command
 }
 
 /// Copies of the units in which the programs are replaced by existing ones, because `verify` checks that they exist.

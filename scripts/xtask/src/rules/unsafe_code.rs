@@ -26,8 +26,11 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
 fn is_unsafe(line: &str) -> bool {
     let code = strip_strings_and_comments(line);
     let waived = code.contains("expect(unsafe_code") || code.contains("allow(unsafe_code");
-    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     waived || code.split(|c| !is_word_char(c)).any(|word| word == "unsafe")
+}
+
+fn is_word_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// The line without string literals and comment.

@@ -17,8 +17,7 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
         let Some(folder) = end.and_then(|(end, _)| file.path.get(..=end)) else { continue };
         for name in file.text.lines().filter_map(declared_metric) {
             let access = format!(".{name}");
-            let uses_field = |source: &&SourceFile| source.path.starts_with(folder) && source.text.contains(&access);
-            if !sources.iter().any(|source| uses_field(&source)) {
+            if !sources.iter().any(|source| source.path.starts_with(folder) && source.text.contains(&access)) {
                 problems.push(format!("{}: {name} is declared but never used", file.path));
             }
         }
@@ -31,8 +30,8 @@ fn declared_metric(line: &str) -> Option<&str> {
     let (name, kind) = line.trim().trim_end_matches(',').split_once(": ")?;
     let name = name.rsplit(' ').next()?;
     let is_identifier = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-    (is_identifier && !name.is_empty() && METRIC_TYPES.contains(&kind.trim_start_matches("wk_telemetry::")))
-        .then_some(name)
+    let is_metric = METRIC_TYPES.contains(&kind.trim_start_matches("wk_telemetry::"));
+    if is_identifier && !name.is_empty() && is_metric { Some(name) } else { None }
 }
 
 #[cfg(test)]

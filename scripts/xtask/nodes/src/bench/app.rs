@@ -130,8 +130,11 @@ impl Bench {
             let series = |suffix| Series::new(&format!("app-{}-{nodes}{suffix}", options.load.name()));
             let mut turns = vec![(Programs::Build(&self.bin_dir), series(""))];
             turns.extend(options.baseline.as_deref().map(|dir| (Programs::Build(dir), series("-against"))));
-            let original = options.original.as_deref().filter(|_| nodes == 1);
-            turns.extend(original.map(|program| (Programs::Original(program), series("-original"))));
+            if nodes == 1
+                && let Some(program) = options.original.as_deref()
+            {
+                turns.push((Programs::Original(program), series("-original")));
+            }
             for _ in 0..self.runs {
                 for (programs, series) in &mut turns {
                     ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
@@ -157,7 +160,7 @@ impl Bench {
         nodes: u8,
         interrupted: &AtomicBool,
     ) -> anyhow::Result<Value> {
-        let network = (nodes > 1).then(|| Network::new(nodes)).transpose()?;
+        let network = if nodes > 1 { Some(Network::new(nodes)?) } else { None };
         let host_ip = network.as_ref().map_or(Ipv4Addr::LOCALHOST, Network::host_ip);
         let backend = TcpListener::bind((host_ip, 0))?.local_addr()?;
         let config = app_config(backend, &options.webhook) + &self.config;
@@ -169,8 +172,9 @@ impl Bench {
                 let server = OriginalServer::start(program, self.data_dir("original"), &config)?;
                 let mut api = HttpClient::connect(&server.api)?;
                 // Its groups elect their leaders after it has begun to listen.
-                let token = |n| json!({"uid": format!("probe{n}"), "token": "t"});
-                (0..256).try_for_each(|n| api.post_with_retry("/user/token", &token(n)))?;
+                for n in 0..256 {
+                    api.post_with_retry("/user/token", &json!({"uid": format!("probe{n}"), "token": "t"}))?;
+                }
                 let endpoints = Endpoints { tcp: server.tcp.clone(), api: server.api.clone(), pids: server.pids() };
                 measure(endpoints, &|| Ok(String::new()))
             }
@@ -229,7 +233,8 @@ impl Bench {
         let after = read_metrics()?;
         let mut line: Value = serde_json::from_slice(&report).context("read the report of wk-load")?;
         let total = line["total"].as_f64().filter(|total| *total > 0.0).context("nothing was completed")?;
-        for (key, name, label) in COUNTERS.into_iter().filter(|_| !after.is_empty()) {
+        let counters: &[_] = if after.is_empty() { &[] } else { &COUNTERS };
+        for &(key, name, label) in counters {
             // Every node applies each entry.
             let copies = if key == "metadata_entries" { f64::from(nodes) } else { 1.0 };
             let count = sum_series(&after, name, label) - sum_series(&before, name, label);

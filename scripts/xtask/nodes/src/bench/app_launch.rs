@@ -196,12 +196,9 @@ impl BenchTarget {
             let response: Value =
                 serde_json::from_str(&self.http.post("/conversation/sync", &json!({"uid": uid, "msg_count": 1}))?)?;
             let conversations = response.as_array().context("conversations are a list")?;
-            let format_entry = |conversation: &Value| {
-                Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
-            };
             if conversations.len() == size {
                 let version = conversations.iter().filter_map(|conversation| conversation["version"].as_i64()).max();
-                let last_seqs = conversations.iter().filter_map(format_entry).collect::<Vec<_>>().join("|");
+                let last_seqs = conversations.iter().filter_map(format_last_seq).collect::<Vec<_>>().join("|");
                 return Ok((version.context("conversations have a version")?, last_seqs));
             }
             ensure!(start.elapsed() < READY_TIMEOUT, "{}: {uid} has {} conversations", self.name, conversations.len());
@@ -209,13 +206,22 @@ impl BenchTarget {
     }
 }
 
+fn format_last_seq(conversation: &Value) -> Option<String> {
+    Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
+}
+
 /// Ratio of our CPU time to that of the original, for each kind of request.
 fn ratios(ours: &Value, theirs: &Value) -> Value {
     let kinds = ours.as_object().into_iter().flatten().filter(|(kind, _)| kind.ends_with("_us"));
-    let ratio = |(kind, us): (&String, &Value)| {
-        Some((kind.trim_end_matches("_us").to_owned(), round(us.as_f64()? / theirs.get(kind)?.as_f64()?)))
-    };
-    json!(kinds.filter_map(ratio).collect::<BTreeMap<_, _>>())
+    let mut ratios = BTreeMap::new();
+    for (kind, us) in kinds {
+        if let Some(our_us) = us.as_f64()
+            && let Some(their_us) = theirs.get(kind).and_then(Value::as_f64)
+        {
+            ratios.insert(kind.trim_end_matches("_us"), round(our_us / their_us));
+        }
+    }
+    json!(ratios)
 }
 
 #[cfg(test)]

@@ -70,7 +70,10 @@ impl Cgroup {
                 // The process may have ended by itself.
                 kill(Pid::from_raw(i32::try_from(*pid)?), Signal::SIGKILL).ok();
             }
-            Ok(Attempt::from_option(pids.is_empty().then_some(()), || format!("the processes {pids:?} do not end")))
+            if pids.is_empty() {
+                return Ok(Attempt::Ready(()));
+            }
+            Ok(Attempt::Pending(format!("the processes {pids:?} do not end")))
         })
     }
 

@@ -211,8 +211,10 @@ impl<'a> BenchCluster<'a> {
     /// Largest share of one complete copy of the messages that a node has stored. Sizes of files would not show it,
     /// because they depend on the raft log, on flushes, and on how far compactions have compressed them.
     pub(super) fn largest_message_share(&self) -> anyhow::Result<f64> {
-        let message_bytes = |node: &ClusterNode| parse_message_bytes(&self.wkctl_on(node, &["metrics"])?);
-        let bytes = self.nodes.iter().map(message_bytes).collect::<anyhow::Result<Vec<f64>>>()?;
+        let mut bytes = Vec::new();
+        for node in &self.nodes {
+            bytes.push(parse_message_bytes(&self.wkctl_on(node, &["metrics"])?)?);
+        }
         Ok(largest_share(&bytes, self.copies))
     }
 
@@ -251,11 +253,12 @@ impl ClusterNode {
 
     /// All processes of the node, by names of the form `node/program/pid`.
     pub(super) fn pids(&self) -> Pids {
-        let entry = |pid: u32| {
+        let mut pids = Pids::new();
+        for pid in self.cgroup.pids() {
             let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-            (format!("{}/{}/{pid}", self.id, program.trim()), u64::from(pid))
-        };
-        self.cgroup.pids().into_iter().map(entry).collect()
+            pids.insert(format!("{}/{}/{pid}", self.id, program.trim()), u64::from(pid));
+        }
+        pids
     }
 
     /// Kills all processes of the node.
@@ -329,9 +332,8 @@ fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>
 }
 
 fn is_balanced(members: &[Member], node_count: usize) -> bool {
-    let homes = || members.iter().map(Member::homes);
-    let fewest = homes().min().unwrap_or(0);
-    let most = homes().max().unwrap_or(0);
+    let fewest = members.iter().map(Member::homes).min().unwrap_or(0);
+    let most = members.iter().map(Member::homes).max().unwrap_or(0);
     let is_ready = |member: &Member| member.state == "up" && member.groups_missing == 0 && member.takes_clients;
     members.len() == node_count
         && (node_count == 1 || (members.iter().all(is_ready) && fewest > 0 && most - fewest <= 1))
@@ -350,13 +352,16 @@ fn largest_share(bytes_by_node: &[f64], copies: u8) -> f64 {
 
 /// Disk space of all files below a folder.
 fn allocated_bytes(dir: &Path) -> u64 {
-    let size = |entry: fs::DirEntry| match entry.metadata() {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry_bytes(&entry)).sum()
+}
+
+fn entry_bytes(entry: &fs::DirEntry) -> u64 {
+    match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),
         Ok(metadata) => metadata.blocks() * 512,
         // The node has just removed the file.
         Err(_) => 0,
-    };
-    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
+    }
 }
 
 #[cfg(test)]

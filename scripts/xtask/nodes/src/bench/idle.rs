@@ -50,12 +50,11 @@ impl Bench {
                 ensure!(opened == IDLE_CONNECTIONS, "only {opened} connections");
                 let after = user_memory(&node.pids());
                 progress.finish_and_clear();
-                let bytes_per_conn = |name: &String, bytes: &u64| {
+                let mut per_process = std::collections::BTreeMap::new();
+                for (name, bytes) in &after {
                     let growth = bytes.saturating_sub(before.get(name).copied().unwrap_or(0));
-                    (name.clone(), round(as_f64(growth) / as_f64(IDLE_CONNECTIONS as u64)))
-                };
-                let per_process: std::collections::BTreeMap<String, f64> =
-                    after.iter().map(|(name, bytes)| bytes_per_conn(name, bytes)).collect();
+                    per_process.insert(name.clone(), round(as_f64(growth) / as_f64(IDLE_CONNECTIONS as u64)));
+                }
                 let total = round(per_process.values().sum());
                 Ok(json!({"connections_held": IDLE_CONNECTIONS, "bytes_per_connection": total,
                     "bytes_per_process": per_process}))

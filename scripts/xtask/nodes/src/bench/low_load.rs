@@ -102,8 +102,11 @@ fn measure_history_page(node: &BenchNode) -> anyhow::Result<Value> {
         node.post("/channel/messagesync", &request)?;
     }
     let spent = Duration::from_nanos(total_cpu_ns(&node.pids()).saturating_sub(before));
-    let ms_per_page = |time: Duration| time.as_secs_f64() * 1e3 / f64::from(PAGE_REQUESTS);
     Ok(json!({"cpu_us": round(ms_per_page(spent) * 1e3), "ms": round(ms_per_page(start.elapsed()))}))
+}
+
+fn ms_per_page(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3 / f64::from(PAGE_REQUESTS)
 }
 
 /// Ratio of this build to the other one, for each field in [`CASES`].

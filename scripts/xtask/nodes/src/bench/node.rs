@@ -182,12 +182,13 @@ fn address(status: &Value, kind: &str) -> Option<String> {
 /// Processes whose CPU time is measured, by instance.
 fn pids(status: &Value) -> Pids {
     let instances = status.get("instances").and_then(Value::as_array).cloned().unwrap_or_default();
-    let pid = |instance: &Value| {
-        Some((instance.get("name")?.as_str()?.to_owned(), instance.get("pid")?.as_u64().filter(|id| *id != 0)?))
-    };
-    let mut pids: Pids = instances.iter().filter_map(pid).collect();
+    let mut pids: Pids = instances.iter().filter_map(name_and_pid).collect();
     pids.extend(status.get("supervisor_pid").and_then(Value::as_u64).map(|id| ("supervisor".to_owned(), id)));
     pids
+}
+
+fn name_and_pid(instance: &Value) -> Option<(String, u64)> {
+    Some((instance.get("name")?.as_str()?.to_owned(), instance.get("pid")?.as_u64().filter(|id| *id != 0)?))
 }
 
 #[cfg(test)]

@@ -176,7 +176,8 @@ impl Bench {
             let command = self.prepare_load(cluster, load, options, run_index)?;
             sleep(SETTLE_TIME);
             cluster.check_interrupt()?;
-            let cpu_percent = Some(options.cpu_percent).filter(|_| !matches!(load, Load::Idle | Load::Rate));
+            let is_limited = !matches!(load, Load::Idle | Load::Rate);
+            let cpu_percent = is_limited.then_some(options.cpu_percent);
             cluster.set_quota(cpu_percent.map(|percent| PERIOD_US / 100 * percent))?;
             let mut line = match command {
                 Some(command) => measure_load(cluster, command)?,
@@ -246,7 +247,9 @@ impl Bench {
             }
         };
         command.args(["--seconds", &self.seconds.to_string(), "--api", &join_addresses(&nodes, API_PORT)]);
-        command.args(options.routed.then_some("--routed"));
+        if options.routed {
+            command.arg("--routed");
+        }
         Ok(Some(command))
     }
 
@@ -344,13 +347,10 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
         *by_node.entry(node).or_default() += us.as_f64().unwrap_or(0.0);
         *by_program.entry(program).or_default() += us.as_f64().unwrap_or(0.0);
     }
-    let scale = |sums: &BTreeMap<&str, f64>, factor: f64| -> Map<String, Value> {
-        sums.iter().map(|(name, us)| ((*name).to_owned(), json!(round(us * factor)))).collect()
-    };
     let mut line = json!({
-        "cores": scale(&by_node, rate / 1e6),
-        "node_cpu_us": scale(&by_node, 1.0),
-        "program_cpu_us": scale(&by_program, 1.0),
+        "cores": scale_values(&by_node, rate / 1e6),
+        "node_cpu_us": scale_values(&by_node, 1.0),
+        "program_cpu_us": scale_values(&by_program, 1.0),
         "client_cores": round(report["client_cpu_us"].as_f64().unwrap_or(0.0) * rate / 1e6),
     });
     let common_keys = ["rate_per_s", "refused", "p50_ms", "p99_ms", "server_cpu_us", "cpu_share"];
@@ -362,16 +362,20 @@ fn condense_report(report: &Value) -> anyhow::Result<Value> {
     Ok(line)
 }
 
+fn scale_values(sums: &BTreeMap<&str, f64>, factor: f64) -> Map<String, Value> {
+    sums.iter().map(|(name, us)| ((*name).to_owned(), json!(round(us * factor)))).collect()
+}
+
 /// Share of a core that each node uses without clients, and the memory of the largest node.
 fn measure_idle(cluster: &BenchCluster<'_>, duration: Duration) -> Value {
     let start = Instant::now();
     let before: Vec<u64> = cluster.nodes.iter().map(|node| total_cpu_ns(&node.pids())).collect();
     sleep(duration);
-    let cores = |(node, before_ns): (&ClusterNode, u64)| {
+    let mut cores = BTreeMap::new();
+    for (node, before_ns) in cluster.nodes.iter().zip(before) {
         let spent_ms = as_f64(total_cpu_ns(&node.pids()).saturating_sub(before_ns)) / 1e6;
-        (node.id.to_string(), (spent_ms / start.elapsed().as_secs_f64()).round() / 1e3)
-    };
-    let cores: BTreeMap<String, f64> = cluster.nodes.iter().zip(before).map(cores).collect();
+        cores.insert(node.id.to_string(), (spent_ms / start.elapsed().as_secs_f64()).round() / 1e3);
+    }
     let memory_bytes = cluster.nodes.iter().map(|node| user_memory(&node.pids()).values().sum::<u64>()).max();
     json!({"cores": cores, "memory_mb": memory_bytes.unwrap_or(0) / 1_000_000, "start_s": cluster.start_time.as_secs()})
 }

@@ -63,6 +63,9 @@ fn install(programs: &Path, dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// Waits until this many plugins accept calls.
 fn wait_running(node: &BenchNode, count: usize) -> anyhow::Result<()> {
     Poller::new(START_TIMEOUT).every(Duration::from_millis(100)).poll_blocking(|| {
-        Ok(Attempt::from_option((node.running_plugins()? >= count).then_some(()), || "not all plugins run".into()))
+        if node.running_plugins()? < count {
+            return Ok(Attempt::Pending("not all plugins run".into()));
+        }
+        Ok(Attempt::Ready(()))
     })
 }

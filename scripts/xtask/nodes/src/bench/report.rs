@@ -60,11 +60,12 @@ fn median_of(runs: &[Value], key: &str, first: &Value) -> Value {
     match first {
         Value::Number(_) => json!(median(runs.iter().filter_map(|run| run.get(key)?.as_f64()).collect())),
         Value::Object(parts) => {
-            let part = |name: &String| {
+            let mut medians = serde_json::Map::new();
+            for name in parts.keys() {
                 let values = runs.iter().filter_map(|run| run.get(key)?.get(name)?.as_f64()).collect();
-                (name.clone(), json!(median(values)))
-            };
-            Value::Object(parts.keys().map(part).collect())
+                medians.insert(name.clone(), json!(median(values)));
+            }
+            Value::Object(medians)
         }
         other => other.clone(),
     }

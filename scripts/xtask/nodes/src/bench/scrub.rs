@@ -21,11 +21,12 @@ impl Bench {
             self.start_populated(dir)?.stop()?;
             BenchNode::start(&self.bin_dir, dir, &self.config)
         };
-        let measure = |node: &BenchNode| {
-            let cases = [("scrub-1", Workload::SINGLE), ("scrub-64", Workload { connections: 64, ..Workload::SEND })];
-            cases.iter().try_for_each(|(name, workload)| self.run_series(name, |_| self.compare_p99(node, workload)))
-        };
-        self.with_custom_node("scrub", measure, start)
+        self.with_custom_node("scrub", |node| self.measure_scrub(node), start)
+    }
+
+    fn measure_scrub(&self, node: &BenchNode) -> anyhow::Result<()> {
+        let cases = [("scrub-1", Workload::SINGLE), ("scrub-64", Workload { connections: 64, ..Workload::SEND })];
+        cases.iter().try_for_each(|(name, workload)| self.run_series(name, |_| self.compare_p99(node, workload)))
     }
 
     fn compare_p99(&self, node: &BenchNode, workload: &Workload) -> anyhow::Result<Value> {

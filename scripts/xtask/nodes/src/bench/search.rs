@@ -23,6 +23,8 @@ const MESSAGES: u64 = 100_000;
 const ROUNDS: u64 = 10;
 /// Connections that write the messages.
 const WRITERS: u64 = 50;
+/// Users who search all their messages while a small search is timed.
+const LONG_SEARCHES: u64 = 4;
 /// Members of each chat. They search in turns, because each user has a budget of 10 s a minute.
 const READERS: u64 = 24;
 /// Searches in one measurement.
@@ -105,17 +107,9 @@ impl Bench {
     fn measure_sendack(&self, node: &BenchNode, address: &str) -> anyhow::Result<Value> {
         let alone = self.run_load(node, &SEND_LOAD, "sender")?;
         let is_done = &AtomicBool::new(false);
-        let search_until_done = |language: &Language| {
-            let mut client = HttpClient::connect(address)?;
-            let mut count = 0;
-            while !is_done.load(Ordering::Relaxed) {
-                count_hits(&mut client, language, count, language.absent_word)?;
-                count += 1;
-            }
-            anyhow::Ok(count)
-        };
         let (loaded, searches) = std::thread::scope(|scope| {
-            let threads = LANGUAGES.each_ref().map(|language| scope.spawn(move || search_until_done(language)));
+            let threads =
+                LANGUAGES.each_ref().map(|language| scope.spawn(move || search_until_done(address, is_done, language)));
             let report = self.run_load(node, &SEND_LOAD, "sender");
             is_done.store(true, Ordering::Relaxed);
             let counts = threads.map(|thread| thread.join().map_err(|_| anyhow!("a searcher panicked"))?);
@@ -127,19 +121,24 @@ impl Bench {
     }
 }
 
+/// Returns the number of searches.
+fn search_until_done(address: &str, is_done: &AtomicBool, language: &Language) -> anyhow::Result<u64> {
+    let mut client = HttpClient::connect(address)?;
+    let mut count = 0;
+    while !is_done.load(Ordering::Relaxed) {
+        count_hits(&mut client, language, count, language.absent_word)?;
+        count += 1;
+    }
+    Ok(count)
+}
+
 /// Time of a search in one message, while four other users search all their messages.
 fn measure_small_search(address: &str) -> anyhow::Result<Value> {
-    const LONG_SEARCHES: u64 = 4;
-    let search_all = |first_reader: u64| {
-        let mut client = HttpClient::connect(address)?;
-        let language = &LANGUAGES[0];
-        let mut readers = (0..READERS).filter(|reader| reader % LONG_SEARCHES == first_reader);
-        readers.try_for_each(|reader| count_hits(&mut client, language, reader, language.absent_word).map(drop))
-    };
     let mut client = HttpClient::connect(address)?;
     let mut times_ms = Vec::new();
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..LONG_SEARCHES).map(|reader| scope.spawn(move || search_all(reader))).collect();
+        let threads: Vec<_> =
+            (0..LONG_SEARCHES).map(|reader| scope.spawn(move || search_all(address, reader))).collect();
         while times_ms.is_empty() || !threads.iter().any(|thread| thread.is_finished()) {
             let start = Instant::now();
             let page = client.post("/message/search", &json!({"uid": "small", "text": "hello"}))?;
@@ -150,6 +149,14 @@ fn measure_small_search(address: &str) -> anyhow::Result<Value> {
     })?;
     times_ms.sort_by(f64::total_cmp);
     Ok(json!({"median_ms": round(times_ms[times_ms.len() / 2]), "longest_ms": round(times_ms[times_ms.len() - 1])}))
+}
+
+/// Searches as every [`LONG_SEARCHES`]th reader.
+fn search_all(address: &str, first_reader: u64) -> anyhow::Result<()> {
+    let mut client = HttpClient::connect(address)?;
+    let language = &LANGUAGES[0];
+    let mut readers = (0..READERS).filter(|reader| reader % LONG_SEARCHES == first_reader);
+    readers.try_for_each(|reader| count_hits(&mut client, language, reader, language.absent_word).map(drop))
 }
 
 /// Sends the messages with these numbers in each language.
@@ -199,17 +206,23 @@ fn count_hits(client: &mut HttpClient, language: &Language, turn: u64, word: &st
 
 fn measure_searches(node: &BenchNode, address: &str, language: &Language) -> anyhow::Result<Value> {
     let mut client = HttpClient::connect(address)?;
-    let mut mean_ms = |word: &str, expected_hits: usize| {
-        let start = Instant::now();
-        for turn in 0..REPETITIONS {
-            let hits = count_hits(&mut client, language, turn, word)?;
-            ensure!(hits == expected_hits, "{word}: {hits} hits instead of {expected_hits}");
-        }
-        Ok(round(start.elapsed().as_secs_f64() * 1e3 / as_f64(REPETITIONS)))
-    };
     let cpu_before_ns = total_cpu_ns(&node.pids());
-    let absent_ms = mean_ms(language.absent_word, 0)?;
+    let absent_ms = mean_search_ms(&mut client, language, language.absent_word, 0)?;
     let cpu_us = as_f64(total_cpu_ns(&node.pids()).saturating_sub(cpu_before_ns)) / 1e3;
     Ok(json!({"cpu_us_per_message": round(cpu_us / as_f64(REPETITIONS * MESSAGES)), "absent_word_ms": absent_ms,
-        "first_page_ms": mean_ms(language.common_word, 20)?}))
+        "first_page_ms": mean_search_ms(&mut client, language, language.common_word, 20)?}))
+}
+
+fn mean_search_ms(
+    client: &mut HttpClient,
+    language: &Language,
+    word: &str,
+    expected_hits: usize,
+) -> anyhow::Result<f64> {
+    let start = Instant::now();
+    for turn in 0..REPETITIONS {
+        let hits = count_hits(client, language, turn, word)?;
+        ensure!(hits == expected_hits, "{word}: {hits} hits instead of {expected_hits}");
+    }
+    Ok(round(start.elapsed().as_secs_f64() * 1e3 / as_f64(REPETITIONS)))
 }

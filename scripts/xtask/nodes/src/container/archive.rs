@@ -29,16 +29,9 @@ pub(super) fn write_oci_layout(from: &Path, to: &Path, name: &str) -> anyhow::Re
         .iter()
         .fold(fs::read_to_string(from.join("manifest.json"))?, |text, (docker, oci)| text.replace(docker, oci));
     let parsed: Value = serde_json::from_str(&manifest).context("the manifest of the image")?;
-    let move_blob = |descriptor: &Value| {
-        let digest =
-            descriptor.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
-        let digest = digest.context("a part of the image has no digest")?;
-        fs::rename(from.join(digest), blobs.join(digest))?;
-        anyhow::Ok(format!("blobs/sha256/{digest}"))
-    };
-    let config = move_blob(parsed.get("config").context("the image has no configuration")?)?;
+    let config = move_blob(from, &blobs, parsed.get("config").context("the image has no configuration")?)?;
     let layers = parsed.get("layers").and_then(Value::as_array).context("the image has no layers")?;
-    let layers: Vec<String> = layers.iter().map(move_blob).collect::<Result<_, _>>()?;
+    let layers: Vec<String> = layers.iter().map(|layer| move_blob(from, &blobs, layer)).collect::<Result<_, _>>()?;
     let temp_path = to.join("new");
     fs::write(&temp_path, &manifest)?;
     let digest = sha256(&temp_path)?;
@@ -59,6 +52,15 @@ pub(super) fn write_oci_layout(from: &Path, to: &Path, name: &str) -> anyhow::Re
         json!([{ "Config": config, "RepoTags": [name], "Layers": layers }]).to_string(),
     )?;
     Ok(())
+}
+
+/// Returns the path of the blob within the layout.
+fn move_blob(from: &Path, blobs: &Path, descriptor: &Value) -> anyhow::Result<String> {
+    let digest =
+        descriptor.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
+    let digest = digest.context("a part of the image has no digest")?;
+    fs::rename(from.join(digest), blobs.join(digest))?;
+    Ok(format!("blobs/sha256/{digest}"))
 }
 
 #[cfg(test)]

@@ -55,11 +55,18 @@ fn expand_defaults(text: &str) -> String {
 fn read_compose() -> anyhow::Result<Compose> {
     let compose: Compose = serde_saphyr::from_str(&fs::read_to_string(root().join(COMPOSE_FILE))?)
         .with_context(|| format!("read {COMPOSE_FILE}"))?;
-    let services = || compose.services.values();
-    let ports: Vec<&str> =
-        services().flat_map(|service| &service.ports).filter_map(|port| Some(port.rsplit_once(':')?.0)).collect();
-    let built: Vec<&str> =
-        services().filter(|service| service.build.is_some()).map(|service| service.image.as_str()).collect();
+    let ports: Vec<&str> = compose
+        .services
+        .values()
+        .flat_map(|service| &service.ports)
+        .filter_map(|port| Some(port.rsplit_once(':')?.0))
+        .collect();
+    let built: Vec<&str> = compose
+        .services
+        .values()
+        .filter(|service| service.build.is_some())
+        .map(|service| service.image.as_str())
+        .collect();
     for (what, names) in [("publishes a port", ports), ("builds an image", built)] {
         ensure!(names.iter().collect::<BTreeSet<_>>().len() == names.len(), "{COMPOSE_FILE} {what} twice: {names:?}");
     }
@@ -70,11 +77,12 @@ fn read_compose() -> anyhow::Result<Compose> {
 pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()> {
     let compose = read_compose()?;
     let network = Arc::new(Network::new(u8::try_from(compose.services.len())?)?);
-    let numbered = || (1..).zip(&compose.services);
-    let hosts: String =
-        numbered().map(|(number, (name, _))| format!("{}\t{name}\n", network.machine(number).ip)).collect();
+    let hosts: String = (1..)
+        .zip(&compose.services)
+        .map(|(number, (name, _))| format!("{}\t{name}\n", network.machine(number).ip))
+        .collect();
     let mut nodes = Vec::new();
-    for (number, (name, service)) in numbered() {
+    for (number, (name, service)) in (1..).zip(&compose.services) {
         let volume = service
             .volumes
             .iter()

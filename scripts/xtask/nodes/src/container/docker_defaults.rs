@@ -68,10 +68,6 @@ pub(super) fn linux_config(network: &Path, io_uring: bool) -> Value {
 
 /// File systems that every container has.
 pub(super) fn mounts() -> Vec<Value> {
-    let mount = |destination: &str, kind: &str, options: &str| {
-        json!({ "destination": destination, "type": kind,
-        "source": kind, "options": options.split(',').collect::<Vec<_>>() })
-    };
     vec![
         mount("/proc", "proc", "nosuid,noexec,nodev"),
         mount("/dev", "tmpfs", "nosuid,strictatime,mode=755,size=65536k"),
@@ -81,4 +77,9 @@ pub(super) fn mounts() -> Vec<Value> {
         mount("/sys", "sysfs", "nosuid,noexec,nodev,ro"),
         mount("/sys/fs/cgroup", "cgroup", "nosuid,noexec,nodev,relatime,ro"),
     ]
+}
+
+fn mount(destination: &str, kind: &str, options: &str) -> Value {
+    json!({ "destination": destination, "type": kind,
+        "source": kind, "options": options.split(',').collect::<Vec<_>>() })
 }

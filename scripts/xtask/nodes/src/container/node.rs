@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use serde_json::json;
+use serde_json::{Value, json};
 use wk_testkit::network::{Machine, Network};
 use wk_testkit::poll::{Attempt, Poller};
 
@@ -147,17 +147,13 @@ fn runc(bundle: &Path) -> Command {
 
 /// Configuration of the container for runc.
 fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, machine: &Machine) -> anyhow::Result<String> {
-    let bind = |from: &Path, to: &str, mode: &str| {
-        json!({ "destination": to, "type": "bind", "source": from,
-        "options": ["rbind", "rprivate", mode] })
-    };
     let mut mounts = docker_defaults::mounts();
-    mounts.push(bind(&options.volume, VOLUME, "rw"));
-    mounts.extend(options.config_file.iter().map(|file| bind(file, &format!("{VOLUME}/wk.yaml"), "ro")));
+    mounts.push(bind_mount(&options.volume, VOLUME, "rw"));
+    mounts.extend(options.config_file.iter().map(|file| bind_mount(file, &format!("{VOLUME}/wk.yaml"), "ro")));
     let hosts = format!("127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost\n{}", options.extra_hosts);
     for (file, text) in [("hosts", hosts.as_str()), ("resolv.conf", ""), ("hostname", "wukongim\n")] {
         fs::write(bundle.join(file), text)?;
-        mounts.push(bind(&bundle.join(file), &format!("/etc/{file}"), "rw"));
+        mounts.push(bind_mount(&bundle.join(file), &format!("/etc/{file}"), "rw"));
     }
     let env: Vec<String> = image.config_list("/Env").into_iter().chain(options.env.iter().cloned()).collect();
     let config = json!({
@@ -175,4 +171,9 @@ fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, machine: &Mac
         "linux": docker_defaults::linux_config(&machine.namespace, options.io_uring),
     });
     Ok(config.to_string())
+}
+
+fn bind_mount(from: &Path, to: &str, mode: &str) -> Value {
+    json!({ "destination": to, "type": "bind", "source": from,
+        "options": ["rbind", "rprivate", mode] })
 }

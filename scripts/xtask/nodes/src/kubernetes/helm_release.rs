@@ -39,7 +39,10 @@ impl HelmRelease {
 
     fn helm(&self, verb: &str, settings: &[&str]) -> Command {
         let mut command = helm(verb);
-        command.args(["--set", "env.WK_LOG_FORMAT=json"]).args(self.ipv6.then_some("--set=ipv6=true"));
+        command.args(["--set", "env.WK_LOG_FORMAT=json"]);
+        if self.ipv6 {
+            command.arg("--set=ipv6=true");
+        }
         command.arg(&self.package).args(settings.iter().flat_map(|setting| ["--set", setting]));
         command
     }

@@ -72,11 +72,6 @@ pub(super) fn new_runtime() -> anyhow::Result<Runtime> {
 }
 
 fn plan(run: usize) -> LoadPlan {
-    let group = |index| ChannelSpec::Group {
-        id: format!("run{run}-group{index}"),
-        members: (0..CLIENTS).collect(),
-        offline_members: Vec::new(),
-    };
     let users = (0..CLIENTS).map(|index| format!("u{index}")).collect();
     LoadPlan {
         backend_count: 1,
@@ -86,7 +81,15 @@ fn plan(run: usize) -> LoadPlan {
         send_interval: SEND_INTERVAL,
         in_flight_max: 1,
         retry_timeout: SEND_TIMEOUT,
-        ..LoadPlan::closed_loop(users, (0..GROUPS).map(group).collect())
+        ..LoadPlan::closed_loop(users, (0..GROUPS).map(|index| group_spec(run, index)).collect())
+    }
+}
+
+fn group_spec(run: usize, index: usize) -> ChannelSpec {
+    ChannelSpec::Group {
+        id: format!("run{run}-group{index}"),
+        members: (0..CLIENTS).collect(),
+        offline_members: Vec::new(),
     }
 }
 

@@ -64,22 +64,26 @@ pub(super) fn pod_name(ordinal: usize) -> String {
 pub(super) fn list() -> anyhow::Result<Vec<Pod>> {
     pod_logs::keep()?;
     let list: Value = serde_json::from_str(&kubectl(&["get", "pods", NODE_SELECTOR, "--output=json"])?)?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let parse = |pod: &Value| {
-        let metadata = &pod["metadata"];
-        let container = &pod["status"]["containerStatuses"][0];
-        let name = text(&metadata["name"]);
-        let restarts = container["restartCount"].as_u64().unwrap_or(0);
-        ensure!(restarts == 0, "{name} has restarted: {}", container["lastState"]);
-        Ok(Pod {
-            name,
-            uid: text(&metadata["uid"]),
-            address: text(&pod["status"]["podIP"]),
-            is_ready: container["ready"] == true && metadata["deletionTimestamp"].is_null(),
-            revision: text(&metadata["labels"]["controller-revision-hash"]),
-        })
-    };
-    list["items"].as_array().into_iter().flatten().map(parse).collect()
+    list["items"].as_array().into_iter().flatten().map(parse_pod).collect()
+}
+
+fn parse_pod(pod: &Value) -> anyhow::Result<Pod> {
+    let metadata = &pod["metadata"];
+    let container = &pod["status"]["containerStatuses"][0];
+    let name = text(&metadata["name"]);
+    let restarts = container["restartCount"].as_u64().unwrap_or(0);
+    ensure!(restarts == 0, "{name} has restarted: {}", container["lastState"]);
+    Ok(Pod {
+        name,
+        uid: text(&metadata["uid"]),
+        address: text(&pod["status"]["podIP"]),
+        is_ready: container["ready"] == true && metadata["deletionTimestamp"].is_null(),
+        revision: text(&metadata["labels"]["controller-revision-hash"]),
+    })
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
 }
 
 /// Polls until `obstacle` returns none. An error ends the wait at once.
@@ -94,7 +98,7 @@ pub(super) fn wait_ready(count: usize) -> anyhow::Result<()> {
     wait_for(|| {
         let pods = list()?;
         let is_done = pods.len() == count && pods.iter().all(|pod| pod.is_ready);
-        Ok((!is_done).then(|| format!("not exactly {count} pods are ready")))
+        Ok(if is_done { None } else { Some(format!("not exactly {count} pods are ready")) })
     })
 }
 
@@ -103,18 +107,20 @@ pub(super) fn wait_updated(count: usize, ready_min: usize) -> anyhow::Result<()>
     wait_for(|| {
         let revision = wanted_revision()?;
         let pods = list()?;
-        let ready = || pods.iter().filter(|pod| pod.is_ready);
-        ensure!(ready().count() >= ready_min, "too many pods are unready at once: {pods:?}");
-        let updated = ready().filter(|pod| Some(&pod.revision) == revision.as_ref()).count();
-        Ok((updated < count).then(|| format!("only {updated} pods are updated and ready")))
+        let ready: Vec<&Pod> = pods.iter().filter(|pod| pod.is_ready).collect();
+        ensure!(ready.len() >= ready_min, "too many pods are unready at once: {pods:?}");
+        let updated = ready.iter().filter(|pod| Some(&pod.revision) == revision.as_ref()).count();
+        Ok(if updated >= count { None } else { Some(format!("only {updated} pods are updated and ready")) })
     })
 }
 
 /// Revision that all pods should have. `None`: the controller has not seen the latest change yet.
 fn wanted_revision() -> anyhow::Result<Option<String>> {
     let set: Value = serde_json::from_str(&kubectl(&["get", "statefulset", NAME, "--output=json"])?)?;
-    let is_current = set["status"]["observedGeneration"] == set["metadata"]["generation"];
-    Ok(set["status"]["updateRevision"].as_str().filter(|_| is_current).map(str::to_owned))
+    if set["status"]["observedGeneration"] != set["metadata"]["generation"] {
+        return Ok(None);
+    }
+    Ok(set["status"]["updateRevision"].as_str().map(str::to_owned))
 }
 
 /// Waits until the pods are ready and form one cluster that has no other member, and in which each node has shards.

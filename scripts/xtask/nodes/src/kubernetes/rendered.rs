@@ -44,7 +44,8 @@ fn wait_jobs() -> anyhow::Result<()> {
     pods::wait_for(|| {
         let states = kubectl(&["get", "jobs", "--output=jsonpath={.items[*].status.conditions[*].type}"])?;
         ensure!(!states.contains("Failed"), "a hook has failed");
-        Ok((states.matches("Complete").count() < 2).then(|| "the hooks have not ended".into()))
+        let have_ended = states.matches("Complete").count() >= 2;
+        Ok(if have_ended { None } else { Some("the hooks have not ended".into()) })
     })?;
     kubectl(&["delete", "jobs", "--all"]).map(drop)
 }

@@ -173,47 +173,57 @@ fn lose_volume(installation: &mut Installation<'_>, ordinal: usize) -> anyhow::R
 
 /// Deletes the next pod as soon as all are ready, as a rolling update or an eviction would.
 fn delete_pods(installation: &mut Installation<'_>, seed: u64) -> anyhow::Result<()> {
-    let delete = |round: u32| {
-        let mut hasher = DefaultHasher::new();
-        (seed, round).hash(&mut hasher);
-        let pod = pod_name(usize::try_from(hasher.finish() % REPLICAS as u64)?);
-        kubectl(&["delete", "pod", &pod])?;
-        pods::wait_ready(REPLICAS).with_context(|| format!("deletion {round}, of {pod}"))
-    };
     let name = format!("{DELETIONS} deletions with seed {seed}");
-    installation.under_load(&name, REPLICAS, || (1..=DELETIONS).try_for_each(delete)).map(drop)
+    installation
+        .under_load(&name, REPLICAS, || (1..=DELETIONS).try_for_each(|round| delete_random_pod(seed, round)))
+        .map(drop)
+}
+
+fn delete_random_pod(seed: u64, round: u32) -> anyhow::Result<()> {
+    let mut hasher = DefaultHasher::new();
+    (seed, round).hash(&mut hasher);
+    let pod = pod_name(usize::try_from(hasher.finish() % REPLICAS as u64)?);
+    kubectl(&["delete", "pod", &pod])?;
+    pods::wait_ready(REPLICAS).with_context(|| format!("deletion {round}, of {pod}"))
 }
 
 fn update(installation: &mut Installation<'_>) -> anyhow::Result<()> {
-    let ctr = |args: &[&str]| stdout_of(Command::new("ctr").args(["--namespace", "k8s.io", "images"]).args(args));
-    let images = ctr(&["list", "--quiet"])?;
+    let images = ctr_images(&["list", "--quiet"])?;
     let image = images.lines().find(|name| name.ends_with(&format!("{IMAGE_NAME}:{VERSION}"))).context("no image")?;
-    ctr(&["tag", "--force", image, &format!("{image}-next")])?;
-    let secrets = || kubectl(&["get", "secret", NAME, "--output=jsonpath={.data}"]);
+    ctr_images(&["tag", "--force", image, &format!("{image}-next")])?;
     let release = installation.release;
-    let before = secrets()?;
+    let before = read_secrets()?;
     installation.under_load("rolling update", REPLICAS, || {
         release.upgrade(&[&format!("image.tag={VERSION}-next")])?;
         wait_rolled()
     })?;
-    ensure!(secrets()? == before, "the upgrade has changed the secrets");
+    ensure!(read_secrets()? == before, "the upgrade has changed the secrets");
     Ok(())
+}
+
+fn ctr_images(args: &[&str]) -> anyhow::Result<String> {
+    stdout_of(Command::new("ctr").args(["--namespace", "k8s.io", "images"]).args(args))
+}
+
+fn read_secrets() -> anyhow::Result<String> {
+    kubectl(&["get", "secret", NAME, "--output=jsonpath={.data}"])
 }
 
 fn change_token(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     let old = secret("clusterToken")?;
     let new: String = old.chars().rev().collect();
-    let roll = |tokens: &String| {
-        let patch = json!({"stringData": {"clusterToken": tokens}});
-        kubectl(&["patch", "secret", NAME, "--patch", &patch.to_string()])?;
-        kubectl(&["rollout", "restart", "statefulset", NAME])?;
-        wait_rolled()
-    };
     let phases = [format!("{old}\n{new}"), format!("{new}\n{old}"), new.clone()];
-    installation.under_load("new token", REPLICAS, || phases.iter().try_for_each(roll))?;
+    installation.under_load("new token", REPLICAS, || phases.iter().try_for_each(|tokens| roll_with_tokens(tokens)))?;
     installation.release.upgrade(&[])?;
     ensure!(secret("clusterToken")? == new, "an upgrade has undone the change");
     Ok(())
+}
+
+fn roll_with_tokens(tokens: &str) -> anyhow::Result<()> {
+    let patch = json!({"stringData": {"clusterToken": tokens}});
+    kubectl(&["patch", "secret", NAME, "--patch", &patch.to_string()])?;
+    kubectl(&["rollout", "restart", "statefulset", NAME])?;
+    wait_rolled()
 }
 
 fn reload(installation: &mut Installation<'_>) -> anyhow::Result<()> {
@@ -222,31 +232,31 @@ fn reload(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     wait_rolled()?;
     let before = pod_uids()?;
     let address = format!("reload-{}.example.com:5100", installation.recordings.len());
-    let reload_pod = |pod: String| {
-        let exec = |command: &[&str]| kubectl(&[&["exec", &pod, "--"], command].concat());
-        pods::wait_for(|| Ok((!exec(&["cat", CONFIG_FILE])?.contains(&address)).then(|| "the file is old".into())))?;
-        exec(&["wkctl", "reload", "--apply"])?;
-        let route =
-            exec(&["sh", "-c", "wget -qO- --header \"token: $(cat $WK_MANAGERTOKEN_FILE)\" localhost:5001/route"])?;
-        ensure!(route.contains(&address), "{pod} has not applied the change: {route}");
-        Ok(())
-    };
     installation.under_load("reload", REPLICAS, || {
         release.upgrade(&[&format!("config.external.tcpAddr={address}")])?;
-        (0..REPLICAS).map(pod_name).try_for_each(reload_pod)
+        (0..REPLICAS).map(pod_name).try_for_each(|pod| reload_pod(&pod, &address))
     })?;
     ensure!(pod_uids()? == before, "a pod was replaced");
     release.upgrade(&["restartOnConfigChange=true"])?;
     wait_rolled()
 }
 
+/// Waits until the pod's file has the new `address`, and applies it.
+fn reload_pod(pod: &str, address: &str) -> anyhow::Result<()> {
+    let exec = |command: &[&str]| kubectl(&[&["exec", pod, "--"], command].concat());
+    pods::wait_for(|| {
+        let is_current = exec(&["cat", CONFIG_FILE])?.contains(address);
+        Ok(if is_current { None } else { Some("the file is old".into()) })
+    })?;
+    exec(&["wkctl", "reload", "--apply"])?;
+    let route = exec(&["sh", "-c", "wget -qO- --header \"token: $(cat $WK_MANAGERTOKEN_FILE)\" localhost:5001/route"])?;
+    ensure!(route.contains(address), "{pod} has not applied the change: {route}");
+    Ok(())
+}
+
 /// No machine has the requested CPUs, so each new pod stays pending. In the end no node runs.
 fn repair(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     let release = installation.release;
-    let wait_pending = |pod: &str| {
-        let phase = || kubectl(&["get", "pod", pod, "--ignore-not-found", "--output=jsonpath={.status.phase}"]);
-        pods::wait_for(|| Ok((phase()? != "Pending").then(|| format!("{pod} is not pending"))))
-    };
     release.upgrade(&["resources.requests.cpu=1000"])?;
     wait_pending(&pod_name(2))?;
     kubectl(&["delete", "pod", &pod_name(1)])?;
@@ -260,6 +270,13 @@ fn repair(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     kubectl(&["delete", "pods", NODE_SELECTOR])?;
     pods::wait_updated(REPLICAS, 0)?;
     installation.under_load("after the repair", REPLICAS, || Ok(())).map(drop)
+}
+
+fn wait_pending(pod: &str) -> anyhow::Result<()> {
+    pods::wait_for(|| {
+        let phase = kubectl(&["get", "pod", pod, "--ignore-not-found", "--output=jsonpath={.status.phase}"])?;
+        Ok(if phase == "Pending" { None } else { Some(format!("{pod} is not pending")) })
+    })
 }
 
 fn restore(installation: &mut Installation<'_>) -> anyhow::Result<()> {

@@ -1,4 +1,5 @@
-//! One variable for each `let`, and one fact for each assertion. This reads tokens, so it also covers macro bodies.
+//! One variable for each `let`, one fact for each assertion, and outside tests no `filter` that ignores its argument.
+//! This reads tokens, so it also covers macro bodies.
 
 use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
@@ -8,13 +9,20 @@ use crate::workspace::SourceFile;
 const ASSERT_MACROS: [&str; 3] = ["assert", "debug_assert", "prop_assert"];
 const TUPLE_LET: &str = "write one `let` for each value of the tuple; for a swap, use `mem::swap`";
 const COMBINED_ASSERT: &str = "write one assertion for each side of `&&`";
+const FILTER_AS_IF: &str = "write an `if` instead of a `filter` that ignores its argument";
+/// Names of the folders and files that hold only tests and their tools.
+const TEST_NAMES: [&str; 8] = ["test", "tests", "testkit", "fuzz", "benches", "sim", "send-sim", "examples"];
 
 /// `exempt_dir`: folder whose files must not change.
 pub(crate) fn check(sources: &[SourceFile], exempt_dir: &str) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources.iter().filter(|source| !source.path.starts_with(exempt_dir)) {
-        let tokens = text.parse().map_err(|err| anyhow::anyhow!("{path}: {err}"))?;
-        for (line, advice) in find_problems(tokens) {
+        let tokens: TokenStream = text.parse().map_err(|err| anyhow::anyhow!("{path}: {err}"))?;
+        let mut found = find_problems(tokens.clone());
+        if !is_test_file(path) {
+            found.extend(find_filters_as_if(without_test_module(tokens)).into_iter().map(|line| (line, FILTER_AS_IF)));
+        }
+        for (line, advice) in found {
             problems.push(format!("{path}:{line}: {advice}"));
         }
     }
@@ -39,6 +47,57 @@ fn find_problems(stream: TokenStream) -> Vec<(usize, &'static str)> {
         }
     }
     problems
+}
+
+fn is_test_file(path: &str) -> bool {
+    let stem = path.strip_suffix(".rs").unwrap_or(path);
+    stem.split('/').any(|name| TEST_NAMES.contains(&name)) || stem.ends_with("_test") || stem.ends_with("_tests")
+}
+
+/// Returns the tokens of a file up to its first inline module with `#[cfg(test)]`.
+fn without_test_module(file: TokenStream) -> TokenStream {
+    let mut tokens: Vec<TokenTree> = file.into_iter().collect();
+    if let Some(start) = (0..tokens.len()).find(|index| starts_test_module(&tokens[*index..])) {
+        tokens.truncate(start);
+    }
+    tokens.into_iter().collect()
+}
+
+fn starts_test_module(tokens: &[TokenTree]) -> bool {
+    let [hash, TokenTree::Group(attribute), item @ ..] = tokens else { return false };
+    if !is_punct(hash, '#') || attribute.stream().to_string().replace(' ', "") != "cfg(test)" {
+        return false;
+    }
+    // Further attributes and the visibility come before the keyword.
+    let keyword = item.iter().position(|token| matches!(token, TokenTree::Ident(word) if word != "pub"));
+    match keyword.map(|index| &item[index..]) {
+        Some([TokenTree::Ident(word), _name, TokenTree::Group(_), ..]) => word == "mod",
+        _ => false,
+    }
+}
+
+/// Returns the line of each call of `filter` with a closure that ignores its argument.
+fn find_filters_as_if(stream: TokenStream) -> Vec<usize> {
+    let tokens: Vec<TokenTree> = stream.into_iter().collect();
+    let mut lines = Vec::new();
+    for (index, token) in tokens.iter().enumerate() {
+        if let [dot, TokenTree::Ident(method), TokenTree::Group(arguments), ..] = &tokens[index..]
+            && is_punct(dot, '.')
+            && method == "filter"
+            && ignores_argument(arguments.stream())
+        {
+            lines.push(method.span().start().line);
+        }
+        if let TokenTree::Group(group) = token {
+            lines.extend(find_filters_as_if(group.stream()));
+        }
+    }
+    lines
+}
+
+fn ignores_argument(closure: TokenStream) -> bool {
+    let start: Vec<String> = closure.into_iter().take(3).map(|token| token.to_string()).collect();
+    start == ["|", "_", "|"]
 }
 
 /// `tokens` follow a `let`.
@@ -103,6 +162,36 @@ mod tests {
     fn finds_combined_assertions() {
         for code in ["assert!(a && b);", "debug_assert!(a? && (b || c), \"text\");", "prop_assert!(a() && !b)"] {
             assert_eq!(problems(&format!("\n{code}")), [(2, COMBINED_ASSERT)], "{code}");
+        }
+    }
+
+    fn accepts(path: &str, code: &str) -> bool {
+        check(&[SourceFile { path: path.into(), text: code.into() }], "frozen/").is_ok()
+    }
+
+    #[test]
+    fn finds_filters_that_ignore_their_argument() {
+        for code in [
+            "fn f() { a.filter(|_| b); }",
+            "fn f() { log!(a.map(|c| c.filter(|_| !b))); }",
+            "#[cfg(test)] mod tests; fn f() { a.filter(|_| b); }",
+            "#[cfg(test)] fn g() {} fn f() { a.filter(|_| b); }",
+        ] {
+            assert!(!accepts("a/src/latest.rs", code), "{code}");
+        }
+        for code in ["a.filter(|b| b.c)", "a.filter(|(_, b)| b.c)", "a.map(|_| b)", "// a.filter(|_| b)"] {
+            assert!(accepts("a/src/latest.rs", code), "{code}");
+        }
+    }
+
+    #[test]
+    fn accepts_such_filters_in_tests() {
+        let code = "fn f() { a.filter(|_| b); }";
+        for path in ["a/tests/it/b.rs", "a/src/tests.rs", "a/src/b_tests.rs", "a/testkit/src/b.rs", "a/sim/src/b.rs"] {
+            assert!(accepts(path, code), "{path}");
+        }
+        for header in ["#[cfg(test)] mod tests", "#[cfg(test)] #[expect(x)] pub(crate) mod fakes"] {
+            assert!(accepts("a/src/b.rs", &format!("{header} {{ {code} }}")), "{header}");
         }
     }
 

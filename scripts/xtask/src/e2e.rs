@@ -20,7 +20,7 @@ pub struct Options {
     /// Do not prepare the published SDKs and plugins. Tests that need them fail
     #[arg(long)]
     no_sdks: bool,
-    /// Number of tests that run in parallel
+    /// Number of test threads. A test that starts several processes takes more than one
     #[arg(long, default_value_t = 1)]
     threads: usize,
 }
@@ -51,7 +51,7 @@ pub struct StormOptions {
 pub fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
-    let mut command = test_command(&root, "e2e", options.release)?;
+    let mut command = nextest_command(&root, "e2e", options.release)?;
     command.env("WK_BIN_DIR", bin_dir);
     if !options.no_sdks {
         command.env("WK_SDK_DIR", prepare_sdks(&root)?);
@@ -65,31 +65,42 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 pub fn storm(options: &StormOptions) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
-    let mut command = test_command(&root, "storm", options.release)?;
+    let mut command = nextest_command(&root, "storm", options.release)?;
     command.env("WK_BIN_DIR", bin_dir).env("WK_PLUGINS_DIR", prepare_plugins(&root)?);
     let numeric_vars =
         [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
     command.envs(numeric_vars.into_iter().filter_map(|(name, n)| Some((name, n?.to_string()))));
     command.envs(options.fault.iter().map(|fault| ("WK_STORM_FAULT", fault)));
-    command.args(["--test-threads=1", "--nocapture"]);
+    // This also runs one storm at a time.
+    command.arg("--no-capture");
     if let Some(scenario) = &options.scenario {
-        let listing = stdout_of(test_command(&root, "storm", options.release)?.arg("--list").stderr(Stdio::inherit()))?;
+        let mut list = test_command(&root, &["test"], "storm", options.release)?;
+        let listing = stdout_of(list.args(["--", "--list"]).stderr(Stdio::inherit()))?;
         let names: Vec<&str> = listing.lines().filter_map(|line| line.strip_suffix(": test")).collect();
         ensure!(names.contains(&scenario.as_str()), "there is no scenario {scenario}, only {}", names.join(", "));
-        command.args(["--include-ignored", "--exact", scenario]);
+        command.args(["--run-ignored", "all", "--filterset", &format!("test(={scenario})")]);
     }
     run_verbose(&mut command)
 }
 
-/// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that
-/// dependencies have the same features as with `cargo test --workspace` and are not built again.
-fn test_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
+/// Builds the command that runs one test program with nextest, which decides what may run at the same time
+/// (`.config/nextest.toml`). Installs nextest if it is missing.
+fn nextest_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
+    let script = r#"path=$(scripts/cargo-tool nextest) && eval "$path" && printf %s "$PATH""#;
+    let path = stdout_of(Command::new("bash").current_dir(root).args(["-c", script]).stderr(Stdio::inherit()))?;
+    let mut command = test_command(root, &["nextest", "run"], name, release)?;
+    command.env("PATH", path).args(["--profile", "xtask", "--retries", "0"]);
+    Ok(command)
+}
+
+/// Builds a cargo command for one test program. It selects the whole workspace, so that dependencies have the same
+/// features as with `cargo test --workspace` and are not built again.
+fn test_command(root: &Path, subcommand: &[&str], name: &str, release: bool) -> anyhow::Result<Command> {
     let mut command = cargo_for(root, Profile::from_release_flag(release))?;
-    command.args(["test", "--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);
+    command.args(subcommand).args(["--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);
     if release {
         command.arg("--release");
     }
-    command.arg("--");
     Ok(command)
 }
 

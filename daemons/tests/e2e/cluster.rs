@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
 use wk_lifecycle::NodeLease;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
@@ -30,8 +29,6 @@ mod stress;
 /// Longer than usual, because all three nodes start on one machine, next to other tests.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Poller = Poller::new(CLUSTER_TIMEOUT).every(Duration::from_millis(100));
-/// Held by tests that need most of the machine.
-pub(crate) static MACHINE_LOCK: Mutex<()> = Mutex::const_new(());
 const TOKEN_CONFIG: &str = "token: sixteen letters.";
 /// Raft timeouts so long that a busy machine does not lose its leader.
 const SLOW_RAFT_CONFIG: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  electionMax: 5s\n";
@@ -137,7 +134,6 @@ pub(crate) async fn wait_serving_node<const N: usize>(nodes: [(&Node, u16); N]) 
 
 #[tokio::test]
 async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
     let mut next_port = || ports.next().context("a free port");
     let first_port = next_port()?;
@@ -259,7 +255,6 @@ async fn wait_message(client: &mut Client, text: &str) -> anyhow::Result<()> {
 /// Uses only the commands in `docs/operate/cluster.md`.
 #[tokio::test]
 async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
     let mut next_port = || ports.next().context("a free port");
     let first_port = next_port()?;
@@ -318,7 +313,6 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
 /// operator then removes the lost nodes, and the others continue as three.
 #[tokio::test]
 async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut ports = free_ports();
     let mut next_port = || ports.next().context("a free port");
     let first_port = next_port()?;

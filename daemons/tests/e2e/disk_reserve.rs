@@ -11,7 +11,7 @@ use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 
-use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env};
+use crate::cluster::start_three_nodes_with_env;
 
 const CONFIG: &str = "tokenAuthOn: true\nauth: {users: ['admin:secret:*']}\n";
 const POLL: Poller = Poller::DEFAULT.every(std::time::Duration::from_millis(200));
@@ -152,7 +152,6 @@ async fn account_writes_use_the_reserve_of_one_node() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn account_writes_use_the_reserve_when_all_disks_fill() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
     let folders = ["1", "2", "3"].map(|name| disk.folder(name));
     let envs = folders.each_ref().map(|folder| [("WK_DATADIR", folder.as_str())]);

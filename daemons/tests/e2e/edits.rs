@@ -19,7 +19,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
 
 use crate::backup::create_backup;
-use crate::cluster::{MACHINE_LOCK, start_three_nodes, wait_serving_node};
+use crate::cluster::{start_three_nodes, wait_serving_node};
 
 const PERSON: u8 = 1;
 const GROUP: u8 = 2;
@@ -283,7 +283,6 @@ async fn sdk_edits_converge_despite_process_kills() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn sdk_edits_and_chat_state_survive_a_failover() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let run = async {
         let api = second.api().await?;

@@ -13,7 +13,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
 
-use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env, wait_serving_node};
+use crate::cluster::{start_three_nodes_with_env, wait_serving_node};
 
 pub(crate) const ENFORCE: &str = "retention: {enforceExpire: true}\n";
 
@@ -143,7 +143,6 @@ async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow
 
 #[tokio::test]
 async fn messages_expire_after_a_failover() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &[], &[]]).await?;
     let api = second.api().await?;
     let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();

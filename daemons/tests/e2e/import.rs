@@ -13,7 +13,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::original::FakeOriginal;
 use wk_types::Reason;
 
-use crate::cluster::{MACHINE_LOCK, start_three_nodes};
+use crate::cluster::start_three_nodes;
 
 const TOKEN_AUTH_CONFIG: &str = "tokenAuthOn: true";
 
@@ -300,7 +300,6 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn import_waits_for_a_failover() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let original = start_original().await?;
     let [mut serving, follower, _third] = start_three_nodes().await?;
     serving.kill_all().await?;

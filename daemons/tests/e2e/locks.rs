@@ -17,7 +17,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::plugin::connect_host;
 use wk_testkit::poll::Poller;
 
-use crate::cluster::{MACHINE_LOCK, start_three_nodes, wait_serving_node};
+use crate::cluster::{start_three_nodes, wait_serving_node};
 
 /// Shortest duration of a lock.
 const SHORTEST: Duration = Duration::from_secs(5);
@@ -165,7 +165,6 @@ async fn runs_daily_job(node: &Node, name: &str, holder: &str) -> anyhow::Result
 
 #[tokio::test]
 async fn daily_job_runs_once_across_a_failover() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let before = serving_lock(&third.api().await?).await?;
     ensure!(before.0 == 1001 && runs_daily_job(&first, "report-monday", "a").await?);

@@ -12,7 +12,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::{skip, wait_until};
 
-use crate::cluster::{MACHINE_LOCK, start_three_nodes};
+use crate::cluster::start_three_nodes;
 
 const SKIP_REASON: &str = "there is no Prometheus: install the Debian package prometheus";
 
@@ -142,7 +142,6 @@ async fn every_dashboard_query_returns_data() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn rules_of_all_releases_are_silent_on_a_healthy_cluster() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let nodes = start_three_nodes().await?;
     let Some(prometheus) = Prometheus::start(&nodes).await? else { return Ok(()) };
     prometheus.wait_result("sum(up) == 3").await?;

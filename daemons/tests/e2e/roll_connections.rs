@@ -18,8 +18,6 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 
-use crate::cluster::MACHINE_LOCK;
-
 const DEFAULT_ROLLS: u32 = 4;
 const DEFAULT_RATE: u32 = 200;
 /// Largest number of connections that wait for an answer. At this limit the test opens no more, because failures on an
@@ -42,7 +40,6 @@ type SharedStats = Arc<Mutex<PortStats>>;
 
 #[tokio::test]
 async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let rolls = env_u32("WK_ROLLS", DEFAULT_ROLLS);
     let rate = env_u32("WK_ROLL_RATE", DEFAULT_RATE);
     let mut node = Node::start(&NodeOptions::default()).await?;

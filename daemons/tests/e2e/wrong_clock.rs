@@ -13,7 +13,7 @@ use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_types::Reason;
 
 use crate::client_api::fixture::{SECRET, signed_token};
-use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env, wait_serving_node};
+use crate::cluster::{start_three_nodes_with_env, wait_serving_node};
 use crate::expiry::{ENFORCE, send, wait_history};
 use crate::locks::retry;
 use crate::roll_worker::BINARIES;
@@ -136,7 +136,6 @@ async fn sign_out_with_a_clock_that_is_ahead_locks_nobody_out() -> anyhow::Resul
 
 #[tokio::test]
 async fn sign_out_on_one_node_with_a_wrong_clock_locks_nobody_out() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let clock = FakeClock::new()?;
     let nodes = start_three_nodes_with_env(&token_config(), [&clock.env()?, &[], &[]]).await?;
     let uids: Vec<String> = (0..16).map(|number| format!("user{number}")).collect();

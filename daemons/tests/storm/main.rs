@@ -30,13 +30,9 @@ mod single_node;
 mod sink;
 mod streams;
 
-use tokio::sync::Mutex;
 use wk_config::Env;
 
 use crate::scenarios::ScenarioRun;
-
-/// One storm at a time: each needs the whole machine.
-static STORM_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// Reads a number from the environment, or returns `default`.
 fn env_u64(name: &str, default: u64) -> anyhow::Result<u64> {
@@ -57,7 +53,6 @@ macro_rules! scenario {
         $(#[ignore = $reason])?
         async fn $name() -> anyhow::Result<()> {
             let run = run_from_env(stringify!($name), $rounds)?;
-            let _guard = STORM_LOCK.lock().await;
             run.$name().await.map_err(|e| e.context(format!("repeat with: {}", run.repro_command())))
         }
     };

@@ -52,7 +52,6 @@ async fn check_damage_is_repaired(nodes: [&Node; 3]) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_old_cluster().await?;
     let root = ManagerSession::sign_in(&first, "root", PASSWORD).await?.context("root")?;
     for name in ["ann", "eve"] {

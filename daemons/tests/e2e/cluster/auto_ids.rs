@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use wk_testkit::node::{Node, NodeOptions};
 
-use super::{MACHINE_LOCK, POLL, SHARD_COUNT, SLOW_RAFT_CONFIG, TOKEN_CONFIG, free_ports, send_during_failover};
+use super::{POLL, SHARD_COUNT, SLOW_RAFT_CONFIG, TOKEN_CONFIG, free_ports, send_during_failover};
 
 /// Five machines. Only their own ports differ, because they share a host.
 struct Machines {
@@ -97,7 +97,6 @@ async fn nodes_status(node: &Node) -> anyhow::Result<Value> {
 
 #[tokio::test]
 async fn emptied_first_and_last_nodes_replace_themselves() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut machines = Machines::new();
     let mut nodes = machines.start_three().await?;
     let mut ids = machines.wait_members(&nodes).await?;
@@ -121,7 +120,6 @@ async fn emptied_first_and_last_nodes_replace_themselves() -> anyhow::Result<()>
 
 #[tokio::test]
 async fn emptied_first_node_creates_no_second_cluster() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let machines = Machines::new();
     let mut nodes = machines.start_three().await?;
     for index in [0, 1] {
@@ -141,7 +139,6 @@ async fn emptied_first_node_creates_no_second_cluster() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn cluster_grows_and_shrinks_by_address_and_removed_nodes_join_again() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut machines = Machines::new();
     let mut nodes = machines.start_three().await?;
     nodes.extend([machines.spawn(3)?, machines.spawn(4)?]);
@@ -180,7 +177,6 @@ async fn cluster_grows_and_shrinks_by_address_and_removed_nodes_join_again() -> 
 
 #[tokio::test]
 async fn serving_nodes_are_removed_by_address_until_one_is_left() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut machines = Machines::new();
     let mut nodes = machines.start_three().await?;
     machines.check_messages(&nodes).await?;
@@ -204,7 +200,6 @@ async fn serving_nodes_are_removed_by_address_until_one_is_left() -> anyhow::Res
 
 #[tokio::test]
 async fn emptied_node_with_a_fixed_id_is_refused_and_reported() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut nodes = super::start_three_nodes().await?;
     nodes[2].kill_all().await?;
     std::fs::remove_dir_all(nodes[2].dir().join("data"))?;

@@ -8,7 +8,6 @@ use crate::alerts::{ALERT_EVENT, receiver_config};
 
 #[tokio::test]
 async fn node_that_starts_alone_explains_the_outage() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let sink = WebhookSink::start().await?;
     let mut nodes = start_three_nodes_with_env(&receiver_config(&sink), [&[]; 3]).await?;
     for node in &nodes {

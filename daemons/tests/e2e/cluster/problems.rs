@@ -62,7 +62,6 @@ async fn wait_shown(manager: &ManagerSession, language: &str, path: &str, text: 
 
 #[tokio::test]
 async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let backend = ReservedPort::new()?;
     let config =
         format!("auth: {{users: ['root:eight-letters:*']}}\nwebhook: {{httpAddr: 'http://{}'}}\n", backend.addr());

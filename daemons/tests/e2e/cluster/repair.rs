@@ -67,7 +67,6 @@ async fn find_damage(node: &Node) -> anyhow::Result<()> {
 /// One cluster serves all cases, because its start takes longer than most of them.
 #[tokio::test]
 async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut nodes = start_filled().await?;
     let run = async {
         // A node that was killed with several log files.
@@ -107,7 +106,6 @@ async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn two_damaged_nodes_keep_their_data_and_a_lone_node_makes_no_backup() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut nodes = start_filled().await?;
     let run = async {
         check_damaged_while_running(&mut nodes).await.context("while they run")?;

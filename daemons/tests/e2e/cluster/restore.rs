@@ -67,7 +67,6 @@ async fn wait_joined(node: &Node) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn backup_restored_on_all_nodes_never_makes_two_servers() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let ports: Vec<u16> = free_ports().take(3).collect();
     let (mut original, backup) = start_original(ports[0]).await?;
     original.stop().await?;

@@ -4,9 +4,7 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use wk_testkit::node::Node;
 
-use super::{
-    MACHINE_LOCK, POLL, TOKEN_CONFIG, edit_config, free_ports, node_options, send_during_failover, start_three_nodes,
-};
+use super::{POLL, TOKEN_CONFIG, edit_config, free_ports, node_options, send_during_failover, start_three_nodes};
 
 const WHOLE: &str = "/readyz?copy=whole";
 
@@ -38,7 +36,6 @@ async fn check_waiting(node: &Node) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn probes_tell_waiting_from_whole_as_nodes_join() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let ports: Vec<u16> = free_ports().take(4).collect();
     let joiner = |index: u16| {
         let yaml = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{}\n", ports[0]);
@@ -75,7 +72,6 @@ async fn probes_tell_waiting_from_whole_as_nodes_join() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn token_changes_in_three_rolls_while_messages_are_stored() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let mut nodes = start_three_nodes().await?;
     nodes[0].api().await?.create_group("g", &["ann", "bob"]).await?;
     let steps = [

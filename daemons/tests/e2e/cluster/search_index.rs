@@ -1,11 +1,10 @@
 //! The index of the search plugin stays behind when another node becomes the serving node.
 
-use super::{MACHINE_LOCK, send_during_failover, start_three_nodes_with, wait_serving_node};
+use super::{send_during_failover, start_three_nodes_with, wait_serving_node};
 use crate::search_plugin::{NO_WARMUP, expect_fallback, wait_plugin_answers, with_plugin};
 
 #[tokio::test]
 async fn node_answers_for_the_search_plugin_after_a_drain() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [first, second, third] = start_three_nodes_with(NO_WARMUP).await?;
     let before = async {
         send_during_failover(&first, "b25l").await?;

@@ -24,7 +24,6 @@ const FLOW_ACKS: u64 = 200;
 /// One cluster serves all checks, because its start takes longer than most of them.
 #[tokio::test]
 async fn all_nodes_work_and_shards_move_unnoticed() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let sink = WebhookSink::start().await?;
     let extra_yaml =
         format!("webhook: {{httpAddr: '{}', focusEvents: [msg.offline, user.onlinestatus]}}\n", sink.url());

@@ -13,7 +13,6 @@ use crate::client_api::fixture::{SECRET, signed_token};
 
 #[tokio::test]
 async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let sink = WebhookSink::start().await?;
     sink.set_status(429);
     let [mut first, second, third] =
@@ -46,7 +45,6 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn follower_handles_3000_concurrent_syncs() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
     let [first, follower, _third] =
@@ -86,7 +84,6 @@ async fn sync_concurrently(follower: &Node, body: &str) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [first, _second, mut slow] = start_three_nodes().await?;
     slow.stop().await?;
     slow.set_env("WK_FAULT_WRITE_DELAY_MS", "2100");
@@ -128,7 +125,6 @@ async fn send_through_slow_node(slow: &Node, serving: &Node) -> anyhow::Result<(
 
 #[tokio::test]
 async fn follower_clients_survive_serving_node_restart() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let [mut first, second, third] = start_three_nodes().await?;
     let mut ann = Client::connect(second.tcp_addr().await?, &Login::new("ann")).await?;
     let mut bob = Client::connect(third.tcp_addr().await?, &Login::new("bob")).await?;

@@ -13,7 +13,7 @@ use wk_testkit::http::Api;
 use wk_testkit::node::Node;
 
 use super::{POLL_INTERVAL, SHORTEST, retry, serving_lock, try_acquire};
-use crate::cluster::{MACHINE_LOCK, start_three_nodes_with_env};
+use crate::cluster::start_three_nodes_with_env;
 use crate::wrong_clock::FakeClock;
 
 const FAULT_KINDS: usize = 4;
@@ -118,7 +118,6 @@ impl Competition {
 
 #[tokio::test]
 async fn lock_never_has_two_holders_during_faults() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let faults = Env::from_process().get("WK_STORM_LOCK_FAULTS").map_or(Ok(FAULT_KINDS), str::parse)?;
     let clocks = [FakeClock::new()?, FakeClock::new()?, FakeClock::new()?];
     let mut nodes = start_three_nodes_with_env("", [&clocks[0].env()?, &clocks[1].env()?, &clocks[2].env()?]).await?;

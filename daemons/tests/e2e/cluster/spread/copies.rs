@@ -16,7 +16,7 @@ use wk_testkit::webhook_sink::WebhookSink;
 
 use super::KEY_COUNT;
 use crate::backup::create_backup;
-use crate::cluster::{MACHINE_LOCK, POLL, SHARD_COUNT, TOKEN_CONFIG, free_ports, node_options, path_str};
+use crate::cluster::{POLL, SHARD_COUNT, TOKEN_CONFIG, free_ports, node_options, path_str};
 use crate::edits::edit_message;
 
 const NODE_IDS: [u16; 4] = [1001, 1002, 1003, 1004];
@@ -33,7 +33,6 @@ type Responses = Vec<(String, Value)>;
 /// One cluster serves all checks, because its start takes longer than most of them.
 #[tokio::test]
 async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let dir = tempfile::tempdir()?;
     let sink = WebhookSink::start().await?;
     let full = dir.path().join("full.tar");

@@ -12,7 +12,7 @@ use wk_testkit::webhook_sink::WebhookSink;
 use wk_types::{Bucket, Reason};
 
 use super::copies::{SHARDS, cluster_status, start_nodes};
-use crate::cluster::{MACHINE_LOCK, POLL};
+use crate::cluster::POLL;
 
 /// A name that belongs to a shard.
 pub(super) fn name_in(shard: u64, prefix: &str) -> String {
@@ -165,7 +165,6 @@ impl Survivors<'_> {
 
 #[tokio::test]
 async fn shards_fail_alone_and_a_forced_removal_restarts_them() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let sink = WebhookSink::start().await?;
     let webhook = format!("webhook: {{httpAddr: '{}', focusEvents: [msg.notify, user.onlinestatus]}}\n", sink.url());
     let mut nodes = start_nodes(&vec![webhook; 5]).await?;

@@ -5,11 +5,9 @@ use wk_testkit::node::Node;
 
 use super::copies::{SHARDS, cluster_status, start_nodes};
 use super::lost_quorum::{name_in, prepare, send_to};
-use crate::cluster::MACHINE_LOCK;
 
 #[tokio::test]
 async fn every_shard_survives_the_loss_of_a_zone() -> anyhow::Result<()> {
-    let _machine_lock = MACHINE_LOCK.lock().await;
     let zones = ["east", "East", "west", "west", "north", "north"];
     let mut nodes = start_nodes(&zones.map(|zone| format!("  zone: {zone}\n"))).await?;
     let run = async {

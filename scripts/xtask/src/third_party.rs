@@ -158,7 +158,7 @@ mod tests {
         for words in ["The LevelDB Authors", "Yann Collet", "Meta Platforms, Inc."] {
             assert!(texts.contains(words), "{words}");
         }
-        assert!(!list.contains("wk-api"), "only what is linked, and not our own");
-        assert!(!list.contains("indicatif"), "only what is linked, and not our own");
+        assert!(!list.contains("wk-api"), "our own crates are not listed");
+        assert!(!list.contains("indicatif"), "crates that are not linked are not listed");
     }
 }

@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(progress_line(&state(), 11_000), "messages: 40,000 of 100,000, 4,000 a second, 15s left");
         let stalled = ImportState { trouble: "no answer".to_owned(), done: 0, all: 0, ..state() };
         assert_eq!(progress_line(&stalled, 11_000), "messages: 0; waits: no answer");
-        assert_eq!(progress_line(&state(), 1_500), "messages: 40,000 of 100,000", "too early to say");
+        assert_eq!(progress_line(&state(), 1_500), "messages: 40,000 of 100,000", "too early to estimate a rate");
     }
 
     #[test]

@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(unit.values("ReadWritePaths"), ["/a", "/b", "/c"]);
         assert_eq!(unit.config_path(), Some("/etc/x.yaml".into()));
         assert_eq!(unit.path, usr_dir.join("x.service"));
-        assert_eq!(Unit::find(&[&etc_dir], "x.service"), None, "drop-ins alone are no unit");
+        assert_eq!(Unit::find(&[&etc_dir], "x.service"), None, "drop-ins without a unit file are ignored");
     }
 
     #[test]

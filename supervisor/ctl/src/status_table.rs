@@ -376,7 +376,7 @@ mod tests {
                     .collect::<Vec<_>>(),
             );
         }
-        assert_eq!(dropped, OPTIONAL_COLUMNS, "in this order");
+        assert_eq!(dropped, OPTIONAL_COLUMNS, "columns are dropped in this order");
         for width in [40, 60, 80] {
             let narrow = render_tree(&snapshot(), layout(Some(width)), &CpuRates::new());
             assert!(narrow.lines().all(|l| l.chars().count() <= width), "{narrow}");
@@ -436,7 +436,10 @@ mod tests {
     fn gateway_at_fd_limit_is_shown_as_full() {
         let mut status = snapshot();
         status.instances[0].open_fds = u32::try_from(client_fd_limit(status.instances[0].fds_max)).unwrap();
-        assert!(!render_tree(&status, layout(None), &CpuRates::new()).contains("full"), "others have no clients");
+        assert!(
+            !render_tree(&status, layout(None), &CpuRates::new()).contains("full"),
+            "only a gateway is shown as full"
+        );
         status.instances[0].name = "gateway@0".into();
         let text = render_tree(&status, layout(None), &CpuRates::new());
         assert!(text.contains("full, new clients are refused: raise supervisor.daemons.gateway.filesMax"), "{text}");
@@ -515,11 +518,11 @@ mod tests {
         status.instances[0].components =
             vec![pb::Component { name: "wk.part".into(), serving: true, ..Default::default() }];
         assert_eq!(json::status_document(&status), latest, "{:#}", json::status_document(&status));
-        assert!(is_subset(&v1, &v1_1), "a field of an earlier form is gone");
-        assert!(is_subset(&v1_1, &v1_2), "a field of an earlier form is gone");
-        assert!(is_subset(&v1_2, &v1_3), "a field of an earlier form is gone");
-        assert!(is_subset(&v1_3, &v1_4), "a field of an earlier form is gone");
-        assert!(is_subset(&v1_4, &v1_5), "a field of an earlier form is gone");
-        assert!(is_subset(&v1_5, &latest), "a field of an earlier form is gone");
+        assert!(is_subset(&v1, &v1_1), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_1, &v1_2), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_2, &v1_3), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_3, &v1_4), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_4, &v1_5), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_5, &latest), "a field of an earlier schema version is missing");
     }
 }

@@ -92,7 +92,7 @@ mod tests {
         ] {
             assert_eq!(parse_in_utc8(text), Ok(NOW_MS - 60_000), "{text}");
         }
-        assert_eq!(parse_in_utc8("2026-12-21"), Ok(NOW_MS - (13 * 60 + 12) * 60_000), "midnight here");
+        assert_eq!(parse_in_utc8("2026-12-21"), Ok(NOW_MS - (13 * 60 + 12) * 60_000), "a date means local midnight");
         assert_eq!((parse_in_utc8("1day 3h"), parse_in_utc8("0s")), (Ok(NOW_MS - 27 * 3_600_000), Ok(NOW_MS)));
     }
 

@@ -268,7 +268,7 @@ mod tests {
         assert!(super::find_full_backup(&newer, 0).unwrap_err().message.contains("full backup"));
         fs::remove_file(&full).unwrap();
         let next = write_backup(folder, "c", 5, None);
-        assert!(prune(folder, &next, Some(2)).unwrap().is_empty(), "one that cannot be restored does not count");
+        assert!(prune(folder, &next, Some(2)).unwrap().is_empty(), "an orphaned increment does not count as kept");
         assert_eq!(prune(folder, &next, Some(1)).unwrap(), [newer]);
     }
 

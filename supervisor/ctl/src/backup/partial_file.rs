@@ -157,8 +157,8 @@ mod tests {
             let path = dir.path().join("a.tar.part");
             let mut partial = PartialFile::create_with(&final_path, lock).unwrap();
             partial.write(b"whole").unwrap();
-            assert!(!remove_abandoned_with(&path, lock).unwrap(), "it is being written");
-            assert!(path.exists(), "it is being written");
+            assert!(!remove_abandoned_with(&path, lock).unwrap(), "a file that is being written is kept");
+            assert!(path.exists(), "a file that is being written is kept");
             assert_eq!(PartialFile::create_with(&final_path, lock).unwrap_err().code, Exit::Temporary.code());
             partial.finish(|_| Ok(())).unwrap();
             assert_eq!(fs::read(&final_path).unwrap(), b"whole");
@@ -166,7 +166,7 @@ mod tests {
             fs::write(&path, "half").unwrap();
             File::options().write(true).open(&path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
             drop(PartialFile::create_with(&final_path, lock).unwrap());
-            assert!(!path.exists(), "a killed run had left it");
+            assert!(!path.exists(), "the partial file of a killed run is removed");
         }
     }
 

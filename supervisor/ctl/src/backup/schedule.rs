@@ -29,7 +29,7 @@ mod tests {
         assert!(is_due(0, at(9, 1)), "there is no backup");
         assert!(!is_due(at(9, 3), at(10, 3) - 1));
         assert!(is_due(at(9, 23), at(10, 3)));
-        assert!(is_due(at(9, 3), at(11, 2)), "one was missed");
+        assert!(is_due(at(9, 3), at(11, 2)), "a scheduled backup was missed");
         assert!(is_due(at(99, 3), at(10, 3)), "the clock was ahead");
     }
 }

@@ -104,7 +104,7 @@ async fn stale_partial_file_is_removed_first() {
     let partial_path = dir.path().join(format!("{}.part", folder::file_name(7)));
     fs::write(&partial_path, "half").unwrap();
     receive_into(backup_parts(), dir.path()).await.unwrap();
-    assert!(!partial_path.exists(), "the next backup needs its room");
+    assert!(!partial_path.exists(), "the next backup removes a stale partial file");
 }
 
 #[test]

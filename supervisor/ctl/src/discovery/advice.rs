@@ -134,6 +134,6 @@ mod tests {
     fn advice_depends_on_the_installation() {
         assert!(start_advice(false, false).contains("`wkctl start`"));
         assert!(start_advice(false, true).contains("`systemctl start wukongim`"));
-        assert!(!start_advice(true, true).contains("systemctl start"), "it would stop the units");
+        assert!(!start_advice(true, true).contains("systemctl start"), "that command would stop the units");
     }
 }

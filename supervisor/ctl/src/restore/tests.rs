@@ -154,7 +154,7 @@ fn restores_config_and_records_required_security_settings() {
     assert!(paths.has_no_config);
     run_restore(&file, None, &paths, false).unwrap();
     let path = root.join("wukongim.restored.yaml");
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "it has secrets");
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "the file contains secrets");
     let restored_config = wk_config::load_file(Some(&path), false, &wk_config::Inputs::default()).unwrap().config;
     assert_eq!(
         (restored_config.data_path(), restored_config.token_auth_on, restored_config.cluster.node_id),
@@ -163,7 +163,11 @@ fn restores_config_and_records_required_security_settings() {
     let required = RestoreMarker::read(&paths.data).unwrap().unwrap().security_settings;
     assert_eq!(required, ["httpsOnly: true", "managerToken", "tokenAuthOn: true"]);
     let marker = RestoreMarker::read(&paths.data).unwrap().unwrap();
-    assert_eq!(missing_security_settings(&paths, &marker, Some(&path)), ["httpsOnly: true"], "a variable had set it");
+    assert_eq!(
+        missing_security_settings(&paths, &marker, Some(&path)),
+        ["httpsOnly: true"],
+        "this setting came from an environment variable"
+    );
     assert!(paths.start_command(Some(&path)).ends_with(&format!("--config {}", path.display())));
 
     let paths = TargetPaths::resolve(None, Some(&dir.path().join("other")), &env).unwrap();

@@ -509,7 +509,7 @@ mod tests {
         let both = skip(10, 5);
         assert!(both.starts_with("5 messages and 5 notices were"), "{both}");
         assert!(both.ends_with("notices about users cannot be sent again"), "{both}");
-        assert!(!skip(5, 5).contains("replay"), "they are in no journal");
+        assert!(!skip(5, 5).contains("replay"), "notices cannot be replayed");
         assert!(
             format_replay_result("crm", 5_000, &pb::ReplayReply { from_ms: 9_000 }).contains("older ones are not kept")
         );

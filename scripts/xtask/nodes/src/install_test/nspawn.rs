@@ -125,7 +125,7 @@ impl NspawnContainer {
 impl Drop for NspawnContainer {
     fn drop(&mut self) {
         // Send SIGTERM, so that systemd-nspawn ends the processes inside. SIGKILL would leave them behind.
-        let pid = i32::try_from(self.child.id()).map(Pid::from_raw).expect("numbers of processes fit");
+        let pid = i32::try_from(self.child.id()).map(Pid::from_raw).expect("a pid fits in an i32");
         if kill(pid, Signal::SIGTERM).is_err() {
             // The machine has already ended.
             return;

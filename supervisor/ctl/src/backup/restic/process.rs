@@ -71,8 +71,8 @@ impl Process {
     /// Waits for the end, and returns the standard output. Error messages are passed on at once, because restic retries
     /// for minutes.
     pub(super) async fn output(&mut self) -> Result<String, Failure> {
-        let stdout = self.child.stdout.as_mut().expect("it is piped");
-        let mut lines = BufReader::new(self.child.stderr.as_mut().expect("it is piped")).split(b'\n');
+        let stdout = self.child.stdout.as_mut().expect("stdout is piped");
+        let mut lines = BufReader::new(self.child.stderr.as_mut().expect("stderr is piped")).split(b'\n');
         let mut output = Vec::new();
         let mut is_locked = false;
         let forward_errors = async {

@@ -6,7 +6,7 @@
 use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
 use wk_types::{Daemon, InstanceName};
 
-use super::{Instance, Op, OpKind, ProcessTable};
+use super::{Op, OpKind, ProcessTable};
 use crate::process_table::backoff::Time;
 
 /// Slots that own the buckets of each pool, as published in the node table.
@@ -119,10 +119,9 @@ impl ProcessTable {
 
     /// Processes that are connected to other daemons and have not acknowledged the current epoch.
     fn unacked_instances(&self) -> impl Iterator<Item = InstanceName> {
-        let is_linked = |i: &&Instance| wk_node::dependencies::has_worker_links(i.name.daemon);
         self.instances
             .values()
-            .filter(is_linked)
+            .filter(|i| wk_node::dependencies::has_worker_links(i.name.daemon))
             .filter(|i| i.process.as_ref().is_some_and(|p| p.acked_epoch < self.bucket_owners.epoch()))
             .map(|i| i.name)
     }
@@ -159,8 +158,9 @@ impl ProcessTable {
             self.spec.daemons.keys().flat_map(|host| self.spec.daemons_in_process(*host).map(|pool| (*host, pool)));
         pools.filter(|(host, pool)| self.owner_count(*pool) != self.active_slots(*host)).map(|(host, pool)| {
             let slots = self.active_slots(host);
-            let ready = |slot| self.instances.get(&InstanceName { daemon: host, slot }).is_some_and(Instance::is_ready);
-            DesiredSlots { pool, slots, ready: (0..self.owner_count(pool).max(slots)).all(ready) }
+            let ready =
+                (0..self.owner_count(pool).max(slots)).all(|slot| self.is_ready(InstanceName { daemon: host, slot }));
+            DesiredSlots { pool, slots, ready }
         })
     }
 

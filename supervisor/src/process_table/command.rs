@@ -13,7 +13,7 @@ use wk_proto::{Reason, reasons};
 use wk_types::{Daemon, Exit, InstanceName};
 
 use super::phase::Phase;
-use super::{Action, Instance, OpKind, OpResult, ProcessTable, QueuedRequest, Refusal, Request};
+use super::{Action, OpKind, OpResult, ProcessTable, QueuedRequest, Refusal, Request};
 use crate::limits::{OPS_WAITING_MAX, SLOTS_MAX};
 use crate::process_table::backoff::Time;
 
@@ -126,23 +126,14 @@ impl ProcessTable {
     /// Joins an existing operation that has the same idempotency key, or that is an identical start, stop or scale. A
     /// repeated stop can shorten the deadlines.
     fn join_existing(&mut self, now: Time, request: &Request) -> Option<u64> {
-        let is_same = |other: &Request| {
-            let new = &request.params;
-            let old = &other.params;
-            let same_key = !new.idempotency_key.is_empty() && old.idempotency_key == new.idempotency_key;
-            let is_identical = other.kind == request.kind
-                && old.names == new.names
-                && !matches!(request.kind, OpKind::Restart | OpKind::Roll);
-            same_key || is_identical
-        };
-        if let Some(waiting) = self.ops.waiting().iter().find(|w| is_same(&w.request)) {
+        if let Some(waiting) = self.ops.waiting().iter().find(|w| request.joins(&w.request)) {
             return Some(waiting.id);
         }
         let found = self
             .ops
             .running()
             .iter()
-            .find(|o| is_same(&o.request) && !matches!(o.phase, Phase::Failing { .. } | Phase::Rollback))
+            .find(|o| request.joins(&o.request) && !matches!(o.phase, Phase::Failing { .. } | Phase::Rollback))
             .map(|o| (o.id, o.kind()));
         if let Some((id, OpKind::Stop)) = found {
             self.shorten_deadlines(now, id, &request.params);
@@ -284,11 +275,16 @@ impl ProcessTable {
     /// Instances to start: the named ones, and stopped ones that they require. Instances that are ready stay as they
     /// are.
     fn start_targets(&self, named: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
-        let is_required = |name: &InstanceName| named.iter().any(|n| self.spec.depends_on(n.daemon, name.daemon));
-        let is_target = |n: &&InstanceName| named.contains(n) || (is_required(n) && self.stopped.contains(n));
-        let is_running =
-            |n: &&InstanceName| self.is_wanted(**n) && self.instances.get(n).is_some_and(Instance::is_ready);
-        self.instances.keys().filter(is_target).filter(|n| !is_running(n)).copied().collect()
+        let mut targets = BTreeSet::new();
+        for name in self.instances.keys().copied() {
+            let is_required = named.iter().any(|n| self.spec.depends_on(n.daemon, name.daemon));
+            let is_target = named.contains(&name) || (is_required && self.stopped.contains(&name));
+            let is_running = self.is_wanted(name) && self.is_ready(name);
+            if is_target && !is_running {
+                targets.insert(name);
+            }
+        }
+        targets
     }
 
     fn mark_wanted(&mut self, request: &Request, targets: &BTreeSet<InstanceName>) {
@@ -317,16 +313,8 @@ impl ProcessTable {
         if let Some(name) = targets.iter().find(|n| self.on_hold.contains(n)) {
             return Err(Refusal::new(Exit::Usage, format!("{name} is held; `wkctl unhold {name}` first")));
         }
-        let is_fully_stopped = |daemon: Daemon| {
-            self.instances.keys().filter(|n| n.daemon == daemon && self.is_wanted(**n)).all(|n| targets.contains(n))
-        };
-        let stopping: Vec<Daemon> = self
-            .spec
-            .daemons
-            .keys()
-            .copied()
-            .filter(|d| targets.iter().any(|n| n.daemon == *d) && is_fully_stopped(*d))
-            .collect();
+        let stopping: Vec<Daemon> =
+            self.spec.daemons.keys().copied().filter(|d| self.stops_entirely(*d, &targets)).collect();
         let dependents: Vec<InstanceName> = self
             .instances
             .keys()
@@ -349,6 +337,11 @@ impl ProcessTable {
             targets.extend(dependents);
         }
         Ok(targets)
+    }
+
+    /// Whether a stop of these instances leaves the daemon without a wanted instance.
+    fn stops_entirely(&self, daemon: Daemon, targets: &BTreeSet<InstanceName>) -> bool {
+        targets.iter().any(|n| n.daemon == daemon) && self.wanted_instances(daemon).all(|i| targets.contains(&i.name))
     }
 
     fn check_scale(&self, daemon: Daemon, slots: u16) -> Result<(), Refusal> {

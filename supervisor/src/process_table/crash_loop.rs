@@ -24,12 +24,10 @@ impl ProcessTable {
     /// Next time at which a crash loop ends or leads to the end of the node.
     pub(super) fn next_crash_loop_check(&self) -> Option<Time> {
         let ends = self.instances.values().filter_map(|i| i.crash_loop_end(&self.spec));
-        let escalations = self
-            .instances
-            .values()
-            .filter(|_| !self.restart_limiter.has_escalated())
-            .filter_map(|i| self.escalation_time(i));
-        ends.chain(escalations).min()
+        if self.restart_limiter.has_escalated() {
+            return ends.min();
+        }
+        ends.chain(self.instances.values().filter_map(|i| self.escalation_time(i))).min()
     }
 
     /// Time at which the crash loop of an instance stops the node. `None` if the instance is on hold or should not run.
@@ -37,6 +35,9 @@ impl ProcessTable {
         let after = self.spec.daemons.get(&instance.name.daemon)?.policy.escalate_after?;
         let applies =
             self.is_wanted(instance.name) && !self.on_hold.contains(&instance.name) && !self.ops.is_taking_node_down();
-        instance.backoff.crash_loop_since().filter(|_| applies).map(|since| since + after)
+        if !applies {
+            return None;
+        }
+        Some(instance.backoff.crash_loop_since()? + after)
     }
 }

@@ -180,6 +180,23 @@ impl LiveProcess {
         self.serving && self.times.activate.is_some() && self.termination.is_none()
     }
 
+    /// Whether it has never been ready, and is not being ended.
+    pub(super) fn is_starting(&self) -> bool {
+        self.termination.is_none() && self.times.ready.is_none()
+    }
+
+    /// Whether it is starting, and waits neither for another daemon nor for another machine.
+    pub(super) fn is_starting_unblocked(&self) -> bool {
+        self.is_starting()
+            && self.wait_reason.is_empty()
+            && (self.times.first_response.is_none() || self.times.activate.is_some())
+    }
+
+    /// Whether it was ready once, and reports that it cannot take work.
+    pub(super) fn reports_unready(&self) -> bool {
+        self.times.ready.is_some() && !self.serving && self.termination.is_none() && self.unconfirmed_since.is_none()
+    }
+
     /// Deadline of the start, without the extension that [`Self::start_deadline`] adds.
     pub(super) fn base_start_deadline(&self, timeout: Duration) -> Option<Time> {
         if let Some(adopted_at) = self.unconfirmed_since {
@@ -342,6 +359,22 @@ impl Instance {
         self.process.is_some() || matches!(self.inactive_state, InactiveState::Spawning)
     }
 
+    /// Whether a process is being spawned, or has not become ready yet.
+    pub(super) fn is_starting(&self) -> bool {
+        match &self.process {
+            Some(process) => process.is_starting(),
+            None => matches!(self.inactive_state, InactiveState::Spawning),
+        }
+    }
+
+    /// Cause of the crash after which the instance waits for a restart.
+    pub(super) fn backoff_cause(&self) -> Option<String> {
+        match &self.inactive_state {
+            InactiveState::Backoff { cause, .. } => Some(self.cause_text(cause)),
+            _ => None,
+        }
+    }
+
     /// The failure for which the instance has no process, or for which its process is being ended.
     pub fn failure(&self) -> Option<&FailureCause> {
         match (&self.process, &self.inactive_state) {
@@ -369,9 +402,9 @@ impl Instance {
             cause,
             FailureCause::Hang(_) | FailureCause::StartTimeout | FailureCause::Unready | FailureCause::Identity(_)
         );
-        match self.last_exit.as_ref().filter(|_| by_supervisor) {
-            Some(last_exit) => reasons::ended_by(cause.reason(), last_exit.reason()),
-            None => self.cause_reason(cause),
+        match &self.last_exit {
+            Some(last_exit) if by_supervisor => reasons::ended_by(cause.reason(), last_exit.reason()),
+            _ => self.cause_reason(cause),
         }
     }
 

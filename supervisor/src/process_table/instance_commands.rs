@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use wk_types::{Daemon, Exit, InstanceName};
 
-use super::{InactiveState, ProcessTable, Refusal, TerminationStep};
+use super::{InactiveState, LiveProcess, ProcessTable, Refusal, TerminationStep};
 use crate::process_table::backoff::Time;
 use crate::process_table::cause::SentSignal;
 use crate::spec::NodeSpec;
@@ -60,12 +60,11 @@ impl ProcessTable {
     /// # Errors
     /// An instance is on hold, or an operation is changing it (exit code 75).
     pub fn check_restartable(&self, names: &BTreeSet<InstanceName>) -> Result<(), Refusal> {
-        let refuse = |reason| Err(Refusal::new(Exit::Temporary, reason));
         if let Some(name) = names.iter().find(|name| self.on_hold.contains(name)) {
-            return refuse(format!("{name} is held: nothing would start it again"));
+            return Err(Refusal::new(Exit::Temporary, format!("{name} is held: nothing would start it again")));
         }
         match names.iter().find_map(|name| Some((name, self.ops.for_instance(*name).next()?))) {
-            Some((name, op)) => refuse(format!("operation {} changes {name} now", op.id())),
+            Some((name, op)) => Err(Refusal::new(Exit::Temporary, format!("operation {} changes {name} now", op.id()))),
             None => Ok(()),
         }
     }
@@ -104,15 +103,19 @@ impl ProcessTable {
     /// Ends processes that are still starting, so that they start again with the new configuration. Returns their
     /// names.
     pub fn restart_starting(&mut self, now: Time, names: &[InstanceName]) -> Vec<InstanceName> {
-        let is_awaited = |name: &&InstanceName| {
-            let process = self.instances.get(name).and_then(|i| i.process.as_ref());
-            let starting =
-                process.is_some_and(|process| process.times.ready.is_none() && process.termination.is_none());
-            starting && !self.on_hold.contains(name) && self.ops.running().iter().any(|op| op.is_starting(**name))
-        };
-        let found: Vec<InstanceName> = names.iter().filter(is_awaited).copied().collect();
-        found.iter().for_each(|name| self.terminate(now, *name, None, TerminationStep::Term));
+        let found: Vec<InstanceName> = names.iter().copied().filter(|name| self.is_awaited_start(*name)).collect();
+        for name in &found {
+            self.terminate(now, *name, None, TerminationStep::Term);
+        }
         found
+    }
+
+    /// Whether the process of this instance is still starting, and an operation waits for it.
+    fn is_awaited_start(&self, name: InstanceName) -> bool {
+        let process = self.instances.get(&name).and_then(|i| i.process.as_ref());
+        process.is_some_and(LiveProcess::is_starting)
+            && !self.on_hold.contains(&name)
+            && self.ops.running().iter().any(|op| op.is_starting(name))
     }
 
     /// Restores pool sizes that an earlier command has set. Only for a node that is down.
@@ -125,10 +128,9 @@ impl ProcessTable {
 
     /// Pool sizes that a command has set and that differ from the configuration.
     pub fn slot_overrides(&self) -> BTreeMap<Daemon, u16> {
-        let differs = |(daemon, slots): (&Daemon, &u16)| {
-            (self.configured_slots.get(daemon) != Some(slots)).then_some((*daemon, *slots))
-        };
-        self.slots.iter().filter_map(differs).collect()
+        let mut overrides = self.slots.clone();
+        overrides.retain(|daemon, slots| self.configured_slots.get(daemon) != Some(slots));
+        overrides
     }
 
     /// Instances that an operator has put on hold.

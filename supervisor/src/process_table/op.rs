@@ -129,7 +129,7 @@ impl ProcessTable {
         };
         let quiesce = matches!(phase, Phase::Quiesce { .. });
         // If no daemon accepts clients, no work is in progress, so report zeros.
-        let report = (!self.any_accepts_clients()).then(InFlightCounts::default);
+        let report = if self.any_accepts_clients() { None } else { Some(InFlightCounts::default()) };
         let result = OpResult {
             exit: Exit::Success,
             message: String::new(),
@@ -300,6 +300,15 @@ impl ProcessTable {
         }
     }
 
+    pub(super) fn is_ready(&self, name: InstanceName) -> bool {
+        self.instances.get(&name).is_some_and(Instance::is_ready)
+    }
+
+    /// Whether clients need this daemon.
+    pub(super) fn is_required(&self, daemon: Daemon) -> bool {
+        self.spec.daemons.get(&daemon).is_some_and(|spec| spec.required)
+    }
+
     pub(super) fn is_live(&self, name: InstanceName) -> bool {
         self.instances.get(&name).is_some_and(Instance::is_live)
     }
@@ -307,7 +316,14 @@ impl ProcessTable {
     /// Returns `Some` when all targets have ended, except those that survive SIGKILL. It lists their names. The
     /// operation does not wait for them, because it would block other operations forever.
     fn unkillable_if_done(&self, op: &Op) -> Option<Vec<String>> {
-        op.targets.iter().filter(|n| self.is_live(**n)).map(|n| self.is_stuck(*n).then(|| n.to_string())).collect()
+        let mut stuck = Vec::new();
+        for name in op.targets.iter().filter(|n| self.is_live(**n)) {
+            if !self.is_stuck(*name) {
+                return None;
+            }
+            stuck.push(name.to_string());
+        }
+        Some(stuck)
     }
 
     pub(super) fn is_stuck(&self, name: InstanceName) -> bool {
@@ -323,15 +339,10 @@ impl ProcessTable {
             InactiveState::Backoff { cause, .. } if instance.start_crashes >= START_ATTEMPTS => {
                 Some(format!("{} ({START_ATTEMPTS} attempts)", instance.cause_text(cause)))
             }
-            _ => instance
-                .process
-                .as_ref()?
-                .termination
-                .as_ref()?
-                .cause
-                .as_ref()
-                .filter(|_| instance.process.as_ref().is_some_and(|p| p.times.ready.is_none()))
-                .map(ToString::to_string),
+            _ => {
+                let process = instance.process.as_ref().filter(|p| p.times.ready.is_none())?;
+                process.termination.as_ref()?.cause.as_ref().map(ToString::to_string)
+            }
         }
     }
 
@@ -340,30 +351,33 @@ impl ProcessTable {
     }
 
     pub(super) fn start_failure(&self, op: &Op, name: InstanceName) -> Option<String> {
-        let overdue_reason = || self.is_overdue(op, name).then(|| "it says it cannot take work".to_owned());
-        self.failure_reason(name).or_else(overdue_reason)
+        match self.failure_reason(name) {
+            None if self.is_overdue(op, name) => Some("it says it cannot take work".to_owned()),
+            reason => reason,
+        }
     }
 
     fn advance_start(&mut self, now: Time, op: &Op, required_ready_at: Option<Time>) -> bool {
         if self.mark_overdue(now, op) {
             return true;
         }
-        let is_required = |n: &&InstanceName| self.spec.daemons.get(&n.daemon).is_some_and(|d| d.required);
+        let required: Vec<InstanceName> = op.targets.iter().copied().filter(|n| self.is_required(n.daemon)).collect();
         let failed: Vec<(InstanceName, String)> =
-            op.targets.iter().filter(is_required).filter_map(|n| self.start_failure(op, *n).map(|f| (*n, f))).collect();
+            required.iter().filter_map(|n| self.start_failure(op, *n).map(|f| (*n, f))).collect();
         if !failed.is_empty() && !op.request.params.keep_going {
             self.fail_start(now, op, failed, !op.request.params.no_rollback);
             return true;
         }
-        let is_ready = |n: &InstanceName| self.instances.get(n).is_some_and(Instance::is_ready);
         let exited: Vec<InstanceName> = op.targets.iter().filter(|n| self.has_exited(**n)).copied().collect();
         let finished: Vec<InstanceName> = failed.iter().map(|(n, _)| *n).chain(exited.iter().copied()).collect();
         let is_settled = |n: &InstanceName| {
             // Do not wait for an instance that was removed by a scale or put on hold in the meantime.
             let is_awaited = self.is_wanted(*n) && !self.on_hold.contains(n);
-            !is_awaited || is_ready(n) || finished.iter().any(|f| f == n || self.spec.depends_on(n.daemon, f.daemon))
+            !is_awaited
+                || self.is_ready(*n)
+                || finished.iter().any(|f| f == n || self.spec.depends_on(n.daemon, f.daemon))
         };
-        if !op.targets.iter().filter(is_required).all(is_settled) {
+        if !required.iter().all(is_settled) {
             // A required daemon is no longer ready. The grace time for optional daemons starts again later.
             let regressed = required_ready_at.is_some();
             if regressed {
@@ -429,10 +443,20 @@ impl ProcessTable {
         true
     }
 
+    /// Whether the operation still waits for this instance.
+    fn is_blocker(&self, now: Time, op: &Op, name: InstanceName) -> bool {
+        match op.phase {
+            Phase::Roll(_) => true,
+            Phase::Rollback | Phase::Quiesce { .. } | Phase::Drain { .. } => self.is_live(name),
+            Phase::Start { .. } | Phase::Failing { .. } | Phase::Scale => {
+                self.instances.get(&name).is_some_and(|i| !matches!(self.state(now, i), State::Ready | State::Down))
+            }
+        }
+    }
+
     /// Instances that the operation waits for, with the reason: "api@0 draining: SIGTERM 3.2 s ago, killed in 6.8 s".
     #[must_use]
     pub fn blockers(&self, now: Time, op: &Op) -> Vec<String> {
-        let is_stopping = matches!(op.phase, Phase::Rollback | Phase::Quiesce { .. } | Phase::Drain { .. });
         if let Phase::Quiesce { until, .. } = op.phase {
             let quiesce_report = op.result.quiesce_report.unwrap_or_default();
             let remaining = until.saturating_sub(now).as_secs_f64();
@@ -441,13 +465,6 @@ impl ProcessTable {
                 quiesce_report.unsettled, quiesce_report.connections
             )];
         }
-        let is_pending = |name: &InstanceName| {
-            let state = self.instances.get(name).map_or(State::Down, |i| self.state(now, i));
-            match is_stopping {
-                true => self.is_live(*name),
-                false => !matches!(state, State::Ready | State::Down),
-            }
-        };
         let candidates: Vec<InstanceName> = match &op.phase {
             Phase::Roll(roll) if roll.in_progress.is_empty() && roll.surge.unverified.is_empty() => {
                 self.surge_blockers(op)
@@ -456,11 +473,10 @@ impl ProcessTable {
             Phase::Scale => self.instances.keys().filter(|n| op.affects(**n)).copied().collect(),
             _ => op.targets.iter().copied().collect(),
         };
-        let is_roll = matches!(op.phase, Phase::Roll(_));
         if let Some(text) = self.bucket_move_text(op) {
             return vec![text];
         }
-        let views = candidates.iter().filter(|n| is_roll || is_pending(n)).filter_map(|n| self.view(now, *n));
+        let views = candidates.iter().filter(|n| self.is_blocker(now, op, **n)).filter_map(|n| self.view(now, *n));
         views
             .take(3)
             .map(|v| {

@@ -111,15 +111,15 @@ impl OpQueue {
     /// Removes the first waiting request that is no longer blocked.
     pub(super) fn pop_unblocked(&mut self) -> Option<QueuedRequest> {
         let mut earlier_locks: BTreeSet<Daemon> = BTreeSet::new();
-        let is_unblocked = |next: &QueuedRequest| {
-            let blocked =
+        for (index, next) in self.waiting.iter().enumerate() {
+            let is_blocked =
                 self.running.iter().any(|op| blocks(op, next.request.kind) && !op.locks().is_disjoint(&next.locks));
-            let is_unblocked = !blocked && earlier_locks.is_disjoint(&next.locks);
+            if !is_blocked && earlier_locks.is_disjoint(&next.locks) {
+                return self.waiting.remove(index);
+            }
             earlier_locks.extend(&next.locks);
-            is_unblocked
-        };
-        let index = self.waiting.iter().position(is_unblocked)?;
-        self.waiting.remove(index)
+        }
+        None
     }
 
     /// Removes waiting requests.

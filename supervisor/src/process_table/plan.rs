@@ -47,6 +47,12 @@ fn step(at: Option<Duration>, action: String, reason: impl Into<String>) -> Plan
     PlanStep { at_us: at.map(micros), action, because: reason.into(), instances: String::new() }
 }
 
+fn rebalance_step(at: Option<Duration>, daemon: Daemon, slots: u16, ready_names: &str) -> PlanStep {
+    let move_text = "new work is held back, the old owners finish, the new ones continue";
+    let reason = format!("{ready_names} ready; three steps, each acknowledged by all processes");
+    step(at, format!("distribute the buckets of {daemon} to {slots} workers: {move_text}"), reason)
+}
+
 fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     times.get(times.len() / 2).copied().unwrap_or_default()
@@ -119,8 +125,11 @@ impl ProcessTable {
             let requirements: Vec<Daemon> = self.spec.requires(next).filter(|r| ready_at.contains_key(r)).collect();
             let slowest = requirements.iter().copied().max_by_key(|r| ready_at.get(r).copied().flatten());
             let is_estimated = requirements.iter().all(|r| ready_at.get(r).is_some_and(Option::is_some));
-            let at =
-                is_estimated.then(|| slowest.and_then(|s| ready_at.get(&s).copied().flatten()).unwrap_or(started_at));
+            let at = match slowest {
+                _ if !is_estimated => None,
+                Some(slowest) => ready_at.get(&slowest).copied().flatten(),
+                None => Some(started_at),
+            };
             if let Some(slowest) = slowest {
                 predecessors.insert(next, slowest);
             }
@@ -136,10 +145,10 @@ impl ProcessTable {
             plan.steps.push(step(at, action, reason));
         }
         plan.steps.sort_by_key(|s| s.at_us.unwrap_or(u64::MAX));
-        let is_required = |d: &Daemon| self.spec.daemons.get(d).is_some_and(|s| s.required);
-        let last = ready_at.iter().filter(|(d, _)| is_required(d)).max_by_key(|(_, at)| **at).map(|(d, _)| *d);
-        let complete = ready_at.iter().filter(|(d, _)| is_required(d)).all(|(_, at)| at.is_some());
-        let total = last.and_then(|d| ready_at.get(&d).copied().flatten()).filter(|_| complete);
+        ready_at.retain(|daemon, _| self.is_required(*daemon));
+        let last = ready_at.iter().max_by_key(|(_, at)| **at).map(|(d, _)| *d);
+        let is_complete = ready_at.values().all(Option::is_some);
+        let total = if is_complete { ready_at.values().copied().max().flatten() } else { None };
         plan.total_us = total.map(micros);
         if !self.accepts_clients {
             plan.steps.push(step(total, "admit clients".into(), "all required daemons ready"));
@@ -209,20 +218,15 @@ impl ProcessTable {
         let names = |from: u16, to: u16| join_names((from..to).map(|slot| InstanceName { daemon, slot }));
         let mut plan = PlanReply { summary: format!("{daemon}: {current} → {slots}"), ..Default::default() };
         let at = Some(Duration::ZERO);
-        let rebalance_step = |at, ready_names: &str| {
-            let move_text = "new work is held back, the old owners finish, the new ones continue";
-            let reason = format!("{ready_names} ready; three steps, each acknowledged by all processes");
-            step(at, format!("distribute the buckets of {daemon} to {slots} workers: {move_text}"), reason)
-        };
         if slots > current {
             let added = names(current, slots);
             let ready_at = estimates.ready_after(daemon, Duration::ZERO);
             plan.steps.push(step(at, format!("spawn and activate {added}"), "they own nothing yet"));
-            plan.steps.push(rebalance_step(ready_at, &format!("all of {daemon}, {added} among them,")));
+            plan.steps.push(rebalance_step(ready_at, daemon, slots, &format!("all of {daemon}, {added} among them,")));
             plan.total_us = ready_at.map(micros);
         } else if slots < current {
             let reason = "its buckets have new owners, nothing is left to do for the old ones";
-            plan.steps.push(rebalance_step(at, &format!("all of {daemon}")));
+            plan.steps.push(rebalance_step(at, daemon, slots, &format!("all of {daemon}")));
             plan.steps.push(step(None, format!("drain {}", names(slots, current)), reason));
         } else {
             plan.total_us = Some(0);

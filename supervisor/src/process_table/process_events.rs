@@ -275,7 +275,9 @@ impl ProcessTable {
             false => format!("{end_text}; next try in {:.1} s", delay.as_secs_f64()),
         };
         self.log_instance(name, true, text);
-        self.ops.for_instance_mut(name).for_each(|op| op.add_failure(name, cause_text.clone()));
+        for op in self.ops.for_instance_mut(name) {
+            op.add_failure(name, cause_text.clone());
+        }
         // One bad item can crash a whole pool. Report only the first crash loop of a daemon.
         let already_reported =
             self.instances_for(name.daemon).any(|i| i.name != name && i.backoff.crash_loop_since().is_some());

@@ -83,13 +83,9 @@ impl ProcessTable {
     /// and activated when their requirements are ready. With a limit, an instance is spawned only when its requirements
     /// are ready, so that a waiting instance does not count against the limit.
     fn can_spawn(&self, conditions: DaemonConditions) -> bool {
-        let is_starting = |i: &&Instance| match &i.process {
-            Some(process) => process.termination.is_none() && process.times.ready.is_none(),
-            None => matches!(i.inactive_state, InactiveState::Spawning),
-        };
         self.spec.start_parallelism.is_none_or(|max| {
             conditions.requirements_ready
-                && self.instances.values().filter(is_starting).count() < usize::from(max.get())
+                && self.instances.values().filter(|i| i.is_starting()).count() < usize::from(max.get())
         })
     }
 
@@ -136,11 +132,12 @@ impl ProcessTable {
     }
 
     fn activate(&mut self, now: Time, name: InstanceName) {
-        let awaits_activation =
-            |i: &Instance| i.process.as_ref().is_some_and(|p| p.termination.is_none() && p.times.activate.is_none());
-        let Some(instance) = self.instances.get_mut(&name).filter(|i| awaits_activation(i)) else { return };
+        let Some(instance) = self.instances.get_mut(&name) else { return };
         let generation = instance.generation;
-        if let Some(process) = instance.process.as_mut() {
+        if let Some(process) = &mut instance.process
+            && process.termination.is_none()
+            && process.times.activate.is_none()
+        {
             process.times.activate = Some(now);
             self.actions.push(Action::Activate(name, generation));
             self.record_first_ready(now, name);

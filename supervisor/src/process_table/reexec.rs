@@ -58,20 +58,22 @@ impl ProcessTable {
         request: &Request,
         config: &BTreeMap<String, String>,
     ) -> Option<&'static str> {
-        let targets = self.validate(request).ok().filter(|_| matches!(request.kind, OpKind::Restart | OpKind::Roll))?;
+        if !matches!(request.kind, OpKind::Restart | OpKind::Roll) {
+            return None;
+        }
+        let targets = self.validate(request).ok()?;
         let gateway = targets.iter().find(|name| name.daemon == Daemon::Gateway)?;
         let capabilities = &self.instances.get(gateway)?.process.as_ref()?.capabilities;
-        let is_unchanged = |line: &String| {
-            line.split_once('=').is_none_or(|(key, value)| config.get(key).is_none_or(|current| current == value))
-        };
-        match () {
-            () if request.is_stop_then_start() => Some("the gateway stops with others"),
-            () if request.params.now || request.params.fast => Some("--fast and --now do not wait for a reexec"),
-            () if !capabilities.supports_reexec => Some("the program of the gateway does not support reexec"),
-            () if !capabilities.fixed_settings.iter().all(is_unchanged) => {
-                Some("changed addresses and limits need a new process")
-            }
-            () => None,
+        if request.is_stop_then_start() {
+            Some("the gateway stops with others")
+        } else if request.params.now || request.params.fast {
+            Some("--fast and --now do not wait for a reexec")
+        } else if !capabilities.supports_reexec {
+            Some("the program of the gateway does not support reexec")
+        } else if capabilities.fixed_settings.iter().any(|setting| has_changed(setting, config)) {
+            Some("changed addresses and limits need a new process")
+        } else {
+            None
         }
     }
 
@@ -81,10 +83,10 @@ impl ProcessTable {
         else {
             return;
         };
-        let Some(ReexecStatus::Requested { repeat }) = process.reexec.clone().filter(|_| process.termination.is_none())
-        else {
+        if process.termination.is_some() {
             return;
-        };
+        }
+        let Some(ReexecStatus::Requested { repeat }) = process.reexec else { return };
         match outcome {
             outcome if repeat => {
                 process.reexec = Some(ReexecStatus::Requested { repeat: false });
@@ -108,6 +110,11 @@ impl ProcessTable {
             }
         }
     }
+}
+
+/// Whether the configuration has another value for a setting of the form `key=value`.
+fn has_changed(setting: &str, config: &BTreeMap<String, String>) -> bool {
+    setting.split_once('=').is_some_and(|(key, value)| config.get(key).is_some_and(|current| current != value))
 }
 
 impl Instance {

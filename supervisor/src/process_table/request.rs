@@ -66,12 +66,25 @@ impl Request {
 
     /// Daemons that no other operation may change at the same time.
     pub(super) fn locks(&self, targets: &BTreeSet<InstanceName>) -> BTreeSet<Daemon> {
-        let scaled = match self.kind {
-            OpKind::Scale(daemon, _) => Some(daemon),
-            _ => None,
-        };
-        let all = self.is_whole_node().then_some(Daemon::ALL).into_iter().flatten();
-        targets.iter().map(|n| n.daemon).chain(scaled).chain(all).collect()
+        if self.is_whole_node() {
+            return BTreeSet::from(Daemon::ALL);
+        }
+        let mut locks: BTreeSet<Daemon> = targets.iter().map(|n| n.daemon).collect();
+        if let OpKind::Scale(daemon, _) = self.kind {
+            locks.insert(daemon);
+        }
+        locks
+    }
+
+    /// Whether this request joins an earlier one: it has the same idempotency key, or is an identical start, stop or
+    /// scale.
+    pub(super) fn joins(&self, earlier: &Self) -> bool {
+        let key = &self.params.idempotency_key;
+        let same_key = !key.is_empty() && earlier.params.idempotency_key == *key;
+        let is_identical = earlier.kind == self.kind
+            && earlier.params.names == self.params.names
+            && !matches!(self.kind, OpKind::Restart | OpKind::Roll);
+        same_key || is_identical
     }
 
     /// Whether the request is about the whole node.

@@ -39,18 +39,18 @@ impl ProcessTable {
 
     /// Reason to skip an instance.
     fn skip_reason(&self, name: InstanceName) -> Option<&'static str> {
-        let instance =
-            self.instances.get(&name).filter(|_| self.is_wanted(name) && name.slot < self.slots(name.daemon));
-        let Some(instance) = instance else { return Some("was stopped") };
+        let instance = match self.instances.get(&name) {
+            Some(instance) if self.is_wanted(name) && name.slot < self.slots(name.daemon) => instance,
+            _ => return Some("was stopped"),
+        };
         if self.on_hold.contains(&name) {
             return Some("is held");
         }
         // A process that is not activated yet is not replaced. Its start continues.
-        instance
-            .process
-            .as_ref()
-            .is_some_and(|p| p.times.activate.is_none() && p.termination.is_none())
-            .then_some("was not running yet")
+        if instance.process.as_ref().is_some_and(|p| p.times.activate.is_none() && p.termination.is_none()) {
+            return Some("was not running yet");
+        }
+        None
     }
 
     /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs
@@ -149,9 +149,9 @@ impl ProcessTable {
     }
 
     fn verify_replacement(&self, now: Time, replacement: Replacement, roll: &Roll) -> Verdict {
-        let Some(instance) = self.instances.get(&replacement.name).filter(|_| self.is_active_slot(replacement.name))
-        else {
-            return Verdict::Skipped("was stopped");
+        let instance = match self.instances.get(&replacement.name) {
+            Some(instance) if self.is_active_slot(replacement.name) => instance,
+            _ => return Verdict::Skipped("was stopped"),
         };
         if self.on_hold.contains(&replacement.name) && instance.process.is_none() {
             return Verdict::Skipped("is held");

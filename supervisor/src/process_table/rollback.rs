@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use wk_types::{Exit, InstanceName};
 
 use super::phase::Phase;
-use super::{InactiveState, Instance, LiveProcess, Op, OpKind, ProcessTable, Request};
+use super::{InactiveState, LiveProcess, Op, OpKind, ProcessTable, Request};
 use crate::limits::{START_ATTEMPTS, START_FAILURE_GRACE};
 use crate::process_table::backoff::Time;
 
@@ -16,6 +16,13 @@ impl Op {
         if matches!(self.phase, Phase::Failing { .. }) && self.targets.contains(&name) && !self.has_failed(name) {
             self.failures.push((name, cause));
         }
+    }
+
+    /// Whether a failure of this instance makes the operation stop it again.
+    fn would_roll_back(&self, name: InstanceName) -> bool {
+        let params = &self.request.params;
+        matches!(self.phase, Phase::Start { .. })
+            && !(params.keep_going || params.no_rollback || self.already_running.contains(&name))
     }
 
     fn has_failed(&self, name: InstanceName) -> bool {
@@ -31,23 +38,21 @@ impl ProcessTable {
         request: &Request,
         targets: &BTreeSet<InstanceName>,
     ) -> BTreeSet<InstanceName> {
-        let is_start_op = request.kind == OpKind::Start;
+        if request.kind != OpKind::Start {
+            return BTreeSet::new();
+        }
         let is_running = |n: &InstanceName| {
             self.is_wanted(*n) && (self.accepts_clients || (!request.is_whole_node() && self.is_live(*n)))
         };
-        targets.iter().filter(|n| is_start_op && is_running(n)).copied().collect()
+        targets.iter().copied().filter(is_running).collect()
     }
 
     /// Whether a crashed instance gets no further attempt, because its start is being rolled back or is about to be.
     pub(super) fn is_given_up(&self, name: InstanceName) -> bool {
-        let is_required = self.spec.daemons.get(&name.daemon).is_some_and(|spec| spec.required);
+        let is_required = self.is_required(name.daemon);
         let is_exhausted = self.instances.get(&name).is_some_and(|instance| instance.start_crashes >= START_ATTEMPTS);
-        let rolls_back = |op: &Op| {
-            let params = &op.request.params;
-            matches!(op.phase, Phase::Start { .. })
-                && !(params.keep_going || params.no_rollback || op.already_running.contains(&name))
-        };
-        !self.is_wanted(name) || (is_required && is_exhausted && self.ops.for_instance(name).any(rolls_back))
+        !self.is_wanted(name)
+            || (is_required && is_exhausted && self.ops.for_instance(name).any(|op| op.would_roll_back(name)))
     }
 
     /// Fails a start. Before a rollback, nothing more is spawned or activated, but no process is stopped until the
@@ -66,33 +71,25 @@ impl ProcessTable {
     /// Adds the targets that have failed or wait for a retry, including optional ones.
     fn collect_failures(&mut self, id: u64) {
         let Some(op) = self.ops.get(id) else { return };
-        let crash_reason = |name: &InstanceName| match self.instances.get(name)? {
-            instance @ Instance { inactive_state: InactiveState::Backoff { cause, .. }, .. } => {
-                Some(instance.cause_text(cause))
-            }
-            _ => None,
-        };
         let found: Vec<_> = op
             .targets
             .iter()
-            .filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| crash_reason(n))?)))
+            .filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| self.instances.get(n)?.backoff_cause())?)))
             .collect();
         if let Some(op) = self.ops.get_mut(id) {
-            found.into_iter().for_each(|(name, cause)| op.add_failure(name, cause));
+            for (name, cause) in found {
+                op.add_failure(name, cause);
+            }
         }
     }
 
     /// Whether a target is still starting, and does not wait for another daemon or machine.
     pub(super) fn has_starting_targets(&self, op: &Op) -> bool {
-        let is_starting = |p: &LiveProcess| {
-            p.termination.is_none()
-                && p.times.ready.is_none()
-                && p.wait_reason.is_empty()
-                && (p.times.first_response.is_none() || p.times.activate.is_some())
-        };
         let mut pending = op.targets.iter().filter(|n| !op.has_failed(**n)).filter_map(|n| self.instances.get(n));
-        pending
-            .any(|i| matches!(i.inactive_state, InactiveState::Spawning) || i.process.as_ref().is_some_and(is_starting))
+        pending.any(|i| {
+            matches!(i.inactive_state, InactiveState::Spawning)
+                || i.process.as_ref().is_some_and(LiveProcess::is_starting_unblocked)
+        })
     }
 
     /// Ends the collection of failures, and names all of them in the result.
@@ -165,7 +162,10 @@ impl ProcessTable {
             && self.is_wanted(name)
             && !self.on_hold.contains(&name)
             && !op.overdue.contains(&name);
-        let since = self.not_serving_since(name).filter(|_| applies)?;
+        if !applies {
+            return None;
+        }
+        let since = self.not_serving_since(name)?;
         Some(since.max(op.started_at) + self.start_timeout(name.daemon))
     }
 

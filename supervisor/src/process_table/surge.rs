@@ -16,7 +16,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::op::Op;
 use super::phase::{Phase, Replacement, Roll, Surge};
-use super::{Instance, LiveProcess, OpKind, ProcessTable, Refusal, Request};
+use super::{LiveProcess, OpKind, ProcessTable, Refusal, Request};
 use crate::limits::SLOTS_MAX;
 
 /// Reason why a daemon can never have two processes.
@@ -62,8 +62,10 @@ impl ProcessTable {
     /// Slots that a roll of these instances would use, by daemon. Empty without added slots.
     pub(super) fn surge_slots(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> BTreeMap<Daemon, u16> {
         let count = if request.kind == OpKind::Roll { Surge::new(request.params.surge).count } else { 0 };
-        let pools = targets.iter().map(|n| n.daemon).filter(|_| count > 0);
-        pools.map(|daemon| (daemon, self.slots(daemon).saturating_add(count))).collect()
+        if count == 0 {
+            return BTreeMap::new();
+        }
+        targets.iter().map(|n| (n.daemon, self.slots(n.daemon).saturating_add(count))).collect()
     }
 
     /// Refuses requests that are not possible with added slots.
@@ -111,8 +113,7 @@ impl ProcessTable {
             return true;
         }
         let Some(instance) = self.instances.get(&name) else { return true };
-        let is_starting = |process: &LiveProcess| process.termination.is_none() && process.times.ready.is_none();
-        if instance.process.as_ref().is_some_and(is_starting) {
+        if instance.process.as_ref().is_some_and(LiveProcess::is_starting) {
             return false;
         }
         if !instance.is_ready() {
@@ -136,7 +137,7 @@ impl ProcessTable {
         if roll.surge.draining_pool.is_some_and(|daemon| self.is_surge_removed(daemon)) {
             roll.surge.draining_pool = None;
         }
-        let next = roll.next().filter(|_| !roll.is_canary_done());
+        let next = if roll.is_canary_done() { None } else { roll.next() };
         if let Some(daemon) = roll.surge.active_pool {
             if roll.in_progress.is_empty() && next.is_none_or(|n| n.daemon != daemon) {
                 self.emit_op_text(
@@ -152,12 +153,11 @@ impl ProcessTable {
             }
             return;
         }
-        let Some(next) =
-            next.filter(|_| roll.surge.count > 0 && roll.surge.is_finished() && roll.in_progress.is_empty())
-        else {
-            return;
-        };
-        if self.instances.get(&next).is_some_and(Instance::is_ready) {
+        let can_add = roll.surge.count > 0 && roll.surge.is_finished() && roll.in_progress.is_empty();
+        if can_add
+            && let Some(next) = next
+            && self.is_ready(next)
+        {
             let daemon = next.daemon;
             let base = self.slots(next.daemon);
             let slots = base..base.saturating_add(roll.surge.count).min(SLOTS_MAX);
@@ -188,13 +188,19 @@ impl ProcessTable {
     /// Permanent failure in the pool with added slots that would block the roll.
     pub(super) fn surge_failure(&self, roll: &Roll) -> Option<(InstanceName, String)> {
         let daemon = roll.surge.pool()?;
-        let is_being_replaced = |name: InstanceName| roll.in_progress.iter().any(|r| r.name == name);
-        let failure = |i: &Instance| {
-            let hold_reason =
-                (self.on_hold.contains(&i.name) && !i.is_live()).then(|| "it is held and has no process".to_owned());
-            self.failure_reason(i.name).or(hold_reason).map(|text| (i.name, text))
-        };
-        self.instances_for(daemon).filter(|i| self.is_wanted(i.name) && !is_being_replaced(i.name)).find_map(failure)
+        for instance in self.wanted_instances(daemon) {
+            let name = instance.name;
+            if roll.in_progress.iter().any(|r| r.name == name) {
+                continue;
+            }
+            if let Some(text) = self.failure_reason(name) {
+                return Some((name, text));
+            }
+            if self.on_hold.contains(&name) && !instance.is_live() {
+                return Some((name, "it is held and has no process".to_owned()));
+            }
+        }
+        None
     }
 
     /// Whether the added slots are gone.

@@ -3,7 +3,7 @@
 
 use wk_types::InstanceName;
 
-use super::{ProcessTable, TerminationStep};
+use super::{LiveProcess, ProcessTable, TerminationStep};
 use crate::process_table::backoff::Time;
 use crate::process_table::cause::FailureCause;
 
@@ -32,13 +32,9 @@ impl ProcessTable {
 
     fn is_unready(&self, name: InstanceName) -> bool {
         let has_policy = self.spec.daemons.get(&name.daemon).is_some_and(|d| d.policy.unready_restart.is_some());
-        let reports_unready = |i: &super::Instance| {
-            i.process.as_ref().is_some_and(|p| {
-                p.times.ready.is_some() && !p.serving && p.termination.is_none() && p.unconfirmed_since.is_none()
-            })
-        };
+        let process = self.instances.get(&name).and_then(|i| i.process.as_ref());
         has_policy
-            && self.instances.get(&name).is_some_and(reports_unready)
+            && process.is_some_and(LiveProcess::reports_unready)
             && !self.on_hold.contains(&name)
             && self.requirements_ready(name.daemon)
     }

@@ -318,7 +318,9 @@ impl ProcessTable {
             }
             .into();
         }
-        if let Some(since) = process.unconfirmed_since.filter(|_| process.times.activate.is_some()) {
+        if process.times.activate.is_some()
+            && let Some(since) = process.unconfirmed_since
+        {
             return format!("adopted {:.1} s ago, no health answer yet", now.saturating_sub(since).as_secs_f64())
                 .into();
         }

@@ -8,7 +8,7 @@ use wk_proto::supervisor::v1::PlanReply;
 use wk_types::{Daemon, InstanceName, Pool};
 
 use super::super::surge::surge_slot_names;
-use super::super::{Instance, OpKind, ProcessTable, Request};
+use super::super::{OpKind, ProcessTable, Request};
 use super::{StartEstimates, join_names, step};
 
 /// Steps of the plan so far, and the time at which the next one begins.
@@ -63,10 +63,6 @@ impl ProcessTable {
         queue
     }
 
-    fn is_ready(&self, name: InstanceName) -> bool {
-        self.instances.get(&name).is_some_and(Instance::is_ready)
-    }
-
     pub(super) fn plan_replacements(
         &self,
         request: &Request,
@@ -101,10 +97,10 @@ impl ProcessTable {
                     "it is not ready, so no capacity is lost",
                 );
             }
-            if let Some(extra) = extra.as_ref().filter(|_| !pool.is_empty()) {
+            let has_surged = !pool.is_empty();
+            if has_surged && let Some(extra) = &extra {
                 builder.add_verified_step(format!("add {extra}"), extra, daemon, "");
             }
-            let has_surged = !pool.is_empty();
             let mut reason = if extra.is_some() { "buckets have moved to it" } else { "" };
             for batch in pool.chunks(request.batch_size()) {
                 let instances = join_names(batch.iter().copied());
@@ -115,7 +111,7 @@ impl ProcessTable {
                     std::mem::take(&mut reason),
                 );
             }
-            if let Some(extra) = extra.filter(|_| has_surged) {
+            if has_surged && let Some(extra) = extra {
                 builder.add_step(format!("drain {extra}"), "its buckets move back first");
                 builder.precondition = format!("{extra} gone");
             }

@@ -11,6 +11,7 @@ use wk_types::InstanceName;
 
 use super::activity::ProgressTracker;
 use super::reexec::ReexecStatus;
+use crate::limits::START_ATTEMPTS;
 use crate::process_table::backoff::{Backoff, Time};
 use crate::process_table::cause::{FailureCause, ProcessExit, SentSignal};
 use crate::spec::NodeSpec;
@@ -197,6 +198,18 @@ impl LiveProcess {
         self.times.ready.is_some() && !self.serving && self.termination.is_none() && self.unconfirmed_since.is_none()
     }
 
+    /// Whether it has not been activated yet, and is not being ended.
+    pub(super) fn awaits_activation(&self) -> bool {
+        self.termination.is_none() && self.times.activate.is_none()
+    }
+
+    /// Time at which the start times out. `None`: the daemon waits for required daemons or another machine, or was
+    /// already ready.
+    pub fn start_deadline(&self, timeout: Duration) -> Option<Time> {
+        let base = self.base_start_deadline(timeout)?;
+        Some(self.progress.extended_deadline.map_or(base, |extended_deadline| base.max(extended_deadline)))
+    }
+
     /// Deadline of the start, without the extension that [`Self::start_deadline`] adds.
     pub(super) fn base_start_deadline(&self, timeout: Duration) -> Option<Time> {
         if let Some(adopted_at) = self.unconfirmed_since {
@@ -348,6 +361,45 @@ impl Instance {
         self.process.as_ref().is_some_and(LiveProcess::is_ready)
     }
 
+    /// Gives the instance its process. It then no longer waits for one.
+    pub(super) fn set_process(&mut self, process: LiveProcess) {
+        self.inactive_state = InactiveState::Idle;
+        self.last_incarnation = process.incarnation;
+        self.process = Some(process);
+    }
+
+    /// Time at which the current program became ready.
+    pub(super) fn ready_since(&self) -> Option<Time> {
+        let process = self.process.as_ref().filter(|process| process.is_ready())?;
+        match process.reexec {
+            Some(ReexecStatus::Done(at)) => process.times.ready.map(|ready| ready.max(at)),
+            _ => process.times.ready,
+        }
+    }
+
+    /// Whether the last reexec of the process has succeeded.
+    pub(super) fn has_reexecuted(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| matches!(process.reexec, Some(ReexecStatus::Done(_))))
+    }
+
+    /// Reason why the reexec failed.
+    pub(super) fn reexec_failure(&self) -> Option<&str> {
+        match &self.process.as_ref()?.reexec {
+            Some(ReexecStatus::Failed(reason)) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// Set while the supervisor ends the process.
+    pub(super) fn termination(&self) -> Option<&Termination> {
+        self.process.as_ref()?.termination.as_ref()
+    }
+
+    /// Whether the process has survived SIGKILL.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.termination().is_some_and(|termination| termination.step == TerminationStep::Stuck)
+    }
+
     /// When its crash loop ends, if it stays ready.
     pub(super) fn crash_loop_end(&self, spec: &NodeSpec) -> Option<Time> {
         self.backoff
@@ -384,6 +436,20 @@ impl Instance {
         }
     }
 
+    /// Reason why the instance will not become ready without help, as text.
+    pub(super) fn failure_reason(&self) -> Option<String> {
+        match &self.inactive_state {
+            InactiveState::Failed(cause) => Some(self.cause_text(cause)),
+            InactiveState::Backoff { cause, .. } if self.start_crashes >= START_ATTEMPTS => {
+                Some(format!("{} ({START_ATTEMPTS} attempts)", self.cause_text(cause)))
+            }
+            _ => {
+                let process = self.process.as_ref().filter(|p| p.times.ready.is_none())?;
+                process.termination.as_ref()?.cause.as_ref().map(ToString::to_string)
+            }
+        }
+    }
+
     /// The cause of the last crash, with the sender of a signal if it is known.
     pub fn cause_text(&self, cause: &FailureCause) -> String {
         self.cause_reason(cause).text
@@ -406,6 +472,19 @@ impl Instance {
             Some(last_exit) if by_supervisor => reasons::ended_by(cause.reason(), last_exit.reason()),
             _ => self.cause_reason(cause),
         }
+    }
+
+    /// Resets the backoff and the counters of restarts. Returns whether there was anything to reset.
+    pub(super) fn reset_crash_history(&mut self) -> bool {
+        let had_crashes = self.restarts > 0
+            || self.lease_restarts > 0
+            || !matches!(self.inactive_state, InactiveState::Idle | InactiveState::Spawning);
+        self.reset_backoff();
+        self.restarts = 0;
+        self.last_restart = None;
+        self.lease_restarts = 0;
+        self.last_lease_restart = None;
+        had_crashes
     }
 
     /// Resets crashes and delays, because an operator asked for it.

@@ -1,12 +1,17 @@
 //! Running operations, and requests that wait for them.
+//!
+//! An operation locks the daemons that it changes. A request that needs a locked daemon waits in one bounded queue, in
+//! the order of arrival. A scale and a roll of one pool run together, since both only change the desired state.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
 
-use wk_types::{Daemon, InstanceName};
+use wk_telemetry::report_broken_invariant;
+use wk_types::{Daemon, Exit, InstanceName};
 
-use super::op::Op;
-use super::phase::Phase;
-use super::{OpKind, Request};
+use super::op::{Op, Phase};
+use super::{OpKind, Refusal, Request};
+use crate::limits::OPS_WAITING_MAX;
 
 /// A request that waits for other operations.
 #[derive(Debug, Clone)]
@@ -14,9 +19,17 @@ pub struct QueuedRequest {
     /// Number that its operation will have.
     pub id: u64,
     pub request: Request,
-    pub(super) locks: BTreeSet<Daemon>,
+    locks: BTreeSet<Daemon>,
 }
 
+/// Operation, running or waiting, for which a request has to wait.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Conflict {
+    id: u64,
+    kind: OpKind,
+}
+
+/// INVARIANT: no two operations have the same number, and at most [`OPS_WAITING_MAX`] wait.
 #[derive(Debug)]
 pub(super) struct OpQueue {
     running: Vec<Op>,
@@ -24,6 +37,19 @@ pub(super) struct OpQueue {
     waiting: VecDeque<QueuedRequest>,
     /// Number of the next operation.
     next_id: u64,
+}
+
+impl QueuedRequest {
+    /// Whether the request needs one of these daemons.
+    pub(super) fn overlaps(&self, locks: &BTreeSet<Daemon>) -> bool {
+        !self.locks.is_disjoint(locks)
+    }
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "operation {} ({}) is in progress", self.id, self.kind.name())
+    }
 }
 
 impl OpQueue {
@@ -46,8 +72,12 @@ impl OpQueue {
         &self.running
     }
 
-    pub(super) fn waiting(&self) -> &VecDeque<QueuedRequest> {
-        &self.waiting
+    pub(super) fn running_mut(&mut self) -> impl Iterator<Item = &mut Op> {
+        self.running.iter_mut()
+    }
+
+    pub(super) fn waiting(&self) -> impl Iterator<Item = &QueuedRequest> {
+        self.waiting.iter()
     }
 
     /// Whether no operation is running or waiting.
@@ -56,11 +86,7 @@ impl OpQueue {
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&Op> {
-        self.running.iter().find(|op| op.id == id)
-    }
-
-    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Op> {
-        self.running.iter_mut().find(|op| op.id == id)
+        self.running.iter().find(|op| op.id() == id)
     }
 
     /// Running operations that change this instance.
@@ -85,36 +111,56 @@ impl OpQueue {
         self.running.push(op);
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Option<Op> {
-        let index = self.running.iter().position(|op| op.id == id)?;
-        Some(self.running.remove(index))
+    /// Replaces a running operation with its next state.
+    pub(super) fn update(&mut self, op: Op) {
+        match self.running.iter_mut().find(|running| running.id() == op.id()) {
+            Some(running) => *running = op,
+            None => report_broken_invariant("an operation that advances is running"),
+        }
+    }
+
+    /// Removes a running operation that has ended.
+    pub(super) fn remove(&mut self, id: u64) {
+        match self.running.iter().position(|op| op.id() == id) {
+            Some(index) => drop(self.running.remove(index)),
+            None => report_broken_invariant("an operation ends only once"),
+        }
     }
 
     /// Finds what blocks a request of this kind: a conflicting operation that is running, or an earlier request that
     /// still waits.
-    pub(super) fn find_conflict(&self, kind: OpKind, locks: &BTreeSet<Daemon>) -> Option<(u64, OpKind)> {
-        let running = self
-            .running
-            .iter()
-            .find(|op| blocks(op, kind) && !op.locks().is_disjoint(locks))
-            .map(|op| (op.id, op.kind()));
-        running.or_else(|| self.waiting.iter().find(|w| !w.locks.is_disjoint(locks)).map(|w| (w.id, w.request.kind)))
+    pub(super) fn find_conflict(&self, kind: OpKind, locks: &BTreeSet<Daemon>) -> Option<Conflict> {
+        if let Some(op) = self.running.iter().find(|op| blocks(op, kind, locks)) {
+            return Some(Conflict { id: op.id(), kind: op.kind() });
+        }
+        self.waiting.iter().find(|w| w.overlaps(locks)).map(|w| Conflict { id: w.id, kind: w.request.kind })
     }
 
-    /// Queues a request, and returns the number of its operation.
-    pub(super) fn enqueue(&mut self, request: Request, locks: BTreeSet<Daemon>) -> u64 {
+    /// Queues a request, and returns the number of its operation. Refuses it if it must not wait or the queue is full.
+    pub(super) fn enqueue(
+        &mut self,
+        request: Request,
+        locks: BTreeSet<Daemon>,
+        conflict: Conflict,
+    ) -> Result<u64, Refusal> {
+        if request.params.no_wait {
+            return Err(Refusal::new(Exit::Temporary, format!("{conflict}, try later")));
+        }
+        if self.waiting.len() >= OPS_WAITING_MAX {
+            let message = format!("{conflict} and {OPS_WAITING_MAX} others wait, try later");
+            return Err(Refusal::new(Exit::Temporary, message));
+        }
         let id = self.take_id();
         self.waiting.push_back(QueuedRequest { id, request, locks });
-        id
+        Ok(id)
     }
 
     /// Removes the first waiting request that is no longer blocked.
     pub(super) fn pop_unblocked(&mut self) -> Option<QueuedRequest> {
         let mut earlier_locks: BTreeSet<Daemon> = BTreeSet::new();
         for (index, next) in self.waiting.iter().enumerate() {
-            let is_blocked =
-                self.running.iter().any(|op| blocks(op, next.request.kind) && !op.locks().is_disjoint(&next.locks));
-            if !is_blocked && earlier_locks.is_disjoint(&next.locks) {
+            let is_blocked = self.running.iter().any(|op| blocks(op, next.request.kind, &next.locks));
+            if !is_blocked && !next.overlaps(&earlier_locks) {
                 return self.waiting.remove(index);
             }
             earlier_locks.extend(&next.locks);
@@ -129,11 +175,24 @@ impl OpQueue {
         self.waiting = remaining.into();
         removed
     }
+
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        if self.waiting.len() > OPS_WAITING_MAX {
+            return Err(format!("{} operations wait, more than the limit", self.waiting.len()));
+        }
+        let mut seen = BTreeSet::new();
+        for id in self.running.iter().map(Op::id).chain(self.waiting.iter().map(|w| w.id)) {
+            if id >= self.next_id || !seen.insert(id) {
+                return Err(format!("operation number {id} is not unique"));
+            }
+        }
+        self.running.iter().try_for_each(Op::check_invariants)
+    }
 }
 
-/// Whether an operation has to end before an overlapping request of this kind can start.
-fn blocks(op: &Op, kind: OpKind) -> bool {
-    let is_rolling = matches!(op.phase, Phase::Roll(_));
-    !matches!((kind, op.kind()), (OpKind::Scale(..), _) if is_rolling)
-        && !matches!((kind, op.kind()), (OpKind::Roll, OpKind::Scale(..)))
+/// Whether an operation has to end before a request of this kind, which needs these daemons, can start.
+fn blocks(op: &Op, kind: OpKind, locks: &BTreeSet<Daemon>) -> bool {
+    let run_together =
+        matches!((kind, op.phase()), (OpKind::Scale(..), Phase::Roll(_)) | (OpKind::Roll, Phase::Scale(_)));
+    !run_together && !op.locks().is_disjoint(locks)
 }

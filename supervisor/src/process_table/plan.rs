@@ -8,7 +8,10 @@ use wk_base::clock::micros;
 use wk_proto::supervisor::v1::{PlanReply, PlanStep};
 use wk_types::{Daemon, InstanceName};
 
-use super::{Instance, OpKind, ProcessTable, Refusal, Request};
+use super::demand::Demand;
+use super::instances::Instances;
+use super::stop::should_quiesce;
+use super::{OpKind, Request};
 use crate::limits::{FAST_STOP_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
 use crate::process_table::timing::StartTiming;
 
@@ -17,6 +20,12 @@ mod roll;
 /// Times of the last starts, per daemon: from spawn until its health socket answered, and from activation to Ready.
 #[derive(Debug, Clone, Default)]
 pub struct StartEstimates(BTreeMap<Daemon, (Duration, Duration)>);
+
+pub(super) struct Planner<'a> {
+    pub(super) demand: &'a Demand,
+    pub(super) instances: &'a Instances,
+    pub(super) accepts_clients: bool,
+}
 
 impl StartEstimates {
     /// Median times of these starts.
@@ -62,16 +71,20 @@ fn join_names(names: impl IntoIterator<Item = InstanceName>) -> String {
     names.into_iter().map(|n| n.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-impl ProcessTable {
-    /// Steps that the request would take now.
-    pub fn plan(&self, request: &Request, estimates: &StartEstimates) -> Result<PlanReply, Refusal> {
-        let targets = self.validate(request)?;
+impl Planner<'_> {
+    /// Steps that a valid request would take now. `targets`: the instances that it would change.
+    pub(super) fn plan(
+        &self,
+        request: &Request,
+        targets: &BTreeSet<InstanceName>,
+        estimates: &StartEstimates,
+    ) -> PlanReply {
         let mut plan = match request.kind {
-            OpKind::Start => self.plan_start(&targets, estimates, Duration::ZERO),
-            OpKind::Stop => self.plan_stop(request, &targets),
+            OpKind::Start => self.plan_start(targets, estimates, Duration::ZERO),
+            OpKind::Stop => self.plan_stop(request, targets),
             OpKind::Restart if request.is_stop_then_start() => {
-                let mut plan = self.plan_stop(request, &targets);
-                let mut start = self.plan_start(&targets, estimates, Duration::ZERO);
+                let mut plan = self.plan_stop(request, targets);
+                let mut start = self.plan_start(targets, estimates, Duration::ZERO);
                 // The first step of a start spawns the processes.
                 if let Some(spawn) = start.steps.first_mut() {
                     spawn.action = format!("spawn {}", join_names(targets.iter().copied()));
@@ -84,15 +97,15 @@ impl ProcessTable {
                 plan.steps.extend(restart_steps);
                 plan
             }
-            OpKind::Restart | OpKind::Roll => self.plan_replacements(request, &targets, estimates),
+            OpKind::Restart | OpKind::Roll => self.plan_replacements(request, targets, estimates),
             OpKind::Scale(daemon, slots) => self.plan_scale(daemon, slots, estimates),
         };
         let running_ops: Vec<String> =
-            self.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();
+            self.demand.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();
         if !running_ops.is_empty() {
             plan.summary = format!("{}; in progress now: operation {}", plan.summary, running_ops.join(", "));
         }
-        Ok(plan)
+        plan
     }
 
     fn plan_start(
@@ -109,7 +122,7 @@ impl ProcessTable {
             };
         }
         let mut plan = PlanReply::default();
-        let spawned = targets.iter().filter(|n| !self.instances.get(n).is_some_and(Instance::is_live)).copied();
+        let spawned = targets.iter().filter(|n| !self.instances.is_live(**n)).copied();
         plan.steps.push(step(
             Some(started_at),
             format!("spawn {}", join_names(spawned)),
@@ -119,10 +132,11 @@ impl ProcessTable {
         let mut predecessors: BTreeMap<Daemon, Daemon> = BTreeMap::new();
         let mut remaining: BTreeSet<Daemon> = targets.iter().map(|n| n.daemon).collect();
         while let Some(next) =
-            remaining.iter().copied().find(|d| self.spec.requires(*d).all(|r| !remaining.contains(&r)))
+            remaining.iter().copied().find(|d| self.demand.spec.requires(*d).all(|r| !remaining.contains(&r)))
         {
             remaining.remove(&next);
-            let requirements: Vec<Daemon> = self.spec.requires(next).filter(|r| ready_at.contains_key(r)).collect();
+            let requirements: Vec<Daemon> =
+                self.demand.spec.requires(next).filter(|r| ready_at.contains_key(r)).collect();
             let slowest = requirements.iter().copied().max_by_key(|r| ready_at.get(r).copied().flatten());
             let is_estimated = requirements.iter().all(|r| ready_at.get(r).is_some_and(Option::is_some));
             let at = match slowest {
@@ -134,7 +148,7 @@ impl ProcessTable {
                 predecessors.insert(next, slowest);
             }
             ready_at.insert(next, at.and_then(|at| estimates.ready_after(next, at)));
-            let is_implied = |d: &Daemon| requirements.iter().any(|other| self.spec.depends_on(*other, *d));
+            let is_implied = |d: &Daemon| requirements.iter().any(|other| self.demand.spec.depends_on(*other, *d));
             let names: Vec<&str> = requirements.iter().filter(|d| !is_implied(d)).map(|d| d.name()).collect();
             let reason = if names.is_empty() {
                 "requires nothing that is not ready".to_owned()
@@ -145,7 +159,7 @@ impl ProcessTable {
             plan.steps.push(step(at, action, reason));
         }
         plan.steps.sort_by_key(|s| s.at_us.unwrap_or(u64::MAX));
-        ready_at.retain(|daemon, _| self.is_required(*daemon));
+        ready_at.retain(|daemon, _| self.demand.is_required(*daemon));
         let last = ready_at.iter().max_by_key(|(_, at)| **at).map(|(d, _)| *d);
         let is_complete = ready_at.values().all(Option::is_some);
         let total = if is_complete { ready_at.values().copied().max().flatten() } else { None };
@@ -171,23 +185,23 @@ impl ProcessTable {
             PlanReply { summary: "times are upper bounds; most daemons end at once".into(), ..Default::default() };
         let mut at = Duration::ZERO;
         let quiesce = if request.params.fast { FAST_STOP_DEADLINE } else { QUIESCE_DEADLINE };
-        if request.is_whole_node() && self.any_accepts_clients() && !request.params.now {
+        if should_quiesce(request, self.instances) {
             let action = "quiesce: no new work, what was accepted is finished".into();
             plan.steps.push(step(Some(at), action, format!("clients are admitted; at most {} s", quiesce.as_secs())));
             at += quiesce;
         }
         let mut remaining: BTreeSet<InstanceName> =
-            targets.iter().filter(|n| self.instances.get(n).is_some_and(Instance::is_live)).copied().collect();
+            targets.iter().filter(|n| self.instances.is_live(**n)).copied().collect();
         let mut previous_wave = String::new();
         while !remaining.is_empty() {
             let wave: BTreeSet<InstanceName> = remaining
                 .iter()
-                .filter(|n| remaining.iter().all(|l| !self.spec.depends_on(l.daemon, n.daemon)))
+                .filter(|n| remaining.iter().all(|l| !self.demand.spec.depends_on(l.daemon, n.daemon)))
                 .copied()
                 .collect();
             let time = wave
                 .iter()
-                .filter_map(|n| self.spec.daemons.get(&n.daemon))
+                .filter_map(|n| self.demand.spec.daemons.get(&n.daemon))
                 .map(|s| s.term_deadline)
                 .max()
                 .unwrap_or(TERM_DEADLINE);
@@ -214,7 +228,7 @@ impl ProcessTable {
     }
 
     fn plan_scale(&self, daemon: Daemon, slots: u16, estimates: &StartEstimates) -> PlanReply {
-        let current = self.slots(daemon);
+        let current = self.demand.pool_sizes.get(daemon);
         let names = |from: u16, to: u16| join_names((from..to).map(|slot| InstanceName { daemon, slot }));
         let mut plan = PlanReply { summary: format!("{daemon}: {current} → {slots}"), ..Default::default() };
         let at = Some(Duration::ZERO);

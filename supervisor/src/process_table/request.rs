@@ -103,6 +103,10 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    pub fn new(exit: wk_types::Exit, message: impl Into<String>) -> Self {
+        Self { exit, message: message.into() }
+    }
+
     /// Exit code for `wkctl`, as a number.
     pub fn code(&self) -> u32 {
         self.exit.code().into()
@@ -147,6 +151,19 @@ pub struct OpResult {
 }
 
 impl OpResult {
+    /// A result without details.
+    pub(super) fn new(exit: wk_types::Exit, message: String) -> Self {
+        Self {
+            exit,
+            message,
+            is_ready: false,
+            timing: None,
+            stops: Vec::new(),
+            quiesce_report: None,
+            failed: Vec::new(),
+        }
+    }
+
     /// Exit code for `wkctl`, as a number.
     pub fn code(&self) -> u32 {
         self.exit.code().into()

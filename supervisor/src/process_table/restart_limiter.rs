@@ -12,13 +12,11 @@ pub(super) struct RestartLimiter {
     recent: VecDeque<Time>,
     /// State of the random number generator.
     rng_state: u64,
-    /// Whether a stop of the node was already requested because of a crash loop.
-    escalated: bool,
 }
 
 impl RestartLimiter {
     pub(super) fn new(seed: u64) -> Self {
-        Self { recent: VecDeque::new(), rng_state: seed | 1, escalated: false }
+        Self { recent: VecDeque::new(), rng_state: seed | 1 }
     }
 
     /// Counts a restart. After [`RESTARTS_PER_WINDOW_MAX`] restarts within [`RESTART_WINDOW`], returns `Err` with the
@@ -44,14 +42,11 @@ impl RestartLimiter {
         f64::from(u32::try_from(self.rng_state >> 33).unwrap_or(0)) / f64::from(1u32 << 30) - 1.0
     }
 
-    /// Records whether a crash loop lasts too long. Returns true only when that changes from false to true, so that the
-    /// stop of the node is requested once.
-    pub(super) fn update_escalation(&mut self, too_long: bool) -> bool {
-        !std::mem::replace(&mut self.escalated, too_long) && too_long
-    }
-
-    pub(super) fn has_escalated(&self) -> bool {
-        self.escalated
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        if self.recent.len() > RESTARTS_PER_WINDOW_MAX {
+            return Err(format!("{} restarts were allowed within one window", self.recent.len()));
+        }
+        Ok(())
     }
 }
 

@@ -1,266 +1,289 @@
-//! Runs rolling restarts (*rolls*), which replace a few processes at a time, and changes the number of slots of a pool.
+//! Runs rolling restarts (*rolls*), which replace a few processes at a time, and restarts of single daemons.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use wk_types::{Exit, InstanceName};
+use wk_telemetry::report_broken_invariant;
+use wk_types::{Daemon, Exit, InstanceName, Pool};
 
-use super::op::Op;
-use super::phase::{Phase, Replacement, Roll, Surge};
-use super::{Action, InactiveState, Instance, LastExit, OpKind, ProcessTable, Request};
-use crate::process_table::backoff::Time;
+use super::backoff::Time;
+use super::demand::Demand;
+use super::instances::Instances;
+use super::op::{OpRecord, Phase, Step};
+use super::outbox::Outbox;
+use super::reexec::ReexecHandler;
+use super::replacement::{Replacement, ReplacementStatus};
+use super::surge::{Surge, ready_count};
+use super::{Action, InactiveState, Instance, LiveProcess, OpKind, Request};
 
-impl ProcessTable {
-    pub(super) fn new_roll(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> Roll {
-        let (batch_size, canary, min_ready, surge, failure_exit) = match request.kind {
-            OpKind::Roll => (
-                request.batch_size(),
-                request.params.canary,
-                request.min_ready(),
-                request.params.surge,
-                Exit::RollStopped,
-            ),
-            _ => (1, 0, Duration::ZERO, 0, Exit::Incomplete),
-        };
-        Roll {
-            queue: self.replacement_order(targets, request).into(),
+/// Progress of a roll, or of a restart of single daemons.
+///
+/// INVARIANT: at most `batch_size` instances are in progress, and they belong to one daemon.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Roll {
+    queue: VecDeque<InstanceName>,
+    in_progress: Vec<Replacement>,
+    started_count: u32,
+    done: Vec<InstanceName>,
+    skipped: Vec<String>,
+    /// Number of instances that may be replaced at the same time.
+    batch_size: usize,
+    /// The roll stops after this many instances. 0: it replaces all.
+    canary: u32,
+    /// Each new generation must be Ready for this long before the next instance is replaced.
+    min_ready: Duration,
+    surge: Surge,
+    /// Exit code after a failure.
+    failure_exit: Exit,
+    /// Earliest time at which a new process will have been Ready for `min_ready`.
+    deadline: Option<Time>,
+}
+
+pub(super) struct RollHandler<'a> {
+    pub(super) demand: &'a Demand,
+    pub(super) instances: &'a mut Instances,
+    pub(super) outbox: &'a mut Outbox,
+}
+
+/// Instance that stops a roll, with the reason.
+type RollFailure = (InstanceName, String);
+
+impl Roll {
+    pub(super) fn new(request: &Request, targets: &BTreeSet<InstanceName>, instances: &Instances) -> Self {
+        let restart = Self {
+            queue: replacement_order(request, targets, instances).into(),
             in_progress: Vec::new(),
             started_count: 0,
             done: Vec::new(),
             skipped: Vec::new(),
-            batch_size,
-            canary,
-            min_ready,
-            surge: Surge::new(surge),
-            failure_exit,
+            batch_size: 1,
+            canary: 0,
+            min_ready: Duration::ZERO,
+            surge: Surge::new(request),
+            failure_exit: Exit::Incomplete,
             deadline: None,
-        }
-    }
-
-    /// Reason to skip an instance.
-    fn skip_reason(&self, name: InstanceName) -> Option<&'static str> {
-        let instance = match self.instances.get(&name) {
-            Some(instance) if self.is_wanted(name) && name.slot < self.slots(name.daemon) => instance,
-            _ => return Some("was stopped"),
         };
-        if self.on_hold.contains(&name) {
-            return Some("is held");
+        if request.kind != OpKind::Roll {
+            return restart;
         }
-        // A process that is not activated yet is not replaced. Its start continues.
-        if instance.process.as_ref().is_some_and(|p| p.times.activate.is_none() && p.termination.is_none()) {
-            return Some("was not running yet");
+        Self {
+            batch_size: request.batch_size(),
+            canary: request.params.canary,
+            min_ready: request.min_ready(),
+            failure_exit: Exit::RollStopped,
+            ..restart
         }
-        None
     }
 
-    /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs
-    /// until its work has moved to other slots.
-    fn is_active_slot(&self, name: InstanceName) -> bool {
-        self.is_wanted(name) && name.slot < self.active_slots(name.daemon)
+    pub(super) fn surge(&self) -> &Surge {
+        &self.surge
     }
 
-    pub(super) fn advance_roll(&mut self, now: Time, op: &Op, mut roll: Roll) -> bool {
-        let before = roll.clone();
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.deadline
+    }
+
+    /// Instances that the roll waits for.
+    pub(super) fn blockers(&self, demand: &Demand, instances: &Instances) -> Vec<InstanceName> {
+        let pending: Vec<InstanceName> =
+            self.surge.unverified().iter().chain(&self.in_progress).map(|r| r.name()).collect();
+        if pending.is_empty() { self.surge.blockers(demand, instances) } else { pending }
+    }
+
+    pub(super) fn check_invariants(&self) -> Result<(), String> {
+        if self.in_progress.len() > self.batch_size {
+            return Err(format!("a roll replaces more than {} instances at a time", self.batch_size));
+        }
+        if self.in_progress.iter().any(|replacement| self.is_replacing_other_daemon(replacement.name().daemon)) {
+            return Err("a roll replaces instances of different daemons at the same time".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Next instance to replace. `None` also when the roll has begun the number of replacements given by `canary`.
+    fn next(&self) -> Option<InstanceName> {
+        let is_canary_done = self.canary > 0 && self.started_count >= self.canary;
+        if is_canary_done { None } else { self.queue.front().copied() }
+    }
+
+    fn is_replacing_other_daemon(&self, daemon: Daemon) -> bool {
+        self.in_progress.first().is_some_and(|replacement| replacement.name().daemon != daemon)
+    }
+
+    fn is_finished(&self) -> bool {
+        self.in_progress.is_empty() && self.surge.pool().is_none() && self.next().is_none()
+    }
+
+    fn remaining_text(&self) -> String {
+        self.queue.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    fn summary_text(&self, kind: OpKind) -> String {
+        let skipped = if self.skipped.is_empty() { String::new() } else { format!("; {}", self.skipped.join("; ")) };
+        let count = self.done.len();
+        let verb = if kind == OpKind::Roll { "rolled" } else { "restarted" };
+        if self.queue.is_empty() {
+            return format!("{verb} {count}{skipped}");
+        }
+        let remaining = self.remaining_text();
+        format!("canary: rolled {count}{skipped}; to continue: wkctl roll {remaining}{}", self.surge.option_text())
+    }
+}
+
+impl RollHandler<'_> {
+    pub(super) fn advance(&mut self, now: Time, op: &mut OpRecord, mut roll: Roll) -> Step {
         roll.deadline = None;
-        if let Err((name, text)) = self.verify_replacements(now, op, &mut roll) {
-            return self.fail_roll(op, &roll, name, &text);
+        let before = roll.clone();
+        if let Err(failure) = self.verify(now, op, &mut roll) {
+            return self.fail(op, &roll, failure);
         }
-        if let Some((name, text)) = self.surge_failure(&roll) {
-            return self.fail_roll(op, &roll, name, &text);
+        if let Some(text) = roll.surge.advance(roll.next(), !roll.in_progress.is_empty(), self.demand, self.instances) {
+            self.outbox.op_text(op.id(), text);
         }
-        self.advance_surge(op, &mut roll);
         self.begin_replacements(now, op, &mut roll);
-        if roll.in_progress.is_empty() && roll.surge.is_finished() && (roll.queue.is_empty() || roll.is_canary_done()) {
-            self.finish_op(op.id, Exit::Success, summary_text(&roll, op.request.kind));
-            return true;
+        if roll.is_finished() {
+            return Step::End(Exit::Success, roll.summary_text(op.request().kind));
         }
-        let changed = Roll { deadline: None, ..before } != Roll { deadline: None, ..roll.clone() };
-        self.set_phase(op.id, Phase::Roll(roll));
-        self.add_slots();
-        changed
+        // A new deadline alone is no progress.
+        let is_unchanged = roll == Roll { deadline: roll.deadline, ..before };
+        if is_unchanged { Step::Wait(Phase::Roll(roll)) } else { Step::Continue(Phase::Roll(roll)) }
     }
 
-    /// Checks the new processes of this roll, beginning with those in added slots. Returns the first failure with its
-    /// reason.
-    fn verify_replacements(&mut self, now: Time, op: &Op, roll: &mut Roll) -> Result<(), (InstanceName, String)> {
-        let added = std::mem::take(&mut roll.surge.unverified).into_iter().map(|replacement| (replacement, true));
-        let replacements: Vec<(Replacement, bool)> = added
-            .chain(std::mem::take(&mut roll.in_progress).into_iter().map(|replacement| (replacement, false)))
-            .collect();
-        for (replacement, added) in replacements {
-            let replacement = self
-                .instances
-                .get(&replacement.name)
-                .map_or(replacement, |instance| instance.adjust_for_reexec(replacement));
-            match self.verify_replacement(now, replacement, roll) {
-                Verdict::Failed(text) => return Err((replacement.name, text)),
-                Verdict::Verified if added => {
+    /// Checks the new processes, beginning with those in added slots. Returns the first failure.
+    fn verify(&mut self, now: Time, op: &OpRecord, roll: &mut Roll) -> Result<(), RollFailure> {
+        self.verify_added_slots(now, op, roll)?;
+        self.verify_replacements(now, op, roll)?;
+        match roll.surge.failure(&roll.in_progress, self.demand, self.instances) {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
+    }
+
+    fn verify_added_slots(&mut self, now: Time, op: &OpRecord, roll: &mut Roll) -> Result<(), RollFailure> {
+        let Some(unverified) = roll.surge.unverified_mut() else { return Ok(()) };
+        for mut replacement in std::mem::take(unverified) {
+            let instance = replacement.name();
+            match replacement.verify(now, roll.min_ready, self.demand, self.instances) {
+                ReplacementStatus::Failed(text) => return Err((instance, text)),
+                ReplacementStatus::Verified => {
                     let text = "verified, takes its buckets".into();
-                    self.actions.push(Action::OpVerified { op: op.id, instance: replacement.name, text });
+                    self.outbox.push(Action::OpVerified { op: op.id(), instance, text });
                 }
-                Verdict::Verified => {
-                    let text = format!("proved ({} of {})", roll.done.len() + 1, op.targets.len());
-                    self.actions.push(Action::OpVerified { op: op.id, instance: replacement.name, text });
-                    roll.done.push(replacement.name);
-                }
-                Verdict::Skipped(_) if added => {}
-                Verdict::Skipped(text) => roll.skipped.push(format!("{} {text}", replacement.name)),
-                Verdict::Pending(until) => {
+                ReplacementStatus::Skipped(_) => {}
+                ReplacementStatus::Pending(until) => {
                     roll.deadline = roll.deadline.into_iter().chain(until).min();
-                    let pending = if added { &mut roll.surge.unverified } else { &mut roll.in_progress };
-                    pending.push(replacement);
+                    unverified.push(replacement);
                 }
             }
         }
         Ok(())
     }
 
-    fn begin_replacements(&mut self, now: Time, op: &Op, roll: &mut Roll) {
-        while let Some(next) = roll.queue.front().copied() {
-            let is_batch_full = roll.in_progress.len() >= roll.batch_size;
-            // Instances of different daemons are never replaced at the same time.
-            let is_other_daemon = roll.in_progress.first().is_some_and(|r| r.name.daemon != next.daemon);
-            let has_capacity = self.can_replace(roll, next);
-            if roll.is_canary_done()
-                || is_batch_full
-                || is_other_daemon
-                || !has_capacity
-                || self.instances.get(&next).is_some_and(|i| matches!(i.inactive_state, InactiveState::Spawning))
-            {
-                break;
+    fn verify_replacements(&mut self, now: Time, op: &OpRecord, roll: &mut Roll) -> Result<(), RollFailure> {
+        for mut replacement in std::mem::take(&mut roll.in_progress) {
+            let instance = replacement.name();
+            match replacement.verify(now, roll.min_ready, self.demand, self.instances) {
+                ReplacementStatus::Failed(text) => return Err((instance, text)),
+                ReplacementStatus::Verified => {
+                    roll.done.push(instance);
+                    let text = format!("proved ({} of {})", roll.done.len(), op.targets().len());
+                    self.outbox.push(Action::OpVerified { op: op.id(), instance, text });
+                }
+                ReplacementStatus::Skipped(text) => roll.skipped.push(format!("{instance} {text}")),
+                ReplacementStatus::Pending(until) => {
+                    roll.deadline = roll.deadline.into_iter().chain(until).min();
+                    roll.in_progress.push(replacement);
+                }
             }
-            roll.queue.pop_front();
-            if let Some(reason) = self.skip_reason(next) {
-                self.emit_op_text(op.id, Some(next), format!("skipped: it {reason}"));
-                roll.skipped.push(format!("{next} {reason}"));
-                continue;
-            }
-            let Some(instance) = self.instances.get_mut(&next) else { continue };
-            instance.reset_backoff();
-            roll.in_progress.push(Replacement { name: next, old_generation: instance.generation });
-            roll.started_count += 1;
-            let needs_capacity = roll.surge.count > 0 && self.instances.get(&next).is_some_and(Instance::is_ready);
-            self.replace_instance(now, op, next);
-            debug_assert!(
-                !needs_capacity || self.ready_slots(next.daemon) >= usize::from(self.slots(next.daemon)),
-                "{next} would be missed"
-            );
         }
+        Ok(())
     }
 
-    fn verify_replacement(&self, now: Time, replacement: Replacement, roll: &Roll) -> Verdict {
-        let instance = match self.instances.get(&replacement.name) {
-            Some(instance) if self.is_active_slot(replacement.name) => instance,
-            _ => return Verdict::Skipped("was stopped"),
-        };
-        if self.on_hold.contains(&replacement.name) && instance.process.is_none() {
-            return Verdict::Skipped("is held");
-        }
-        if instance.generation <= replacement.old_generation {
-            return instance
-                .reexec_failure()
-                .map_or(Verdict::Pending(None), |reason| Verdict::Failed(reason.to_owned()));
-        }
-        // The new process has died: the instance waits for a restart, or was already restarted.
-        if matches!(
-            instance.inactive_state,
-            InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited
-        ) || instance.generation > replacement.old_generation + 1
+    fn begin_replacements(&mut self, now: Time, op: &OpRecord, roll: &mut Roll) {
+        let demand = self.demand;
+        while let Some(name) = roll.next()
+            && self.can_begin(roll, name)
         {
-            return Verdict::Failed(self.failure_reason(replacement.name).unwrap_or_else(|| self.crash_text(instance)));
-        }
-        if let Some(text) = self.failure_reason(replacement.name) {
-            return Verdict::Failed(text);
-        }
-        match instance.ready_since().map(|at| at + roll.min_ready) {
-            Some(verified_at) if verified_at <= now => Verdict::Verified,
-            verified_at => Verdict::Pending(verified_at),
+            roll.queue.pop_front();
+            let instance = match replaceable(name, demand, self.instances) {
+                Ok(instance) => instance,
+                Err(reason) => {
+                    let text = format!("skipped: it {reason}");
+                    self.outbox.push(Action::OpText { op: op.id(), instance: Some(name), text });
+                    roll.skipped.push(format!("{name} {reason}"));
+                    continue;
+                }
+            };
+            instance.reset_backoff();
+            roll.in_progress.push(Replacement::new(instance));
+            roll.started_count += 1;
+            let needs_capacity = roll.surge.count() > 0 && instance.is_ready();
+            ReexecHandler { demand, outbox: self.outbox }.replace(now, instance, &op.request().params);
+            let pool_size = usize::from(demand.pool_sizes.get(name.daemon));
+            if needs_capacity && ready_count(name.daemon, demand, self.instances) < pool_size {
+                report_broken_invariant(format_args!("the pool has enough ready instances while {name} is replaced"));
+            }
         }
     }
 
-    fn crash_text(&self, instance: &Instance) -> String {
-        match &instance.inactive_state {
-            InactiveState::Backoff { cause, .. } => instance.cause_text(cause),
-            _ => instance.last_exit.as_ref().map_or_else(|| "it crashed".to_owned(), LastExit::text),
-        }
+    fn can_begin(&self, roll: &Roll, name: InstanceName) -> bool {
+        let is_spawning = self.instances.get(name).is_some_and(|i| matches!(i.inactive_state, InactiveState::Spawning));
+        roll.in_progress.len() < roll.batch_size
+            && !roll.is_replacing_other_daemon(name.daemon)
+            && roll.surge.can_replace(name, self.demand, self.instances)
+            && !is_spawning
     }
 
-    fn fail_roll(&mut self, op: &Op, roll: &Roll, name: InstanceName, text: &str) -> bool {
-        if let Some(op) = self.ops.get_mut(op.id) {
-            op.result.failed = vec![name];
-        }
-        let remaining: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
-        let remainder_text = if remaining.is_empty() {
+    fn fail(&self, op: &mut OpRecord, roll: &Roll, (name, text): RollFailure) -> Step {
+        op.set_failed(vec![name]);
+        let remainder_text = if roll.queue.is_empty() {
             "nothing was left to do after it".to_owned()
         } else {
-            let list = remaining.join(" ");
+            let list = roll.remaining_text();
             // If an added slot failed, leave it out of the suggested command, because the slot is removed anyway.
-            let retry_names = if self.is_surge_slot(roll, name) { list.clone() } else { format!("{name} {list}") };
-            format!(
-                "left as they were: {list}; to continue: wkctl {} {retry_names}{}",
-                op.request.kind.name(),
-                surge_option(roll)
-            )
+            let is_added_slot = roll.surge.is_added_slot(name, &self.demand.pool_sizes);
+            let retry_names = if is_added_slot { list.clone() } else { format!("{name} {list}") };
+            let command = op.request().kind.name();
+            format!("left as they were: {list}; to continue: wkctl {command} {retry_names}{}", roll.surge.option_text())
         };
-        self.finish_op(
-            op.id,
-            roll.failure_exit,
-            format!("{name} failed: {text}; {remainder_text}{}", self.surge_cleanup_text(roll)),
-        );
-        true
-    }
-
-    pub(super) fn advance_scale(&mut self, op: &Op) -> bool {
-        let OpKind::Scale(daemon, _) = op.request.kind else { return false };
-        let added = op.targets.iter().filter(|n| self.is_wanted(**n));
-        if let Some((name, text)) = added.clone().find_map(|n| self.failure_reason(*n).map(|f| (*n, f))) {
-            if let Some(op) = self.ops.get_mut(op.id) {
-                op.result.failed = vec![name];
-            }
-            self.finish_op(op.id, Exit::Incomplete, format!("{name} failed: {text}"));
-            return true;
-        }
-        let added_ready =
-            added.clone().all(|n| self.on_hold.contains(n) || self.instances.get(n).is_some_and(Instance::is_ready));
-        let mut removed = self.instances.values().filter(|i| i.name.daemon == daemon && !self.has_slot(i.name));
-        let removed_gone = removed.clone().next().is_none();
-        // If the pool is stopped, its buckets move after its next start.
-        let is_pool_stopped =
-            self.instances.values().filter(|i| i.name.daemon == daemon).all(|i| self.stopped.contains(&i.name));
-        if added_ready
-            && (is_pool_stopped || self.is_ownership_settled(daemon))
-            && (removed_gone || removed.all(|i| self.is_stuck(i.name)))
-        {
-            let slots = self.slots(daemon);
-            let (exit, text) =
-                if removed_gone { (Exit::Success, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
-            self.finish_op(op.id, exit, wk_ctl::names::pool_size_message(daemon, slots) + text);
-            return true;
-        }
-        false
+        let cleanup_text = roll.surge.cleanup_text(self.demand);
+        Step::End(roll.failure_exit, format!("{name} failed: {text}; {remainder_text}{cleanup_text}"))
     }
 }
 
-/// Result of one replacement.
-enum Verdict {
-    Verified,
-    Failed(String),
-    Skipped(&'static str),
-    Pending(Option<Time>),
-}
-
-fn summary_text(roll: &Roll, kind: OpKind) -> String {
-    let skipped = if roll.skipped.is_empty() { String::new() } else { format!("; {}", roll.skipped.join("; ")) };
-    let count = roll.done.len();
-    let verb = if kind == OpKind::Roll { "rolled" } else { "restarted" };
-    if roll.queue.is_empty() {
-        return format!("{verb} {count}{skipped}");
+/// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can
+/// only move to the extra slots when the whole pool is ready.
+pub(super) fn replacement_order(
+    request: &Request,
+    targets: &BTreeSet<InstanceName>,
+    instances: &Instances,
+) -> Vec<InstanceName> {
+    let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
+    if request.kind == OpKind::Roll && request.params.surge > 0 {
+        queue.sort_by_key(|n| (n.daemon, instances.is_ready(*n)));
     }
-    let remaining: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
-    format!("canary: rolled {count}{skipped}; to continue: wkctl roll {}{}", remaining.join(" "), surge_option(roll))
+    if request.params.user_workers_first {
+        queue.sort_by_key(|n| n.daemon != Daemon::Worker(Pool::User));
+    }
+    queue
 }
 
-/// The `--surge` option for the command that continues this roll.
-fn surge_option(roll: &Roll) -> String {
-    if roll.surge.count == 0 { String::new() } else { format!(" --surge {}", roll.surge.count) }
+/// Returns the instance to replace, or the reason to skip it.
+fn replaceable<'a>(
+    name: InstanceName,
+    demand: &Demand,
+    instances: &'a mut Instances,
+) -> Result<&'a mut Instance, &'static str> {
+    let instance = match instances.get_mut(name) {
+        Some(instance) if demand.is_wanted(name) && name.slot < demand.pool_sizes.get(name.daemon) => instance,
+        _ => return Err("was stopped"),
+    };
+    if demand.marks.is_on_hold(name) {
+        return Err("is held");
+    }
+    // A process that is not activated yet is not replaced. Its start continues.
+    if instance.process.as_ref().is_some_and(LiveProcess::awaits_activation) {
+        return Err("was not running yet");
+    }
+    Ok(instance)
 }

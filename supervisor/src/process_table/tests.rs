@@ -1,6 +1,6 @@
 //! Tests of the table with simulated processes that obey, crash, hang, or ignore signals.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use wk_types::{Daemon, InstanceName, Pool};
 
 use super::*;
 use crate::process_table::cause::{FailureCause, ProcessExit};
+use crate::spec::NodeSpec;
 
 mod faults;
 mod node_table;
@@ -210,7 +211,7 @@ impl Simulation {
                         i.is_ready() || i.process.as_ref().is_some_and(|p| p.serving && p.termination.is_some())
                     };
                     assert!(
-                        self.table.instances_for(requirement).any(is_ready),
+                        self.table.instances().filter(|i| i.name.daemon == requirement).any(is_ready),
                         "{name} activated before {requirement} was ready"
                     );
                 }
@@ -551,7 +552,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 impl Simulation {
     fn pick(&self, index: usize) -> InstanceName {
-        let names = self.table.names();
+        let names: Vec<InstanceName> = self.table.instances().map(|i| i.name).collect();
         names[index % names.len()]
     }
 

@@ -4,53 +4,50 @@ use wk_ctl::event_format::state_name;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use super::{Action, InactiveState, Instance, OpKind, ProcessTable, State};
-use crate::process_table::backoff::Time;
-use crate::process_table::cause::{FailureCause, ProcessExit};
-use crate::process_table::event_cause::EventCause;
+use super::backoff::Time;
+use super::cause::{FailureCause, ProcessExit};
+use super::demand::Demand;
+use super::event_cause::EventCause;
+use super::instances::Instances;
+use super::outbox::Outbox;
+use super::views::Viewer;
+use super::{Action, InactiveState, Instance, OpKind, State};
 
-impl ProcessTable {
+pub(super) struct TransitionReporter<'a> {
+    pub(super) demand: &'a Demand,
+    pub(super) accepts_clients: bool,
+    pub(super) instances: &'a mut Instances,
+    pub(super) outbox: &'a mut Outbox,
+}
+
+impl TransitionReporter<'_> {
     /// Reports every instance whose state has changed since the last report.
-    pub(super) fn report_transitions(&mut self, now: Time) {
-        for name in self.names() {
-            self.report_transition(now, name);
+    pub(super) fn report_all(&mut self, now: Time) {
+        let names: Vec<InstanceName> = self.instances.names().collect();
+        for name in names {
+            self.report(now, name);
         }
     }
 
     /// Reports one instance now, before the next step changes its state again.
-    pub(super) fn report_transition(&mut self, now: Time, name: InstanceName) {
-        let Some(instance) = self.instances.get(&name) else { return };
-        let from = instance.reported_state;
-        let to = self.state(now, instance);
-        if from == to {
+    pub(super) fn report(&mut self, now: Time, name: InstanceName) {
+        let viewer = Viewer { demand: self.demand, instances: self.instances, accepts_clients: self.accepts_clients };
+        let Some(instance) = self.instances.existing(name) else { return };
+        let to = viewer.state(instance);
+        if instance.reported_state == to {
             return;
         }
         let cause = self.transition_cause(instance, to);
-        let generation = instance.generation;
-        let text = self.view(now, name).map(|v| v.reason.text).unwrap_or_default();
+        let (_, reason) = viewer.describe(now, instance);
         let details = match instance.failure() {
             Some(&FailureCause::Exit(ProcessExit::Signal { signal, .. })) => {
                 Some(pb::EventDetails { signal, ..Default::default() })
             }
             _ => None,
         };
-        if let Some(instance) = self.instances.get_mut(&name) {
+        self.outbox.push(transition_action(instance, to, cause, reason.text, details));
+        if let Some(instance) = self.instances.existing_mut(name) {
             instance.reported_state = to;
-        }
-        self.actions.push(transition_action(name, generation, [from, to], cause, text, details));
-    }
-
-    /// Reports that an instance is gone because its slot was removed.
-    pub(super) fn report_removed(&mut self, name: InstanceName, generation: u64, from: State) {
-        if from != State::Down {
-            self.actions.push(transition_action(
-                name,
-                generation,
-                [from, State::Down],
-                EventCause::Scale,
-                "worker removed".into(),
-                None,
-            ));
         }
     }
 
@@ -60,12 +57,11 @@ impl ProcessTable {
         {
             return EventCause::for_crash(cause);
         }
-        let termination = instance.process.as_ref().and_then(|p| p.termination.as_ref());
-        if let Some(cause) = termination.and_then(|t| t.cause.as_ref()) {
+        if let Some(cause) = instance.termination().and_then(|t| t.cause.as_ref()) {
             return EventCause::for_crash(cause);
         }
         match to {
-            State::Down if self.on_hold.contains(&instance.name) => EventCause::Command,
+            State::Down if self.demand.marks.is_on_hold(instance.name) => EventCause::Command,
             State::Exited => EventCause::for_crash(&FailureCause::Exit(ProcessExit::Code(0))),
             State::Down => EventCause::Stop,
             State::Waiting | State::Blocked => EventCause::Dependency,
@@ -77,7 +73,7 @@ impl ProcessTable {
             State::Stopping => EventCause::Deadline,
             State::Stuck => EventCause::NotKillable,
             // The instance is draining or has crashed.
-            _ => match self.ops.for_instance(instance.name).next().map(super::Op::kind) {
+            _ => match self.demand.ops.for_instance(instance.name).next().map(super::Op::kind) {
                 Some(OpKind::Start) => EventCause::Rollback,
                 Some(kind) => EventCause::for_op(kind),
                 None => EventCause::Stop,
@@ -86,20 +82,26 @@ impl ProcessTable {
     }
 }
 
+/// Reports that an instance is gone because its slot was removed.
+pub(super) fn report_removed(instance: &Instance, outbox: &mut Outbox) {
+    if instance.reported_state != State::Down {
+        outbox.push(transition_action(instance, State::Down, EventCause::Scale, "worker removed".into(), None));
+    }
+}
+
 /// Event for an instance that entered another state.
 fn transition_action(
-    name: InstanceName,
-    generation: u64,
-    [from, to]: [State; 2],
+    instance: &Instance,
+    to: State,
     cause: EventCause,
     text: String,
     details: Option<pb::EventDetails>,
 ) -> Action {
     Action::ReportTransition(Box::new(pb::Event {
         kind: "state".into(),
-        instance: name.to_string(),
-        generation,
-        from: state_name(from.into()),
+        instance: instance.name.to_string(),
+        generation: instance.generation,
+        from: state_name(instance.reported_state.into()),
         to: state_name(to.into()),
         cause: cause.name().into(),
         text,

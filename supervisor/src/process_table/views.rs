@@ -7,16 +7,13 @@ use wk_node::table::TableHeader;
 use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::node::v1 as node;
 use wk_proto::{Reason, reasons};
-use wk_types::{Daemon, InstanceName};
+use wk_types::InstanceName;
 
-use super::{
-    InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep,
-    severity,
-};
-use crate::process_table::backoff::Time;
-use crate::process_table::event_cause::EventCause;
-use crate::process_table::timing::StartTiming;
-use crate::spec::NodeSpec;
+use super::backoff::Time;
+use super::demand::Demand;
+use super::event_cause::EventCause;
+use super::instances::Instances;
+use super::{InactiveState, Instance, LastExit, LiveProcess, OpKind, State, TerminationStep, severity};
 
 /// Maximum number of missing requirements that a message names.
 const MISSING_SHOWN_MAX: usize = 3;
@@ -85,68 +82,39 @@ pub enum NodeState {
     Stopping,
 }
 
+/// Derives states and their reasons. Changes nothing.
+#[derive(Clone, Copy)]
+pub(super) struct Viewer<'a> {
+    pub(super) demand: &'a Demand,
+    pub(super) instances: &'a Instances,
+    pub(super) accepts_clients: bool,
+}
+
 impl NodeState {
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-impl ProcessTable {
-    pub fn epoch(&self) -> u64 {
-        self.bucket_owners.epoch()
-    }
-
-    pub fn accepts_clients(&self) -> bool {
-        self.accepts_clients
-    }
-
-    /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of
-    /// memory, or was killed at the deadline of a stop.
-    pub fn was_killed(&self, name: InstanceName) -> bool {
-        self.instances.get(&name).and_then(|i| i.last_exit.as_ref()).is_some_and(|last_exit| last_exit.killed)
-    }
-
-    /// Timing of the last completed start.
-    pub fn timing(&self) -> Option<&StartTiming> {
-        self.timing.as_ref()
-    }
-
-    pub fn spec(&self) -> &NodeSpec {
-        &self.spec
-    }
-
-    pub fn ops(&self) -> &[Op] {
-        self.ops.running()
-    }
-
-    /// Requests that wait for other operations.
-    pub fn queued_requests(&self) -> impl Iterator<Item = &QueuedRequest> {
-        self.ops.waiting().iter()
-    }
-
-    /// Number of wanted slots of a daemon.
-    pub fn slots(&self, daemon: Daemon) -> u16 {
-        self.slots.get(&daemon).copied().unwrap_or(1)
-    }
-
-    /// Whether nothing is wanted, nothing runs, and no operation is under way.
-    pub fn is_down(&self) -> bool {
-        self.ops.is_empty() && self.instances.values().all(|i| !i.is_live() && !self.is_wanted(i.name))
+impl Viewer<'_> {
+    /// Whether nothing is wanted and nothing runs.
+    pub(super) fn is_everything_stopped(&self) -> bool {
+        self.instances.iter().all(|i| !i.is_live() && !self.demand.is_wanted(i.name))
     }
 
     /// State of the whole node.
-    pub fn node_state(&self) -> NodeState {
-        let is_stopping = self.ops.is_taking_node_down();
-        let starting = self.ops().iter().any(|op| op.kind() == OpKind::Start);
+    pub(super) fn node_state(&self) -> NodeState {
+        let is_stopping = self.demand.ops.is_taking_node_down();
+        let starting = self.demand.ops.running().iter().any(|op| op.kind() == OpKind::Start);
         if is_stopping {
             NodeState::Stopping
-        } else if self.instances.values().all(|i| !i.is_live() && !self.is_wanted(i.name)) {
+        } else if self.is_everything_stopped() {
             NodeState::Down
         } else if starting && !self.accepts_clients {
             NodeState::Starting
         } else if self.accepts_clients
-            && self.all_required_ready()
-            && self.instances.values().filter(|i| self.is_wanted(i.name)).all(Instance::is_ready)
+            && self.demand.all_required_ready(self.instances)
+            && self.instances.iter().filter(|i| self.demand.is_wanted(i.name)).all(Instance::is_ready)
         {
             NodeState::Ready
         } else {
@@ -154,17 +122,11 @@ impl ProcessTable {
         }
     }
 
-    /// All instances, sorted by name.
-    pub fn views(&self, now: Time) -> Vec<InstanceView> {
-        self.instances.keys().filter_map(|n| self.view(now, *n)).collect()
-    }
-
-    #[must_use]
-    pub fn view(&self, now: Time, name: InstanceName) -> Option<InstanceView> {
-        let instance = self.instances.get(&name)?;
+    pub(super) fn view(&self, now: Time, instance: &Instance) -> InstanceView {
+        let name = instance.name;
         let (state, reason) = self.describe(now, instance);
         let process = instance.process.as_ref();
-        Some(InstanceView {
+        InstanceView {
             name,
             state,
             pid: process.map_or(0, |p| p.pid),
@@ -180,44 +142,46 @@ impl ProcessTable {
             lacks_requirement: state == State::Degraded && process.is_some_and(|p| p.serving),
             waits_for: match state {
                 State::Waiting | State::Blocked => self
-                    .unready_requirements(now, name)
+                    .unready_requirements(name)
                     .min_by_key(|i| !matches!(i.inactive_state, InactiveState::Failed(_)))
                     .map(|i| i.name),
                 _ => None,
             },
-            crash_loop: instance.backoff.crash_loop_since().is_some() && self.is_wanted(name),
-            wanted: self.is_wanted(name),
+            crash_loop: instance.backoff.crash_loop_since().is_some() && self.demand.is_wanted(name),
+            wanted: self.demand.is_wanted(name),
             adopted: process.is_some_and(|p| p.adopted),
-            on_hold: self.on_hold.contains(&name),
+            on_hold: self.demand.marks.is_on_hold(name),
             last_exit: instance.last_exit.clone(),
             weighted_crashes: instance.backoff.weighted_crashes(),
             next_attempt: match &instance.inactive_state {
-                InactiveState::Backoff { until, .. } if !self.on_hold.contains(&name) => {
+                InactiveState::Backoff { until, .. } if !self.demand.marks.is_on_hold(name) => {
                     Some(until.saturating_sub(now))
                 }
                 _ => None,
             },
             waits_externally: state == State::Starting && process.is_some_and(|p| !p.wait_reason.is_empty()),
             capabilities: process.map(|p| p.capabilities.clone()).unwrap_or_default(),
-        })
+        }
     }
 
     /// State of an instance, without its reason. Cheap.
-    pub(super) fn state(&self, now: Time, instance: &Instance) -> State {
-        match self.process_state(now, instance) {
+    pub(super) fn state(&self, instance: &Instance) -> State {
+        match self.process_state(instance) {
             // A daemon that is being stopped is not expected to take work.
-            State::Degraded if !self.is_wanted(instance.name) || self.ops.is_quiescing() => State::Draining,
+            State::Degraded if !self.demand.is_wanted(instance.name) || self.demand.ops.is_quiescing() => {
+                State::Draining
+            }
             state => state,
         }
     }
 
     /// State of an instance, regardless of a stop that has not signalled it yet.
-    fn process_state(&self, now: Time, instance: &Instance) -> State {
+    fn process_state(&self, instance: &Instance) -> State {
         let Some(process) = &instance.process else {
             return match &instance.inactive_state {
                 InactiveState::Spawning => State::Spawning,
-                _ if !self.is_wanted(instance.name) => State::Down,
-                _ if self.on_hold.contains(&instance.name) => State::Down,
+                _ if !self.demand.is_wanted(instance.name) => State::Down,
+                _ if self.demand.marks.is_on_hold(instance.name) => State::Down,
                 InactiveState::Idle => State::Spawning,
                 InactiveState::Backoff { .. } => State::Backoff,
                 InactiveState::Failed(_) => State::Failed,
@@ -232,9 +196,8 @@ impl ProcessTable {
             };
         }
         if process.times.activate.is_none() {
-            let failed = self
-                .unready_requirements(now, instance.name)
-                .any(|i| matches!(i.inactive_state, InactiveState::Failed(_)));
+            let failed =
+                self.unready_requirements(instance.name).any(|i| matches!(i.inactive_state, InactiveState::Failed(_)));
             return if failed { State::Blocked } else { State::Waiting };
         }
         if process.unconfirmed_since.is_some() {
@@ -252,35 +215,45 @@ impl ProcessTable {
     /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`faults.md`, rows
     /// 75 and 76).
     fn lacks_requirement(&self, name: InstanceName, process: &LiveProcess) -> bool {
-        if !self.is_wanted(name) {
+        if !self.demand.is_wanted(name) {
             // A stop makes the requirements unwanted too, but they keep serving until this daemon has ended.
-            return self.spec.requires(name.daemon).any(|daemon| !self.instances_for(daemon).any(Instance::is_ready));
+            return self
+                .demand
+                .spec
+                .requires(name.daemon)
+                .any(|daemon| !self.instances.for_daemon(daemon).any(Instance::is_ready));
         }
-        process.times.ready.is_some() && !self.requirements_ready(name.daemon)
+        process.times.ready.is_some()
+            && !self.demand.requirements_ready(self.instances, name.daemon, self.accepts_clients)
     }
 
     /// Requirements that are not ready.
-    fn unready_requirements(&self, _now: Time, name: InstanceName) -> impl Iterator<Item = &Instance> {
-        self.spec.requires(name.daemon).flat_map(|daemon| self.instances_for(daemon)).filter(|i| !i.is_ready())
+    fn unready_requirements(&self, name: InstanceName) -> impl Iterator<Item = &Instance> {
+        self.demand
+            .spec
+            .requires(name.daemon)
+            .flat_map(|daemon| self.instances.for_daemon(daemon))
+            .filter(|i| !i.is_ready())
     }
 
-    fn describe(&self, now: Time, instance: &Instance) -> (State, Reason) {
-        let state = self.state(now, instance);
+    /// State of an instance, and the reason for it.
+    pub(super) fn describe(&self, now: Time, instance: &Instance) -> (State, Reason) {
+        let state = self.state(instance);
         let mut reason = match &instance.process {
             Some(process) => self.running_reason(now, instance.name, process, state),
             None => self.inactive_reason(now, instance),
         };
-        if self.on_hold.contains(&instance.name) {
+        if self.demand.marks.is_on_hold(instance.name) {
             reason = if reason.is_empty() { ON_HOLD_REASON.into() } else { reasons::both(ON_HOLD_REASON, reason) };
         }
         (state, reason)
     }
 
     fn inactive_reason(&self, now: Time, instance: &Instance) -> Reason {
-        let on_hold = self.on_hold.contains(&instance.name);
+        let on_hold = self.demand.marks.is_on_hold(instance.name);
         match &instance.inactive_state {
             InactiveState::Spawning => "fork and exec under way".into(),
-            _ if !self.is_wanted(instance.name) => {
+            _ if !self.demand.is_wanted(instance.name) => {
                 instance.last_exit.as_ref().map(LastExit::reason).map_or_else(reasons::stopped, reasons::stopped_after)
             }
             InactiveState::Idle if on_hold => {
@@ -290,7 +263,7 @@ impl ProcessTable {
             InactiveState::Backoff { cause, .. } if on_hold => {
                 reasons::both(instance.cause_reason(cause), "`wkctl unhold` starts it")
             }
-            InactiveState::Backoff { cause, .. } if self.is_given_up(instance.name) => {
+            InactiveState::Backoff { cause, .. } if self.demand.is_given_up(instance) => {
                 instance.termination_reason(cause)
             }
             InactiveState::Backoff { until, cause } => {
@@ -326,12 +299,12 @@ impl ProcessTable {
         }
         match state {
             State::Suspect => {
-                let misses_max = self.spec.policy(name.daemon).liveness.failures.0;
+                let misses_max = self.demand.spec.policy(name.daemon).liveness.failures.0;
                 reasons::checks_missed(process.missed_checks.to_string(), misses_max.to_string())
             }
             State::Ready => Reason::default(),
             State::Draining => "stopping; no signal was sent yet".into(),
-            State::Degraded => self.degraded_reason(now, name, process.serving),
+            State::Degraded => self.degraded_reason(name, process.serving),
             State::Starting if !process.wait_reason.is_empty() => process.wait_reason.as_str().into(),
             State::Starting if process.progress.is_active(now) => format!(
                 "not ready {:.1} s after its start, still working",
@@ -343,24 +316,24 @@ impl ProcessTable {
                 let since = now.saturating_sub(process.times.activate.unwrap_or(now)).as_secs_f64();
                 format!("activated {since:.1} s ago, not ready yet").into()
             }
-            _ => self.waiting_reason(now, name),
+            _ => self.waiting_reason(name),
         }
     }
 
     /// Reason for a degraded state, with the required daemons that are missing. `serving`: the daemon still works
     /// without them.
-    fn degraded_reason(&self, now: Time, name: InstanceName, serving: bool) -> Reason {
-        let unready = self.unready_requirements(now, name).filter(|i| self.has_slot(i.name)).take(MISSING_SHOWN_MAX);
+    fn degraded_reason(&self, name: InstanceName, serving: bool) -> Reason {
+        let unready = self.unready_requirements(name).filter(|i| self.demand.has_slot(i.name)).take(MISSING_SHOWN_MAX);
         let list: Vec<String> =
-            unready.map(|i| format!("{} is {}", i.name, state_name(self.state(now, i).into()))).collect();
+            unready.map(|i| format!("{} is {}", i.name, state_name(self.state(i).into()))).collect();
         let reason = if serving { reasons::dependency_not_ready() } else { reasons::cannot_take_work() };
         if list.is_empty() { reason } else { reasons::with_detail(reason, list.join(", ")) }
     }
 
-    fn waiting_reason(&self, now: Time, name: InstanceName) -> Reason {
+    fn waiting_reason(&self, name: InstanceName) -> Reason {
         let mut list = Vec::new();
         let mut more = 0;
-        for instance in self.unready_requirements(now, name) {
+        for instance in self.unready_requirements(name) {
             match &instance.inactive_state {
                 InactiveState::Failed(cause) => {
                     return reasons::dependency_failed(instance.name.to_string(), instance.cause_reason(cause));
@@ -377,15 +350,14 @@ impl ProcessTable {
     }
 
     /// Chain of causes: this instance, the one that it waits for, and so on to the root cause.
-    #[must_use]
-    pub fn cause_chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
-        let mut chain: Vec<InstanceView> = self.view(now, name).into_iter().collect();
+    pub(super) fn cause_chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
+        let mut chain: Vec<InstanceView> = self.instances.get(name).map(|i| self.view(now, i)).into_iter().collect();
         while let Some(last) =
             chain.last().filter(|v| matches!(v.state, State::Waiting | State::Blocked | State::Degraded))
         {
-            let unready: Vec<InstanceName> = self.unready_requirements(now, last.name).map(|i| i.name).collect();
             // Prefer a required daemon that has failed to one that is only waiting.
-            let worst = unready.into_iter().filter_map(|n| self.view(now, n)).max_by_key(|v| severity(v.state));
+            let worst =
+                self.unready_requirements(last.name).map(|i| self.view(now, i)).max_by_key(|v| severity(v.state));
             match worst.filter(|v| chain.iter().all(|c| c.name != v.name)) {
                 Some(view) => chain.push(view),
                 None => break,
@@ -395,24 +367,23 @@ impl ProcessTable {
     }
 
     /// Node table for [`node::node_table_server::NodeTable`]. `socket_paths` returns the socket paths of a generation.
-    pub fn node_table(
+    pub(super) fn node_table(
         &self,
-        now: Time,
         node_id: u32,
         socket_paths: impl Fn(InstanceName, u64) -> (String, String),
     ) -> node::Table {
         let socket_paths = &socket_paths;
-        let is_published = |i: &&Instance| i.generation > 0 && (i.process.is_some() || self.is_wanted(i.name));
-        let rows = self.instances.values().filter(is_published).flat_map(|i| {
+        let is_published = |i: &&Instance| i.generation > 0 && (i.process.is_some() || self.demand.is_wanted(i.name));
+        let rows = self.instances.iter().filter(is_published).flat_map(|i| {
             // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has
             // its own row.
-            let state = match self.process_state(now, i) {
+            let state = match self.process_state(i) {
                 State::Degraded if i.is_ready() => State::Ready,
                 state => state,
             };
             let (pid, incarnation) = i.process.as_ref().map_or((0, i.last_incarnation), |p| (p.pid, p.incarnation));
             let (link_socket, health_socket) = socket_paths(i.name, i.generation);
-            self.spec.daemons_in_process(i.name.daemon).map(move |daemon| {
+            self.demand.spec.daemons_in_process(i.name.daemon).map(move |daemon| {
                 let name = InstanceName { daemon, ..i.name };
                 node::Instance {
                     name: name.to_string(),
@@ -426,23 +397,34 @@ impl ProcessTable {
                 }
             })
         });
-        let pools = self.spec.daemons.keys().flat_map(|host| {
-            self.spec.daemons_in_process(*host).map(|daemon| {
-                let (next_slots, migrating) = self.bucket_owners.move_target(daemon);
+        let pools = self.demand.spec.daemons.keys().flat_map(|host| {
+            self.demand.spec.daemons_in_process(*host).map(|daemon| {
+                let (next_slots, migrating) = self.demand.owners.move_target(daemon);
                 wk_node::table::PoolAssignment {
                     daemon,
-                    slots: (0..self.owner_count(daemon)).collect(),
+                    slots: (0..self.demand.owners.owner_count(daemon)).collect(),
                     next_slots: (0..next_slots).collect(),
                     draining: migrating,
                 }
             })
         });
         let table_header = TableHeader {
-            epoch: self.bucket_owners.epoch(),
+            epoch: self.demand.owners.epoch(),
             node_id,
             accepts_clients: self.accepts_clients,
-            quiescing: self.ops.is_quiescing(),
+            quiescing: self.demand.ops.is_quiescing(),
         };
         wk_node::table::build(table_header, rows, pools)
+    }
+
+    /// Checks that each state other than Ready has a reason.
+    pub(super) fn check_invariants(&self, now: Time) -> Result<(), String> {
+        for instance in self.instances.iter() {
+            let (state, reason) = self.describe(now, instance);
+            if state != State::Ready && reason.is_empty() {
+                return Err(format!("{} is {} without a reason", instance.name, state_name(state.into())));
+            }
+        }
+        Ok(())
     }
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use wk_base::clock::micros;
 use wk_proto::supervisor::v1::PlanReply;
-use wk_types::{Daemon, InstanceName, Pool};
+use wk_types::{Daemon, InstanceName};
 
-use super::super::surge::surge_slot_names;
-use super::super::{OpKind, ProcessTable, Request};
-use super::{StartEstimates, join_names, step};
+use super::{Planner, StartEstimates, join_names, step};
+use crate::process_table::Request;
+use crate::process_table::roll::replacement_order;
+use crate::process_table::surge::{surge_slot_names, surge_slots};
 
 /// Steps of the plan so far, and the time at which the next one begins.
 struct PlanBuilder<'a> {
@@ -45,32 +46,15 @@ impl PlanBuilder<'_> {
     }
 }
 
-impl ProcessTable {
-    /// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can
-    /// only move to the extra slots when the whole pool is ready.
-    pub(in super::super) fn replacement_order(
-        &self,
-        targets: &BTreeSet<InstanceName>,
-        request: &Request,
-    ) -> Vec<InstanceName> {
-        let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
-        if request.kind == OpKind::Roll && request.params.surge > 0 {
-            queue.sort_by_key(|n| (n.daemon, self.is_ready(*n)));
-        }
-        if request.params.user_workers_first {
-            queue.sort_by_key(|n| n.daemon != Daemon::Worker(Pool::User));
-        }
-        queue
-    }
-
+impl Planner<'_> {
     pub(super) fn plan_replacements(
         &self,
         request: &Request,
         targets: &BTreeSet<InstanceName>,
         estimates: &StartEstimates,
     ) -> PlanReply {
-        let mut names: Vec<InstanceName> =
-            self.replacement_order(targets, request).into_iter().filter(|n| !self.on_hold.contains(n)).collect();
+        let mut names = replacement_order(request, targets, self.instances);
+        names.retain(|name| !self.demand.marks.is_on_hold(*name));
         let canary = request.params.canary as usize;
         let skipped = if canary > 0 { names.split_off(names.len().min(canary)) } else { Vec::new() };
         let mut builder = PlanBuilder {
@@ -80,15 +64,15 @@ impl ProcessTable {
             min_ready: request.min_ready(),
             precondition: String::new(),
         };
-        let surges = self.surge_slots(request, targets);
+        let surges = surge_slots(request, targets, &self.demand.pool_sizes);
         while let Some(first) = names.first().copied() {
             let daemon = first.daemon;
             let count = names.iter().take_while(|n| n.daemon == daemon).count();
             let mut pool: Vec<InstanceName> = names.drain(..count).collect();
-            let extra = surges
-                .get(&daemon)
-                .map(|slots| surge_slot_names(daemon, self.slots(daemon), slots - self.slots(daemon)));
-            let unready: Vec<InstanceName> = pool.extract_if(.., |n| extra.is_some() && !self.is_ready(*n)).collect();
+            let pool_size = self.demand.pool_sizes.get(daemon);
+            let extra = surges.get(&daemon).map(|slots| surge_slot_names(daemon, pool_size, slots - pool_size));
+            let unready: Vec<InstanceName> =
+                pool.extract_if(.., |n| extra.is_some() && !self.instances.is_ready(*n)).collect();
             for name in unready {
                 builder.add_verified_step(
                     format!("replace {name}"),

@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(
             (backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(400)), &POLICY)),
             (None, None),
-            "it was stable in between"
+            "a stable period ends the crash loop"
         );
     }
 

@@ -185,7 +185,7 @@ impl Simulation {
                 assert!(!self.live.contains_key(&name), "two live processes of {name}");
                 assert!(
                     self.last_generations.insert(name, generation) < Some(generation),
-                    "generation {generation} of {name} was begun before"
+                    "generation {generation} of {name} was already used"
                 );
                 if self.missing_binaries.contains(&name.daemon) {
                     let cause = FailureCause::Spawn { text: "cannot execute /x: No such file".into(), permanent: true };
@@ -226,7 +226,11 @@ impl Simulation {
                 self.accepting_clients.push(name);
             }
             Action::Signal(name, generation, step) => {
-                assert_eq!(self.live.get(&name), Some(&generation), "signal to a process that is not there");
+                assert_eq!(
+                    self.live.get(&name),
+                    Some(&generation),
+                    "a signal was sent to a process that does not exist"
+                );
                 self.signals.push((name, step));
                 match step {
                     TerminationStep::Term if self.ignore_sigterm.contains(&name) => {}
@@ -369,7 +373,7 @@ fn clean_stop_reports_no_degraded_daemon() {
         sim.start();
         sim.ignore_sigterm.push(slot0(Daemon::PluginHost));
         sim.begin(kind, names, flags).unwrap();
-        assert_eq!(sim.state(slot0(Daemon::Api)), State::Ready, "it serves until its turn");
+        assert_eq!(sim.state(slot0(Daemon::Api)), State::Ready, "it serves until its dependents have stopped");
         sim.send_event(slot0(CHANNEL), ProcessEvent::Serving(false));
         assert_eq!(sim.state(slot0(CHANNEL)), State::Draining);
         sim.exit_process(Daemon::PluginHost, ProcessExit::Code(0));
@@ -454,7 +458,7 @@ fn stop_runs_in_reverse_and_counts_no_crash() {
 }
 
 #[test]
-fn ignored_sigterm_ends_in_kill_and_fast_shortens_it() {
+fn ignored_sigterm_ends_in_kill_and_fast_stop_kills_sooner() {
     for (flags, deadline_ms) in [(None, 10_000), (Some(Flags { fast: true, ..Default::default() }), 1_000)] {
         let mut sim = Simulation::new();
         sim.ignore_sigterm.push(slot0(Daemon::Api));

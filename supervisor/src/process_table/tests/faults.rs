@@ -91,9 +91,9 @@ fn reload_restarts_only_instances_still_starting() {
     assert_eq!(
         (sim.last_result().code(), sim.last_generations[&slot0(Daemon::Gateway)]),
         (0, generations[&slot0(Daemon::Gateway)]),
-        "the start goes on to its end"
+        "the start completes"
     );
-    assert_eq!(sim.table.restart_starting(sim.now, &[cluster, api]), [], "nothing waits any more: a roll is for that");
+    assert_eq!(sim.table.restart_starting(sim.now, &[cluster, api]), [], "ready processes are not restarted");
 }
 
 #[test]
@@ -282,7 +282,7 @@ fn fault_76_degraded_reason_names_missing_requirements() {
     let reason = |sim: &Simulation, name| sim.table.view(sim.now, name).unwrap().reason;
     sim.send_event(api, ProcessEvent::Serving(false));
     assert_eq!(reason(&sim, api), "says it cannot take work");
-    assert_eq!(sim.table.cause_chain(sim.now, api).len(), 1, "nobody else is to blame");
+    assert_eq!(sim.table.cause_chain(sim.now, api).len(), 1, "the chain has no other instance");
     sim.missing_binaries.push(Daemon::Cluster);
     sim.exit_process(Daemon::Cluster, ProcessExit::Code(1));
     sim.send_event(gateway, ProcessEvent::Serving(false));
@@ -390,7 +390,7 @@ fn own_signal_is_not_reported_as_foreign() {
     assert_eq!(
         sim.last_result().stops.iter().map(|s| s.outcome.as_str()).collect::<Vec<_>>(),
         ["gone"],
-        "it had begun to work"
+        "an exit by SIGTERM after the first health response is not clean"
     );
 }
 
@@ -477,7 +477,7 @@ fn exit_text_names_the_signal_sender() {
         sim.exit_process(Daemon::Api, kill);
         assert!(
             sim.table.view(sim.now, api).unwrap().reason.contains("not from the supervisor"),
-            "the sender belongs to one process"
+            "the sender of a signal is not carried over to the next process"
         );
     }
 }

@@ -137,12 +137,12 @@ fn fault_68_same_idempotency_key_joins_operation() {
     let request = |key| keyed_request(OpKind::Start, key, &[]);
     let first = sim.table.begin_op(sim.now, request("a")).unwrap();
     assert_eq!(sim.table.begin_op(sim.now, request("a")), Ok(first));
-    assert_eq!(sim.table.begin_op(sim.now, request("")), Ok(first), "the same start without a key is the same start");
+    assert_eq!(sim.table.begin_op(sim.now, request("")), Ok(first), "an identical start without a key joins it");
     sim.tick();
     let restart = |key| keyed_request(OpKind::Restart, key, &["cluster"]);
     let queued = sim.table.begin_op(sim.now, restart("b")).unwrap();
     assert_ne!(queued, first);
-    assert_eq!(sim.table.begin_op(sim.now, restart("b")), Ok(queued), "also while it waits");
+    assert_eq!(sim.table.begin_op(sim.now, restart("b")), Ok(queued), "the key also joins a queued request");
 }
 
 #[test]
@@ -229,11 +229,15 @@ fn fault_77_pool_restarts_are_rate_limited() {
     let crash_all =
         |sim: &mut Simulation| all.iter().for_each(|n| sim.send_event(*n, ProcessEvent::Exited(ProcessExit::Code(1))));
     crash_all(&mut sim);
-    assert!(all.iter().all(|n| sim.live.get(n) == Some(&2)), "the first restart of each is at once");
+    assert!(all.iter().all(|n| sim.live.get(n) == Some(&2)), "the first restart has no delay");
     crash_all(&mut sim);
     sim.advance_ms(9_000);
     let third_generation = all.iter().filter(|n| sim.live.get(n) == Some(&3)).count();
-    assert_eq!(third_generation, crate::limits::RESTARTS_PER_WINDOW_MAX, "then ten in ten seconds for all together");
+    assert_eq!(
+        third_generation,
+        crate::limits::RESTARTS_PER_WINDOW_MAX,
+        "later restarts are limited for the whole node"
+    );
     sim.advance_ms(12_000);
     assert!(all.iter().all(|n| sim.live.get(n) == Some(&3)));
 }
@@ -270,7 +274,11 @@ fn fault_78_rollback_continues_past_unkillable_process() {
     assert_eq!(sim.last_result().code(), 6);
     assert!(sim.last_result().message.ends_with("not killable: gateway@0"), "{}", sim.last_result().message);
     assert_eq!(sim.state(slot0(Daemon::Gateway)), State::Stuck);
-    assert_eq!(sim.live.keys().copied().collect::<Vec<_>>(), [slot0(Daemon::Gateway)], "the others went on");
+    assert_eq!(
+        sim.live.keys().copied().collect::<Vec<_>>(),
+        [slot0(Daemon::Gateway)],
+        "the other daemons were stopped"
+    );
 }
 
 #[test]
@@ -310,9 +318,9 @@ fn operations_on_different_daemons_run_in_parallel() {
     sim.ignore_sigterm.push(slot0(USER));
     sim.begin(OpKind::Restart, &["worker.user"], Flags::default()).unwrap();
     sim.begin(OpKind::Restart, &["gateway"], Flags::default()).unwrap();
-    assert_eq!(sim.live.get(&slot0(Daemon::Gateway)), Some(&2), "it did not wait for the other");
+    assert_eq!(sim.live.get(&slot0(Daemon::Gateway)), Some(&2), "operations on different daemons run in parallel");
     sim.begin(OpKind::Restart, &["worker.user"], Flags::default()).unwrap();
-    assert_eq!(queued_count(&sim), 1, "the same daemon waits");
+    assert_eq!(queued_count(&sim), 1, "an operation on the same daemon is queued");
     sim.advance_ms(11_000);
     sim.ignore_sigterm.clear();
     sim.advance_ms(11_000);

@@ -140,7 +140,7 @@ fn start_parallelism_spawns_only_unblocked_daemons() {
         assert_eq!(
             spawned(start_parallelism),
             (1, vec![Daemon::Cluster, Daemon::Gateway]),
-            "no daemon is spawned that would have to wait"
+            "a daemon is spawned only when its requirements are ready"
         );
     }
 }
@@ -159,10 +159,10 @@ fn fault_15_crash_loop_is_reported_once_and_ends_when_stable() {
     sim.start();
     crash_for(&mut sim, 400);
     let view = sim.table.view(sim.now, slot0(API)).unwrap();
-    assert!(view.crash_loop, "also where the pauses have grown to half a minute: {:?}", sim.crash_looping);
+    assert!(view.crash_loop, "the crash loop lasts although the delay is 30 s: {:?}", sim.crash_looping);
     assert!(
         sim.crash_looping == [slot0(API)],
-        "also where the pauses have grown to half a minute: {:?}",
+        "the crash loop lasts although the delay is 30 s: {:?}",
         sim.crash_looping
     );
     sim.advance_ms(40_000);
@@ -174,7 +174,7 @@ fn fault_15_crash_loop_is_reported_once_and_ends_when_stable() {
     assert_eq!(
         (sim.crash_looping.len(), sim.escalated.len()),
         (2, 0),
-        "another loop; no policy says that it ends the node"
+        "a second crash loop is reported, and does not stop the node"
     );
 }
 
@@ -225,7 +225,7 @@ fn max_restarts_counts_consecutive_crashes() {
             "{kind:?}"
         );
     }
-    assert!(sim.table.view(sim.now, slot0(API)).unwrap().restarts > 10, "all of them are shown");
+    assert!(sim.table.view(sim.now, slot0(API)).unwrap().restarts > 10, "the view counts all restarts");
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn gateway_rolls_by_reexec_without_new_process() {
         let result_count = sim.results.len();
         sim.begin(OpKind::Roll, &["gateway"], Flags::default()).unwrap();
         sim.advance_ms(1_900);
-        assert_eq!(sim.results.len(), result_count, "it is not proved yet");
+        assert_eq!(sim.results.len(), result_count, "the new program is not verified yet");
         sim.advance_ms(200);
         assert_eq!((sim.last_result().code(), sim.last_result().message.as_str()), (0, "rolled 1"));
     }
@@ -104,7 +104,7 @@ fn process_dying_during_reexec_is_replaced() {
     let mut sim = ready_node(None);
     sim.begin(OpKind::Roll, &["gateway"], Flags::default()).unwrap();
     sim.advance_ms(10_000);
-    assert!(!sim.table.ops().is_empty(), "it is waited for");
+    assert!(!sim.table.ops().is_empty(), "the operation waits for the reexec");
     sim.exit_process(Daemon::Gateway, ProcessExit::Signal { signal: 9, core: false });
     sim.advance_ms(10_000);
     assert_eq!((sim.last_result().code(), generation_and_config(&sim).0), (0, 2));

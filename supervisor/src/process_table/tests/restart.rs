@@ -23,7 +23,7 @@ fn cascade_stops_dependents_first_and_starts_them_last() {
     assert_eq!(sim.stopped, [plugins, push, channel]);
     assert_eq!(sim.activated, [channel, push, plugins]);
     assert_eq!((sim.last_result().code(), sim.table.node_state()), (0, NodeState::Ready));
-    assert_eq!(generation(&sim, slot0(Daemon::Cluster)), 1, "nobody else was touched");
+    assert_eq!(generation(&sim, slot0(Daemon::Cluster)), 1, "other daemons are not restarted");
     // No other daemon is restarted if only one of several slots is named, or without `--cascade`.
     sim.begin(OpKind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
     for (name, flags) in

@@ -44,10 +44,10 @@ impl Simulation {
 fn surge_adds_verifies_replaces_and_removes() {
     let mut sim = ready_node(2);
     sim.roll(&["worker.channel"], 1);
-    assert_eq!((sim.generations(), sim.table.owner_count(CHANNEL)), (vec![1, 1, 1], 3), "the added one has its share");
+    assert_eq!((sim.generations(), sim.table.owner_count(CHANNEL)), (vec![1, 1, 1], 3), "the added slot owns buckets");
     assert!(sim.table.slot_overrides().get(&CHANNEL).is_none_or(|slots| *slots == 2), "it is not saved as an override");
     sim.advance_ms(1_900);
-    assert_eq!(sim.generations(), [1, 1, 1], "it is not proved yet");
+    assert_eq!(sim.generations(), [1, 1, 1], "the added slot is not verified yet");
     sim.advance_ms(200);
     assert_eq!(sim.generations(), [2, 1, 1]);
     sim.advance_ms(2_000);
@@ -186,7 +186,7 @@ fn next_supervisor_removes_surge_slot() {
     let mut next = ProcessTable::new(NodeSpec::standard(Duration::from_secs(60)), BTreeMap::new(), desired.epoch, 7);
     next.restore(desired, &BTreeMap::new());
     assert_eq!((next.slots(CHANNEL), next.active_slots(CHANNEL), next.owner_count(CHANNEL)), (2, 2, 3));
-    assert_eq!(next.slot_overrides().get(&CHANNEL), Some(&2), "only what was there before");
+    assert_eq!(next.slot_overrides().get(&CHANNEL), Some(&2), "the added slot is not saved");
     let live: Vec<Instance> = sim.table.instances().cloned().collect();
     for instance in live {
         next.adopt(sim.now, instance, true, false);

@@ -42,7 +42,7 @@ impl Simulation {
         let died_at = self.now;
         self.exit_process(API, ProcessExit::Code(1));
         while !self.live.contains_key(&slot0(API)) {
-            let next = self.table.next_deadline().expect("it is to be started again");
+            let next = self.table.next_deadline().expect("a restart is scheduled");
             self.now = self.now.max(next);
             self.tick();
         }
@@ -72,7 +72,7 @@ proptest! {
         }
         let stable = policy.reset_after.0.max(delay(&policy, crashes) * 2);
         let delay_after_reset = sim.measure_restart_delay(u64::try_from(stable.as_millis()).unwrap() + 1);
-        prop_assert_eq!(delay_after_reset, Duration::ZERO, "forgotten after {:?}", stable);
+        prop_assert_eq!(delay_after_reset, Duration::ZERO, "the backoff is reset after {:?}", stable);
     }
 
     /// The configured number of missed checks in a row counts as a hang, and one fewer does not. A response resets the

@@ -295,11 +295,6 @@ impl ProcessTable {
         self.instances.iter()
     }
 
-    /// Instances that an operator has put on hold.
-    pub fn instances_on_hold(&self) -> impl Iterator<Item = InstanceName> + '_ {
-        self.demand.marks.on_hold()
-    }
-
     /// Whether the instance should run.
     pub fn is_wanted(&self, name: InstanceName) -> bool {
         self.demand.is_wanted(name)

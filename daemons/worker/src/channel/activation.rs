@@ -175,11 +175,7 @@ impl Activation {
         }
         // Each channel belongs to one group, so its entries stay in order even when groups are read in parallel.
         let reads = by_group.into_iter().map(|(group, start_indexes)| {
-            let last_index = usize::try_from(group)
-                .ok()
-                .and_then(|group_index| applied_indexes.get(group_index))
-                .copied()
-                .unwrap_or(0);
+            let last_index = applied_index(&applied_indexes, group);
             replay_group(cluster, inbox, group, start_indexes, last_index)
         });
         let results: Vec<_> = stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect().await?;
@@ -197,14 +193,10 @@ impl Activation {
 
 /// Journal index after which the distribution of each bucket continues.
 fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16]) -> BTreeMap<u16, u64> {
-    let applied_index = |bucket: u16| {
-        usize::try_from(u32::from(bucket) % group_count)
-            .ok()
-            .and_then(|group_index| loaded.applied.get(group_index))
-            .copied()
-    };
-    let mut start_indexes: BTreeMap<u16, u64> =
-        buckets.iter().map(|bucket| (*bucket, applied_index(*bucket).unwrap_or(0))).collect();
+    let mut start_indexes = BTreeMap::new();
+    for bucket in buckets {
+        start_indexes.insert(*bucket, applied_index(&loaded.applied, u32::from(*bucket) % group_count));
+    }
     for cursor in &loaded.cursors {
         let bucket = u16::try_from(cursor.bucket).ok();
         if let Some(start) = bucket.and_then(|bucket| start_indexes.get_mut(&bucket)) {
@@ -212,6 +204,10 @@ fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16
         }
     }
     start_indexes
+}
+
+fn applied_index(applied_indexes: &[u64], group: u32) -> u64 {
+    usize::try_from(group).ok().and_then(|group_index| applied_indexes.get(group_index)).copied().unwrap_or(0)
 }
 
 fn dispatch_cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {

@@ -130,8 +130,10 @@ impl ChannelWorker {
                 let can_start =
                     channel.append_queue.front().is_some_and(|front| needs_append(front.verdict, refusals_max))
                         && self.distribution.has_capacity_for(channel);
-                (channel.append.is_some() || can_start)
-                    .then(|| prepare_batch(channel, &mut self.buckets, &self.rules, refusals_max))?
+                if channel.append.is_none() && !can_start {
+                    return None;
+                }
+                prepare_batch(channel, &mut self.buckets, &self.rules, refusals_max)
             };
             self.counts.appends += self.appends.send(prepare, output);
         }
@@ -315,7 +317,9 @@ impl ChannelWorker {
     pub(super) fn cancel_append(&mut self, channel_index: usize) {
         let Some(channel) = self.channels.get_mut(channel_index) else { return };
         let Some(append) = channel.append.take() else { return };
-        append.entries.into_iter().rev().for_each(|decided| channel.append_queue.push_front(decided));
+        for decided in append.entries.into_iter().rev() {
+            channel.append_queue.push_front(decided);
+        }
         self.release_cursor_floor(channel_index, append.cursor_floor);
     }
 }
@@ -344,7 +348,7 @@ fn prepare_batch(
     rules: &Rules,
     refusals_max: usize,
 ) -> Option<(Bytes, usize)> {
-    if !buckets.is_open(channel.bucket) || buckets.is_stopped(channel.bucket) {
+    if !buckets.is_serving(channel.bucket) {
         // The channel is queued again when that changes.
         return None;
     }

@@ -31,6 +31,13 @@ struct BucketState {
     tracker: CursorTracker,
 }
 
+impl BucketState {
+    /// True until the bucket is open, its messages are distributed, and its cursor is stored.
+    fn is_busy(&self) -> bool {
+        self.phase != Phase::Open || !self.tracker.is_idle() || self.tracker.unsaved_cursor().is_some()
+    }
+}
+
 #[derive(Debug)]
 pub struct Buckets {
     /// INVARIANT: one entry for each [`Bucket`].
@@ -87,8 +94,16 @@ impl Buckets {
 
     /// True once every owned bucket is open, except those that cannot be. A worker may own none yet.
     pub fn are_all_open(&self) -> bool {
-        let is_pending = |bucket| self.is_owned(bucket) && !self.is_open(bucket) && !self.refuses_messages(bucket);
-        self.has_table && !Bucket::all().any(is_pending)
+        self.has_table && !Bucket::all().any(|bucket| self.is_opening(bucket))
+    }
+
+    fn is_opening(&self, bucket: Bucket) -> bool {
+        self.is_owned(bucket) && !self.is_open(bucket) && !self.refuses_messages(bucket)
+    }
+
+    /// True when a bucket is open and its shard has a quorum.
+    pub fn is_serving(&self, bucket: Bucket) -> bool {
+        self.is_open(bucket) && !self.is_stopped(bucket)
     }
 
     pub fn refuses_messages(&self, bucket: Bucket) -> bool {
@@ -241,9 +256,6 @@ impl Buckets {
 
     /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
     pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
-        let is_busy = |state: &BucketState| {
-            state.phase != Phase::Open || !state.tracker.is_idle() || state.tracker.unsaved_cursor().is_some()
-        };
-        !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && is_busy(state))
+        !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && state.is_busy())
     }
 }

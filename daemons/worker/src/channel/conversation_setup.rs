@@ -83,12 +83,12 @@ impl ConversationState {
     /// outstanding, or if an append has waited already.
     pub(super) fn defer_responses(&mut self, appended: &pb::ChannelAppended) -> bool {
         let Self::Pending(pending) = self else { return false };
+        if pending.pending_queries > 0 || pending.has_deferred_once {
+            return false;
+        }
         let first_new =
             appended.message_seqs.iter().zip(&appended.duplicates).find(|(seq, duplicate)| **seq != 0 && !**duplicate);
-        let Some((first_seq, _)) = first_new.filter(|_| pending.pending_queries == 0 && !pending.has_deferred_once)
-        else {
-            return false;
-        };
+        let Some((first_seq, _)) = first_new else { return false };
         pending.read_seq = seq_to_u32(first_seq.saturating_sub(1));
         pending.deferred_append = Some(appended.clone());
         pending.has_deferred_once = true;
@@ -169,11 +169,11 @@ impl ChannelWorker {
         } else if !pending.waiting_messages.is_empty() || pending.deferred_append.is_some() {
             pending.is_creating = true;
             let key = &channel.key;
-            let read_seq = pending.read_seq;
-            let to_command = |uid: &str| rules::first_message_command(uid, &key.id, key.kind, read_seq);
-            self.conversation_requests
-                .queued
-                .push_back((index, pending.missing_uids.iter().map(|uid| to_command(uid)).collect()));
+            let mut commands = Vec::new();
+            for uid in &pending.missing_uids {
+                commands.push(rules::first_message_command(uid, &key.id, key.kind, pending.read_seq));
+            }
+            self.conversation_requests.queued.push_back((index, commands));
         }
     }
 
@@ -239,18 +239,18 @@ pub(super) fn user_ids(key: &ChannelKey) -> impl Iterator<Item = &str> {
     has_uids.then(|| strip_cmd_suffix(&key.id).split(['@', '|'])).into_iter().flatten()
 }
 
-/// Records whether a user has the conversation. A missing response counts as yes, so that no message waits forever.
-pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<&pb::QueryResult>) {
+/// Records whether a user has the conversation. An error counts as yes, so that no message waits forever.
+pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: &pb::QueryResult) {
     let required_kinds = i32::from(rules::kinds_for_channel(&channel.key.id));
     let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
-    let is_enough =
-        |row: &pb::Conversation| row.kinds & required_kinds != 0 || row.membership() == pb::Membership::Denied;
-    match response {
+    match &response.conversation {
+        _ if response.error.is_some() => {}
         // COMPAT: up to 0.5, an entry in an allow list created the chat for only one of the two users.
-        Some(response) if response.conversation.as_ref().is_some_and(is_enough) => pending.lacks_friendship = false,
-        Some(_) => pending.missing_uids.push(uid.into()),
-        None => {}
+        Some(row) if row.kinds & required_kinds != 0 || row.membership() == pb::Membership::Denied => {
+            pending.lacks_friendship = false;
+        }
+        _ => pending.missing_uids.push(uid.into()),
     }
     if pending.pending_queries == 0 && pending.lacks_friendship {
         pending.missing_uids.clear();

@@ -64,12 +64,12 @@ impl ChannelWorker {
         if front.early_refusal.is_some() || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
             return None;
         }
-        let refusal = Some(Verdict::SYSTEM_ERROR);
         let is_expired = front.is_expired(now);
         match self.refresh_datasource_state(index, now) {
             DatasourceState::Loaded(_) => None,
-            DatasourceState::Failed(_) => Some(refusal),
-            DatasourceState::Unknown | DatasourceState::Loading => Some(refusal.filter(|_| is_expired)),
+            DatasourceState::Failed(_) => Some(Some(Verdict::SYSTEM_ERROR)),
+            DatasourceState::Unknown | DatasourceState::Loading if is_expired => Some(Some(Verdict::SYSTEM_ERROR)),
+            DatasourceState::Unknown | DatasourceState::Loading => Some(None),
         }
     }
 
@@ -147,17 +147,13 @@ impl ChannelWorker {
 
     /// Ends requests that have timed out, or that block a move of buckets. They count as failed.
     pub(super) fn expire_datasource_requests(&mut self, now: Now, output: &mut impl Output) {
-        let is_expired = |request: &PendingRequest| {
+        let mut expired = Vec::new();
+        for (request_id, request) in &self.datasource_requests.in_flight {
             let sent_ms = request.deadline_ms.saturating_sub(DATASOURCE_TIMEOUT_MS);
-            request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, sent_ms, now)
-        };
-        let expired: Vec<u64> = self
-            .datasource_requests
-            .in_flight
-            .iter()
-            .filter(|(_, request)| is_expired(request))
-            .map(|(request_id, _)| *request_id)
-            .collect();
+            if request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, sent_ms, now) {
+                expired.push(*request_id);
+            }
+        }
         for request_id in expired {
             let Some(request) = self.datasource_requests.in_flight.remove(&request_id) else { continue };
             output.settle_request(Hook::Backend, request.ticket);

@@ -32,11 +32,7 @@ impl IncomingMessage {
 impl ChannelWorker {
     /// Refuses the expired messages that wait for a verdict or for their first append.
     pub(super) fn expire_queued(&mut self, now: Now, output: &mut impl Output) {
-        let has_old_message = |channel: &Channel| {
-            let mut queued = channel.append_queue.iter().map(|queued| &queued.incoming).chain(channel.incoming.front());
-            queued.any(|message| now.mono_ms >= message.deadline_ms())
-        };
-        for index in self.channels.busy_where(has_old_message) {
+        for index in self.channels.busy_where(|channel| has_old_message(channel, now)) {
             self.expire_channel(index, now, output);
         }
     }
@@ -89,4 +85,10 @@ impl ChannelWorker {
         }
         is_cancelled
     }
+}
+
+/// True when a message that waits for a verdict or for its first append has reached its deadline.
+fn has_old_message(channel: &Channel, now: Now) -> bool {
+    let mut queued = channel.append_queue.iter().map(|queued| &queued.incoming).chain(channel.incoming.front());
+    queued.any(|message| now.mono_ms >= message.deadline_ms())
 }

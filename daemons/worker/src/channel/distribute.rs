@@ -388,7 +388,10 @@ impl ChannelWorker {
 
     /// Slot in `Distribution::in_flight` of the message whose Deliver has this token; `None` for other tokens.
     pub fn token_to_slot(token: u64) -> Option<usize> {
-        (token & DELIVER_TOKEN_BIT != 0).then(|| usize::try_from(token & !DELIVER_TOKEN_BIT).ok()).flatten()
+        if token & DELIVER_TOKEN_BIT == 0 {
+            return None;
+        }
+        usize::try_from(token & !DELIVER_TOKEN_BIT).ok()
     }
 
     /// Keeps a Deliver whose push worker or node is permanently gone. The Deliver is sent again to the next owners of
@@ -445,7 +448,9 @@ impl ChannelWorker {
         message.unsettled = message.unsettled.saturating_sub(1);
         let unsettled_receivers = message.receivers.min(u64::from(message.unsettled) * RECEIVERS_PER_DELIVER as u64);
         let settled_receivers = std::mem::replace(&mut message.receivers, unsettled_receivers) - unsettled_receivers;
-        if let Some(channel) = self.channels.get_mut(message.channel_index).filter(|_| settled_receivers > 0) {
+        if settled_receivers > 0
+            && let Some(channel) = self.channels.get_mut(message.channel_index)
+        {
             channel.delivery_window.remove(settled_receivers, message.window_epoch);
             if !channel.outgoing.is_empty() {
                 self.channels.mark_dirty(message.channel_index);
@@ -460,7 +465,9 @@ impl ChannelWorker {
                 .cursor_tracker(message.bucket)
                 .settle_message(message.journal_index, message.cursor_generation);
         }
-        message.item_to_settle.into_iter().for_each(|settle_token| output.settle(settle_token));
+        if let Some(settle_token) = message.item_to_settle {
+            output.settle(settle_token);
+        }
         if let Some((DeferredAck { settle_token, message_id }, conn)) = message.deferred_ack {
             let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 0, reason: Reason::SUCCESS };
             output.send_sendack(conn, &ack, settle_token);

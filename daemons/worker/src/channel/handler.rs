@@ -326,9 +326,8 @@ impl ChannelWorker {
         output.trace_received(incoming.message_id);
         self.counts.received += u64::from(!incoming.is_refused_by_user_worker());
         // Until the bucket is open, an append of its previous owner may still be on its way.
-        let can_query = |bucket| self.buckets.is_open(bucket) && !self.buckets.is_stopped(bucket);
         if incoming.dedup == DedupState::Pending
-            && self.channels.get(index).is_some_and(|channel| can_query(channel.bucket))
+            && self.channels.get(index).is_some_and(|channel| self.buckets.is_serving(channel.bucket))
         {
             self.query_duplicate(index, &incoming, &send.message);
         }

@@ -50,6 +50,12 @@ pub struct BeforeSendConfig {
     pub allow_on_timeout: bool,
 }
 
+impl BeforeSendConfig {
+    fn covers(&self, channel_type: ChannelType) -> bool {
+        self.channel_types.is_empty() || self.channel_types.contains(&channel_type.0)
+    }
+}
+
 /// Progress of a message through the hooks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HookProgress {
@@ -115,12 +121,12 @@ impl Hooks {
 
     /// First hook, from `hook` on, that wants messages of this channel type. Plugins see only messages of clients.
     fn next_hook(&self, hook: Hook, channel_type: ChannelType, conn: ConnId) -> Option<Hook> {
-        let covers_type = |config: &BeforeSendConfig| {
-            config.channel_types.is_empty() || config.channel_types.contains(&channel_type.0)
-        };
-        match hook {
-            Hook::Backend if self.backend.as_ref().is_some_and(covers_type) => Some(Hook::Backend),
-            _ => (self.plugins_enabled && !conn.is_none()).then_some(Hook::Plugins),
+        if hook == Hook::Backend && self.backend.as_ref().is_some_and(|config| config.covers(channel_type)) {
+            Some(Hook::Backend)
+        } else if self.plugins_enabled && !conn.is_none() {
+            Some(Hook::Plugins)
+        } else {
+            None
         }
     }
 
@@ -171,18 +177,25 @@ impl IncomingMessage {
     /// Replaces the payload that was sent.
     fn replace_payload(&mut self, payload: &[u8], stores_payload_hash: bool) {
         let payload_hash = self.hook_state_mut().payload_hash;
-        let changed = self.decode_message().map(|message| {
-            let message = wk_link::record::Message { payload, ..message };
-            encode_with_original_hash(&message, stores_payload_hash.then_some(payload_hash))
-        });
-        self.message = changed.unwrap_or_else(|| self.message.clone());
+        if let Some(message) = self.decode_message() {
+            let original_hash = if stores_payload_hash { Some(payload_hash) } else { None };
+            self.message = encode_with_original_hash(&wk_link::record::Message { payload, ..message }, original_hash);
+        }
+    }
+
+    fn payload(&self) -> Bytes {
+        self.decode_message().map_or_else(Bytes::new, |message| self.message.slice_ref(message.payload))
+    }
+
+    /// Hash of the payload as the sender sent it; `None` if no hook sees the message.
+    fn original_hash(&self) -> Option<u64> {
+        self.hook_state.as_ref().map(|state| state.payload_hash)
     }
 
     /// True when `candidate` repeats this message.
     fn is_duplicated_by(&self, candidate: &Self) -> bool {
-        let hash_of = |incoming: &Self| incoming.hook_state.as_ref().map(|state| state.payload_hash);
-        if hash_of(self).is_none() || hash_of(self) != hash_of(candidate) || self.no_persist() || candidate.no_persist()
-        {
+        let has_same_payload = self.original_hash().is_some() && self.original_hash() == candidate.original_hash();
+        if !has_same_payload || self.no_persist() || candidate.no_persist() {
             return false;
         }
         let Some(first) = self.decode_message() else { return false };
@@ -202,16 +215,13 @@ enum EarlierAttempt {
 
 fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
     let Some(candidate) = channel.incoming.get(position) else { return EarlierAttempt::None };
-    let payload_of = |earlier: &IncomingMessage| {
-        earlier.decode_message().map_or_else(Bytes::new, |message| earlier.message.slice_ref(message.payload))
-    };
     let waiting = channel.incoming.iter().take(position).find(|earlier| earlier.is_duplicated_by(candidate));
     if let Some(earlier) = waiting {
         let progress = earlier.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
-        return EarlierAttempt::Found(progress, payload_of(earlier));
+        return EarlierAttempt::Found(progress, earlier.payload());
     }
     let stored = channel.storing().find(|earlier| earlier.is_duplicated_by(candidate));
-    stored.map_or(EarlierAttempt::None, |earlier| EarlierAttempt::Found(HookProgress::Allowed, payload_of(earlier)))
+    stored.map_or(EarlierAttempt::None, |earlier| EarlierAttempt::Found(HookProgress::Allowed, earlier.payload()))
 }
 
 impl ChannelWorker {
@@ -322,9 +332,8 @@ impl ChannelWorker {
     /// themselves.
     pub(super) fn let_api_messages_overtake(&mut self, index: usize, now: Now, output: &mut impl Output) {
         let Some(channel) = self.channels.get(index) else { return };
-        let is_waiting =
-            |front: &IncomingMessage| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
-        if !channel.incoming.front().is_some_and(is_waiting) {
+        let Some(front) = channel.incoming.front() else { return };
+        if !matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_)) {
             return;
         }
         while let Some((position, verdict)) = self.first_api_message(index) {
@@ -480,16 +489,14 @@ impl ChannelWorker {
             );
             self.set_plugins_enabled(false);
         }
-        let is_expired = |request: &PendingRequest| {
-            request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, request.sent_ms, now)
-        };
-        let expired: Vec<u64> = self
-            .hooks
-            .in_flight
-            .iter()
-            .filter(|(_, request)| is_expired(request))
-            .map(|(request_id, _)| *request_id)
-            .collect();
+        let mut expired = Vec::new();
+        for (request_id, request) in &self.hooks.in_flight {
+            if request.deadline_ms <= now.mono_ms
+                || self.is_overdue_for_move(request.channel_index, request.sent_ms, now)
+            {
+                expired.push(*request_id);
+            }
+        }
         for request_id in expired {
             let Some(request) = self.hooks.in_flight.remove(&request_id) else { continue };
             self.counts.hook_timeouts += 1;

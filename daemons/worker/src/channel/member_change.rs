@@ -35,7 +35,9 @@ impl ChannelWorker {
     /// Drops everything that is cached, because rows and lists of any channel or user may have changed.
     pub fn invalidate_all(&mut self) {
         self.row_versions.bump_all();
-        self.channels.iter_mut().for_each(|(_, channel)| channel.invalidate());
+        for (_, channel) in self.channels.iter_mut() {
+            channel.invalidate();
+        }
         self.channels.mark_dirty_where(|_| true);
     }
 }
@@ -60,8 +62,6 @@ impl Channel {
     /// Undoes changes that the members which were just read include, until the distribution reaches them.
     pub(super) fn rewind_members(&mut self, changes: &[pb::MemberChange]) {
         let stored: Vec<_> = changes.iter().flat_map(|change| to_updates(change, self.key.is_cmd())).collect();
-        let undo =
-            |update: &MemberUpdate| MemberUpdate { after_seq: 0, is_member: !update.is_member, ..update.clone() };
         let mut updates: Vec<_> = stored.iter().rev().map(undo).collect();
         updates.extend(stored);
         // Changes during the read may be in both lists. Applying them twice, in order, does no harm.
@@ -75,7 +75,10 @@ impl Channel {
         self.member_updates.front()?;
         let next_seq = self.next_stored_seq().unwrap_or(u32::MAX);
         let count = self.member_updates.partition_point(|update| update.after_seq < next_seq);
-        (count > 0).then(|| self.member_updates.drain(..count).map(|update| (update.uid, update.is_member)).collect())
+        if count == 0 {
+            return None;
+        }
+        Some(self.member_updates.drain(..count).map(|update| (update.uid, update.is_member)).collect())
     }
 
     /// Sequence of the oldest stored message that waits for its distribution.
@@ -86,7 +89,12 @@ impl Channel {
 
 fn to_updates(change: &pb::MemberChange, is_command_log: bool) -> impl Iterator<Item = MemberUpdate> {
     let after_seq = if is_command_log { change.last_command_seq } else { change.last_seq };
-    let to_update =
-        move |is_member| move |uid: &String| MemberUpdate { after_seq, uid: uid.as_str().into(), is_member };
-    change.joined.iter().map(to_update(true)).chain(change.left.iter().map(to_update(false)))
+    let joined = change.joined.iter().map(|uid| (uid, true));
+    let left = change.left.iter().map(|uid| (uid, false));
+    joined.chain(left).map(move |(uid, is_member)| MemberUpdate { after_seq, uid: uid.as_str().into(), is_member })
+}
+
+/// The opposite update, which applies to all messages.
+fn undo(update: &MemberUpdate) -> MemberUpdate {
+    MemberUpdate { after_seq: 0, is_member: !update.is_member, ..update.clone() }
 }

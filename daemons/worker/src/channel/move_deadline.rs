@@ -27,16 +27,16 @@ impl BucketMove {
     /// messages does. All queued messages count, because the sender's message cannot finish before those in front of
     /// it.
     fn is_waiting_for(&self, channel: &Channel) -> bool {
-        let is_moving = |uid: &str| self.user_buckets.contains(Bucket::for_key(uid));
-        let client_messages = || {
-            channel
-                .incoming
-                .iter()
-                .filter(|incoming| !incoming.conn.is_none())
-                .filter_map(|incoming| incoming.decode_message())
-        };
-        self.channel_buckets.contains(channel.bucket)
-            || !self.user_buckets.is_empty() && client_messages().any(|message| is_moving(message.from_uid))
+        if self.channel_buckets.contains(channel.bucket) {
+            return true;
+        }
+        if self.user_buckets.is_empty() {
+            return false;
+        }
+        let from_clients = channel.incoming.iter().filter(|incoming| !incoming.conn.is_none());
+        from_clients
+            .filter_map(|incoming| incoming.decode_message())
+            .any(|message| self.user_buckets.contains(Bucket::for_key(message.from_uid)))
     }
 }
 
@@ -51,22 +51,19 @@ impl ChannelWorker {
             .bucket_move
             .as_ref()
             .map_or(now.mono_ms.saturating_add(MOVE_HOOK_TIMEOUT_MS), |bucket_move| bucket_move.deadline_ms);
-        self.bucket_move = (!channel_buckets.is_empty() || !user_buckets.is_empty()).then_some(BucketMove {
-            channel_buckets,
-            user_buckets,
-            deadline_ms,
-        });
+        self.bucket_move = if channel_buckets.is_empty() && user_buckets.is_empty() {
+            None
+        } else {
+            Some(BucketMove { channel_buckets, user_buckets, deadline_ms })
+        };
     }
 
     /// True when a move waits for the response to a request about this channel, and the time for this response has run
     /// out.
     pub(super) fn is_overdue_for_move(&self, channel_index: usize, sent_ms: u64, now: Now) -> bool {
-        let is_overdue = |bucket_move: &&BucketMove| {
-            bucket_move.deadline_ms <= now.mono_ms && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
-        };
-        let bucket_move = self.bucket_move.as_ref().filter(is_overdue);
-        bucket_move
-            .zip(self.channels.get(channel_index))
-            .is_some_and(|(bucket_move, channel)| bucket_move.is_waiting_for(channel))
+        let Some(bucket_move) = &self.bucket_move else { return false };
+        bucket_move.deadline_ms <= now.mono_ms
+            && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
+            && self.channels.get(channel_index).is_some_and(|channel| bucket_move.is_waiting_for(channel))
     }
 }

@@ -53,13 +53,11 @@ impl Links {
     }
 
     fn push_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
-        let retain_until = RetainUntil::Received;
-        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until };
         if !conn.is_none() {
-            self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), settle_token.to_raw());
+            self.gateways.push_to_conn(conn, sendack_item(self.encoder.encode(ack)), settle_token.to_raw());
         } else if let Some(api) = self.peers.sender_addr(settle_token) {
             let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
-            self.apis.push_to(api, outgoing(body), settle_token.to_raw());
+            self.apis.push_to(api, sendack_item(body), settle_token.to_raw());
         }
     }
 
@@ -194,4 +192,8 @@ impl Output for Links {
     fn is_congested(&self) -> bool {
         self.push_workers.is_congested()
     }
+}
+
+fn sendack_item(body: Bytes) -> Outgoing {
+    Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, retain_until: RetainUntil::Received }
 }

@@ -136,8 +136,8 @@ impl ChannelWorker {
             return true;
         }
         let is_moving = |bucket: Bucket| table.is_bucket_moving(CHANNEL_POOL, bucket);
-        let has_messages =
-            || self.channels.iter().any(|(_, channel)| channel.has_messages() && is_moving(channel.bucket));
-        self.buckets.can_release(is_moving) && !self.distribution.is_delivering(is_moving) && !has_messages()
+        self.buckets.can_release(is_moving)
+            && !self.distribution.is_delivering(is_moving)
+            && !self.channels.iter().any(|(_, channel)| channel.has_messages() && is_moving(channel.bucket))
     }
 }

@@ -46,7 +46,7 @@ pub(super) enum Kind {
     /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
     Dedup(i64, bool),
     /// Whether a message that is about to be refused is stored. Has the id of the lookup.
-    SendRefusal(u64),
+    Refusal(u64),
     /// Conversation of a user whose uid is part of the channel id.
     Conversation(Box<str>),
 }
@@ -108,23 +108,26 @@ impl ChannelWorker {
     fn permission_data(&self, channel: &Channel, from_uid: &str) -> PermissionData {
         let is_person = channel.key.kind == ChannelType::PERSON;
         let peer = addressee(channel.key.kind, &channel.key.id, from_uid);
-        let sender = channel.permissions.senders.get(from_uid).copied().unwrap_or_default();
+        let cache = &channel.permissions;
+        let mut sender = cache.senders.get(from_uid).copied().unwrap_or_default();
         // The lists of a user are changed by that user's worker, which raises the version. Data of an older version is
         // stale.
-        let is_fresh = peer.is_none_or(|peer_uid| sender.version == self.row_versions.get(peer_uid));
-        let if_fresh = |value: Option<bool>| value.filter(|_| is_fresh);
-        let channel_flags = channel.permissions.channel_flags.filter(|_| {
-            !is_person || channel.permissions.flags_version == self.row_versions.get(strip_cmd_suffix(&channel.key.id))
-        });
+        if peer.is_some_and(|peer_uid| sender.version != self.row_versions.get(peer_uid)) {
+            sender = SenderPermissions::default();
+        }
+        let mut channel_flags = cache.channel_flags;
+        if is_person && cache.flags_version != self.row_versions.get(strip_cmd_suffix(&channel.key.id)) {
+            channel_flags = None;
+        }
         PermissionData {
             channel_flags,
             system_sender: self.is_system_uid(from_uid),
             system_receiver: peer.map_or(Some(false), |peer_uid| self.is_system_uid(peer_uid)),
-            on_denylist: if_fresh(sender.on_denylist),
-            blocked_by_addressee: if_fresh(sender.blocked_by_addressee),
-            member: if_fresh(sender.member),
-            has_allowlist: channel.permissions.has_allowlist,
-            on_allowlist: if_fresh(sender.on_allowlist),
+            on_denylist: sender.on_denylist,
+            blocked_by_addressee: sender.blocked_by_addressee,
+            member: sender.member,
+            has_allowlist: cache.has_allowlist,
+            on_allowlist: sender.on_allowlist,
             person_allowlist_disabled: self.rules.person_allowlist_disabled,
         }
     }
@@ -253,7 +256,7 @@ impl ChannelWorker {
         for ((context, query), response) in self.lookups.complete(request_id, responses).into_iter().flatten() {
             if response.error.as_ref().is_some_and(|error| error.code().is_retryable()) {
                 self.lookups.retry_later(context, query);
-            } else if let Kind::SendRefusal(lookup_id) = context.kind {
+            } else if let Kind::Refusal(lookup_id) = context.kind {
                 self.refusals.on_lookup_result(lookup_id, response);
             } else if let Some(channel) = self.channels.mark_dirty(context.channel_index) {
                 apply_response(channel, &context, &response);
@@ -272,9 +275,8 @@ impl ChannelWorker {
 
     /// Retries failed queries.
     pub(super) fn retry_lookups(&mut self) {
-        self.lookups.retain_failed(
-            |context| !matches!(context.kind, Kind::SendRefusal(id) if !self.refusals.is_waiting_for(id)),
-        );
+        self.lookups
+            .retain_failed(|context| !matches!(context.kind, Kind::Refusal(id) if !self.refusals.is_waiting_for(id)));
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
             if let Kind::Permission(missing_item, uid) = &context.kind
@@ -294,11 +296,10 @@ impl ChannelWorker {
 
 /// Applies one response. If it is an error, the messages that need the data are refused.
 fn apply_response(channel: &mut Channel, context: &QueryContext, answer: &pb::QueryResult) {
-    let response = answer.error.is_none().then_some(answer);
     channel.pending_queries = channel.pending_queries.saturating_sub(1);
     match &context.kind {
-        Kind::Dedup(..) | Kind::SendRefusal(_) => {}
-        Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, response),
+        Kind::Dedup(..) | Kind::Refusal(_) => {}
+        Kind::Conversation(uid) => conversation_setup::apply_response(channel, uid, answer),
         Kind::Permission(missing_item, uid) => {
             // Ignore responses to queries from before a change of rows. The next verdict queries again.
             if channel.permissions.epoch == context.epoch {
@@ -397,19 +398,8 @@ fn permission_query(
     missing_item: MissingData,
 ) -> Option<pb::Query> {
     use pb::query::Kind;
-    // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the
-    // receiver's uid.
-    let list = |list: pb::List| {
-        let list_owner = if channel_type == ChannelType::PERSON {
-            person_peer(channel_id, uid)?
-        } else {
-            strip_cmd_suffix(channel_id)
-        };
-        Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(list_owner, channel_type)) })
-    };
-    let contains = |list_kind: pb::List| {
-        Some(Kind::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }))
-    };
+    let list = |list| list_key(list, channel_id, channel_type, uid);
+    let contains = |list| Kind::Contains(pb::MemberKey { list: Some(list), member: uid.to_owned() });
     let subject = match missing_item {
         // The info row is stored under the internal id, including the command suffix.
         MissingData::CHANNEL_FLAGS => Kind::Row(pb::RowKey {
@@ -418,16 +408,21 @@ fn permission_query(
             sub: u32::from(channel_type.0),
         }),
         MissingData::HAS_ALLOWLIST => Kind::Count(list(pb::List::Allow)?),
-        MissingData::ON_DENYLIST => contains(pb::List::Deny)?,
+        MissingData::ON_DENYLIST => contains(list(pb::List::Deny)?),
         MissingData::BLOCKED_BY_ADDRESSEE => {
             let channel = Some(channel_ref(addressee(channel_type, channel_id, uid)?, ChannelType::PERSON));
-            Kind::Contains(pb::MemberKey {
-                list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }),
-                member: uid.to_owned(),
-            })
+            contains(pb::ListKey { list: pb::List::Deny.into(), channel })
         }
-        MissingData::MEMBER => contains(pb::List::Subscribers)?,
-        _ => contains(pb::List::Allow)?,
+        MissingData::MEMBER => contains(list(pb::List::Subscribers)?),
+        _ => contains(list(pb::List::Allow)?),
     };
     Some(pb::Query { kind: Some(subject) })
+}
+
+/// Key of the list that applies to the sender `uid`. Lists are stored under the channel id without the command suffix.
+/// For a person channel, they are stored under the receiver's uid.
+fn list_key(list: pb::List, channel_id: &str, channel_type: ChannelType, uid: &str) -> Option<pb::ListKey> {
+    let list_owner =
+        if channel_type == ChannelType::PERSON { person_peer(channel_id, uid)? } else { strip_cmd_suffix(channel_id) };
+    Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(list_owner, channel_type)) })
 }

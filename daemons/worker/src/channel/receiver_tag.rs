@@ -39,7 +39,7 @@ impl PushOwners {
     /// The table is ignored if there is none.
     pub fn update(&mut self, table: &Table) -> bool {
         let owners = table.owners(PUSH_POOL).zip(&self.by_bucket);
-        let owners = owners.map(|([owner, _], last)| owner.or((self.version > 0).then_some(*last)));
+        let owners = owners.map(|([owner, _], last)| if self.version > 0 { owner.or(Some(*last)) } else { owner });
         let Some(by_bucket) = owners.collect::<Option<Box<[ProcessAddr]>>>() else { return false };
         if self.version > 0 && self.by_bucket == by_bucket {
             return false;

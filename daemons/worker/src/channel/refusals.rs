@@ -159,28 +159,21 @@ impl ChannelWorker {
         if follows_own_attempt {
             message.outcome.on_earlier_attempt();
         }
-        let accepted_ms = message.accepted_ms;
-        let pending_for = |duration_ms: u64| {
-            let deadline_ms = accepted_ms.saturating_add(duration_ms).max(now.mono_ms + LOG_GRACE_MS);
-            PendingRefusal { refusal, deadline_ms }
-        };
-        let mut propose = |incoming, duration_ms| {
-            let verdict = Verdict::ProposeRefusal(pending_for(duration_ms));
-            channel.append_queue.push_back(DecidedMessage { incoming, verdict });
-        };
-        let pending = pending_for(millis(SEND_DEADLINE));
-        match message.outcome.state() {
+        let pending = pending_refusal(&message, refusal, millis(SEND_DEADLINE), now);
+        let duration_ms = match message.outcome.state() {
             SendState::SoleCopy if refusal.reason == Reason::SYSTEM_ERROR || !message.has_msg_no() => {
-                message.send_refusal(refusal, &mut self.counts, output);
+                return message.send_refusal(refusal, &mut self.counts, output);
             }
-            SendState::SoleCopy => self.look_up_refused(index, message, pending, AfterLookup::Refuse),
+            SendState::SoleCopy => return self.look_up_refused(index, message, pending, AfterLookup::Refuse),
             SendState::PossibleRetry if can_look_up => {
-                self.look_up_refused(index, message, pending, AfterLookup::Propose)
+                return self.look_up_refused(index, message, pending, AfterLookup::Propose);
             }
-            SendState::PossibleRetry => propose(message, RETRY_DEADLINE_MS),
-            SendState::Contested | SendState::Released => propose(message, millis(SEND_OUTCOME_DEADLINE)),
-            SendState::Finished => {}
-        }
+            SendState::PossibleRetry => RETRY_DEADLINE_MS,
+            SendState::Contested | SendState::Released => millis(SEND_OUTCOME_DEADLINE),
+            SendState::Finished => return,
+        };
+        let verdict = Verdict::ProposeRefusal(pending_refusal(&message, refusal, duration_ms, now));
+        channel.append_queue.push_back(DecidedMessage { incoming: message, verdict });
     }
 
     fn on_log_unavailable(
@@ -212,7 +205,7 @@ impl ChannelWorker {
         self.refusals.last_lookup_id += 1;
         let lookup_id = self.refusals.last_lookup_id;
         if let Some(decoded) = message.decode_message() {
-            let context = QueryContext::new(channel_index, Kind::SendRefusal(lookup_id));
+            let context = QueryContext::new(channel_index, Kind::Refusal(lookup_id));
             self.lookups.enqueue(context, stored_query(&channel.key, &message, &decoded, true));
         }
         self.refusals.lookups.insert(lookup_id, RefusalLookup { channel_index, message, pending, next });
@@ -242,10 +235,17 @@ impl ChannelWorker {
 
     /// Lets the lookups of overdue refusals fail.
     pub(super) fn expire_refusal_lookups(&mut self, now: Now) {
-        let Refusals { lookups, results, .. } = &mut self.refusals;
-        let timeout = || pb::QueryResult { error: Some(pb::Error::default()), ..pb::QueryResult::default() };
-        results.extend(
-            lookups.iter().filter(|(_, lookup)| lookup.pending.is_overdue(now)).map(|(id, _)| (*id, timeout())),
-        );
+        for (lookup_id, lookup) in &self.refusals.lookups {
+            if lookup.pending.is_overdue(now) {
+                let timeout = pb::QueryResult { error: Some(pb::Error::default()), ..pb::QueryResult::default() };
+                self.refusals.results.push((*lookup_id, timeout));
+            }
+        }
     }
+}
+
+/// Refusal that waits for the log until `duration_ms` after the message was accepted, but at least [`LOG_GRACE_MS`].
+fn pending_refusal(message: &IncomingMessage, refusal: SendRefusal, duration_ms: u64, now: Now) -> PendingRefusal {
+    let deadline_ms = message.accepted_ms.saturating_add(duration_ms).max(now.mono_ms + LOG_GRACE_MS);
+    PendingRefusal { refusal, deadline_ms }
 }

@@ -106,7 +106,7 @@ impl ChannelRegistry {
 
     /// Takes the indexes of changed channels; `None` if there are none. Each keeps its mark until it is processed.
     pub(super) fn take_dirty(&mut self) -> Option<Vec<usize>> {
-        (!self.dirty.is_empty()).then(|| std::mem::take(&mut self.dirty))
+        if self.dirty.is_empty() { None } else { Some(std::mem::take(&mut self.dirty)) }
     }
 
     /// Drops channels and cached lists of receivers that were unused for a long time. If there are too many, they are
@@ -132,9 +132,6 @@ impl ChannelRegistry {
                     + if let ReceiverTagState::Ready(tag) = &channel.receiver_tag { tag.uid_count } else { 0 }
             })
             .sum();
-        // Above a bound, drop everything that was unused for one sweep period.
-        let effective_ttl =
-            |ttl_ms: u64, over_limit: bool| if over_limit { SWEEP_INTERVAL_MS.min(ttl_ms) } else { ttl_ms };
         let tag_ttl_ms = effective_ttl(rules.tag_expire_ms, tag_uids > RECEIVER_TAG_UIDS_MAX.get());
         let idle_ttl_ms = effective_ttl(rules.idle_ttl_ms, self.channels.len() > rules.channels_max);
         let indexes = &mut self.indexes;
@@ -152,6 +149,11 @@ impl ChannelRegistry {
             keep
         });
     }
+}
+
+/// Above a bound, everything that was unused for one sweep period is dropped.
+fn effective_ttl(ttl_ms: u64, is_over_limit: bool) -> u64 {
+    if is_over_limit { SWEEP_INTERVAL_MS.min(ttl_ms) } else { ttl_ms }
 }
 
 #[cfg(test)]

@@ -61,6 +61,11 @@ impl IncomingMessage {
     pub fn new(settle_token: SettleToken, send: &ChannelSend<'_>, message: Bytes, attempt: Attempt) -> Self {
         let is_persistent = !Flags::from_byte(send.message.flags).no_persist();
         let attempt = if is_persistent { attempt } else { Attempt::First };
+        let receivers = if is_persistent || send.receivers.is_empty() {
+            None
+        } else {
+            Some(send.receivers.iter().map(Into::into).collect())
+        };
         Self {
             settle_token,
             conn: send.conn,
@@ -76,8 +81,7 @@ impl IncomingMessage {
             dedup: if attempt.is_replay() { DedupState::Pending } else { DedupState::NotNeeded },
             early_refusal: None,
             sender_channel_id: send.sender_channel_id.into(),
-            receivers: (!is_persistent && !send.receivers.is_empty())
-                .then(|| send.receivers.iter().map(Into::into).collect()),
+            receivers,
             message,
             message_id: send.message.message_id,
             flags: send.message.flags,

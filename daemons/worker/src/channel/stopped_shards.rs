@@ -80,12 +80,12 @@ impl ChannelWorker {
 
     /// Whether the next message of a chat needs conversations or lists that are in the stopped shard of a user.
     fn lacks_rows_of_stopped_users(&self, channel: &Channel) -> bool {
-        let lacks_conversations =
-            self.creates_conversations && !matches!(channel.conversation_state, ConversationState::Ready(_));
-        let lacks_lists = || {
-            channel.incoming.front().is_some_and(|front| matches!(self.check_permission(channel, front), Some(Err(_))))
-        };
-        user_ids(&channel.key).any(|uid| self.buckets.is_stopped(Bucket::for_key(uid)))
-            && (lacks_conversations || lacks_lists())
+        if !user_ids(&channel.key).any(|uid| self.buckets.is_stopped(Bucket::for_key(uid))) {
+            return false;
+        }
+        if self.creates_conversations && !matches!(channel.conversation_state, ConversationState::Ready(_)) {
+            return true;
+        }
+        channel.incoming.front().is_some_and(|front| matches!(self.check_permission(channel, front), Some(Err(_))))
     }
 }

@@ -20,11 +20,14 @@ impl ChannelRegistry {
     pub fn list_tags(&self, request: &pb::TagsRequest, now: Now) -> pb::TagsReply {
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
         let mut total_bytes = 0;
-        let mut describe = |channel: &Channel| describe_tag(channel, now, &mut total_bytes);
-        let tags = match &request.channel {
-            Some(channel_ref) => self.get_by_ref(channel_ref).and_then(&mut describe).into_iter().collect(),
-            None => self.iter().filter_map(|(_, channel)| describe(channel)).take(limit).collect(),
-        };
+        let mut tags = Vec::new();
+        if let Some(channel_ref) = &request.channel {
+            tags.extend(self.get_by_ref(channel_ref).and_then(|channel| describe_tag(channel, now, &mut total_bytes)));
+        } else {
+            tags.extend(
+                self.iter().filter_map(|(_, channel)| describe_tag(channel, now, &mut total_bytes)).take(limit),
+            );
+        }
         pb::TagsReply { tags }
     }
 
@@ -50,15 +53,16 @@ fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<
     let uids = parts
         .iter()
         .flat_map(|part| Receivers::new(part.count, &part.bytes).iter().map(str::to_owned).collect::<Vec<_>>());
-    let unix_ms = |mono_ms: u64| {
-        now.unix_ms.saturating_sub(i64::try_from(now.mono_ms.saturating_sub(mono_ms)).unwrap_or(i64::MAX))
-    };
     Some(pb::Tag {
         channel: Some(ChannelRef { id: channel.key.id.to_string(), r#type: channel.key.kind.0.into() }),
         uids: uids.collect(),
         count: u32::try_from(tag.uid_count).unwrap_or(u32::MAX),
-        created_at_ms: unix_ms(channel.tag_built_ms),
-        used_at_ms: unix_ms(channel.tag_used_ms),
+        created_at_ms: to_unix_ms(channel.tag_built_ms, now),
+        used_at_ms: to_unix_ms(channel.tag_used_ms, now),
         uses: channel.tag_uses,
     })
+}
+
+fn to_unix_ms(mono_ms: u64, now: Now) -> i64 {
+    now.unix_ms.saturating_sub(i64::try_from(now.mono_ms.saturating_sub(mono_ms)).unwrap_or(i64::MAX))
 }

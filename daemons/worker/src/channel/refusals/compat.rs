@@ -35,7 +35,10 @@ impl RecentRefusals {
 
     /// Returns the refusal of another copy or a later attempt, if there is one, and otherwise `verdict`.
     pub(super) fn resolve(&self, message: &IncomingMessage, verdict: Verdict) -> Verdict {
-        self.find(message).filter(|_| verdict == Verdict::Store).map_or(verdict, Verdict::Refuse)
+        match self.find(message) {
+            Some(refusal) if verdict == Verdict::Store => Verdict::Refuse(refusal),
+            _ => verdict,
+        }
     }
 
     fn find(&self, message: &IncomingMessage) -> Option<SendRefusal> {
@@ -47,7 +50,7 @@ impl ChannelWorker {
     /// Sets whether the log accepts proposed refusals.
     pub fn set_log_records_refusals(&mut self, enabled: bool) {
         if enabled == self.refusals.recent.is_some() {
-            self.refusals.recent = (!enabled).then(RecentRefusals::default);
+            self.refusals.recent = if enabled { None } else { Some(RecentRefusals::default()) };
         }
     }
 

@@ -137,7 +137,10 @@ impl ActiveStream {
 
     /// State for readers; `None`: the stored state is current.
     pub(super) fn current_state(&self) -> Option<pb::Events> {
-        (self.load_state == LoadState::Ready).then(|| self.state.to_events())
+        match self.load_state {
+            LoadState::Ready => Some(self.state.to_events()),
+            LoadState::NotLoaded | LoadState::Loading => None,
+        }
     }
 
     /// True when the stream can leave memory without losing anything.

@@ -84,22 +84,6 @@ async fn write_text(
     StreamEnd { stream, text, failed }: &StreamEnd,
 ) -> Result<Option<CompletedMessage>, CallError> {
     let Some((message_id, seq)) = find_message(cluster, stream).await? else { return Ok(None) };
-    let edit_request = |expected_version, payload: &[u8]| pb::EditRequest {
-        channel: stream.channel.clone(),
-        message_seq: u32::try_from(seq).unwrap_or(u32::MAX),
-        expected_version,
-        request_id: EDIT_REQUEST_ID.to_owned(),
-        payload: Bytes::copy_from_slice(payload),
-        change: pb::MessageChange::StreamEnd.into(),
-    };
-    // Webhooks report the end of a stream also if its message does not change.
-    let record_end = async || {
-        if cluster.feature_level() < LEVEL_MESSAGE_CHANGES {
-            Ok(())
-        } else {
-            cluster.call(edit_request(0, &[])).await.map(drop)
-        }
-    };
     for _ in 0..EDIT_ATTEMPTS_MAX {
         let request =
             pb::ReadRequest { channel: stream.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
@@ -107,7 +91,8 @@ async fn write_text(
         let stored = StoredMessage::read_all(&page.records).map_err(|_| CallError::Mismatch)?;
         let Some(&StoredMessage { timestamp_s, message, last_edit, .. }) = stored.first() else { return Ok(None) };
         if !is_streaming_message(&message) {
-            return record_end().await.map(|()| None);
+            record_end(cluster, stream, seq).await?;
+            return Ok(None);
         }
         let to_completed = |payload: &[u8], reply: Option<&pb::EditReply>| CompletedMessage {
             notice: reply.map(|reply| encode_notice(stream, message_id, seq, reply)),
@@ -121,17 +106,20 @@ async fn write_text(
         if version > 0 {
             // Repeat the last edit, which changes nothing. The response shows whether the node itself made it, and not
             // a backend.
-            let repeated = cluster.call(edit_request(version - 1, message.payload)).await?;
+            let repeated = cluster.call(edit_request(stream, seq, version - 1, message.payload)).await?;
             let own_edit = Some(&repeated).filter(|reply| reply.result() == EditResult::Done);
             if own_edit.is_none() || new_payload.is_none() {
                 return Ok(Some(to_completed(message.payload, own_edit)));
             }
         }
         let Some(new_payload) = new_payload else {
-            record_end().await?;
-            return Ok((!failed || has_content(message.payload)).then(|| to_completed(message.payload, None)));
+            record_end(cluster, stream, seq).await?;
+            if *failed && !has_content(message.payload) {
+                return Ok(None);
+            }
+            return Ok(Some(to_completed(message.payload, None)));
         };
-        let reply = cluster.call(edit_request(version, new_payload)).await?;
+        let reply = cluster.call(edit_request(stream, seq, version, new_payload)).await?;
         match reply.result() {
             EditResult::Done => return Ok(Some(to_completed(new_payload, Some(&reply)))),
             EditResult::Conflict => {}
@@ -139,6 +127,25 @@ async fn write_text(
         }
     }
     Ok(None)
+}
+
+fn edit_request(stream: &pb::StreamRef, seq: u64, expected_version: u32, payload: &[u8]) -> pb::EditRequest {
+    pb::EditRequest {
+        channel: stream.channel.clone(),
+        message_seq: u32::try_from(seq).unwrap_or(u32::MAX),
+        expected_version,
+        request_id: EDIT_REQUEST_ID.to_owned(),
+        payload: Bytes::copy_from_slice(payload),
+        change: pb::MessageChange::StreamEnd.into(),
+    }
+}
+
+/// Records the end of a stream whose message does not change, so that webhooks report it.
+async fn record_end(cluster: &ClusterDataClient, stream: &pb::StreamRef, seq: u64) -> Result<(), CallError> {
+    if cluster.feature_level() >= LEVEL_MESSAGE_CHANGES {
+        cluster.call(edit_request(stream, seq, 0, &[])).await?;
+    }
+    Ok(())
 }
 
 /// Id and sequence of the message with which `/message/send` started this stream. `None`: there is none.
@@ -165,7 +172,7 @@ async fn find_message(
         payload: None,
     };
     let seq = lookup(cluster, Kind::Stored(key)).await?.number;
-    Ok((seq > 0).then_some((message_id, seq)))
+    Ok(if seq == 0 { None } else { Some((message_id, seq)) })
 }
 
 /// Searches the channel for the message. That is needed when a later stream in another channel has the same
@@ -210,9 +217,15 @@ fn encode_notice(stream: &pb::StreamRef, message_id: MessageId, message_seq: u64
 /// Payload with this text as its `content`, and otherwise unchanged. `None`: the text is empty, the payload has no
 /// string `content`, or the result is too large.
 fn replace_content(payload: &[u8], text: &str) -> Option<Vec<u8>> {
-    let (before, after) = split_at_content(payload).filter(|_| !text.is_empty())?;
+    if text.is_empty() {
+        return None;
+    }
+    let (before, after) = split_at_content(payload)?;
     let payload = format!("{before}{}{after}", Value::from(text));
-    (payload.len() <= PAYLOAD_BYTES_MAX).then(|| payload.into_bytes())
+    if payload.len() > PAYLOAD_BYTES_MAX {
+        return None;
+    }
+    Some(payload.into_bytes())
 }
 
 /// Whether the `content` of a payload is more than the two quotes of an empty string.
@@ -230,8 +243,11 @@ fn split_at_content(payload: &[u8]) -> Option<(&str, &str)> {
     }
     let json = str::from_utf8(payload).ok().filter(|json| json.trim_start().starts_with('{'))?;
     let content = serde_json::from_str::<Payload<'_>>(json).ok()?.content.get();
+    if !content.starts_with('"') {
+        return None;
+    }
     // `content` is a part of `json`, so its address gives its position.
-    let start = content.as_ptr().addr().checked_sub(json.as_ptr().addr()).filter(|_| content.starts_with('"'))?;
+    let start = content.as_ptr().addr().checked_sub(json.as_ptr().addr())?;
     Some((json.get(..start)?, json.get(start + content.len()..)?))
 }
 

@@ -33,6 +33,12 @@ struct KeyState {
 }
 
 impl KeyState {
+    fn from_stored(mut row: EventKey) -> Self {
+        let text = std::mem::take(&mut row.text);
+        let piece_count = std::mem::take(&mut row.pieces);
+        Self { saved_bytes: text.len(), text, piece_count, row, ..Self::default() }
+    }
+
     /// Current row with the whole text.
     fn full_row(&self) -> EventKey {
         EventKey { text: self.text.clone(), ..self.row.clone() }
@@ -84,13 +90,14 @@ pub(super) struct StreamState {
 impl StreamState {
     /// Creates the state from the stored one.
     pub(super) fn from_stored(events: Events) -> Self {
-        let to_key_state = |mut row: EventKey| {
-            let text = std::mem::take(&mut row.text);
-            let piece_count = std::mem::take(&mut row.pieces);
-            KeyState { saved_bytes: text.len(), text, piece_count, row, ..KeyState::default() }
-        };
         let Events { revision, last_seq, keys, last_applied, .. } = events;
-        Self { revision, last_seq, keys: keys.into_iter().map(to_key_state).collect(), last_applied, resumed: false }
+        Self {
+            revision,
+            last_seq,
+            keys: keys.into_iter().map(KeyState::from_stored).collect(),
+            last_applied,
+            resumed: false,
+        }
     }
 
     /// State as readers see it.
@@ -273,7 +280,7 @@ impl StreamState {
         let mut keys = Vec::new();
         let mut pieces = Vec::new();
         for key in &self.keys {
-            let changed = (key.version != key.saved_version).then_some(&key.row);
+            let changed = if key.version == key.saved_version { None } else { Some(&key.row) };
             let row =
                 key_change.as_ref().map(|key_change| &key_change.row).filter(|row| row.key == key.row.key).or(changed);
             match row {

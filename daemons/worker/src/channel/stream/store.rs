@@ -40,17 +40,20 @@ async fn mark_in_other_channel(
     streams: &[pb::StreamRef],
     stored: &mut [StoredStream],
 ) -> Result<(), CallError> {
-    let other_key = |(key, stored): (&pb::StreamRef, &StoredStream)| {
-        let channel =
-            stored.stream_row.as_ref()?.channel.clone().filter(|channel| Some(channel) != key.channel.as_ref())?;
-        Some(pb::StreamRef { channel: Some(channel), client_msg_no: key.client_msg_no.clone() })
-    };
-    let others: Vec<(usize, pb::StreamRef)> =
-        streams.iter().zip(&*stored).enumerate().filter_map(|(index, pair)| Some((index, other_key(pair)?))).collect();
+    let mut indexes = Vec::new();
+    let mut others = Vec::new();
+    for (index, (key, stored)) in streams.iter().zip(&*stored).enumerate() {
+        if let Some(row) = &stored.stream_row
+            && row.channel.is_some()
+            && row.channel != key.channel
+        {
+            indexes.push(index);
+            others.push(pb::StreamRef { channel: row.channel.clone(), client_msg_no: key.client_msg_no.clone() });
+        }
+    }
     if others.is_empty() {
         return Ok(());
     }
-    let (indexes, others): (Vec<usize>, Vec<pb::StreamRef>) = others.into_iter().unzip();
     let is_running: HashMap<usize, bool> = indexes
         .into_iter()
         .zip(cluster.stream_events(others).await?.iter().map(|events| !events.all_keys_terminal()))

@@ -36,8 +36,11 @@ impl ActiveStream {
     fn next_save(&mut self, incarnation: Incarnation) -> &mut PendingSave {
         let pending = self.pending_save.take().unwrap_or_else(|| {
             let change = self.awaiting_save.as_ref().map(|(_, change)| change.clone());
-            let stream_row = (!self.is_row_stored && !self.in_other_channel)
-                .then(|| pb::StreamRow { channel: Some(self.channel_ref()), ..self.stream_row.clone() });
+            let stream_row = if self.is_row_stored || self.in_other_channel {
+                None
+            } else {
+                Some(pb::StreamRow { channel: Some(self.channel_ref()), ..self.stream_row.clone() })
+            };
             PendingSave {
                 event_count: self.unsaved.len(),
                 includes_awaiting_event: change.is_some(),
@@ -92,9 +95,9 @@ impl ActiveStream {
         let resumed = pending.save.resumed;
         let mut commands = vec![pb::Command { routing_id: self.channel.id.to_string(), change: Some(change) }];
         commands.extend(row.map(|row| row.put_command(&self.client_msg_no)));
-        commands.extend(
-            resumed.then(|| change_open_streams(pb::command::Change::Add, vec![self.client_msg_no.to_string()])),
-        );
+        if resumed {
+            commands.push(change_open_streams(pb::command::Change::Add, vec![self.client_msg_no.to_string()]));
+        }
         Some(commands)
     }
 

@@ -76,6 +76,12 @@ impl<C> Lookups<C> {
         Some(queries.into_iter().zip(responses))
     }
 
+    /// Contexts of all queries that are queued, in flight or waiting for a retry.
+    pub fn contexts(&self) -> impl Iterator<Item = &C> {
+        let in_flight = self.in_flight.iter().flat_map(|(_, queries)| queries);
+        self.queued.iter().chain(&self.to_retry).chain(in_flight).map(|(context, _)| context)
+    }
+
     /// Keeps a query for a retry.
     pub fn retry_later(&mut self, context: C, query: pb::Query) {
         self.to_retry.push((context, query));

@@ -12,6 +12,8 @@ use wk_proto::node::v1 as node;
 use wk_types::{Bucket, ConnId, Daemon, MessageId, Pool, ProcessAddr, Reason};
 use wk_worker::channel::handler::{ChannelWorker, Output, Rules};
 use wk_worker::channel::hooks::{BeforeSendConfig, Hook};
+use wk_worker::channel::registry::ChannelIndex;
+use wk_worker::channel::token::{InFlightId, LinkToken};
 use wk_worker::conversations::cluster::MemberHistory;
 use wk_worker::types::{PeerId, SenderInfo, SettleToken};
 
@@ -95,9 +97,8 @@ impl Process for ChannelProcess {
                 let history = MemberHistory { members: vec!["reader".into()], changes: Vec::new() };
                 self.worker.on_members_loaded(channel_index, epoch, Some(history), now);
             }
-            Packet::DeliverSettled(token) => {
-                self.worker.on_deliver_settled(ChannelWorker::token_to_slot(token).unwrap(), output);
-            }
+            Packet::DeliverSettled(message) => self.worker.on_deliver_settled(message, output),
+            Packet::InjectStaleIndexes => self.worker.inject_stale_indexes(),
             other => panic!("unexpected {other:?}"),
         }
     }
@@ -114,12 +115,15 @@ impl Process for ChannelProcess {
             match event {
                 LinkEvent::Item(sender, item) => self.worker.on_item(sender, item, now, output),
                 LinkEvent::Done(token) => {
-                    SettleToken::from_raw(token).into_iter().for_each(|token| output.settle(token))
+                    if let LinkToken::Response(settle_token) = LinkToken::from_raw(token) {
+                        output.settle(settle_token);
+                    }
                 }
                 LinkEvent::Refused(_) | LinkEvent::NewReceiver(_) => {}
             }
         }
         self.worker.flush(now, output);
+        self.worker.check_invariants();
         self.links.flush(network);
     }
 
@@ -142,15 +146,15 @@ impl Output for SimOutput<'_> {
     }
 
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, token: SettleToken) {
-        self.links.send_to_gateway(conn, Kind::Sendack, ack, token.to_raw());
+        self.links.send_to_gateway(conn, Kind::Sendack, ack, LinkToken::Response(token).to_raw());
     }
 
     fn refuse(&mut self, _: ConnId, _: MessageId, refusal: SendRefusal, token: SettleToken) {
         self.links.inbox(token).refuse(token.position(), refusal);
     }
 
-    fn send_deliver(&mut self, _: ProcessAddr, _: Bucket, _: &item::Deliver<'_>, _: RetainUntil, token: u64) {
-        self.reply_after(1, Packet::DeliverSettled(token));
+    fn send_deliver(&mut self, _: ProcessAddr, _: Bucket, _: &item::Deliver<'_>, _: RetainUntil, message: InFlightId) {
+        self.reply_after(1, Packet::DeliverSettled(message));
     }
 
     /// While there are faults, the hook is sometimes slow, and decides differently each time.
@@ -166,7 +170,7 @@ impl Output for SimOutput<'_> {
         self.network.send(self.links.pid, CLUSTER, Packet::Lookup(request_id, queries));
     }
 
-    fn load_members(&mut self, channel_index: usize, epoch: u32, _: pb::ListKey, _: Option<pb::Position>) {
+    fn load_members(&mut self, channel_index: ChannelIndex, epoch: u32, _: pb::ListKey, _: Option<pb::Position>) {
         self.reply_after(1, Packet::MembersLoaded(channel_index, epoch));
     }
 

@@ -73,3 +73,9 @@ fn run_depends_only_on_its_seed() {
         }
     }
 }
+
+#[test]
+#[should_panic(expected = "stale channel index in")]
+fn finds_an_injected_stale_index() {
+    Simulator::new(0, &mut Log::open(), false).with_stale_index().run();
+}

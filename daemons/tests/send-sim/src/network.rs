@@ -7,6 +7,8 @@ use bytes::Bytes;
 use wk_proto::cluster::v1 as pb;
 use wk_types::hash::mix;
 use wk_types::{ConnId, Reason};
+use wk_worker::channel::registry::ChannelIndex;
+use wk_worker::channel::token::InFlightId;
 use wk_worker::types::Now;
 
 use crate::links::LinkPacket;
@@ -64,8 +66,10 @@ pub(crate) enum Packet {
     ActivateReply(u64, bool),
     /// Id of a request to the hook, and whether the message is allowed.
     HookReply(u64, bool),
-    MembersLoaded(usize, u32),
-    DeliverSettled(u64),
+    MembersLoaded(ChannelIndex, u32),
+    DeliverSettled(InFlightId),
+    /// Injects a bug into a channel worker: the indexes of channels that its parts have stored become stale.
+    InjectStaleIndexes,
 }
 
 #[derive(Debug)]

@@ -34,6 +34,17 @@ impl Settings {
     }
 }
 
+/// Prints the seed of a run that panics, for example on a broken invariant.
+struct SeedReporter(u64);
+
+impl Drop for SeedReporter {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("WK_SIM_SEEDS={}: the run has panicked", self.0);
+        }
+    }
+}
+
 pub(crate) struct Simulator<'a> {
     settings: Settings,
     is_traced: bool,
@@ -43,6 +54,7 @@ pub(crate) struct Simulator<'a> {
     processes: BTreeMap<Pid, Box<dyn Process>>,
     last_pid: Pid,
     table: Table,
+    injects_stale_index: bool,
 }
 
 impl<'a> Simulator<'a> {
@@ -63,10 +75,17 @@ impl<'a> Simulator<'a> {
             processes: BTreeMap::new(),
             last_pid: 4,
             table: Table::default(),
+            injects_stale_index: false,
         }
     }
 
+    /// Makes the channel indexes of a worker stale while its first append is in flight.
+    pub(crate) fn with_stale_index(self) -> Self {
+        Self { injects_stale_index: true, ..self }
+    }
+
     pub(crate) fn run(mut self) -> History {
+        let _seed_reporter = SeedReporter(self.settings.seed);
         self.start_gateway(0);
         self.start_gateway(1);
         self.start_worker(Pool::User);
@@ -121,6 +140,10 @@ impl<'a> Simulator<'a> {
 
     fn deliver(&mut self, from: Pid, to: Pid, packet: Packet) {
         self.trace(format_args!("{from} -> {to}: {packet:?}"));
+        if self.injects_stale_index && matches!(packet, Packet::Append(..)) {
+            self.injects_stale_index = false;
+            self.deliver(from, from, Packet::InjectStaleIndexes);
+        }
         if to == CLUSTER {
             self.cluster.on_packet(from, packet, &mut self.network);
         } else if let Some(process) = self.processes.get_mut(&to) {

@@ -254,6 +254,11 @@ impl Buckets {
         }
     }
 
+    pub(super) fn check_invariants(&self, bucket: Bucket) {
+        let state = &self.states[usize::from(bucket.index())];
+        assert!(state.owned || state.phase == Phase::Closed, "a bucket that is not owned is closed");
+    }
+
     /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
     pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
         !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && state.is_busy())

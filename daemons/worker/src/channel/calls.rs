@@ -12,6 +12,7 @@ use wk_types::InstanceName;
 
 use super::activation::Activation;
 use super::executor::Control;
+use super::registry::ChannelIndex;
 use super::stream::completion::{self, CompletedMessage, StreamEnd};
 use super::stream::store::{self, StoredStream};
 use crate::conversations::cluster::{MemberHistory, read_member_history, read_members};
@@ -25,7 +26,7 @@ pub enum Call {
     /// Id of a lookup, and its queries.
     Lookup(usize, Vec<pb::Query>),
     /// Index and epoch of a channel, the key of its member list, and its oldest undelivered message.
-    LoadMembers(usize, u32, pb::ListKey, Option<pb::Position>),
+    LoadMembers(ChannelIndex, u32, pb::ListKey, Option<pb::Position>),
     /// Read of the list of system accounts.
     LoadSystemUids,
     /// Id of an append request, its number of channels, and their batches.
@@ -50,7 +51,7 @@ pub enum Reply {
     /// Id and responses; `None`: the whole lookup failed.
     Lookup(usize, Option<Vec<pb::QueryResult>>),
     /// Index and epoch of a channel, and its members; `None`: they cannot be read.
-    Members(usize, u32, Option<MemberHistory>),
+    Members(ChannelIndex, u32, Option<MemberHistory>),
     /// System accounts; `None`: they cannot be read.
     SystemUids(Option<Vec<String>>),
     /// Id of the request, and the reply or an error.

@@ -17,20 +17,24 @@ use std::collections::VecDeque;
 
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::report_broken_invariant;
 use wk_types::channel::strip_cmd_suffix;
 use wk_types::{ChannelKey, ChannelType};
 
-use super::handler::{ChannelWorker, Output};
-use super::permissions::{Kind, QueryContext};
+use super::append::AppendResult;
+use super::handler::{Output, Rules};
+use super::permissions::Permissions;
+use super::queries::{Queries, Subject, channel_ref};
+use super::registry::{ChannelIndex, ChannelRegistry};
 use super::state::Channel;
+use super::token::InFlightId;
 use crate::conversations::cluster::seq_to_u32;
 use crate::conversations::rules::{self, ConversationMode};
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
-use crate::types::Now;
 
 /// State of the conversations of the users whose uids are part of the channel id.
 #[derive(Debug, Default)]
-pub enum ConversationState {
+pub(super) enum ConversationState {
     /// Not queried yet.
     #[default]
     Unknown,
@@ -42,7 +46,7 @@ pub enum ConversationState {
 
 /// Conversations that are being queried or created.
 #[derive(Debug, Default)]
-pub struct PendingConversations {
+pub(super) struct PendingConversations {
     /// Sum of the users' row versions before the queries.
     row_version_sum: u32,
     /// Number of outstanding queries.
@@ -51,8 +55,8 @@ pub struct PendingConversations {
     missing_uids: Vec<Box<str>>,
     /// Only friends get this personal chat, and neither user is known to have it. An entry in an allow list creates it.
     lacks_friendship: bool,
-    /// Stored messages whose distribution waits for the conversations, as indexes in `Distribution::in_flight`.
-    waiting_messages: Vec<usize>,
+    /// Stored messages whose distribution waits for the conversations. `None`: an injected bug lets it continue.
+    waiting_messages: Vec<Option<InFlightId>>,
     /// Sequence before the first of these messages.
     read_seq: u32,
     /// The conversations are being created, or an attempt has failed and the next tick retries.
@@ -63,18 +67,44 @@ pub struct PendingConversations {
     has_deferred_once: bool,
 }
 
-/// Requests that create conversations.
+/// What has waited for the conversations of a channel, and continues.
 #[derive(Debug, Default)]
-pub struct ConversationRequests {
+pub(super) struct Resumed {
+    pub messages: Vec<Option<InFlightId>>,
+    pub append: Option<pb::ChannelAppended>,
+}
+
+/// Requests that create conversations.
+#[derive(Debug)]
+pub(super) struct Conversations {
+    mode: ConversationMode,
+    /// Allow lists of users are not checked.
+    person_allowlist_disabled: bool,
+    /// Messages create conversations: the configuration and the cluster allow it.
+    is_enabled: bool,
     /// Channels that wait for a request, each with the commands that create its conversations.
-    queued: VecDeque<(usize, Vec<pb::Command>)>,
+    queued: VecDeque<(ChannelIndex, Vec<pb::Command>)>,
     /// Channels of each request in flight.
-    in_flight: Slab<Vec<usize>>,
+    in_flight: Slab<Vec<ChannelIndex>>,
+    /// Channels whose conversations could not be created. The next tick tries again.
+    retries: Vec<ChannelIndex>,
 }
 
 impl ConversationState {
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self, Self::Ready(_))
+    }
+
+    pub(super) fn has_deferred_append(&self) -> bool {
+        matches!(self, Self::Pending(pending) if pending.deferred_append.is_some())
+    }
+
+    fn is_creating(&self) -> bool {
+        matches!(self, Self::Pending(pending) if pending.is_creating)
+    }
+
     /// True when a message waits for the conversations, or the cluster is creating them.
-    pub fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         matches!(self, Self::Pending(pending) if pending.is_creating || !pending.waiting_messages.is_empty()
             || pending.deferred_append.is_some())
     }
@@ -86,68 +116,80 @@ impl ConversationState {
         if pending.pending_queries > 0 || pending.has_deferred_once {
             return false;
         }
-        let first_new =
-            appended.message_seqs.iter().zip(&appended.duplicates).find(|(seq, duplicate)| **seq != 0 && !**duplicate);
-        let Some((first_seq, _)) = first_new else { return false };
+        let first_new_seq = AppendResult::decode_all(appended).find_map(|result| match result {
+            AppendResult::Stored(_, seq) => Some(seq),
+            AppendResult::Duplicate(..) | AppendResult::Refused | AppendResult::Importing => None,
+        });
+        let Some(first_seq) = first_new_seq else { return false };
         pending.read_seq = seq_to_u32(first_seq.saturating_sub(1));
         pending.deferred_append = Some(appended.clone());
         pending.has_deferred_once = true;
         true
     }
 
-    /// Holds back the cursor for a stored message until the conversations exist. `slot` is its index in
-    /// `Distribution::in_flight`. Returns false if the conversations exist already.
-    pub(super) fn block_cursor(&mut self, seq: u64, slot: usize) -> bool {
+    /// Holds back the cursor for a stored message until the conversations exist. Returns false if they exist already.
+    pub(super) fn block_cursor(&mut self, seq: u64, message: Option<InFlightId>) -> bool {
         let Self::Pending(pending) = self else { return false };
         let read_seq = seq_to_u32(seq.saturating_sub(1));
         pending.read_seq = if pending.waiting_messages.is_empty() { read_seq } else { pending.read_seq.min(read_seq) };
-        pending.waiting_messages.push(slot);
+        pending.waiting_messages.push(message);
         true
     }
 
     /// Forgets that the conversations exist, because a change of lists may have removed one.
-    pub fn invalidate(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         if matches!(self, Self::Ready(_)) {
             *self = Self::Unknown;
         }
     }
 }
 
-impl ChannelWorker {
-    /// Sets whether messages create conversations. The configuration and the cluster must both allow it.
-    pub fn set_creates_conversations(&mut self, enabled: bool) {
-        self.creates_conversations = enabled && self.rules.conversation_mode != ConversationMode::Off;
+impl Conversations {
+    pub(super) fn new(rules: &Rules) -> Self {
+        Self {
+            mode: rules.conversation_mode,
+            person_allowlist_disabled: rules.person_allowlist_disabled,
+            is_enabled: false,
+            queued: VecDeque::new(),
+            in_flight: Slab::new(),
+            retries: Vec::new(),
+        }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// Sets whether the cluster allows messages to create conversations.
+    pub(super) fn set_enabled(&mut self, enabled: bool) {
+        self.is_enabled = enabled && self.mode != ConversationMode::Off;
     }
 
     /// Queries the conversations of a channel that has a message to store, once for each version of its users' rows.
-    pub(super) fn query_conversations(&mut self, index: usize) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        // Until the system accounts are loaded, anybody may be one. An extra conversation is better than a hidden chat.
-        let is_system_account = |uid: &str| self.system_uids.as_ref().is_none_or(|uids| uids.contains(uid));
-        let skips_allowlist = self.rules.person_allowlist_disabled
-            || self.rules.conversation_mode == ConversationMode::Exact
-            || rules::has_system_account(&channel.key.id, is_system_account);
+    pub(super) fn query(&self, channel: &mut Channel, permissions: &Permissions, queries: &mut Queries) {
+        // If a user may be a system account, an extra conversation is better than a hidden chat.
+        let skips_allowlist = self.person_allowlist_disabled
+            || self.mode == ConversationMode::Exact
+            || rules::has_system_account(&channel.key.id, |uid| permissions.may_be_system_account(uid));
         // The sum also changes when a user becomes a system account.
         let row_version_sum = user_ids(&channel.key)
-            .fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(self.row_versions.get(uid)));
+            .fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(permissions.user_version(uid)));
         match channel.conversation_state {
             ConversationState::Pending(_) => return,
             ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
             ConversationState::Ready(_) | ConversationState::Unknown => {}
         }
-        let uids = rules::participants(channel.key.kind, &channel.key.id, self.rules.conversation_mode);
+        let uids = rules::participants(channel.key.kind, &channel.key.id, self.mode);
         if uids.is_empty() {
             channel.conversation_state = ConversationState::Ready(row_version_sum);
             return;
         }
-        let channel_ref =
-            pb::ChannelRef { id: strip_cmd_suffix(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+        let channel_ref = channel_ref(strip_cmd_suffix(&channel.key.id), channel.key.kind);
         for uid in &uids {
             let key = pb::ConversationKey { uid: (*uid).to_owned(), channel: Some(channel_ref.clone()) };
             let query = pb::Query { kind: Some(pb::query::Kind::Conversation(key)) };
-            self.lookups.enqueue(QueryContext::new(index, Kind::Conversation((*uid).into())), query);
+            queries.enqueue(channel.index, &mut channel.pending_queries, Subject::Conversation((*uid).into()), query);
         }
-        channel.pending_queries += u32::try_from(uids.len()).unwrap_or(0);
         channel.conversation_state = ConversationState::Pending(Box::new(PendingConversations {
             row_version_sum,
             pending_queries: uids.len(),
@@ -156,77 +198,87 @@ impl ChannelWorker {
         }));
     }
 
-    /// Creates missing conversations as soon as a message waits for them. If none are missing, lets the messages
-    /// continue.
-    pub(super) fn queue_conversation_request(&mut self, index: usize, now: Now, output: &mut impl Output) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
+    /// Creates missing conversations as soon as a message waits for them. If none are missing, returns what continues.
+    pub(super) fn advance(&mut self, channel: &mut Channel) -> Option<Resumed> {
+        let ConversationState::Pending(pending) = &mut channel.conversation_state else { return None };
         if pending.pending_queries > 0 || pending.is_creating {
-            return;
+            return None;
         }
         if pending.missing_uids.is_empty() {
-            self.finish_conversation_setup(index, true, now, output);
-        } else if !pending.waiting_messages.is_empty() || pending.deferred_append.is_some() {
+            return Some(self.finish(channel, true));
+        }
+        if !pending.waiting_messages.is_empty() || pending.deferred_append.is_some() {
             pending.is_creating = true;
-            let key = &channel.key;
             let mut commands = Vec::new();
             for uid in &pending.missing_uids {
-                commands.push(rules::first_message_command(uid, &key.id, key.kind, pending.read_seq));
+                commands.push(rules::first_message_command(uid, &channel.key.id, channel.key.kind, pending.read_seq));
             }
-            self.conversation_requests.queued.push_back((index, commands));
+            self.queued.push_back((channel.index, commands));
         }
+        None
     }
 
     /// Sends waiting requests while fewer than [`CONVERSATIONS_IN_FLIGHT`] are in flight.
-    pub(super) fn send_conversation_requests(&mut self, output: &mut impl Output) {
-        let ConversationRequests { queued, in_flight } = &mut self.conversation_requests;
-        while in_flight.len() < CONVERSATIONS_IN_FLIGHT && !queued.is_empty() {
-            let (indexes, commands): (_, Vec<_>) = queued.drain(..queued.len().min(CONVERSATION_BATCH_MAX)).unzip();
-            output.create_conversations(in_flight.insert(indexes), commands.into_iter().flatten().collect());
+    pub(super) fn send_requests(&mut self, output: &mut impl Output) {
+        while self.in_flight.len() < CONVERSATIONS_IN_FLIGHT && !self.queued.is_empty() {
+            let count = self.queued.len().min(CONVERSATION_BATCH_MAX);
+            let (indexes, commands): (_, Vec<_>) = self.queued.drain(..count).unzip();
+            output.create_conversations(self.in_flight.insert(indexes), commands.into_iter().flatten().collect());
         }
     }
 
-    /// Handles the result of a request. If `created` is false, the next tick retries, and the responses of all waiting
-    /// channels are sent although their conversations do not exist yet.
-    pub fn on_conversations_created(&mut self, request_id: usize, created: bool, now: Now, output: &mut impl Output) {
-        for index in self.conversation_requests.in_flight.try_remove(request_id).unwrap_or_default() {
-            self.finish_conversation_setup(index, created, now, output);
-        }
+    /// Ends a request, and returns the channels for [`Self::finish`]. After a failure, these include the channels that
+    /// wait for a later request.
+    pub(super) fn finish_request(&mut self, request_id: usize, created: bool) -> Vec<ChannelIndex> {
+        let Some(mut indexes) = self.in_flight.try_remove(request_id) else {
+            report_broken_invariant("each request for conversations gets one reply");
+            return Vec::new();
+        };
         if !created {
-            for (index, _) in std::mem::take(&mut self.conversation_requests.queued) {
-                self.finish_conversation_setup(index, false, now, output);
-            }
+            indexes.extend(self.queued.drain(..).map(|(index, _)| index));
         }
+        indexes
     }
 
-    fn finish_conversation_setup(&mut self, index: usize, created: bool, now: Now, output: &mut impl Output) {
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
-        let appended = pending.deferred_append.take();
-        if created {
-            let waiting_messages = std::mem::take(&mut pending.waiting_messages);
-            channel.conversation_state = ConversationState::Ready(pending.row_version_sum);
-            for slot in waiting_messages {
-                self.on_deliver_settled(slot, output);
-            }
-        } else {
-            self.conversation_retries.push(index);
+    /// Ends an attempt to create the conversations of a channel. If it has failed, the next tick retries, and only the
+    /// responses continue.
+    pub(super) fn finish(&mut self, channel: &mut Channel, created: bool) -> Resumed {
+        let ConversationState::Pending(pending) = &mut channel.conversation_state else {
+            report_broken_invariant("conversations are pending while they are created");
+            return Resumed::default();
+        };
+        let append = pending.deferred_append.take();
+        if !created {
+            self.retries.push(channel.index);
+            return Resumed { messages: Vec::new(), append };
         }
-        if let Some(appended) = appended {
-            self.on_stored(index, &appended, now, output);
-            self.channels.mark_dirty(index);
-        }
+        let messages = std::mem::take(&mut pending.waiting_messages);
+        channel.conversation_state = ConversationState::Ready(pending.row_version_sum);
+        Resumed { messages, append }
     }
 
     /// Retries conversations that could not be created.
-    pub(super) fn retry_conversations(&mut self) {
-        for index in std::mem::take(&mut self.conversation_retries) {
-            if let Some(ConversationState::Pending(pending)) =
-                self.channels.mark_dirty(index).map(|channel| &mut channel.conversation_state)
-            {
-                pending.is_creating = false;
+    pub(super) fn retry(&mut self, channels: &mut ChannelRegistry) {
+        for index in std::mem::take(&mut self.retries) {
+            let Some(mut channel) = channels.mark_dirty(index) else { continue };
+            match &mut channel.conversation_state {
+                ConversationState::Pending(pending) => pending.is_creating = false,
+                _ => report_broken_invariant("conversations are pending until their retry"),
             }
         }
+    }
+
+    pub(super) fn check_invariants(&self, channels: &ChannelRegistry) {
+        let queued = self.queued.iter().map(|(index, _)| index);
+        let in_flight = self.in_flight.iter().flat_map(|(_, indexes)| indexes);
+        let mut count = 0;
+        for index in queued.chain(in_flight).chain(&self.retries) {
+            let channel = channels.assert_loaded(*index, "a request for conversations");
+            assert!(channel.conversation_state.is_creating(), "a channel waits for its request for conversations");
+            count += 1;
+        }
+        let creating = channels.iter().filter(|channel| channel.conversation_state.is_creating());
+        assert_eq!(creating.count(), count, "a channel that creates conversations has one request or retry");
     }
 }
 
@@ -242,7 +294,9 @@ pub(super) fn user_ids(key: &ChannelKey) -> impl Iterator<Item = &str> {
 /// Records whether a user has the conversation. An error counts as yes, so that no message waits forever.
 pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: &pb::QueryResult) {
     let required_kinds = i32::from(rules::kinds_for_channel(&channel.key.id));
-    let ConversationState::Pending(pending) = &mut channel.conversation_state else { return };
+    let ConversationState::Pending(pending) = &mut channel.conversation_state else {
+        return report_broken_invariant("conversations are pending until their queries have ended");
+    };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
     match &response.conversation {
         _ if response.error.is_some() => {}

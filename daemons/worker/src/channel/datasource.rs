@@ -8,47 +8,160 @@ use std::collections::BTreeMap;
 
 use wk_link::item::{DatasourceOutcome, DatasourceRequest, DatasourceResponse};
 use wk_link::sender::Ticket;
-use wk_types::ChannelType;
 use wk_types::channel::strip_cmd_suffix;
+use wk_types::{ChannelType, Incarnation};
 
-use super::handler::{ChannelWorker, Output};
+use super::handler::Output;
 use super::hooks::Hook;
-use super::state::Verdict;
+use super::move_deadline::MoveDeadline;
+use super::registry::{ChannelIndex, ChannelRegistry};
+use super::state::Channel;
 use crate::limits::{
     DATASOURCE_NOT_FOUND_TTL_MS, DATASOURCE_REFRESH_MS, DATASOURCE_RETRY_DELAY_MS, DATASOURCE_TIMEOUT_MS,
 };
-use crate::lookups::DedupState;
 use crate::types::Now;
 
+/// Whether messages can be checked against the rows of their channel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowAvailability {
+    /// The rows are stored or not needed.
+    Available,
+    Loading,
+    Failed,
+}
+
 /// State of the backend's rows for a channel.
+#[derive(Debug, Default)]
+pub(super) struct DatasourceState(Phase);
+
+/// Times are monotonic ms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum DatasourceState {
+enum Phase {
     /// Not requested yet.
     #[default]
     Unknown,
     /// Requested, and messages wait.
     Loading,
-    /// Stored, or the backend has none. After this time, the rows are requested again, but messages do not wait for the
-    /// response. Unit: monotonic ms.
-    Loaded(u64),
-    /// The request failed, so messages are refused. The next attempt is after this time. Unit: monotonic ms.
-    Failed(u64),
+    /// Stored, or the backend has none.
+    Loaded { refresh_ms: u64 },
+    /// Requested again, but messages do not wait for the response.
+    Refreshing,
+    /// The request failed, so messages are refused.
+    Failed { retry_ms: u64 },
 }
 
 #[derive(Debug)]
 struct PendingRequest {
-    channel_index: usize,
-    deadline_ms: u64,
+    channel_index: ChannelIndex,
+    sent_ms: u64,
     ticket: Ticket,
 }
 
 /// Requests for rows.
 #[derive(Debug, Default)]
-pub struct DatasourceRequests {
+pub(super) struct Datasource {
+    is_enabled: bool,
+    /// Incarnation of this worker.
+    incarnation: Incarnation,
     last_request_id: u64,
+    /// Each counts among the pending queries of its channel.
     in_flight: BTreeMap<u64, PendingRequest>,
-    /// Channels whose rows the next flush requests.
-    queued: Vec<usize>,
+    /// Channels whose rows the running flush requests.
+    queued: Vec<ChannelIndex>,
+}
+
+impl Datasource {
+    pub(super) fn new(is_enabled: bool, incarnation: Incarnation) -> Self {
+        Self { is_enabled, incarnation, ..Self::default() }
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    /// Queues a request for the rows of a channel, if one is due.
+    pub(super) fn ensure_rows(&mut self, channel: &mut Channel, now: Now) -> RowAvailability {
+        if is_exempt_from_datasource(channel.key.kind) {
+            return RowAvailability::Available;
+        }
+        let DatasourceState(phase) = &mut channel.datasource_state;
+        let next = match *phase {
+            Phase::Unknown => Phase::Loading,
+            Phase::Loaded { refresh_ms } if refresh_ms <= now.mono_ms => Phase::Refreshing,
+            Phase::Failed { retry_ms } if retry_ms <= now.mono_ms => Phase::Loading,
+            unchanged => unchanged,
+        };
+        if next != *phase {
+            *phase = next;
+            self.queued.push(channel.index);
+        }
+        match next {
+            Phase::Loaded { .. } | Phase::Refreshing => RowAvailability::Available,
+            Phase::Unknown | Phase::Loading => RowAvailability::Loading,
+            Phase::Failed { .. } => RowAvailability::Failed,
+        }
+    }
+
+    /// Sends the queued requests.
+    pub(super) fn send_requests(&mut self, channels: &mut ChannelRegistry, now: Now, output: &mut impl Output) {
+        for channel_index in std::mem::take(&mut self.queued) {
+            let Some(mut channel) = channels.get_mut(channel_index) else { continue };
+            channel.pending_queries.begin();
+            self.last_request_id += 1;
+            let ticket = output.send_datasource_request(&DatasourceRequest {
+                request_id: self.last_request_id,
+                channel_type: channel.key.kind,
+                channel_id: strip_cmd_suffix(&channel.key.id),
+            });
+            self.in_flight.insert(self.last_request_id, PendingRequest { channel_index, sent_ms: now.mono_ms, ticket });
+        }
+    }
+
+    /// Handles the response to a request. Late and repeated responses are ignored.
+    pub(super) fn on_response(
+        &mut self,
+        response: &DatasourceResponse,
+        channels: &mut ChannelRegistry,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        if response.worker_incarnation == self.incarnation
+            && let Some(request) = self.in_flight.remove(&response.request_id)
+        {
+            finish_request(&request, response.outcome, channels, now, output);
+        }
+    }
+
+    /// Ends requests that have timed out, or that block a move of buckets. They count as failed.
+    pub(super) fn expire_requests(
+        &mut self,
+        channels: &mut ChannelRegistry,
+        move_deadline: &MoveDeadline,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        self.in_flight.retain(|_, request| {
+            let is_expired = request.sent_ms.saturating_add(DATASOURCE_TIMEOUT_MS) <= now.mono_ms
+                || move_deadline.is_overdue(channels, request.channel_index, request.sent_ms, now);
+            if is_expired {
+                finish_request(request, DatasourceOutcome::Failed, channels, now, output);
+            }
+            !is_expired
+        });
+    }
+
+    pub(super) fn check_invariants(&self, channels: &ChannelRegistry) {
+        assert!(self.queued.is_empty(), "the flush that queues a request to the datasource sends it");
+        for request in self.in_flight.values() {
+            let channel = channels.assert_loaded(request.channel_index, "a request to the datasource");
+            let is_waiting = matches!(channel.datasource_state.0, Phase::Loading | Phase::Refreshing);
+            assert!(is_waiting, "a channel waits for its request to the datasource");
+        }
+    }
 }
 
 /// True for channel types without backend rows: their members are on no list, or the API creates them itself.
@@ -56,108 +169,25 @@ fn is_exempt_from_datasource(channel_type: ChannelType) -> bool {
     matches!(channel_type, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP)
 }
 
-impl ChannelWorker {
-    /// Returns `None` if the rows of the channel are stored or not needed. Otherwise returns the verdict on the first
-    /// message in the queue, where `Some(None)` means that the message waits.
-    pub(super) fn datasource_verdict(&mut self, index: usize, now: Now) -> Option<Option<Verdict>> {
-        let front = self.channels.get(index)?.incoming.front()?;
-        if front.early_refusal.is_some() || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
-            return None;
+fn finish_request(
+    request: &PendingRequest,
+    outcome: DatasourceOutcome,
+    channels: &mut ChannelRegistry,
+    now: Now,
+    output: &mut impl Output,
+) {
+    output.settle_request(Hook::Backend, request.ticket);
+    let Some(mut channel) = channels.mark_dirty(request.channel_index) else { return };
+    channel.pending_queries.end();
+    let after = |ms: u64| now.mono_ms.saturating_add(ms);
+    let DatasourceState(phase) = &mut channel.datasource_state;
+    *phase = match (outcome, *phase) {
+        (DatasourceOutcome::Stored, _) => Phase::Loaded { refresh_ms: after(DATASOURCE_REFRESH_MS) },
+        (DatasourceOutcome::NotFound, _) => Phase::Loaded { refresh_ms: after(DATASOURCE_NOT_FOUND_TTL_MS) },
+        // The stored rows stay valid.
+        (DatasourceOutcome::Failed, Phase::Refreshing) => {
+            Phase::Loaded { refresh_ms: after(DATASOURCE_RETRY_DELAY_MS) }
         }
-        let is_expired = front.is_expired(now);
-        match self.refresh_datasource_state(index, now) {
-            DatasourceState::Loaded(_) => None,
-            DatasourceState::Failed(_) => Some(Some(Verdict::SYSTEM_ERROR)),
-            DatasourceState::Unknown | DatasourceState::Loading if is_expired => Some(Some(Verdict::SYSTEM_ERROR)),
-            DatasourceState::Unknown | DatasourceState::Loading => Some(None),
-        }
-    }
-
-    fn refresh_datasource_state(&mut self, index: usize, now: Now) -> DatasourceState {
-        let Some(channel) = self.channels.get_mut(index).filter(|channel| !is_exempt_from_datasource(channel.key.kind))
-        else {
-            return DatasourceState::Loaded(u64::MAX);
-        };
-        match channel.datasource_state {
-            DatasourceState::Loaded(due_ms) if due_ms <= now.mono_ms => {
-                // No further request until the response comes.
-                channel.datasource_state = DatasourceState::Loaded(u64::MAX);
-                self.datasource_requests.queued.push(index);
-            }
-            DatasourceState::Unknown => {
-                channel.datasource_state = DatasourceState::Loading;
-                self.datasource_requests.queued.push(index);
-            }
-            DatasourceState::Failed(due_ms) if due_ms <= now.mono_ms => {
-                channel.datasource_state = DatasourceState::Loading;
-                self.datasource_requests.queued.push(index);
-            }
-            DatasourceState::Loaded(_) | DatasourceState::Loading | DatasourceState::Failed(_) => {}
-        }
-        channel.datasource_state
-    }
-
-    /// Sends the requests for rows that were collected since the last flush.
-    pub(super) fn send_datasource_requests(&mut self, now: Now, output: &mut impl Output) {
-        for index in std::mem::take(&mut self.datasource_requests.queued) {
-            let Some(channel) = self.channels.get_mut(index) else { continue };
-            channel.pending_queries += 1;
-            self.datasource_requests.last_request_id += 1;
-            let request_id = self.datasource_requests.last_request_id;
-            let ticket = output.send_datasource_request(&DatasourceRequest {
-                request_id,
-                channel_type: channel.key.kind,
-                channel_id: strip_cmd_suffix(&channel.key.id),
-            });
-            self.datasource_requests.in_flight.insert(
-                request_id,
-                PendingRequest {
-                    channel_index: index,
-                    deadline_ms: now.mono_ms.saturating_add(DATASOURCE_TIMEOUT_MS),
-                    ticket,
-                },
-            );
-        }
-    }
-
-    /// Handles the response to a request for rows.
-    pub(super) fn on_datasource_response(&mut self, response: &DatasourceResponse, now: Now, output: &mut impl Output) {
-        if response.worker_incarnation == self.rules.incarnation
-            && let Some(request) = self.datasource_requests.in_flight.remove(&response.request_id)
-        {
-            output.settle_request(Hook::Backend, request.ticket);
-            self.apply_datasource_outcome(request.channel_index, response.outcome, now);
-        }
-    }
-
-    fn apply_datasource_outcome(&mut self, index: usize, outcome: DatasourceOutcome, now: Now) {
-        let Some(channel) = self.channels.mark_dirty(index) else { return };
-        channel.pending_queries = channel.pending_queries.saturating_sub(1);
-        let after = |ms: u64| now.mono_ms.saturating_add(ms);
-        channel.datasource_state = match (outcome, channel.datasource_state) {
-            (DatasourceOutcome::Stored, _) => DatasourceState::Loaded(after(DATASOURCE_REFRESH_MS)),
-            // The stored rows stay valid.
-            (DatasourceOutcome::Failed, DatasourceState::Loaded(_)) => {
-                DatasourceState::Loaded(after(DATASOURCE_RETRY_DELAY_MS))
-            }
-            (DatasourceOutcome::NotFound, _) => DatasourceState::Loaded(after(DATASOURCE_NOT_FOUND_TTL_MS)),
-            (DatasourceOutcome::Failed, _) => DatasourceState::Failed(after(DATASOURCE_RETRY_DELAY_MS)),
-        };
-    }
-
-    /// Ends requests that have timed out, or that block a move of buckets. They count as failed.
-    pub(super) fn expire_datasource_requests(&mut self, now: Now, output: &mut impl Output) {
-        let mut expired = Vec::new();
-        for (request_id, request) in &self.datasource_requests.in_flight {
-            let sent_ms = request.deadline_ms.saturating_sub(DATASOURCE_TIMEOUT_MS);
-            if request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, sent_ms, now) {
-                expired.push(*request_id);
-            }
-        }
-        for request_id in expired {
-            let Some(request) = self.datasource_requests.in_flight.remove(&request_id) else { continue };
-            output.settle_request(Hook::Backend, request.ticket);
-            self.apply_datasource_outcome(request.channel_index, DatasourceOutcome::Failed, now);
-        }
-    }
+        (DatasourceOutcome::Failed, _) => Phase::Failed { retry_ms: after(DATASOURCE_RETRY_DELAY_MS) },
+    };
 }

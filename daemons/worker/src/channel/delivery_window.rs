@@ -5,7 +5,7 @@ use crate::limits::{CHANNEL_RECEIVERS_IN_FLIGHT_MAX, DELIVERY_WINDOW_GROWTH_MS};
 
 /// Unsettled receivers of a channel's messages.
 #[derive(Debug, Default)]
-pub struct DeliveryWindow {
+pub(super) struct DeliveryWindow {
     receivers: u64,
     /// Receivers of earlier epochs, which have kept the window full for too long.
     overdue_receivers: u64,
@@ -22,7 +22,11 @@ impl DeliveryWindow {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.receivers == 0 && self.overdue_receivers == 0
+        self.unsettled_receivers() == 0
+    }
+
+    pub(super) fn unsettled_receivers(&self) -> u64 {
+        self.receivers + self.overdue_receivers
     }
 
     /// Adds the receivers of a message. Returns the epoch for [`Self::remove`].

@@ -20,6 +20,7 @@ use super::cursor_schedule::CursorScope;
 use super::handler::ChannelWorker;
 use super::output::Links;
 use super::stream::handler::Streams;
+use super::token::LinkToken;
 use crate::changes::members::MemberChange;
 use crate::changes::tracker::ChangeTracker;
 use crate::event_loop::{PendingCalls, PoolHandler};
@@ -29,7 +30,7 @@ use crate::metrics::ChannelMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
 use crate::state::PoolState;
-use crate::types::{Now, SenderInfo, SettleToken};
+use crate::types::{Now, SenderInfo};
 
 /// Control calls, and reports of activations.
 #[derive(Debug)]
@@ -130,7 +131,7 @@ impl PoolHandler for ChannelPool {
         }
         if !recovered_buckets(table, previous, Daemon::Worker(Pool::User)).is_empty() {
             // A user worker on the lost node may have changed rules of users without telling this worker.
-            self.worker.row_versions.bump_all();
+            self.worker.invalidate_users();
         }
         self.background.is_releasing_buckets = table.is_pool_draining(self.caller.instance.daemon);
         self.update_stream_ownership(table);
@@ -160,20 +161,19 @@ impl PoolHandler for ChannelPool {
 
     fn on_settled(&mut self, tokens: &[u64]) {
         for token in tokens {
-            if let Some(slot) = ChannelWorker::token_to_slot(*token) {
-                self.worker.on_deliver_settled(slot, &mut self.links);
-            } else if let Some(settle_token) = SettleToken::from_raw(*token) {
-                self.links.peers.settle(settle_token);
+            match LinkToken::from_raw(*token) {
+                LinkToken::Deliver(message) => self.worker.on_deliver_settled(message, &mut self.links),
+                LinkToken::Response(settle_token) => self.links.peers.settle(settle_token),
+                LinkToken::None => {}
             }
         }
     }
 
     fn on_lost(&mut self, lost_items: Vec<LostItem>) {
         for item in lost_items {
-            if item.kind == Kind::Deliver {
-                self.worker.on_deliver_lost(item);
-            } else {
-                self.on_settled(&[item.token]);
+            match LinkToken::from_raw(item.token) {
+                LinkToken::Deliver(message) => self.worker.on_deliver_lost(message, item),
+                LinkToken::Response(_) | LinkToken::None => self.on_settled(&[item.token]),
             }
         }
     }
@@ -215,7 +215,7 @@ impl PoolHandler for ChannelPool {
                 self.background.next_save_waiters.push(reply_tx);
             }
             // An error means that the caller has given up, which is harmless.
-            Control::ListTags(request, reply_tx) => drop(reply_tx.send(self.worker.channels.list_tags(&request, now))),
+            Control::ListTags(request, reply_tx) => drop(reply_tx.send(self.worker.list_tags(&request, now))),
             Control::ReadStreams(request, reply_tx) => drop(reply_tx.send(self.read_streams(request))),
             Control::ReloadSystemUids(reply_tx) => {
                 self.background.next_system_uids_waiters.push(reply_tx);
@@ -238,7 +238,7 @@ impl PoolHandler for ChannelPool {
             Reply::CursorsSaved(cursors, saved) => {
                 self.background.is_saving = false;
                 if saved {
-                    self.worker.buckets.mark_cursors_saved(&cursors);
+                    self.worker.mark_cursors_saved(&cursors);
                 }
                 notify_all(&mut self.background.save_waiters);
             }
@@ -267,7 +267,7 @@ impl PoolHandler for ChannelPool {
     }
 
     fn has_retries(&self) -> bool {
-        self.worker.appends.has_retries()
+        self.worker.has_append_retries()
     }
 
     fn on_retry_tick(&mut self, now: Now) {
@@ -300,7 +300,7 @@ impl PoolHandler for ChannelPool {
     }
 
     fn is_ready(&self) -> bool {
-        self.worker.buckets.are_all_open()
+        self.worker.are_all_buckets_open()
     }
 
     fn can_ack_epoch(&self, table: &Table) -> bool {
@@ -320,7 +320,7 @@ impl PoolHandler for ChannelPool {
 
     /// Saves the cursors of all settled messages.
     async fn finish(&mut self) {
-        let cursors = self.worker.buckets.unsaved_cursors(CursorScope::All);
+        let cursors = self.worker.unsaved_cursors(CursorScope::All);
         let in_flight = self.worker.in_flight();
         if !cursors.is_empty()
             && let Err(err) = self.caller.cluster.save_cursors(cursors).await
@@ -345,7 +345,7 @@ impl ChannelPool {
     }
 
     fn resume_journal_readers(&mut self) {
-        if !self.background.journal_waiters.is_empty() && self.worker.distribution.has_capacity() {
+        if !self.background.journal_waiters.is_empty() && self.worker.has_capacity() {
             notify_all(&mut self.background.journal_waiters);
         }
     }
@@ -382,7 +382,7 @@ impl ChannelPool {
         if self.background.is_saving {
             return;
         }
-        let cursors = self.worker.buckets.unsaved_cursors(scope);
+        let cursors = self.worker.unsaved_cursors(scope);
         if !cursors.is_empty() {
             self.background.is_saving = true;
             self.links.calls.push(Call::SaveCursors(cursors));
@@ -392,7 +392,7 @@ impl ChannelPool {
     fn save_due_cursors(&mut self, now: Now) {
         let is_appending = self.links.calls.iter().any(|call| matches!(call, Call::Append(..)));
         if !self.background.is_saving
-            && let Some(scope) = self.worker.distribution.cursor_schedule.take_due(now.mono_ms, is_appending)
+            && let Some(scope) = self.worker.take_due_cursor_save(now, is_appending)
         {
             self.save_cursors(scope);
         }

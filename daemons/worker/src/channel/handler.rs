@@ -1,36 +1,50 @@
 //! Decisions of the channel pool: no I/O, no clocks. Resulting actions go to an [`Output`].
 //!
+//! [`ChannelWorker`] only passes each event to the parts that it concerns. This file has the path of a message, and
+//! [`control`] has settings, ownership and cursors.
+//!
 //! In each round of the event loop, new messages are first queued in their channels. Then [`ChannelWorker::flush`]
 //! processes every channel that changed. It checks permissions (missing data is queried in one lookup), sends one
 //! append request for all channels that are ready, and distributes messages.
 
 use bytes::Bytes;
-use hashbrown::HashSet;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
-use wk_link::sender::Ticket;
+use wk_link::sender::{LostItem, Ticket};
 use wk_link::{Delivery, Kind, RetainUntil, SendRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
-use wk_types::{Bucket, ChannelKey, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr, Reason};
+use wk_types::{Bucket, ChannelKey, ConnId, Incarnation, MessageId, ProcessAddr, Reason};
 
-use super::append::AppendQueue;
+use super::append::Appends;
+use super::append::handler::AppendHandler;
 use super::buckets::Buckets;
-use super::conversation_setup::ConversationRequests;
-use super::datasource::DatasourceRequests;
+use super::conversation_setup::{Conversations, Resumed};
+use super::counters::Counts;
+use super::datasource::Datasource;
+use super::decide::DecisionHandler;
 use super::distribute::Distribution;
+use super::distribute::handler::DistributionHandler;
 use super::hooks::{BeforeSendConfig, Hook, Hooks};
-use super::move_deadline::BucketMove;
-use super::permissions::QueryContext;
-use super::refusals::Refusals;
-use super::registry::ChannelRegistry;
-use super::state::{DecidedMessage, EarlyRefusal, IncomingMessage, OutgoingMessage, Verdict};
-use super::throttle::ThrottleDecision;
+use super::move_deadline::MoveDeadline;
+use super::outgoing::OutgoingMessage;
+use super::ownership::OwnershipHandler;
+use super::permissions::Permissions;
+use super::queries::{Queries, QueryContext, Subject};
+use super::refusals::{RefusalHandler, Refusals};
+use super::registry::{ChannelIndex, ChannelMut, ChannelRegistry};
+use super::replays::DedupResult;
+use super::state::{EarlyRefusal, IncomingMessage};
+use super::stopped_shards::needs_stopped_shard;
+use super::token::InFlightId;
+use super::{conversation_setup, permissions};
+use crate::conversations::cluster::MemberHistory;
 use crate::conversations::rules::ConversationMode;
 use crate::fault::InjectedBug;
-use crate::lookups::{DedupState, Lookups};
-use crate::row_versions::RowVersions;
+use crate::lookups::DedupState;
 use crate::types::{Now, SenderInfo, SettleToken};
+
+mod control;
 
 /// Carries out decisions.
 pub trait Output {
@@ -49,15 +63,15 @@ pub trait Output {
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken);
     /// Settles the item of a message with a refusal.
     fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken);
-    /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `retain_until`
-    /// names.
+    /// Sends a Deliver to a push worker. [`ChannelWorker::on_deliver_settled`] gets `message` when the Deliver has
+    /// reached the state that `retain_until` names.
     fn send_deliver(
         &mut self,
         push_worker: ProcessAddr,
         bucket: Bucket,
         item: &item::Deliver<'_>,
         retain_until: RetainUntil,
-        token: u64,
+        message: InFlightId,
     );
     /// Sends an event to a push worker.
     fn send_event(&mut self, push_worker: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>);
@@ -74,7 +88,7 @@ pub trait Output {
     /// Reads all members of a list. The reply carries the same `channel_index` and `epoch`.
     fn load_members(
         &mut self,
-        channel_index: usize,
+        channel_index: ChannelIndex,
         epoch: u32,
         list: pb::ListKey,
         changes_after: Option<pb::Position>,
@@ -140,105 +154,53 @@ impl Default for Rules {
     }
 }
 
-/// Counters for metrics.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Counts {
-    /// Messages received.
-    pub received: u64,
-    /// Messages stored.
-    pub stored: u64,
-    /// Messages that were stored before.
-    pub duplicates: u64,
-    /// Messages refused.
-    pub refused: u64,
-    /// SENDs whose deadline has passed.
-    pub expired: u64,
-    /// Messages refused because their channel was throttled.
-    pub throttled: u64,
-    /// Append requests.
-    pub appends: u64,
-    /// Channel batches that were retried.
-    pub append_retries: u64,
-    /// Delivers sent.
-    pub delivers: u64,
-    /// Tags built.
-    pub tags_built: u64,
-    /// Queries to the cluster.
-    pub queries: u64,
-    /// Messages distributed from the journal after a start.
-    pub replayed: u64,
-    /// Channel batches refused because the cluster knows a newer owner.
-    pub fenced: u64,
-    /// Requests to hooks.
-    pub hook_requests: u64,
-    /// Hook requests that timed out.
-    pub hook_timeouts: u64,
-    /// Unreadable items: a bug of another daemon.
-    pub malformed: u64,
-}
-
-/// Amounts in memory, for metrics and bounds.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Sizes {
-    /// Channels in memory.
-    pub channels: usize,
-    /// Messages with Delivers in flight.
-    pub delivering: usize,
-    /// Bytes of messages that wait for distribution.
-    pub undistributed_bytes: usize,
-}
-
 /// State of a channel worker.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ChannelWorker {
-    pub(super) rules: Rules,
-    pub(super) channels: ChannelRegistry,
-    pub(super) buckets: Buckets,
-    pub(super) hooks: Hooks,
-    pub(super) datasource_requests: DatasourceRequests,
-    /// Versions of the rules of users.
-    pub(super) row_versions: RowVersions,
-    /// System accounts; `None`: not read yet.
-    pub(super) system_uids: Option<HashSet<Box<str>>>,
-    pub(super) appends: AppendQueue,
-    pub(super) refusals: Refusals,
-    pub(super) distribution: Distribution,
-    pub(super) lookups: Lookups<QueryContext>,
-    /// Channels whose members could not be read. The next tick tries again.
-    pub(super) member_retries: Vec<usize>,
-    /// Messages create conversations: the configuration and the cluster allow it.
-    pub(super) creates_conversations: bool,
-    /// The cluster can write the text of a stream into its message.
-    pub(super) completes_streams: bool,
-    pub(super) conversation_requests: ConversationRequests,
-    /// Channels whose conversations could not be created. The next tick tries again.
-    pub(super) conversation_retries: Vec<usize>,
-    /// Channels or users that are moving between workers.
-    pub(super) bucket_move: Option<BucketMove>,
-    pub(super) counts: Counts,
+    rules: Rules,
+    channels: ChannelRegistry,
+    parts: Parts,
+}
+
+/// All parts besides the channels. They are a struct of their own, so that a handler can borrow some of them while a
+/// channel is borrowed.
+#[derive(Debug)]
+struct Parts {
+    buckets: Buckets,
+    move_deadline: MoveDeadline,
+    queries: Queries,
+    permissions: Permissions,
+    datasource: Datasource,
+    hooks: Hooks,
+    refusals: Refusals,
+    appends: Appends,
+    conversations: Conversations,
+    distribution: Distribution,
+    counts: Counts,
 }
 
 impl ChannelWorker {
     /// A worker that owns no buckets yet.
     pub fn new(rules: Rules) -> Self {
-        Self { hooks: Hooks::new(rules.before_send.clone(), rules.plugins_required), rules, ..Self::default() }
+        let parts = Parts {
+            buckets: Buckets::default(),
+            move_deadline: MoveDeadline::default(),
+            queries: Queries::default(),
+            permissions: Permissions::new(rules.person_allowlist_disabled),
+            datasource: Datasource::new(rules.datasource_enabled, rules.incarnation),
+            hooks: Hooks::new(&rules),
+            refusals: Refusals::default(),
+            appends: Appends::new(&rules),
+            conversations: Conversations::new(&rules),
+            distribution: Distribution::new(&rules),
+            counts: Counts::default(),
+        };
+        Self { rules, channels: ChannelRegistry::default(), parts }
     }
 
-    /// Totals since the start.
-    pub fn counts(&self) -> Counts {
-        self.counts
-    }
-
-    pub fn sizes(&self) -> Sizes {
-        self.distribution.sizes(self.channels.iter().len())
-    }
-
-    /// Handles the first contact with a new incarnation of a sender. A user worker that has restarted may have lost
-    /// notices about changed rules of users, so cached permission data about users becomes stale.
-    pub fn on_new_sender(&mut self, sender: SenderInfo) {
-        if sender.daemon == Daemon::Worker(Pool::User) {
-            self.row_versions.bump_all();
-        }
+    fn ownership_handler(&mut self) -> OwnershipHandler<'_> {
+        let Parts { buckets, appends, queries, .. } = &mut self.parts;
+        OwnershipHandler { buckets, channels: &mut self.channels, appends, queries }
     }
 
     /// Handles one received item.
@@ -254,14 +216,13 @@ impl ChannelWorker {
             Kind::Pulled | Kind::Verdict | Kind::SendHook => {
                 let decoded = match delivery.kind {
                     Kind::Pulled => item::DatasourceResponse::decode(&delivery.body)
-                        .map(|item| self.on_datasource_response(&item, now, output)),
-                    Kind::Verdict => {
-                        item::HookResponse::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
-                    }
+                        .map(|item| self.parts.datasource.on_response(&item, &mut self.channels, now, output)),
+                    Kind::Verdict => item::HookResponse::decode(&delivery.body)
+                        .map(|item| self.parts.hooks.on_response(&item, &mut self.channels, output)),
                     _ => item::SendHook::decode(&delivery.body)
                         .map(|item| self.on_plugin_report(sender.incarnation, item.enabled)),
                 };
-                self.counts.malformed +=
+                self.parts.counts.malformed +=
                     u64::from(decoded.ok_or_report(Damaged::LinkItem, "item of the api or plugin host").is_none());
                 output.settle(settle_token);
             }
@@ -269,8 +230,8 @@ impl ChannelWorker {
                 match item::PersonRulesChanged::decode(&delivery.body)
                     .ok_or_report(Damaged::LinkItem, "change of rules")
                 {
-                    Some(item) => self.row_versions.bump(item.uid),
-                    None => self.counts.malformed += 1,
+                    Some(item) => self.parts.permissions.invalidate_user(item.uid),
+                    None => self.parts.counts.malformed += 1,
                 }
                 output.settle(settle_token);
             }
@@ -285,10 +246,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Sets whether the messages of streams get their whole text at the end. If so, clients without support for EVENTs
-    /// get such a message only when its text is complete.
-    pub fn set_completes_streams(&mut self, enabled: bool) {
-        self.completes_streams = enabled;
+    fn on_plugin_report(&mut self, host: Incarnation, enabled: bool) {
+        self.parts.hooks.on_plugin_report(host, enabled, &mut self.channels);
     }
 
     /// Adds an encoded [`item::EditNotice`] to the queue of its channel, behind earlier messages.
@@ -297,13 +256,26 @@ impl ChannelWorker {
     /// It cannot be read.
     pub(super) fn enqueue_edit_notice(&mut self, body: Bytes, now: Now) -> Result<(), DecodeError> {
         let notice = item::EditNotice::decode(&body)?;
-        let index = self.channels.get_or_insert(notice.channel_id, notice.channel_type, now.mono_ms);
-        self.enqueue(index, OutgoingMessage { kind: Kind::EditNotice, ..OutgoingMessage::new(body, now) });
+        let mut channel = self.channels.get_or_insert(notice.channel_id, notice.channel_type, now.mono_ms);
+        let outgoing = OutgoingMessage { kind: Kind::EditNotice, ..OutgoingMessage::new(body, now) };
+        self.parts.distribution.enqueue(&mut channel, outgoing);
         Ok(())
     }
 
+    /// Adds an event to the queue of its channel, behind earlier messages. `body`: an [`item::EventOut`] without
+    /// receivers.
+    pub(super) fn enqueue_event(&mut self, key: &ChannelKey, body: Bytes, now: Now) {
+        self.enqueue(key, OutgoingMessage { kind: Kind::EventOut, ..OutgoingMessage::new(body, now) }, now);
+    }
+
+    /// Adds a message to the distribution queue of its channel.
+    pub(super) fn enqueue(&mut self, key: &ChannelKey, outgoing: OutgoingMessage, now: Now) {
+        let mut channel = self.channels.get_or_insert(&key.id, key.kind, now.mono_ms);
+        self.parts.distribution.enqueue(&mut channel, outgoing);
+    }
+
     fn fail_malformed(&mut self, settle_token: SettleToken, output: &mut impl Output) {
-        self.counts.malformed += 1;
+        self.parts.counts.malformed += 1;
         output.fail(settle_token);
     }
 
@@ -314,127 +286,237 @@ impl ChannelWorker {
         now: Now,
         output: &mut impl Output,
     ) -> Result<(), DecodeError> {
+        let Parts { buckets, queries, hooks, counts, .. } = &mut self.parts;
         let (send, message, trailer) = item::ChannelSend::decode_with_message(&delivery.body)?;
-        let index = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
+        let mut channel = self.channels.get_or_insert(send.channel_id, send.channel_type, now.mono_ms);
         let mut incoming =
             IncomingMessage::new(settle_token, &send, delivery.body.slice_ref(message), delivery.attempt);
         if delivery.kind == Kind::RefusedSend {
             incoming.early_refusal = Some(EarlyRefusal::UserWorker(Reason::decode(trailer)?));
-        } else if self.hooks.is_enabled() {
-            self.init_hook_state(&mut incoming, &send, trailer);
+        } else if hooks.is_enabled() {
+            hooks.init_state(&mut incoming, &send, trailer);
         }
         output.trace_received(incoming.message_id);
-        self.counts.received += u64::from(!incoming.is_refused_by_user_worker());
+        counts.received += u64::from(!incoming.is_refused_by_user_worker());
         // Until the bucket is open, an append of its previous owner may still be on its way.
-        if incoming.dedup == DedupState::Pending
-            && self.channels.get(index).is_some_and(|channel| self.buckets.is_serving(channel.bucket))
-        {
-            self.query_duplicate(index, &incoming, &send.message);
+        if incoming.dedup == DedupState::Pending && buckets.is_serving(channel.bucket) {
+            queries.query_duplicate(&mut channel, &incoming, &send.message);
         }
-        if let Some(channel) = self.channels.mark_dirty(index) {
-            channel.has_new_replays |= incoming.needs_order_check();
-            channel.incoming.push_back(incoming);
-        }
+        channel.mark_dirty();
+        channel.has_new_replays |= incoming.needs_order_check();
+        channel.incoming.push_back(incoming);
         Ok(())
     }
 
     /// Processes all channels that changed since the last flush.
     pub fn flush(&mut self, now: Now, output: &mut impl Output) {
-        self.resume_refusals(now, output);
-        while let Some(dirty) = self.channels.take_dirty() {
+        let Self { channels, parts, .. } = self;
+        parts.refusal_handler().resume(channels, now, output);
+        while let Some(dirty) = channels.take_dirty() {
             for index in dirty {
-                if let Some(channel) = self.channels.get_mut(index) {
-                    channel.dirty = false;
-                    channel.mark_overtaken_replays();
+                if let Some(mut channel) = channels.get_mut(index) {
+                    channel.mark_clean();
+                    parts.process(&mut channel, now, output);
                 }
-                self.assign_verdicts(index, now, output);
-                self.distribute(index, now, output);
-                self.queue_conversation_request(index, now, output);
             }
         }
-        self.send_conversation_requests(output);
-        self.start_appends(output);
-        self.send_hook_requests(now, output);
-        self.send_datasource_requests(now, output);
-        self.send_lookups(output);
+        parts.conversations.send_requests(output);
+        parts.append_handler().start_appends(channels, output);
+        parts.hooks.send_requests(channels, &mut parts.counts, now, output);
+        parts.datasource.send_requests(channels, now, output);
+        parts.queries.send(&mut parts.counts, output);
     }
 
-    /// Gives verdicts to the messages of a channel, in order. Stops when permission data is missing.
-    fn assign_verdicts(&mut self, index: usize, now: Now, output: &mut impl Output) {
-        if self.refuse_if_stopped(index, now, output)
-            || !self.channels.get(index).is_some_and(|channel| self.buckets.is_open(channel.bucket))
-        {
-            return;
-        }
-        if self.creates_conversations
-            && self
-                .channels
-                .get(index)
-                .is_some_and(|channel| channel.incoming.iter().any(|message| !message.no_persist()))
-        {
-            self.query_conversations(index);
-        }
-        while let Some(settle_token) =
-            self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.settle_token)
-        {
-            output.begin_item(settle_token);
-            let verdict = match self.channels.get(index).map(|channel| channel.throttle_decision(now)) {
-                Some(ThrottleDecision::Pass) => self.next_verdict(index, now),
-                Some(ThrottleDecision::Refuse) => {
-                    self.counts.throttled += 1;
-                    Some(Verdict::Refuse(SendRefusal::for_error(pb::Code::Overloaded)))
+    /// Handles the responses to a lookup; `None`: the whole lookup failed, and the next tick retries it.
+    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::QueryResult>>) {
+        let mut dedup_results = Vec::new();
+        self.parts.queries.complete(request_id, responses, |context, response| match context {
+            QueryContext::Refusal(id) => self.parts.refusals.on_lookup_result(id, response),
+            QueryContext::Channel(index, subject) => {
+                let Some(mut channel) = self.channels.mark_dirty(index) else { return };
+                channel.pending_queries.end();
+                match subject {
+                    Subject::Permission(lookup) => permissions::apply_response(&mut channel, &lookup, &response),
+                    Subject::Conversation(uid) => conversation_setup::apply_response(&mut channel, &uid, &response),
+                    Subject::Dedup { message_id, by_payload } => {
+                        dedup_results.push(DedupResult::new(index, message_id, by_payload, &response));
+                    }
                 }
-                Some(ThrottleDecision::Wait) | None => None,
-            };
-            let Some(verdict) = verdict else { break };
-            let Some(channel) = self.channels.get_mut(index) else { break };
-            let Some(incoming) = channel.incoming.pop_front() else { break };
-            if verdict.is_allowed() {
-                channel.throttle.on_accepted();
-                channel.propose_unrecorded_refusals(now);
             }
-            self.enqueue_decided(index, DecidedMessage { incoming, verdict }, now, output);
+        });
+        dedup_results.sort_by_key(|result| (result.channel_index, result.message_id));
+        for results in dedup_results.chunk_by_mut(|a, b| a.channel_index == b.channel_index) {
+            if let Some(mut channel) = self.channels.get_mut(results[0].channel_index) {
+                channel.apply_dedup_results(results);
+            }
         }
-        output.end_item();
-        if self.hooks.is_enabled() {
-            self.let_api_messages_overtake(index, now, output);
+    }
+
+    /// Handles the reply to an append request; `Err`: the whole request failed with this code.
+    pub fn on_append_reply(
+        &mut self,
+        request_id: usize,
+        reply: Result<pb::AppendReply, pb::Code>,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        for (index, result) in self.parts.appends.finish_request(request_id, reply) {
+            let Some(mut channel) = self.channels.mark_dirty(index) else { continue };
+            match result {
+                Ok(appended) => self.parts.append_handler().on_stored(&mut channel, &appended, now, output),
+                Err(code) => {
+                    self.parts.append_handler().on_failed(&mut channel, code, now, output);
+                    if code == pb::Code::Fenced {
+                        let bucket = channel.bucket;
+                        self.ownership_handler().on_fenced(bucket, output);
+                    }
+                }
+            }
         }
-        self.advance_queue(index, now, output);
+    }
+
+    /// Handles the result of a request for conversations. If `created` is false, the next tick retries, and the
+    /// responses of all waiting channels are sent although their conversations do not exist yet.
+    pub fn on_conversations_created(&mut self, request_id: usize, created: bool, now: Now, output: &mut impl Output) {
+        for index in self.parts.conversations.finish_request(request_id, created) {
+            if let Some(mut channel) = self.channels.get_mut(index) {
+                let resumed = self.parts.conversations.finish(&mut channel, created);
+                self.parts.resume(&mut channel, resumed, now, output);
+            }
+        }
+    }
+
+    /// Handles the members of a channel; `None`: they could not be read, and the next tick tries again.
+    pub fn on_members_loaded(&mut self, index: ChannelIndex, epoch: u32, history: Option<MemberHistory>, now: Now) {
+        // A later read may have replaced this one, and the channel may be gone since.
+        if let Some(mut channel) = self.channels.get_mut_if_loaded(index) {
+            self.parts.distribution_handler().on_members_loaded(&mut channel, epoch, history, now);
+        }
+    }
+
+    /// Records that one Deliver of this message is settled.
+    pub fn on_deliver_settled(&mut self, message: InFlightId, output: &mut impl Output) {
+        self.parts.distribution_handler().on_deliver_settled(message, &mut self.channels, output);
+    }
+
+    /// Keeps a Deliver whose push worker or node is permanently gone, until its receivers have an owner again.
+    pub fn on_deliver_lost(&mut self, message: InFlightId, lost_item: LostItem) {
+        self.parts.distribution.on_deliver_lost(message, lost_item);
+    }
+
+    /// Resumes paused channels, until none is left or distribution has to pause again.
+    pub fn unblock_all(&mut self, now: Now, output: &mut impl Output) {
+        self.parts.distribution_handler().unblock_all(&mut self.channels, now, output);
+    }
+
+    /// Queues appends whose retry is due, and applies the deadlines of their messages.
+    pub(super) fn retry_appends(&mut self, now: Now, output: &mut impl Output) {
+        self.parts.append_handler().retry_appends(&mut self.channels, now, output);
     }
 
     /// Runs with each tick: retries lookups and appends, applies deadlines, frees memory.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
-        self.retry_lookups();
-        for index in std::mem::take(&mut self.member_retries) {
-            if let Some(channel) = self.channels.mark_dirty(index) {
-                channel.invalidate_receivers();
-            }
-        }
-        self.retry_conversations();
-        self.expire_hook_requests(now, output);
-        self.expire_datasource_requests(now, output);
-        self.retry_appends(now, output);
-        self.expire_queued(now, output);
-        self.expire_refusal_lookups(now);
+        let Self { rules, channels, parts } = self;
+        parts.queries.retry_failed(channels, &parts.permissions, &parts.refusals);
+        parts.distribution.retry_member_loads(channels);
+        parts.conversations.retry(channels);
+        parts.hooks.expire_requests(channels, &parts.move_deadline, &mut parts.counts, now, output);
+        parts.datasource.expire_requests(channels, &parts.move_deadline, now, output);
+        parts.append_handler().retry_appends(channels, now, output);
+        parts.append_handler().expire_queued(channels, now, output);
+        parts.refusals.expire_lookups(now);
         // The delivery window of a channel grows with time.
-        for index in self.channels.busy_where(|channel| !channel.outgoing.is_empty()) {
-            self.channels.mark_dirty(index);
+        for index in channels.busy_where(|channel| !channel.outgoing.is_empty()) {
+            channels.mark_dirty(index);
         }
-        self.unblock_all(now, output);
-        self.channels.sweep(&self.rules, now);
+        parts.distribution_handler().unblock_all(channels, now, output);
+        channels.sweep(rules, now);
     }
 
-    /// Channel of the oldest message that is not delivered yet, and the time for which it has waited. Unit: ms.
-    pub fn oldest_undelivered(&self, now: Now) -> Option<(&ChannelKey, u64)> {
-        let busy = self.channels.busy_where(|channel| !channel.outgoing.is_empty()).into_iter();
-        let queued = busy.filter_map(|index| Some((self.channels.get(index)?.outgoing.front()?.queued_ms, index)));
-        let (queued_ms, index) = queued.chain(self.distribution.undelivered()).min()?;
-        Some((&self.channels.get(index)?.key, now.mono_ms.saturating_sub(queued_ms)))
+    /// Checks the state of all parts. Tests call it between events; it visits every channel and every queued message.
+    ///
+    /// # Panics
+    /// If an invariant is broken.
+    pub fn check_invariants(&self) {
+        let Self { channels, parts, .. } = self;
+        channels.check_invariants();
+        parts.queries.check_invariants(channels, parts.refusals.len() + parts.datasource.in_flight_count());
+        parts.datasource.check_invariants(channels);
+        parts.hooks.check_invariants(channels);
+        parts.refusals.check_invariants(channels);
+        parts.appends.check_invariants(channels);
+        parts.conversations.check_invariants(channels);
+        parts.distribution.check_invariants(channels);
+        for channel in channels.iter() {
+            parts.buckets.check_invariants(channel.bucket);
+        }
     }
 
-    /// Number of messages that are accepted and not distributed. A graceful stop waits for them.
-    pub fn in_flight(&self) -> usize {
-        self.channels.message_count() + self.refusals.len() + self.sizes().delivering
+    /// Makes every index that a part has stored stale, to prove that tests would find one. No program calls this.
+    pub fn inject_stale_indexes(&mut self) {
+        self.channels.renew_generations();
+    }
+}
+
+impl Parts {
+    fn decision_handler(&mut self) -> DecisionHandler<'_> {
+        let Self { permissions, hooks, datasource, queries, counts, .. } = self;
+        DecisionHandler { permissions, hooks, datasource, queries, counts }
+    }
+
+    fn refusal_handler(&mut self) -> RefusalHandler<'_> {
+        let Self { refusals, queries, buckets, counts, .. } = self;
+        RefusalHandler { refusals, queries, buckets, counts }
+    }
+
+    fn append_handler(&mut self) -> AppendHandler<'_> {
+        let Self { appends, buckets, distribution, refusals, queries, counts, .. } = self;
+        AppendHandler { appends, buckets, distribution, refusals, queries, counts }
+    }
+
+    fn distribution_handler(&mut self) -> DistributionHandler<'_> {
+        let Self { distribution, buckets, counts, .. } = self;
+        DistributionHandler { distribution, buckets, counts }
+    }
+
+    /// Moves the messages of a channel through all stages, as far as they can go.
+    fn process(&mut self, channel: &mut ChannelMut<'_>, now: Now, output: &mut impl Output) {
+        channel.mark_overtaken_replays();
+        if needs_stopped_shard(channel, &self.buckets, &self.permissions, &self.conversations) {
+            self.append_handler().refuse_for_stopped_shard(channel, now, output);
+        } else if self.buckets.is_open(channel.bucket) {
+            self.decide_incoming(channel, now, output);
+            self.append_handler().advance_queue(channel, now, output);
+        }
+        self.distribution_handler().distribute(channel, now, output);
+        if let Some(resumed) = self.conversations.advance(channel) {
+            self.resume(channel, resumed, now, output);
+        }
+    }
+
+    /// Gives verdicts to the messages of a channel, in order. Stops at the first one that has to wait.
+    fn decide_incoming(&mut self, channel: &mut ChannelMut<'_>, now: Now, output: &mut impl Output) {
+        if self.conversations.is_enabled() && channel.incoming.iter().any(|message| !message.no_persist()) {
+            self.conversations.query(channel, &self.permissions, &mut self.queries);
+        }
+        while let Some(decided) = self.decision_handler().take_next(channel, now, output) {
+            self.refusal_handler().enqueue_decided(channel, decided, now, output);
+        }
+        output.end_item();
+        while let Some(decided) = self.hooks.take_overtaking(channel, &self.permissions) {
+            self.refusal_handler().enqueue_decided(channel, decided, now, output);
+        }
+    }
+
+    /// Continues with what has waited for the conversations of a channel.
+    fn resume(&mut self, channel: &mut ChannelMut<'_>, resumed: Resumed, now: Now, output: &mut impl Output) {
+        for message in resumed.messages.into_iter().flatten() {
+            self.distribution_handler().settle(message, Some(channel), output);
+        }
+        if let Some(appended) = resumed.append {
+            self.append_handler().on_stored(channel, &appended, now, output);
+            channel.mark_dirty();
+        }
     }
 }
 

@@ -19,7 +19,12 @@ use wk_types::hash::hash_payload;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, ConnId, Incarnation, Reason};
 
-use super::handler::{ChannelWorker, Output};
+use super::counters::Counts;
+use super::handler::{Output, Rules};
+use super::move_deadline::MoveDeadline;
+use super::permissions::{Permission, Permissions};
+use super::queries::Queries;
+use super::registry::{ChannelIndex, ChannelRegistry};
 use super::state::{Channel, DecidedMessage, IncomingMessage, Verdict};
 use crate::limits::{
     HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_FAILOVER_TIMEOUT_MS, PLUGIN_HOST_REPORTS_MAX, PLUGIN_TIMEOUT_MS,
@@ -71,7 +76,7 @@ enum HookProgress {
 
 /// State of the hooks for a message.
 #[derive(Debug)]
-pub struct HookState {
+pub(super) struct HookState {
     progress: HookProgress,
     /// Hash of the payload as the sender sent it.
     payload_hash: u64,
@@ -79,9 +84,10 @@ pub struct HookState {
     device: Box<[u8]>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct PendingRequest {
-    channel_index: usize,
+    /// Can be stale: the message may be refused, and its channel unloaded, before the hook responds.
+    channel_index: ChannelIndex,
     hook: Hook,
     sent_ms: u64,
     deadline_ms: u64,
@@ -90,8 +96,11 @@ struct PendingRequest {
 
 /// Hooks and their requests in flight.
 #[derive(Debug, Default)]
-pub struct Hooks {
+pub(super) struct Hooks {
+    /// Incarnation of this worker.
+    incarnation: Incarnation,
     backend: Option<BeforeSendConfig>,
+    plugins_required: bool,
     plugins_enabled: bool,
     plugin_host: PluginHostState,
     /// Plugin host of the serving node; 0: none runs. `None`: this node is alone, or there is no node table yet.
@@ -105,17 +114,23 @@ pub struct Hooks {
     /// Id of the last request.
     last_request_id: u64,
     in_flight: BTreeMap<u64, PendingRequest>,
-    /// Requests that the next flush sends: id, channel, hook.
-    queued: Vec<(u64, usize, Hook)>,
+    /// Requests that the running flush sends: id, channel, hook.
+    queued: Vec<(u64, ChannelIndex, Hook)>,
 }
 
 impl Hooks {
-    pub fn new(backend: Option<BeforeSendConfig>, plugins_enabled: bool) -> Self {
-        Self { backend, plugins_enabled, ..Self::default() }
+    pub(super) fn new(rules: &Rules) -> Self {
+        Self {
+            incarnation: rules.incarnation,
+            backend: rules.before_send.clone(),
+            plugins_required: rules.plugins_required,
+            plugins_enabled: rules.plugins_required,
+            ..Self::default()
+        }
     }
 
     /// True when a hook may want to see messages.
-    pub fn is_enabled(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         self.backend.is_some() || self.plugins_enabled
     }
 
@@ -153,6 +168,310 @@ impl Hooks {
                 HookDecision::Allow
             }
             _ => HookDecision::Refuse(Reason::SYSTEM_ERROR),
+        }
+    }
+
+    /// Sets whether a plugin wants to see messages.
+    fn set_plugins_enabled(&mut self, enabled: bool, channels: &mut ChannelRegistry) {
+        self.awaits_plugin = false;
+        self.plugin_host = PluginHostState::Ready;
+        self.plugins_enabled = enabled || self.plugins_required;
+        channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
+    }
+
+    /// Records whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was
+    /// already running when this worker started, messages wait until the host reports its plugins. Otherwise they could
+    /// bypass a plugin.
+    pub(super) fn set_plugin_host_running(&mut self, is_running: bool, channels: &mut ChannelRegistry, now: Now) {
+        self.plugin_host.on_table(is_running, now);
+        if self.plugin_host.is_waiting(now) {
+            self.plugins_enabled = true;
+        } else if !is_running && self.plugins_enabled {
+            self.set_plugins_enabled(false, channels);
+        }
+    }
+
+    /// Handles the report of a plugin host: whether a plugin wants to see messages.
+    pub(super) fn on_plugin_report(&mut self, host: Incarnation, enabled: bool, channels: &mut ChannelRegistry) {
+        if self.host_reports.len() >= PLUGIN_HOST_REPORTS_MAX {
+            self.host_reports.clear();
+        }
+        self.host_reports.insert(host, enabled);
+        if self.serving_host.is_none_or(|serving| serving == host) && (enabled || !self.awaits_plugin) {
+            self.set_plugins_enabled(enabled, channels);
+        }
+    }
+
+    /// Like [`Self::set_plugin_host_running`], in a cluster. `host` is the plugin host of the serving node; 0: none
+    /// runs. If a host with a plugin that checks messages ends, they wait for the next one. Without such a plugin
+    /// nothing waits.
+    pub(super) fn set_serving_plugin_host(
+        &mut self,
+        host: Incarnation,
+        channels: &mut ChannelRegistry,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        match self.serving_host.replace(host) {
+            None => return self.set_plugin_host_running(host != 0, channels, now),
+            Some(previous) if previous == host => return,
+            Some(_) => {}
+        }
+        if self.plugins_enabled {
+            if !self.plugin_host.is_waiting(now) {
+                self.plugin_host = PluginHostState::Waiting(now.mono_ms.saturating_add(PLUGIN_FAILOVER_TIMEOUT_MS));
+            }
+            self.awaits_plugin = true;
+            self.withdraw_plugin_requests(channels, output);
+        }
+        if let Some(enabled) = self.host_reports.get(&host).copied() {
+            self.on_plugin_report(host, enabled, channels);
+        }
+    }
+
+    /// Withdraws the requests to the previous plugin host, so that the next one is asked about their messages.
+    fn withdraw_plugin_requests(&mut self, channels: &mut ChannelRegistry, output: &mut impl Output) {
+        self.in_flight.retain(|request_id, request| {
+            if request.hook != Hook::Plugins {
+                return true;
+            }
+            output.settle_request(request.hook, request.ticket);
+            if let Some(mut channel) = channels.get_mut_if_loaded(request.channel_index) {
+                channel.mark_dirty();
+                for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(*request_id)) {
+                    incoming.hook_state_mut().progress = HookProgress::Next(Hook::Plugins);
+                }
+            }
+            false
+        });
+    }
+
+    /// Sets whether the log accepts changed messages with the hash of the original payload.
+    pub(super) fn set_stores_payload_hash(&mut self, enabled: bool) {
+        self.stores_payload_hash = enabled;
+    }
+
+    /// Prepares a new message for the hooks. If it may be a repetition, the log is searched for it first.
+    pub(super) fn init_state(&self, incoming: &mut IncomingMessage, send: &ChannelSend<'_>, device: &[u8]) {
+        if self.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
+            return;
+        }
+        let progress = HookProgress::Next(Hook::Backend);
+        let payload_hash = hash_payload(send.message.payload);
+        incoming.hook_state = Some(Box::new(HookState { progress, payload_hash, device: device.into() }));
+        if !incoming.no_persist() && !send.message.client_msg_no.is_empty() {
+            incoming.dedup = DedupState::Pending;
+        }
+    }
+
+    /// Verdict of the hooks on a message; `None` while a hook has still to be asked or to respond.
+    pub(super) fn verdict(&self, incoming: &IncomingMessage, channel_type: ChannelType) -> Option<Verdict> {
+        match self.progress(incoming, channel_type) {
+            HookProgress::Allowed => Some(incoming.verdict_if_allowed()),
+            HookProgress::Refused(reason) => Some(Verdict::Refuse(SendRefusal::new(reason))),
+            HookProgress::Next(_) | HookProgress::Pending(_) => None,
+        }
+    }
+
+    /// Takes the first message of a backend or plugin from behind a message that waits for a hook, if it can be
+    /// decided. A hook may send such a message before it responds, and would otherwise deadlock. The overtaking
+    /// messages stay in order among themselves.
+    pub(super) fn take_overtaking(&self, channel: &mut Channel, permissions: &Permissions) -> Option<DecidedMessage> {
+        if !self.is_enabled()
+            || !matches!(self.progress(channel.incoming.front()?, channel.key.kind), HookProgress::Pending(_))
+        {
+            return None;
+        }
+        let position = channel.incoming.iter().take(OVERTAKE_DEPTH_MAX).position(|incoming| incoming.conn.is_none())?;
+        let first = &channel.incoming[position];
+        let is_new =
+            first.early_refusal.is_none() && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
+        if !is_new || permissions.check(channel, first) != Permission::Granted {
+            return None;
+        }
+        let verdict = self.verdict(first, channel.key.kind)?;
+        channel.incoming.remove(position).map(|incoming| DecidedMessage { incoming, verdict })
+    }
+
+    /// Asks hooks about the first messages of a channel that pass the permission check.
+    pub(super) fn queue_requests(&mut self, channel: &mut Channel, permissions: &Permissions, queries: &mut Queries) {
+        let mut needs_permission_data = false;
+        for position in 0..channel.incoming.len().min(HOOK_REQUESTS_MAX) {
+            let incoming = &channel.incoming[position];
+            let HookProgress::Next(hook) = self.progress(incoming, channel.key.kind) else { continue };
+            if hook == Hook::Plugins && matches!(self.plugin_host, PluginHostState::Waiting(_)) {
+                continue;
+            }
+            if incoming.early_refusal.is_some()
+                || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..))
+            {
+                continue;
+            }
+            match permissions.check(channel, incoming) {
+                Permission::Granted => self.queue_request(channel, position, hook),
+                Permission::Unknown(_) => needs_permission_data = true,
+                Permission::Denied(_) => {}
+            }
+        }
+        if needs_permission_data {
+            permissions.prefetch(channel, queries);
+        }
+    }
+
+    fn queue_request(&mut self, channel: &mut Channel, position: usize, hook: Hook) {
+        let earlier = find_earlier_attempt(channel, position);
+        let incoming = &mut channel.incoming[position];
+        match earlier {
+            // The hook has not been asked about the earlier attempt yet. This repetition waits for that.
+            EarlierAttempt::Found(HookProgress::Next(_), _) => {}
+            EarlierAttempt::Found(progress, payload) => {
+                if incoming.decode_message().is_some_and(|message| *message.payload != *payload) {
+                    incoming.replace_payload(&payload, self.stores_payload_hash);
+                }
+                incoming.hook_state_mut().progress = progress;
+            }
+            EarlierAttempt::None => {
+                self.last_request_id += 1;
+                incoming.hook_state_mut().progress = HookProgress::Pending(self.last_request_id);
+                self.queued.push((self.last_request_id, channel.index, hook));
+            }
+        }
+    }
+
+    /// Sends the queued requests.
+    pub(super) fn send_requests(
+        &mut self,
+        channels: &mut ChannelRegistry,
+        counts: &mut Counts,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        for (request_id, index, hook) in std::mem::take(&mut self.queued) {
+            let Some(channel) = channels.get_mut(index) else { continue };
+            let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else {
+                // The message was refused later in this flush.
+                continue;
+            };
+            let Some(message) = incoming.decode_message() else { continue };
+            let deadline_ms = now.mono_ms.saturating_add(self.timeout_ms(hook));
+            let device =
+                incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
+            let channel_id =
+                external_id(channel.key.kind, &channel.key.id, &incoming.sender_channel_id, message.from_uid);
+            let request = HookRequest {
+                request_id,
+                deadline_ms,
+                conn: incoming.conn,
+                device,
+                channel_type: channel.key.kind,
+                channel_id,
+                message,
+            };
+            let ticket = output.send_hook_request(hook, &request);
+            counts.hook_requests += 1;
+            self.in_flight.insert(
+                request_id,
+                PendingRequest { channel_index: index, hook, sent_ms: now.mono_ms, deadline_ms, ticket },
+            );
+        }
+    }
+
+    /// Handles the response of a hook. Late and repeated responses are ignored.
+    pub(super) fn on_response(
+        &mut self,
+        verdict: &HookResponse<'_>,
+        channels: &mut ChannelRegistry,
+        output: &mut impl Output,
+    ) {
+        if verdict.worker_incarnation == self.incarnation
+            && let Some(request) = self.in_flight.remove(&verdict.request_id)
+        {
+            output.settle_request(request.hook, request.ticket);
+            self.apply_response(verdict.request_id, &request, verdict.decision, channels);
+        }
+    }
+
+    fn apply_response(
+        &self,
+        request_id: u64,
+        request: &PendingRequest,
+        decision: HookDecision<'_>,
+        channels: &mut ChannelRegistry,
+    ) {
+        // If the channel is gone, no message waits for the response.
+        let Some(mut channel) = channels.get_mut_if_loaded(request.channel_index) else { return };
+        channel.mark_dirty();
+        let next = match request.hook {
+            Hook::Backend => HookProgress::Next(Hook::Plugins),
+            Hook::Plugins => HookProgress::Allowed,
+        };
+        for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(request_id)) {
+            let progress = match decision {
+                HookDecision::Allow => next,
+                HookDecision::ReplacePayload(payload) if payload.len() <= PAYLOAD_BYTES_MAX => {
+                    incoming.replace_payload(payload, self.stores_payload_hash);
+                    next
+                }
+                // A message that is not sent must not look like success.
+                HookDecision::ReplacePayload(_) | HookDecision::Refuse(Reason::SUCCESS) => {
+                    HookProgress::Refused(Reason::SYSTEM_ERROR)
+                }
+                HookDecision::Refuse(reason) => HookProgress::Refused(reason),
+            };
+            incoming.hook_state_mut().progress = progress;
+        }
+    }
+
+    /// Ends hook requests that have timed out, or that block a move of buckets. Their messages get the default response
+    /// (`Hooks::default_response`).
+    pub(super) fn expire_requests(
+        &mut self,
+        channels: &mut ChannelRegistry,
+        move_deadline: &MoveDeadline,
+        counts: &mut Counts,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        if matches!(self.plugin_host, PluginHostState::Waiting(_)) && !self.plugin_host.is_waiting(now) {
+            tracing::warn!(
+                "the plugin host has not reported its plugins: until it does, messages bypass optional plugins"
+            );
+            self.set_plugins_enabled(false, channels);
+        }
+        let mut expired = Vec::new();
+        self.in_flight.retain(|request_id, request| {
+            let is_expired = request.deadline_ms <= now.mono_ms
+                || move_deadline.is_overdue(channels, request.channel_index, request.sent_ms, now);
+            if is_expired {
+                expired.push((*request_id, *request));
+            }
+            !is_expired
+        });
+        for (request_id, request) in expired {
+            counts.hook_timeouts += 1;
+            if request.deadline_ms > now.mono_ms {
+                tracing::debug!(request_id, "a message stops waiting for its hook, because buckets are moving");
+            } else if let Some(suppressed) = TIMEOUT_LOG_LIMITER.check() {
+                let who = if request.hook == Hook::Backend { "api" } else { "plugin host" };
+                tracing::error!(who, suppressed, "a hook request timed out: see the log of the process named in `who`");
+            }
+            output.settle_request(request.hook, request.ticket);
+            let default_response = self.default_response(request.hook);
+            self.apply_response(request_id, &request, default_response, channels);
+        }
+    }
+
+    pub(super) fn check_invariants(&self, channels: &ChannelRegistry) {
+        assert!(self.queued.is_empty(), "the flush that queues a request to a hook sends it");
+        for channel in channels.busy() {
+            for state in channel.incoming.iter().filter_map(|incoming| incoming.hook_state.as_ref()) {
+                if let HookProgress::Pending(request_id) = state.progress {
+                    let request = self.in_flight.get(&request_id);
+                    assert!(request.is_some(), "a message waits only for a request to a hook that is in flight");
+                    let is_current = request.is_some_and(|request| request.channel_index == channel.index);
+                    assert!(is_current, "stale channel index in a request to a hook");
+                }
+            }
         }
     }
 }
@@ -214,7 +533,7 @@ enum EarlierAttempt {
 }
 
 fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
-    let Some(candidate) = channel.incoming.get(position) else { return EarlierAttempt::None };
+    let candidate = &channel.incoming[position];
     let waiting = channel.incoming.iter().take(position).find(|earlier| earlier.is_duplicated_by(candidate));
     if let Some(earlier) = waiting {
         let progress = earlier.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
@@ -222,293 +541,4 @@ fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
     }
     let stored = channel.storing().find(|earlier| earlier.is_duplicated_by(candidate));
     stored.map_or(EarlierAttempt::None, |earlier| EarlierAttempt::Found(HookProgress::Allowed, earlier.payload()))
-}
-
-impl ChannelWorker {
-    /// Sets whether a plugin wants to see messages.
-    fn set_plugins_enabled(&mut self, enabled: bool) {
-        self.hooks.awaits_plugin = false;
-        self.hooks.plugin_host = PluginHostState::Ready;
-        self.hooks.plugins_enabled = enabled || self.rules.plugins_required;
-        self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
-    }
-
-    /// Records whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was
-    /// already running when this worker started, messages wait until the host reports its plugins. Otherwise they could
-    /// bypass a plugin.
-    pub fn set_plugin_host_running(&mut self, is_running: bool, now: Now) {
-        self.hooks.plugin_host.on_table(is_running, now);
-        if self.hooks.plugin_host.is_waiting(now) {
-            self.hooks.plugins_enabled = true;
-        } else if !is_running && self.hooks.plugins_enabled {
-            self.set_plugins_enabled(false);
-        }
-    }
-
-    /// Handles the report of a plugin host: whether a plugin wants to see messages.
-    pub(super) fn on_plugin_report(&mut self, host: Incarnation, enabled: bool) {
-        if self.hooks.host_reports.len() >= PLUGIN_HOST_REPORTS_MAX {
-            self.hooks.host_reports.clear();
-        }
-        self.hooks.host_reports.insert(host, enabled);
-        if self.hooks.serving_host.is_none_or(|serving| serving == host) && (enabled || !self.hooks.awaits_plugin) {
-            self.set_plugins_enabled(enabled);
-        }
-    }
-
-    /// Like [`Self::set_plugin_host_running`], in a cluster. `host` is the plugin host of the serving node; 0: none
-    /// runs. If a host with a plugin that checks messages ends, they wait for the next one. Without such a plugin
-    /// nothing waits.
-    pub fn set_serving_plugin_host(&mut self, host: Incarnation, now: Now, output: &mut impl Output) {
-        match self.hooks.serving_host.replace(host) {
-            None => return self.set_plugin_host_running(host != 0, now),
-            Some(previous) if previous == host => return,
-            Some(_) => {}
-        }
-        if self.hooks.plugins_enabled {
-            if !self.hooks.plugin_host.is_waiting(now) {
-                self.hooks.plugin_host =
-                    PluginHostState::Waiting(now.mono_ms.saturating_add(PLUGIN_FAILOVER_TIMEOUT_MS));
-            }
-            self.hooks.awaits_plugin = true;
-            self.withdraw_plugin_requests(output);
-        }
-        if let Some(enabled) = self.hooks.host_reports.get(&host).copied() {
-            self.on_plugin_report(host, enabled);
-        }
-    }
-
-    /// Withdraws the requests to the previous plugin host, so that the next one is asked about their messages.
-    fn withdraw_plugin_requests(&mut self, output: &mut impl Output) {
-        let Self { hooks, channels, .. } = self;
-        hooks.in_flight.retain(|request_id, request| {
-            if request.hook != Hook::Plugins {
-                return true;
-            }
-            output.settle_request(request.hook, request.ticket);
-            if let Some(channel) = channels.mark_dirty(request.channel_index) {
-                for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(*request_id)) {
-                    incoming.hook_state_mut().progress = HookProgress::Next(Hook::Plugins);
-                }
-            }
-            false
-        });
-    }
-
-    /// Sets whether the log accepts changed messages with the hash of the original payload.
-    pub fn set_stores_payload_hash(&mut self, enabled: bool) {
-        self.hooks.stores_payload_hash = enabled;
-    }
-
-    /// Prepares a new message for the hooks. If it may be a repetition, the log is searched for it first.
-    pub(super) fn init_hook_state(&self, incoming: &mut IncomingMessage, send: &ChannelSend<'_>, device: &[u8]) {
-        if self.hooks.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
-            return;
-        }
-        let progress = HookProgress::Next(Hook::Backend);
-        let payload_hash = hash_payload(send.message.payload);
-        incoming.hook_state = Some(Box::new(HookState { progress, payload_hash, device: device.into() }));
-        if !incoming.no_persist() && !send.message.client_msg_no.is_empty() {
-            incoming.dedup = DedupState::Pending;
-        }
-    }
-
-    /// Verdict of the hooks on the first message in the queue; `None` while a response is outstanding.
-    pub(super) fn hooks_verdict(&mut self, index: usize) -> Option<Verdict> {
-        let channel = self.channels.get(index)?;
-        let front = channel.incoming.front()?;
-        match self.hooks.progress(front, channel.key.kind) {
-            HookProgress::Allowed => Some(front.verdict_if_allowed()),
-            HookProgress::Refused(reason) => Some(Verdict::Refuse(SendRefusal::new(reason))),
-            HookProgress::Next(_) | HookProgress::Pending(_) => {
-                self.queue_hook_requests(index);
-                None
-            }
-        }
-    }
-
-    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a
-    /// message before it responds, and would otherwise deadlock. The overtaking messages stay in order among
-    /// themselves.
-    pub(super) fn let_api_messages_overtake(&mut self, index: usize, now: Now, output: &mut impl Output) {
-        let Some(channel) = self.channels.get(index) else { return };
-        let Some(front) = channel.incoming.front() else { return };
-        if !matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_)) {
-            return;
-        }
-        while let Some((position, verdict)) = self.first_api_message(index) {
-            let Some(channel) = self.channels.get_mut(index) else { return };
-            let Some(incoming) = channel.incoming.remove(position) else { return };
-            self.enqueue_decided(index, DecidedMessage { incoming, verdict }, now, output);
-        }
-    }
-
-    /// Queue position and verdict of the first message from a backend or plugin; `None` if it cannot be decided yet.
-    fn first_api_message(&self, index: usize) -> Option<(usize, Verdict)> {
-        let channel = self.channels.get(index)?;
-        let (position, first) = channel
-            .incoming
-            .iter()
-            .take(OVERTAKE_DEPTH_MAX)
-            .enumerate()
-            .find(|(_, incoming)| incoming.conn.is_none())?;
-        let is_new =
-            first.early_refusal.is_none() && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
-        if !is_new || self.check_permission(channel, first) != Some(Ok(Reason::SUCCESS)) {
-            return None;
-        }
-        match self.hooks.progress(first, channel.key.kind) {
-            HookProgress::Allowed => Some((position, first.verdict_if_allowed())),
-            HookProgress::Refused(reason) => Some((position, Verdict::Refuse(SendRefusal::new(reason)))),
-            HookProgress::Next(_) | HookProgress::Pending(_) => None,
-        }
-    }
-
-    /// Asks hooks about the first messages of a channel that pass the permission check.
-    fn queue_hook_requests(&mut self, index: usize) {
-        let Some(channel) = self.channels.get(index) else { return };
-        let mut due = Vec::new();
-        let mut needs_permission_data = false;
-        for (position, incoming) in channel.incoming.iter().take(HOOK_REQUESTS_MAX).enumerate() {
-            let HookProgress::Next(hook) = self.hooks.progress(incoming, channel.key.kind) else { continue };
-            if hook == Hook::Plugins && matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) {
-                continue;
-            }
-            if incoming.early_refusal.is_some()
-                || matches!(incoming.dedup, DedupState::Pending | DedupState::Stored(..))
-            {
-                continue;
-            }
-            match self.check_permission(channel, incoming) {
-                Some(Ok(Reason::SUCCESS)) => due.push((position, hook)),
-                Some(Err(_)) => needs_permission_data = true,
-                Some(Ok(_)) | None => {}
-            }
-        }
-        if needs_permission_data {
-            self.prefetch_permissions(index);
-        }
-        for (position, hook) in due {
-            self.queue_hook_request(index, position, hook);
-        }
-    }
-
-    fn queue_hook_request(&mut self, index: usize, position: usize, hook: Hook) {
-        let stores_payload_hash = self.hooks.stores_payload_hash;
-        let Some(channel) = self.channels.get_mut(index) else { return };
-        let earlier = find_earlier_attempt(channel, position);
-        let Some(incoming) = channel.incoming.get_mut(position) else { return };
-        match earlier {
-            // The hook has not been asked about the earlier attempt yet. This repetition waits for that.
-            EarlierAttempt::Found(HookProgress::Next(_), _) => {}
-            EarlierAttempt::Found(progress, payload) => {
-                if incoming.decode_message().is_some_and(|message| *message.payload != *payload) {
-                    incoming.replace_payload(&payload, stores_payload_hash);
-                }
-                incoming.hook_state_mut().progress = progress;
-            }
-            EarlierAttempt::None => {
-                self.hooks.last_request_id += 1;
-                incoming.hook_state_mut().progress = HookProgress::Pending(self.hooks.last_request_id);
-                self.hooks.queued.push((self.hooks.last_request_id, index, hook));
-            }
-        }
-    }
-
-    /// Sends the requests that were collected since the last flush.
-    pub(super) fn send_hook_requests(&mut self, now: Now, output: &mut impl Output) {
-        for (request_id, index, hook) in std::mem::take(&mut self.hooks.queued) {
-            let Some(channel) = self.channels.get(index) else { continue };
-            let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else {
-                continue;
-            };
-            let Some(message) = incoming.decode_message() else { continue };
-            let deadline_ms = now.mono_ms.saturating_add(self.hooks.timeout_ms(hook));
-            let device =
-                incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
-            let channel_id =
-                external_id(channel.key.kind, &channel.key.id, &incoming.sender_channel_id, message.from_uid);
-            let request = HookRequest {
-                request_id,
-                deadline_ms,
-                conn: incoming.conn,
-                device,
-                channel_type: channel.key.kind,
-                channel_id,
-                message,
-            };
-            let ticket = output.send_hook_request(hook, &request);
-            self.counts.hook_requests += 1;
-            self.hooks.in_flight.insert(
-                request_id,
-                PendingRequest { channel_index: index, hook, sent_ms: now.mono_ms, deadline_ms, ticket },
-            );
-        }
-    }
-
-    /// Handles the response of a hook. Late and repeated responses are ignored.
-    pub(super) fn on_hook_response(&mut self, verdict: &HookResponse<'_>, output: &mut impl Output) {
-        if verdict.worker_incarnation == self.rules.incarnation
-            && let Some(request) = self.hooks.in_flight.remove(&verdict.request_id)
-        {
-            output.settle_request(request.hook, request.ticket);
-            self.apply_hook_response(verdict.request_id, &request, verdict.decision);
-        }
-    }
-
-    fn apply_hook_response(&mut self, request_id: u64, request: &PendingRequest, decision: HookDecision<'_>) {
-        let stores_payload_hash = self.hooks.stores_payload_hash;
-        let Some(channel) = self.channels.mark_dirty(request.channel_index) else { return };
-        let next = match request.hook {
-            Hook::Backend => HookProgress::Next(Hook::Plugins),
-            Hook::Plugins => HookProgress::Allowed,
-        };
-        for incoming in channel.incoming.iter_mut().filter(|incoming| incoming.is_waiting_for(request_id)) {
-            let progress = match decision {
-                HookDecision::Allow => next,
-                HookDecision::ReplacePayload(payload) if payload.len() <= PAYLOAD_BYTES_MAX => {
-                    incoming.replace_payload(payload, stores_payload_hash);
-                    next
-                }
-                // A message that is not sent must not look like success.
-                HookDecision::ReplacePayload(_) | HookDecision::Refuse(Reason::SUCCESS) => {
-                    HookProgress::Refused(Reason::SYSTEM_ERROR)
-                }
-                HookDecision::Refuse(reason) => HookProgress::Refused(reason),
-            };
-            incoming.hook_state_mut().progress = progress;
-        }
-    }
-
-    /// Ends hook requests that have timed out, or that block a move of buckets. Their messages get the default response
-    /// (`Hooks::default_response`).
-    pub(super) fn expire_hook_requests(&mut self, now: Now, output: &mut impl Output) {
-        if matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) && !self.hooks.plugin_host.is_waiting(now) {
-            tracing::warn!(
-                "the plugin host has not reported its plugins: until it does, messages bypass optional plugins"
-            );
-            self.set_plugins_enabled(false);
-        }
-        let mut expired = Vec::new();
-        for (request_id, request) in &self.hooks.in_flight {
-            if request.deadline_ms <= now.mono_ms
-                || self.is_overdue_for_move(request.channel_index, request.sent_ms, now)
-            {
-                expired.push(*request_id);
-            }
-        }
-        for request_id in expired {
-            let Some(request) = self.hooks.in_flight.remove(&request_id) else { continue };
-            self.counts.hook_timeouts += 1;
-            if request.deadline_ms > now.mono_ms {
-                tracing::debug!(request_id, "a message stops waiting for its hook, because buckets are moving");
-            } else if let Some(suppressed) = TIMEOUT_LOG_LIMITER.check() {
-                let who = if request.hook == Hook::Backend { "api" } else { "plugin host" };
-                tracing::error!(who, suppressed, "a hook request timed out: see the log of the process named in `who`");
-            }
-            output.settle_request(request.hook, request.ticket);
-            let default_response = self.hooks.default_response(request.hook);
-            self.apply_hook_response(request_id, &request, default_response);
-        }
-    }
 }

@@ -8,14 +8,14 @@ use wk_link::routes::BucketSet;
 use wk_rpc::Table;
 use wk_types::{Bucket, Daemon, Pool};
 
-use super::handler::ChannelWorker;
+use super::registry::{ChannelIndex, ChannelRegistry};
 use super::state::Channel;
 use crate::limits::{MOVE_HOOK_TIMEOUT_MIN_MS, MOVE_HOOK_TIMEOUT_MS};
 use crate::types::Now;
 
 /// Move of buckets in progress.
 #[derive(Debug)]
-pub(super) struct BucketMove {
+struct BucketMove {
     channel_buckets: BucketSet,
     user_buckets: BucketSet,
     /// End of the time that the move waits for responses. Unit: monotonic ms.
@@ -40,9 +40,15 @@ impl BucketMove {
     }
 }
 
-impl ChannelWorker {
+#[derive(Debug, Default)]
+pub(super) struct MoveDeadline {
+    /// Channels or users that are moving between workers.
+    bucket_move: Option<BucketMove>,
+}
+
+impl MoveDeadline {
     /// Records the move that a node table shows, or its end.
-    pub fn track_move(&mut self, table: &Table, now: Now) {
+    pub(super) fn on_table(&mut self, table: &Table, now: Now) {
         let moving_buckets = |pool| BucketSet::from_fn(|bucket| table.is_bucket_moving(Daemon::Worker(pool), bucket));
         let channel_buckets = moving_buckets(Pool::Channel);
         let user_buckets = moving_buckets(Pool::User);
@@ -60,10 +66,16 @@ impl ChannelWorker {
 
     /// True when a move waits for the response to a request about this channel, and the time for this response has run
     /// out.
-    pub(super) fn is_overdue_for_move(&self, channel_index: usize, sent_ms: u64, now: Now) -> bool {
+    pub(super) fn is_overdue(
+        &self,
+        channels: &ChannelRegistry,
+        channel_index: ChannelIndex,
+        sent_ms: u64,
+        now: Now,
+    ) -> bool {
         let Some(bucket_move) = &self.bucket_move else { return false };
         bucket_move.deadline_ms <= now.mono_ms
             && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
-            && self.channels.get(channel_index).is_some_and(|channel| bucket_move.is_waiting_for(channel))
+            && channels.get_if_loaded(channel_index).is_some_and(|channel| bucket_move.is_waiting_for(channel))
     }
 }

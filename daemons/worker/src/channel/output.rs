@@ -11,6 +11,8 @@ use wk_types::{Bucket, ConnId, MessageId, ProcessAddr};
 use super::calls::Call;
 use super::handler::Output;
 use super::hooks::Hook;
+use super::registry::ChannelIndex;
+use super::token::{InFlightId, LinkToken};
 use crate::lazy_links::LazyLinks;
 use crate::peers::Peers;
 use crate::types::SettleToken;
@@ -53,11 +55,12 @@ impl Links {
     }
 
     fn push_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
+        let token = LinkToken::Response(settle_token).to_raw();
         if !conn.is_none() {
-            self.gateways.push_to_conn(conn, sendack_item(self.encoder.encode(ack)), settle_token.to_raw());
+            self.gateways.push_to_conn(conn, sendack_item(self.encoder.encode(ack)), token);
         } else if let Some(api) = self.peers.sender_addr(settle_token) {
             let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
-            self.apis.push_to(api, sendack_item(body), settle_token.to_raw());
+            self.apis.push_to(api, sendack_item(body), token);
         }
     }
 
@@ -114,10 +117,11 @@ impl Output for Links {
         bucket: Bucket,
         deliver: &item::Deliver<'_>,
         retain_until: RetainUntil,
-        token: u64,
+        message: InFlightId,
     ) {
         trace::record_partial(Step::Distributed, deliver.message.message_id, deliver.receivers.len().into());
         let body = self.encoder.encode(deliver);
+        let token = LinkToken::Deliver(message).to_raw();
         self.push_workers.push_to(push_worker, Outgoing { bucket, kind: Kind::Deliver, body, retain_until }, token);
     }
 
@@ -126,7 +130,7 @@ impl Output for Links {
         self.push_workers.push_to(
             push_worker,
             Outgoing { bucket, kind: Kind::EventOut, body, retain_until: RetainUntil::Received },
-            0,
+            LinkToken::None.to_raw(),
         );
     }
 
@@ -135,7 +139,7 @@ impl Output for Links {
         self.push_workers.push_to(
             push_worker,
             Outgoing { bucket, kind: Kind::EditNotice, body, retain_until: RetainUntil::Received },
-            0,
+            LinkToken::None.to_raw(),
         );
     }
 
@@ -145,7 +149,7 @@ impl Output for Links {
         links.push_to(
             if hook == Hook::Plugins { links.serving_addr() } else { LOCAL_API },
             Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, retain_until: RetainUntil::Settled },
-            0,
+            LinkToken::None.to_raw(),
         )
     }
 
@@ -154,7 +158,7 @@ impl Output for Links {
         self.apis.push_to(
             LOCAL_API,
             Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, retain_until: RetainUntil::Settled },
-            0,
+            LinkToken::None.to_raw(),
         )
     }
 
@@ -169,7 +173,7 @@ impl Output for Links {
 
     fn load_members(
         &mut self,
-        channel_index: usize,
+        channel_index: ChannelIndex,
         epoch: u32,
         list: pb::ListKey,
         changes_after: Option<pb::Position>,

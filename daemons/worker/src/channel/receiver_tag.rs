@@ -4,15 +4,18 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use hashbrown::HashMap;
 use wk_link::item::Receivers;
 use wk_rpc::Table;
 use wk_types::channel::SYSTEM_UID;
 use wk_types::{BUCKETS, Bucket, Daemon, Pool, ProcessAddr};
 
-use super::state::MemberDelta;
 use crate::limits::RECEIVERS_PER_DELIVER;
 
 const PUSH_POOL: Daemon = Daemon::Worker(Pool::Push);
+
+/// Last change of membership of each user: true if the user joined, false if the user left.
+pub type MemberDelta = HashMap<Box<str>, bool>;
 
 /// Push worker of each bucket.
 #[derive(Debug, Clone)]

@@ -15,29 +15,38 @@ use wk_proto::cluster::v1::{self as pb, Code};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
 use wk_types::{MessageId, MessageSeq, Reason};
 
-use super::handler::{ChannelWorker, Counts, Output};
+use super::buckets::Buckets;
+use super::counters::Counts;
+use super::handler::Output;
 use super::outcome::SendState;
-use super::permissions::{Kind, QueryContext, stored_query};
+use super::queries::Queries;
+use super::registry::{ChannelIndex, ChannelRegistry};
 use super::state::{Channel, DecidedMessage, IncomingMessage, PendingRefusal, Verdict};
-use crate::limits::{LOG_GRACE_MS, RETRY_DEADLINE_MS, UNRECORDED_REFUSALS_MAX};
+use crate::limits::{BATCH_REFUSALS_MAX, LOG_GRACE_MS, RETRY_DEADLINE_MS, UNRECORDED_REFUSALS_MAX};
 use crate::lookups::DedupState;
 use crate::types::Now;
 
 mod compat;
 
+/// Names a refusal that waits for a lookup.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RefusalId(u64);
+
 /// Refusals that wait for a lookup. They do not hold up their channels.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    lookups: BTreeMap<u64, RefusalLookup>,
-    last_lookup_id: u64,
+    /// Each counts among the pending queries of its channel.
+    lookups: BTreeMap<RefusalId, RefusalLookup>,
+    last_lookup_id: RefusalId,
     /// Results for the next flush.
-    results: Vec<(u64, pb::QueryResult)>,
+    results: Vec<(RefusalId, pb::QueryResult)>,
+    /// `None`: the log records refusals.
     recent: Option<compat::RecentRefusals>,
 }
 
 #[derive(Debug)]
 struct RefusalLookup {
-    channel_index: usize,
+    channel_index: ChannelIndex,
     message: IncomingMessage,
     pending: PendingRefusal,
     next: AfterLookup,
@@ -55,12 +64,43 @@ impl Refusals {
         self.lookups.len()
     }
 
-    pub(super) fn is_waiting_for(&self, lookup_id: u64) -> bool {
+    pub(super) fn is_waiting_for(&self, lookup_id: RefusalId) -> bool {
         self.lookups.contains_key(&lookup_id)
     }
 
-    pub(super) fn on_lookup_result(&mut self, lookup_id: u64, result: pb::QueryResult) {
+    pub(super) fn on_lookup_result(&mut self, lookup_id: RefusalId, result: pb::QueryResult) {
         self.results.push((lookup_id, result));
+    }
+
+    /// Lets the lookups of overdue refusals fail.
+    pub(super) fn expire_lookups(&mut self, now: Now) {
+        for (lookup_id, lookup) in &self.lookups {
+            if lookup.pending.is_overdue(now) {
+                let timeout = pb::QueryResult { error: Some(pb::Error::default()), ..pb::QueryResult::default() };
+                self.results.push((*lookup_id, timeout));
+            }
+        }
+    }
+
+    /// Sets whether the log accepts proposed refusals.
+    pub(super) fn set_log_records_refusals(&mut self, enabled: bool) {
+        if enabled {
+            self.recent = None;
+        } else {
+            self.recent.get_or_insert_default();
+        }
+    }
+
+    /// Number of proposed refusals that one append may have.
+    pub(super) fn batch_refusals_max(&self) -> usize {
+        if self.recent.is_some() { 0 } else { BATCH_REFUSALS_MAX }
+    }
+
+    pub(super) fn check_invariants(&self, channels: &ChannelRegistry) {
+        for lookup in self.lookups.values() {
+            let channel = channels.assert_loaded(lookup.channel_index, "a refusal");
+            assert!(!channel.pending_queries.is_empty(), "the lookup of a refusal is counted in its channel");
+        }
     }
 }
 
@@ -70,6 +110,16 @@ impl IncomingMessage {
             let ack = Sendack { message_id: self.message_id, stored_id, message_seq, reason: Reason::SUCCESS };
             output.send_sendack(self.conn, &ack, self.settle_token);
         }
+    }
+
+    /// Settles the item of a message whose response has to wait. Otherwise its senders could not remove later items
+    /// from their outboxes, and would soon stop sending. Returns false if it was settled before.
+    pub(super) fn release(&mut self, output: &mut impl Output) -> bool {
+        let is_unsettled = self.outcome.release();
+        if is_unsettled {
+            output.settle(self.settle_token);
+        }
+        is_unsettled
     }
 
     /// Sends a refusal that is final.
@@ -99,34 +149,30 @@ impl IncomingMessage {
     }
 }
 
-impl Channel {
-    /// Call this before a message is queued to be stored. Otherwise a late copy of an earlier one could follow it.
-    pub(super) fn propose_unrecorded_refusals(&mut self, now: Now) {
-        let deadline_ms = now.mono_ms + millis(SEND_DEADLINE);
-        for (incoming, refusal) in std::mem::take(&mut self.unrecorded_refusals) {
-            let verdict = Verdict::ProposeRefusal(PendingRefusal { refusal, deadline_ms });
-            self.append_queue.push_back(DecidedMessage { incoming, verdict });
-        }
-    }
+/// Decides how a message is refused.
+pub(super) struct RefusalHandler<'a> {
+    pub refusals: &'a mut Refusals,
+    pub queries: &'a mut Queries,
+    pub buckets: &'a Buckets,
+    pub counts: &'a mut Counts,
 }
 
-impl ChannelWorker {
+impl RefusalHandler<'_> {
     /// Adds a message to the queue for appends, or begins its refusal.
     pub(super) fn enqueue_decided(
         &mut self,
-        index: usize,
+        channel: &mut Channel,
         decided: DecidedMessage,
         now: Now,
         output: &mut impl Output,
     ) {
         let DecidedMessage { incoming, verdict } = decided;
-        let Some(channel) = self.channels.get_mut(index) else { return };
         match self.refusals.recent.as_ref().map_or(verdict, |recent| recent.resolve(&incoming, verdict)) {
-            Verdict::Refuse(refusal) => self.begin_refusal(index, incoming, refusal, now, output),
+            Verdict::Refuse(refusal) => self.begin_refusal(channel, incoming, refusal, now, output),
             Verdict::ProposeRefusal(pending)
                 if pending.is_overdue(now) || self.buckets.refuses_messages(channel.bucket) =>
             {
-                self.on_log_unavailable(index, incoming, pending.refusal, output);
+                self.on_log_unavailable(channel, incoming, pending.refusal, output);
             }
             verdict => channel.append_queue.push_back(DecidedMessage { incoming, verdict }),
         }
@@ -134,7 +180,7 @@ impl ChannelWorker {
 
     fn begin_refusal(
         &mut self,
-        index: usize,
+        channel: &mut Channel,
         mut message: IncomingMessage,
         refusal: SendRefusal,
         now: Now,
@@ -144,13 +190,12 @@ impl ChannelWorker {
             self.counts.duplicates += 1;
             return message.acknowledge(id, seq, output);
         }
-        let Some(channel) = self.channels.get_mut(index) else { return };
         let refusal = message.early_refusal.map_or(refusal, |early| early.to_refusal());
         if let Some(recent) = &mut self.refusals.recent {
             recent.record(&message, refusal);
         }
         if message.no_persist() || self.buckets.refuses_messages(channel.bucket) {
-            return self.on_log_unavailable(index, message, refusal, output);
+            return self.on_log_unavailable(channel, message, refusal, output);
         }
         // A lookup could miss an append that has not ended, be it this worker's or its predecessor's.
         let follows_own_attempt =
@@ -162,11 +207,11 @@ impl ChannelWorker {
         let pending = pending_refusal(&message, refusal, millis(SEND_DEADLINE), now);
         let duration_ms = match message.outcome.state() {
             SendState::SoleCopy if refusal.reason == Reason::SYSTEM_ERROR || !message.has_msg_no() => {
-                return message.send_refusal(refusal, &mut self.counts, output);
+                return message.send_refusal(refusal, self.counts, output);
             }
-            SendState::SoleCopy => return self.look_up_refused(index, message, pending, AfterLookup::Refuse),
+            SendState::SoleCopy => return self.look_up_refused(channel, message, pending, AfterLookup::Refuse),
             SendState::PossibleRetry if can_look_up => {
-                return self.look_up_refused(index, message, pending, AfterLookup::Propose);
+                return self.look_up_refused(channel, message, pending, AfterLookup::Propose);
             }
             SendState::PossibleRetry => RETRY_DEADLINE_MS,
             SendState::Contested | SendState::Released => millis(SEND_OUTCOME_DEADLINE),
@@ -178,67 +223,68 @@ impl ChannelWorker {
 
     fn on_log_unavailable(
         &mut self,
-        index: usize,
+        channel: &mut Channel,
         mut message: IncomingMessage,
         refusal: SendRefusal,
         output: &mut impl Output,
     ) {
         let needs_log = message.wants_ack() && message.outcome.state() >= SendState::Contested;
-        match self.channels.get_mut(index) {
-            Some(channel) if needs_log && channel.unrecorded_refusals.len() < UNRECORDED_REFUSALS_MAX => {
-                message.release(output);
-                channel.unrecorded_refusals.push((message, refusal));
-            }
-            _ => message.refuse_without_log(refusal, &mut self.counts, output),
+        if needs_log && channel.unrecorded_refusals.len() < UNRECORDED_REFUSALS_MAX {
+            message.release(output);
+            channel.unrecorded_refusals.push((message, refusal));
+        } else {
+            message.refuse_without_log(refusal, self.counts, output);
+        }
+    }
+
+    /// COMPAT: handles a proposed refusal that the log cannot record, when all appends before it have ended.
+    pub(super) fn confirm_by_lookup(
+        &mut self,
+        channel: &mut Channel,
+        mut message: IncomingMessage,
+        pending: PendingRefusal,
+        output: &mut impl Output,
+    ) {
+        if self.buckets.is_open(channel.bucket) {
+            self.look_up_refused(channel, message, pending, AfterLookup::Refuse);
+        } else {
+            message.refuse_without_log(pending.refusal, self.counts, output);
         }
     }
 
     fn look_up_refused(
         &mut self,
-        channel_index: usize,
+        channel: &mut Channel,
         message: IncomingMessage,
         pending: PendingRefusal,
         next: AfterLookup,
     ) {
-        let Some(channel) = self.channels.get_mut(channel_index) else { return };
-        channel.pending_queries += 1;
-        self.refusals.last_lookup_id += 1;
+        channel.pending_queries.begin();
+        self.refusals.last_lookup_id.0 += 1;
         let lookup_id = self.refusals.last_lookup_id;
-        if let Some(decoded) = message.decode_message() {
-            let context = QueryContext::new(channel_index, Kind::Refusal(lookup_id));
-            self.lookups.enqueue(context, stored_query(&channel.key, &message, &decoded, true));
-        }
-        self.refusals.lookups.insert(lookup_id, RefusalLookup { channel_index, message, pending, next });
+        self.queries.query_refused(lookup_id, &channel.key, &message);
+        self.refusals.lookups.insert(lookup_id, RefusalLookup { channel_index: channel.index, message, pending, next });
     }
 
     /// Continues with the refusals whose lookups have ended.
-    pub(super) fn resume_refusals(&mut self, now: Now, output: &mut impl Output) {
+    pub(super) fn resume(&mut self, channels: &mut ChannelRegistry, now: Now, output: &mut impl Output) {
         for (lookup_id, result) in std::mem::take(&mut self.refusals.results) {
+            // A lookup can time out and still get its response.
             let Some(lookup) = self.refusals.lookups.remove(&lookup_id) else { continue };
             let RefusalLookup { channel_index, mut message, pending, next } = lookup;
-            let Some(channel) = self.channels.mark_dirty(channel_index) else { continue };
-            channel.pending_queries -= 1;
+            let Some(mut channel) = channels.mark_dirty(channel_index) else { continue };
+            channel.pending_queries.end();
             match next {
-                _ if result.error.is_some() => message.refuse_without_log(pending.refusal, &mut self.counts, output),
+                _ if result.error.is_some() => message.refuse_without_log(pending.refusal, self.counts, output),
                 _ if result.number != 0 => {
                     self.counts.duplicates += 1;
                     message.acknowledge(result.message_id, result.number, output);
                 }
-                AfterLookup::Refuse => message.send_refusal(pending.refusal, &mut self.counts, output),
+                AfterLookup::Refuse => message.send_refusal(pending.refusal, self.counts, output),
                 AfterLookup::Propose => {
                     let decided = DecidedMessage { incoming: message, verdict: Verdict::ProposeRefusal(pending) };
-                    self.enqueue_decided(channel_index, decided, now, output);
+                    self.enqueue_decided(&mut channel, decided, now, output);
                 }
-            }
-        }
-    }
-
-    /// Lets the lookups of overdue refusals fail.
-    pub(super) fn expire_refusal_lookups(&mut self, now: Now) {
-        for (lookup_id, lookup) in &self.refusals.lookups {
-            if lookup.pending.is_overdue(now) {
-                let timeout = pb::QueryResult { error: Some(pb::Error::default()), ..pb::QueryResult::default() };
-                self.refusals.results.push((*lookup_id, timeout));
             }
         }
     }

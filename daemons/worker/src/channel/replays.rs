@@ -6,14 +6,14 @@ use hashbrown::HashMap;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{ConnId, MessageId};
 
-use super::outcome::SendState;
+use super::registry::ChannelIndex;
 use super::state::{Channel, EarlyRefusal, IncomingMessage};
 use crate::lookups::DedupState;
 
 /// Response to the query whether a message is stored.
 #[derive(Debug)]
 pub(super) struct DedupResult {
-    pub(super) channel_index: usize,
+    pub(super) channel_index: ChannelIndex,
     pub(super) message_id: MessageId,
     /// `None`: the result has been applied.
     state: Option<DedupState>,
@@ -22,19 +22,17 @@ pub(super) struct DedupResult {
 
 impl DedupResult {
     /// With `by_payload`, an earlier attempt with another id counts too.
-    pub(super) fn new(channel_index: usize, message_id: MessageId, by_payload: bool, result: &pb::QueryResult) -> Self {
+    pub(super) fn new(
+        channel_index: ChannelIndex,
+        message_id: MessageId,
+        by_payload: bool,
+        result: &pb::QueryResult,
+    ) -> Self {
         // After an error, assume that it is not stored: the append finds a stored message by itself.
         let is_stored = result.error.is_none() && result.number != 0 && (by_payload || result.message_id == message_id);
         let state =
             if is_stored { DedupState::Stored(result.message_id, result.number) } else { DedupState::NotStored };
         Self { channel_index, message_id, state: Some(state), is_overtaken: result.overtaken }
-    }
-}
-
-impl IncomingMessage {
-    /// Whether this is the replay of a client's SEND, which must not be stored after a later one.
-    pub(super) fn needs_order_check(&self) -> bool {
-        self.wants_ack() && self.outcome.state() == SendState::Contested
     }
 }
 

@@ -8,7 +8,7 @@ use crate::limits::{BACKLOG_AGE_MAX_MS, THROTTLE_WAIT_MS_MAX, THROTTLED_MESSAGES
 const CREDITS_PER_MESSAGE: usize = 2;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub enum Throttle {
+pub(super) enum Throttle {
     #[default]
     Off,
     /// Distributed messages earn the credits that new ones need.

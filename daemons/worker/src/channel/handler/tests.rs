@@ -8,12 +8,12 @@ use wk_link::item::{
 };
 use wk_link::record::{ChannelBatch, Message, is_refusal};
 use wk_proto::cluster::v1::Code;
-use wk_types::{ChannelType, ConnId, NodeId, ProcessAddr, Reason};
+use wk_types::{ChannelType, ConnId, Daemon, NodeId, Pool, ProcessAddr, Reason};
 
 use super::*;
 use crate::changes::members::MemberChange;
+use crate::channel::counters::Sizes;
 use crate::channel::cursor_schedule::CursorScope;
-use crate::conversations::cluster::MemberHistory;
 use crate::types::PeerId;
 
 mod append;
@@ -44,8 +44,8 @@ struct FakeOutput {
     acks: Vec<Ack>,
     /// Errors of the cluster in responses to apis.
     error_codes: Vec<Code>,
-    /// Message, sequence, receivers, retention, token.
-    delivers: Vec<(i64, u64, Vec<String>, RetainUntil, u64)>,
+    /// Message, sequence, receivers, retention, id of the message in flight.
+    delivers: Vec<(i64, u64, Vec<String>, RetainUntil, InFlightId)>,
     /// Each Deliver with its push worker.
     deliver_bodies: Vec<(ProcessAddr, Bytes)>,
     /// Sender's connection in each Deliver. It gets no copy.
@@ -55,7 +55,7 @@ struct FakeOutput {
     /// Id and receivers.
     events: Vec<(String, Vec<String>)>,
     lookups: Vec<(usize, Vec<pb::Query>)>,
-    member_loads: Vec<(usize, u32, pb::ListKey, Option<pb::Position>)>,
+    member_loads: Vec<(ChannelIndex, u32, pb::ListKey, Option<pb::Position>)>,
     conversations: Vec<(usize, Vec<pb::Command>)>,
     appends: Vec<(usize, u32, Bytes)>,
     activated: Vec<u16>,
@@ -101,13 +101,13 @@ impl Output for FakeOutput {
         _bucket: Bucket,
         deliver: &Deliver<'_>,
         retain_until: RetainUntil,
-        token: u64,
+        message: InFlightId,
     ) {
         let uids = deliver.receivers.iter().map(str::to_owned).collect();
         self.deliver_bodies.push((push_worker, Encoder::default().encode(deliver)));
         self.audiences.push(deliver.audience);
         self.channel_ids.push((deliver.channel_id.to_owned(), deliver.sender_channel_id.to_owned()));
-        self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, token));
+        self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, message));
     }
     fn send_event(&mut self, _push_worker: ProcessAddr, _bucket: Bucket, event: &EventOut<'_>) {
         self.events.push((event.id.to_owned(), event.receivers.iter().map(str::to_owned).collect()));
@@ -137,7 +137,7 @@ impl Output for FakeOutput {
     }
     fn load_members(
         &mut self,
-        channel_index: usize,
+        channel_index: ChannelIndex,
         epoch: u32,
         list: pb::ListKey,
         changes_after: Option<pb::Position>,
@@ -282,7 +282,8 @@ impl Fixture {
             link_position: 0,
             now: NOW,
         };
-        fixture.worker.distribution.on_table(&ownership::node_table("worker.push", &[0], &[], false));
+        let table = ownership::node_table("worker.push", &[0], &[], false);
+        fixture.worker.parts.distribution.on_table(&table, &mut fixture.worker.channels);
         fixture.worker.set_system_uids(vec!["robot".into()]);
         assert!(fixture.worker.set_owned(|_| true, &mut fixture.out));
         assert_eq!(fixture.out.activated.len(), 1024);
@@ -364,7 +365,9 @@ impl Fixture {
     }
 
     fn flush(&mut self) -> &mut Self {
+        self.worker.check_invariants();
         self.worker.flush(self.now, &mut self.out);
+        self.worker.check_invariants();
         self
     }
 
@@ -401,9 +404,10 @@ impl Fixture {
     }
 
     fn settle_delivers(&mut self) -> &mut Self {
-        for (.., token) in std::mem::take(&mut self.out.delivers) {
-            self.worker.on_deliver_settled(ChannelWorker::token_to_slot(token).expect("a Deliver"), &mut self.out);
+        for (.., message) in std::mem::take(&mut self.out.delivers) {
+            self.worker.on_deliver_settled(message, &mut self.out);
         }
+        self.worker.check_invariants();
         self
     }
 

@@ -7,10 +7,7 @@ use hashbrown::HashMap;
 use wk_link::SendRefusal;
 use wk_types::MessageId;
 
-use super::AfterLookup;
-use crate::channel::handler::{ChannelWorker, Output};
-use crate::channel::state::{IncomingMessage, PendingRefusal, Verdict};
-use crate::limits::BATCH_REFUSALS_MAX;
+use crate::channel::state::{IncomingMessage, Verdict};
 
 /// The oldest refusal is dropped first.
 const REFUSALS_MAX: usize = 65_536;
@@ -43,34 +40,5 @@ impl RecentRefusals {
 
     fn find(&self, message: &IncomingMessage) -> Option<SendRefusal> {
         self.newest.get(&message.identity).filter(|(id, _)| message.message_id <= *id).map(|(_, refusal)| *refusal)
-    }
-}
-
-impl ChannelWorker {
-    /// Sets whether the log accepts proposed refusals.
-    pub fn set_log_records_refusals(&mut self, enabled: bool) {
-        if enabled == self.refusals.recent.is_some() {
-            self.refusals.recent = if enabled { None } else { Some(RecentRefusals::default()) };
-        }
-    }
-
-    /// Number of proposed refusals that one append may have.
-    pub(in crate::channel) fn batch_refusals_max(&self) -> usize {
-        if self.refusals.recent.is_some() { 0 } else { BATCH_REFUSALS_MAX }
-    }
-
-    /// Handles a proposed refusal when all appends before it have ended.
-    pub(in crate::channel) fn confirm_by_lookup(
-        &mut self,
-        index: usize,
-        mut message: IncomingMessage,
-        pending: PendingRefusal,
-        output: &mut impl Output,
-    ) {
-        if self.channels.get(index).is_some_and(|channel| self.buckets.is_open(channel.bucket)) {
-            self.look_up_refused(index, message, pending, AfterLookup::Refuse);
-        } else {
-            message.refuse_without_log(pending.refusal, &mut self.counts, output);
-        }
     }
 }

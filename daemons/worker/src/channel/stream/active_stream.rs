@@ -9,6 +9,7 @@ use wk_base::clock::millis;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, Receivers};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{MAIN_EVENT_KEY, TIMEOUT_EVENT_PREFIX};
+use wk_telemetry::report_broken_invariant;
 use wk_types::channel::external_id;
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Bucket, ChannelKey, SYSTEM_UID};
@@ -271,7 +272,7 @@ impl ActiveStream {
 
     fn apply_event(&mut self, mut item: EventItem, now: Now, output: &mut impl Output) {
         let body = item.body.clone();
-        let Ok(event) = Event::decode(&body) else { return output.fail(item.settle_token) };
+        let Some(event) = decode_event(&body) else { return output.fail(item.settle_token) };
         if !item.replay && now.mono_ms >= event.accepted_ms.saturating_add(millis(SEND_DEADLINE)) {
             // The api has already told the backend that the event failed.
             return output.settle(item.settle_token);
@@ -400,12 +401,21 @@ impl ActiveStream {
         self.reload();
         for item in self.queue.drain(..) {
             let body = item.body.clone();
-            match Event::decode(&body) {
-                Ok(event) => refuse(&item, &event, refusal, output),
-                Err(_) => output.fail(item.settle_token),
+            match decode_event(&body) {
+                Some(event) => refuse(&item, &event, refusal, output),
+                None => output.fail(item.settle_token),
             }
         }
     }
+}
+
+/// Decodes the body of an [`EventItem`]; `None` is reported as a broken invariant.
+fn decode_event(body: &[u8]) -> Option<Event<'_>> {
+    let event = Event::decode(body).ok();
+    if event.is_none() {
+        report_broken_invariant("an event that was accepted can be decoded");
+    }
+    event
 }
 
 fn refuse(item: &EventItem, event: &Event<'_>, refusal: EventRefusal, output: &mut impl Output) {

@@ -1,13 +1,12 @@
 //! Carries out the decisions about streams in the channel pool.
 
-use bytes::Bytes;
 use prost::Message as _;
 use wk_link::item::{Audience, Body as _, EventDone, EventOut, MessagesDeleted};
 use wk_link::{Delivery, Kind, Outgoing, RetainUntil};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{Bucket, ChannelKey, ChannelType};
 
 use super::completion::{CompletedMessage, StreamEnd};
@@ -15,8 +14,9 @@ use super::handler::Output;
 use crate::channel::calls::{Call, Reply};
 use crate::channel::executor::ChannelPool;
 use crate::channel::handler::{self, ChannelWorker};
+use crate::channel::outgoing::OutgoingMessage;
 use crate::channel::output::Links;
-use crate::channel::state::OutgoingMessage;
+use crate::channel::token::LinkToken;
 use crate::types::{Now, SenderInfo, SettleToken};
 
 /// Implements [`Output`] with the links and channels of the pool.
@@ -50,7 +50,7 @@ impl Output for PoolOutput<'_> {
             body: self.links.encode(response),
             retain_until: RetainUntil::Received,
         };
-        self.links.apis.push_to(api.addr, item, 0);
+        self.links.apis.push_to(api.addr, item, LinkToken::None.to_raw());
     }
 
     fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>) {
@@ -77,13 +77,13 @@ impl Output for PoolOutput<'_> {
         completed: CompletedMessage,
         settle_token: SettleToken,
     ) {
-        if let Some(Err(err)) = completed.notice.map(|notice| self.worker.enqueue_edit_notice(notice, self.now)) {
-            Damaged::LinkItem.increment();
-            tracing::error!(%err, "the notice of an edit cannot be decoded");
+        if let Some(notice) = completed.notice
+            && self.worker.enqueue_edit_notice(notice, self.now).is_err()
+        {
+            report_broken_invariant("the notice of an edit that this worker has encoded can be decoded");
         }
-        let index = self.worker.channels.get_or_insert(&channel.id, channel.kind, self.now.mono_ms);
         self.worker.enqueue(
-            index,
+            channel,
             OutgoingMessage {
                 seq: completed.message_seq,
                 timestamp_s: completed.timestamp_s,
@@ -92,15 +92,8 @@ impl Output for PoolOutput<'_> {
                 item_to_settle: Some(settle_token),
                 ..OutgoingMessage::new(completed.message, self.now)
             },
+            self.now,
         );
-    }
-}
-
-impl ChannelWorker {
-    /// Adds an event to the queue of its channel, behind earlier messages. `body`: an [`EventOut`] without receivers.
-    pub(in crate::channel) fn enqueue_event(&mut self, channel: &ChannelKey, body: Bytes, now: Now) {
-        let index = self.channels.get_or_insert(&channel.id, channel.kind, now.mono_ms);
-        self.enqueue(index, OutgoingMessage { kind: Kind::EventOut, ..OutgoingMessage::new(body, now) });
     }
 }
 
@@ -136,7 +129,7 @@ impl ChannelPool {
             Reply::StreamsSaved(request_id, saved) => {
                 streams.on_save_reply(request_id, saved, now, &mut PoolOutput { links, worker, now })
             }
-            other => tracing::error!(?other, "unexpected reply: it is not about streams"),
+            _ => report_broken_invariant("only replies about streams are passed to the streams"),
         }
     }
 

@@ -6,7 +6,7 @@ use wk_base::clock::millis;
 use wk_link::Delivery;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 use wk_proto::cluster::v1 as pb;
-use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
 
 use super::active_stream::{ActiveStream, EventItem, LoadState, StoredStream};
@@ -83,7 +83,8 @@ impl Equivalent<StreamKey> for StreamKeyRef<'_> {
     }
 }
 
-/// Streams of a channel worker.
+/// Streams of a channel worker. A stream that has refused its events is idle, and can leave memory while a retry or a
+/// request still has its index. These are then ignored.
 #[derive(Debug, Default)]
 pub struct Streams {
     pub(super) incarnation: Incarnation,
@@ -158,18 +159,9 @@ impl Streams {
             output.respond(api, &response);
             return output.settle(settle_token);
         };
-        if let Some(stream) = self.active_streams.get_mut(index) {
-            stream.push(
-                EventItem {
-                    settle_token,
-                    api,
-                    replay: delivery.attempt.is_replay(),
-                    responded: false,
-                    body: delivery.body.clone(),
-                },
-                now.mono_ms,
-            );
-        }
+        let replay = delivery.attempt.is_replay();
+        let item = EventItem { settle_token, api, replay, responded: false, body: delivery.body.clone() };
+        self.active_streams[index].push(item, now.mono_ms);
         self.mark_dirty(index);
     }
 
@@ -221,7 +213,10 @@ impl Streams {
     pub fn flush(&mut self, now: Now, output: &mut impl Output) {
         let mut loads = Vec::new();
         while let Some(index) = self.dirty.pop() {
-            let Some(stream) = self.active_streams.get_mut(index) else { continue };
+            let Some(stream) = self.active_streams.get_mut(index) else {
+                report_broken_invariant("a changed stream stays in memory until the flush");
+                continue;
+            };
             stream.dirty = false;
             if stream.begin_load() {
                 loads.push((index, stream.storage_key()));

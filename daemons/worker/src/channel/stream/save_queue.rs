@@ -8,6 +8,7 @@ use slab::Slab;
 use wk_base::clock::millis;
 use wk_link::item::EventRefusal;
 use wk_proto::cluster::v1::Code;
+use wk_telemetry::report_broken_invariant;
 
 use super::active_stream::ActiveStream;
 use super::completion::CompletedMessage;
@@ -121,8 +122,9 @@ impl Streams {
                 (saves.last_batch_ms, saves.events_since_batch) = (now.mono_ms, 0);
             }
             for index in saves.next_batch.drain(..) {
-                if let Some(stream) = self.active_streams.get_mut(index) {
-                    stream.in_next_batch = false;
+                match self.active_streams.get_mut(index) {
+                    Some(stream) => stream.in_next_batch = false,
+                    None => report_broken_invariant("a stream stays in memory until its batch is saved"),
                 }
                 saves.due.push_back(index);
             }
@@ -159,7 +161,9 @@ impl Streams {
 
     /// Handles the reply to a save request; `Err`: some of its saves may not be stored.
     pub fn on_save_reply(&mut self, request_id: usize, reply: Result<(), Code>, now: Now, output: &mut impl Output) {
-        let Some(indexes) = self.saves.in_flight.try_remove(request_id) else { return };
+        let Some(indexes) = self.saves.in_flight.try_remove(request_id) else {
+            return report_broken_invariant("each request to save streams gets one reply");
+        };
         let is_batch = indexes.len() > 1;
         for index in indexes {
             let Some(stream) = self.active_streams.get_mut(index) else { continue };

@@ -75,7 +75,7 @@ fn unknown_outcome_is_retried_unchanged_and_distributed_once() {
     fixture.flush();
     assert_eq!((fixture.out.appends.len(), fixture.out.acks.len()), (0, 0));
     // The cursor may not pass an entry whose reply was lost.
-    assert_eq!(fixture.worker.buckets.unsaved_cursors(CursorScope::All), []);
+    assert_eq!(fixture.worker.unsaved_cursors(CursorScope::All), []);
     fixture.now.mono_ms += 100;
     fixture.worker.tick(fixture.now, &mut fixture.out);
     fixture.flush();
@@ -88,7 +88,7 @@ fn unknown_outcome_is_retried_unchanged_and_distributed_once() {
     // The first attempt wrote the journal entry. The cursor passes this entry only when the message is distributed.
     let bucket = u32::from(Bucket::for_key("u2@u1").index());
     let cursor_moved = |fixture: &mut Fixture| {
-        fixture.worker.buckets.unsaved_cursors(CursorScope::Active).iter().any(|cursor| cursor.bucket == bucket)
+        fixture.worker.unsaved_cursors(CursorScope::Active).iter().any(|cursor| cursor.bucket == bucket)
     };
     assert!(!cursor_moved(&mut fixture));
     fixture.settle_delivers();
@@ -203,7 +203,7 @@ fn append_without_leader_is_retried_without_backoff() {
     for _ in 0..10 {
         let (request_id, ..) = fixture.out.appends.remove(0);
         fixture.worker.on_append_reply(request_id, Err(Code::NotLeader), fixture.now, &mut fixture.out);
-        assert!(fixture.worker.appends.has_retries());
+        assert!(fixture.worker.has_append_retries());
         fixture.now.mono_ms += millis(crate::limits::LEADER_RETRY_DELAY);
         fixture.worker.retry_appends(fixture.now, &mut fixture.out);
         fixture.flush();

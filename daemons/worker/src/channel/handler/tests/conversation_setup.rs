@@ -44,7 +44,7 @@ impl Fixture {
     }
 
     fn unsaved_cursor(&mut self) -> Option<u64> {
-        self.worker.buckets.unsaved_cursors(CursorScope::Active).first().map(|cursor| cursor.index)
+        self.worker.unsaved_cursors(CursorScope::Active).first().map(|cursor| cursor.index)
     }
 }
 

@@ -98,11 +98,11 @@ impl Simulation {
                 }
             }
             Event::SaveCursors => {
-                let cursors = self.fixture.worker.buckets.unsaved_cursors(CursorScope::Active);
+                let cursors = self.fixture.worker.unsaved_cursors(CursorScope::Active);
                 for cursor in &cursors {
                     self.cursors[usize::try_from(cursor.bucket).expect("a bucket")] = cursor.index;
                 }
-                self.fixture.worker.buckets.mark_cursors_saved(&cursors);
+                self.fixture.worker.mark_cursors_saved(&cursors);
             }
             Event::Tick => {
                 self.fixture.now.mono_ms += 30;

@@ -117,7 +117,7 @@ proptest! {
         }
         prop_assert_eq!(fixture.worker.in_flight(), 0);
         // Everything is settled, so the cursors are at the end of the journal.
-        let cursors = fixture.worker.buckets.unsaved_cursors(CursorScope::All);
+        let cursors = fixture.worker.unsaved_cursors(CursorScope::All);
         prop_assert!(sent.is_empty()
             || cursors.iter().map(|cursor| cursor.index).max() == Some(fixture.cluster.journal_index));
     }

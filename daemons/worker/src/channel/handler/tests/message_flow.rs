@@ -21,12 +21,12 @@ fn group_message_is_checked_stored_acked_and_distributed() {
     let receivers = "u1,u2".to_owned();
     assert_eq!(delivered, [(1, 1, receivers.clone(), RetainUntil::Settled), (2, 2, receivers, RetainUntil::Settled)]);
     // The cursor advances when the Delivers are settled.
-    assert_eq!(fixture.worker.buckets.unsaved_cursors(CursorScope::Active), []);
+    assert_eq!(fixture.worker.unsaved_cursors(CursorScope::Active), []);
     fixture.settle_delivers();
-    let cursors = fixture.worker.buckets.unsaved_cursors(CursorScope::Active);
+    let cursors = fixture.worker.unsaved_cursors(CursorScope::Active);
     assert_eq!(cursors.iter().map(|cursor| cursor.index).collect::<Vec<_>>(), [1]);
-    fixture.worker.buckets.mark_cursors_saved(&cursors);
-    assert_eq!(fixture.worker.buckets.unsaved_cursors(CursorScope::Active), []);
+    fixture.worker.mark_cursors_saved(&cursors);
+    assert_eq!(fixture.worker.unsaved_cursors(CursorScope::Active), []);
     assert_eq!(fixture.worker.in_flight(), 0);
 }
 

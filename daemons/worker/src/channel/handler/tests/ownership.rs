@@ -4,6 +4,7 @@ use wk_link::sender::LostItem;
 use wk_proto::node::v1 as node;
 
 use super::*;
+use crate::channel::token::LinkToken;
 
 /// A node table in which a pool has the slots `slots` now, and the slots `next` after a move.
 pub(super) fn node_table(pool: &str, slots: &[u32], next: &[u32], draining: bool) -> wk_rpc::Table {
@@ -58,8 +59,8 @@ impl Fixture {
     }
 
     fn save_cursors(&mut self) {
-        let cursors = self.worker.buckets.unsaved_cursors(CursorScope::Active);
-        self.worker.buckets.mark_cursors_saved(&cursors);
+        let cursors = self.worker.unsaved_cursors(CursorScope::Active);
+        self.worker.mark_cursors_saved(&cursors);
     }
 }
 
@@ -71,7 +72,7 @@ fn fence_closes_and_reactivates_only_its_bucket() {
     fixture.send(1, "g1", GROUP, "u1").flush().respond_lookups().fence_appends();
     let reactivation = fixture.take_activation();
     assert_eq!(reactivation.1, [Bucket::for_key("g1").index()]);
-    assert!(!fixture.worker.buckets.are_all_open());
+    assert!(!fixture.worker.are_all_buckets_open());
     fixture.send(2, "g1", GROUP, "u1").send(3, "g2", GROUP, "u1").run_until_idle();
     assert_eq!(fixture.out.acks, [success_ack(3, 1)], "other buckets continue");
     fixture.open_buckets(&reactivation).run_until_idle();
@@ -131,13 +132,13 @@ fn stale_activation_opens_no_bucket() {
     let first = fixture.take_activation();
     fixture.worker.set_owned(|other| other != bucket, &mut fixture.out);
     fixture.worker.open_buckets(first.0, &first.1);
-    assert!(fixture.worker.buckets.are_all_open(), "every owned bucket is open");
+    assert!(fixture.worker.are_all_buckets_open(), "every owned bucket is open");
     fixture.worker.set_owned(|_| true, &mut fixture.out);
     let second = fixture.take_activation();
     fixture.worker.open_buckets(first.0, &first.1);
-    assert!(!fixture.worker.buckets.are_all_open());
+    assert!(!fixture.worker.are_all_buckets_open());
     fixture.open_buckets(&second);
-    assert!(fixture.worker.buckets.are_all_open());
+    assert!(fixture.worker.are_all_buckets_open());
 }
 
 #[test]
@@ -197,21 +198,22 @@ fn fixture_with_lost_deliver(drain_table: &wk_rpc::Table) -> Fixture {
     fixture.send(1, "g", GROUP, &id_for_slot(0)).run_until_idle();
     assert_eq!(fixture.out.delivers.len(), 2);
     fixture.worker.on_table(drain_table, ProcessAddr::local(0), &mut fixture.out);
-    for ((receiver, body), (.., token)) in
+    for ((receiver, body), (.., message)) in
         std::mem::take(&mut fixture.out.deliver_bodies).into_iter().zip(std::mem::take(&mut fixture.out.delivers))
     {
         if receiver == ProcessAddr::local(1) {
-            fixture.worker.on_deliver_lost(LostItem {
-                receiver,
-                kind: Kind::Deliver,
-                bucket: Bucket::for_key("g"),
-                body,
-                token,
-            });
+            fixture.worker.on_deliver_lost(
+                message,
+                LostItem {
+                    receiver,
+                    kind: Kind::Deliver,
+                    bucket: Bucket::for_key("g"),
+                    body,
+                    token: LinkToken::Deliver(message).to_raw(),
+                },
+            );
         } else {
-            fixture
-                .worker
-                .on_deliver_settled(ChannelWorker::token_to_slot(token).expect("a Deliver"), &mut fixture.out);
+            fixture.worker.on_deliver_settled(message, &mut fixture.out);
         }
     }
     fixture

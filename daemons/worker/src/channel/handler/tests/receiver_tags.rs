@@ -6,7 +6,6 @@ use std::sync::Arc;
 use wk_proto::worker::v1::{Tag, TagsRequest};
 
 use super::*;
-use crate::channel::state::ReceiverTagState;
 
 fn change_after(seq: u32, joined: &[&str], left: &[&str]) -> pb::MemberChange {
     let [joined, left] = [joined, left].map(|uids| uids.iter().map(|uid| (*uid).to_owned()).collect());
@@ -41,7 +40,7 @@ fn cached_tag_is_listed_until_invalidated() {
     fixture.send(1, "g1", GROUP, "u1").send(2, "g1", GROUP, "u1").run_until_idle();
     let tags = |fixture: &Fixture, channel: Option<&str>| -> Vec<Tag> {
         let channel = channel.map(|id| pb::ChannelRef { id: id.to_owned(), r#type: 2 });
-        fixture.worker.channels.list_tags(&TagsRequest { channel, limit: 9 }, fixture.now).tags
+        fixture.worker.list_tags(&TagsRequest { channel, limit: 9 }, fixture.now).tags
     };
     let found = tags(&fixture, Some("g1"));
     assert_eq!((found[0].uids.join(","), found[0].count, found[0].uses), ("u1,u2".to_owned(), 2, 2));
@@ -93,16 +92,8 @@ fn many_member_changes_rebuild_tag_once() {
     let members: Vec<String> = (0..5_000).map(|n| format!("u{n}")).collect();
     fixture.cluster.rows.extend(members.iter().map(|uid| format!("member g1 {uid}")));
     fixture.send(1, "g1", GROUP, "api").run_until_idle();
-    let tag = |fixture: &Fixture| match &fixture
-        .worker
-        .channels
-        .get(fixture.worker.channels.find("g1", GROUP).unwrap())
-        .unwrap()
-        .receiver_tag
-    {
-        ReceiverTagState::Ready(tag) => Arc::clone(tag),
-        other => unreachable!("{other:?}"),
-    };
+    let tag =
+        |fixture: &Fixture| Arc::clone(fixture.worker.channels.find("g1", GROUP).unwrap().receivers.tag().unwrap());
     let before = tag(&fixture);
     for chunk in members[1..].chunks(100) {
         fixture.worker.invalidate(

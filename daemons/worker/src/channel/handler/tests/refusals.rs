@@ -24,7 +24,7 @@ fn refusal_is_written_only_if_another_copy_can_exist() {
         let mut fixture = Fixture::new(Rules::default());
         assert_eq!(fixture.send_attempt(1, attempt).run_until_idle().out.acks, [NO_MEMBER]);
         assert_eq!(fixture.cluster.journal_index, write_count, "{attempt:?}");
-        assert!(fixture.worker.channels.iter().all(|(_, channel)| channel.is_idle()));
+        assert!(fixture.worker.channels.iter().all(|channel| channel.is_idle()));
     }
 }
 

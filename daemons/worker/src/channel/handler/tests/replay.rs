@@ -68,15 +68,12 @@ impl Fixture {
 
     /// Indexes of cursors that a save would store now.
     fn unsaved_cursors(&mut self) -> Vec<u64> {
-        self.worker.buckets.unsaved_cursors(CursorScope::Active).iter().map(|cursor| cursor.index).collect()
+        self.worker.unsaved_cursors(CursorScope::Active).iter().map(|cursor| cursor.index).collect()
     }
 
     /// The push workers settle one Deliver.
     fn settle_deliver(&mut self, index: usize) {
-        self.worker.on_deliver_settled(
-            ChannelWorker::token_to_slot(self.out.delivers[index].4).expect("a Deliver"),
-            &mut self.out,
-        );
+        self.worker.on_deliver_settled(self.out.delivers[index].4, &mut self.out);
     }
 }
 

@@ -1,11 +1,11 @@
 //! Builds the saves of one stream, and handles their outcome.
 
-use wk_link::item::{Body as _, Event, EventRefusal};
+use wk_link::item::EventRefusal;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::change_open_streams;
 use wk_types::{ChannelType, Incarnation};
 
-use super::{ActiveStream, EventItem, refuse};
+use super::{ActiveStream, EventItem, decode_event, refuse};
 use crate::channel::stream::completion::{CompletedMessage, StreamEnd};
 use crate::channel::stream::handler::Output;
 use crate::channel::stream::state::StateSave;
@@ -103,13 +103,14 @@ impl ActiveStream {
 
     /// Handles a stored save: settles its events, and sends the event that has waited for it.
     pub(in crate::channel::stream) fn on_saved(&mut self, output: &mut impl Output) {
+        // The save is gone if the stream has refused its events meanwhile.
         let Some(pending) = self.pending_save.take() else { return };
         self.state.on_saved(pending.save);
         self.is_row_stored |= pending.stream_row.is_some();
         let saved_events: Vec<EventItem> = self.unsaved.drain(..pending.event_count.min(self.unsaved.len())).collect();
         for mut item in saved_events {
             let body = item.body.clone();
-            if let Ok(event) = Event::decode(&body) {
+            if let Some(event) = decode_event(&body) {
                 self.respond(&mut item, &event, output);
             }
             output.settle(item.settle_token);
@@ -118,7 +119,7 @@ impl ActiveStream {
             && let Some((mut item, _)) = self.awaiting_save.take()
         {
             let body = item.body.clone();
-            let Ok(event) = Event::decode(&body) else { return output.settle(item.settle_token) };
+            let Some(event) = decode_event(&body) else { return output.settle(item.settle_token) };
             self.notify_receivers(&event, output);
             self.respond(&mut item, &event, output);
             match pending.completed {
@@ -152,9 +153,9 @@ impl ActiveStream {
         self.pending_save = None;
         if let Some((item, _)) = self.awaiting_save.take() {
             let body = item.body.clone();
-            match Event::decode(&body) {
-                Ok(event) => refuse(&item, &event, refusal, output),
-                Err(_) => output.fail(item.settle_token),
+            match decode_event(&body) {
+                Some(event) => refuse(&item, &event, refusal, output),
+                None => output.fail(item.settle_token),
             }
         }
     }

@@ -18,7 +18,7 @@ use wk_types::{MessageId, MessageSeq};
 use super::cursor::CursorTracker;
 use super::handler::{Output, Rules};
 use super::registry::{ChannelIndex, ChannelRegistry};
-use super::state::{Channel, DecidedMessage, Verdict};
+use super::state::{Channel, DecidedMessage, SendDecision};
 use crate::limits::{APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT};
 
 pub(super) mod handler;
@@ -228,9 +228,10 @@ impl Appends {
             ready_count += usize::from(channel.append.is_ready);
             let is_in_flight = channel.append.pending.as_ref().is_some_and(|append| append.in_flight);
             waiting_count += usize::from(is_in_flight && !channel.conversation_state.has_deferred_append());
-            let has_refusal = channel.append_queue.iter().any(|entry| matches!(entry.verdict, Verdict::Refuse(_)));
+            let has_refusal =
+                channel.append_queue.iter().any(|entry| matches!(entry.decision, SendDecision::Refuse(_)));
             assert!(!has_refusal, "a refusal is queued only as a proposal");
-            let appended = channel.append.entries().iter().filter(|entry| entry.verdict.is_appended());
+            let appended = channel.append.entries().iter().filter(|entry| entry.decision.is_appended());
             assert_eq!(channel.append.message_count(), appended.count(), "an append counts the messages of its batch");
         }
         assert_eq!(ready_count, self.ready.len(), "each ready channel is queued once");
@@ -245,15 +246,15 @@ fn channel_result(appended: pb::ChannelAppended) -> Result<pb::ChannelAppended, 
     }
 }
 
-/// Whether a message with this verdict goes into a batch.
-fn needs_append(verdict: Verdict, refusals_max: usize) -> bool {
-    verdict == Verdict::Store || (refusals_max > 0 && verdict.is_appended())
+/// Whether a message with this decision goes into a batch.
+fn needs_append(decision: SendDecision, refusals_max: usize) -> bool {
+    decision == SendDecision::Store || (refusals_max > 0 && decision.is_appended())
 }
 
 /// Bytes of a message in a batch.
-fn encode_entry(DecidedMessage { incoming, verdict }: &DecidedMessage) -> Cow<'_, [u8]> {
-    match verdict {
-        Verdict::Store => Cow::Borrowed(&incoming.message),
+fn encode_entry(DecidedMessage { incoming, decision }: &DecidedMessage) -> Cow<'_, [u8]> {
+    match decision {
+        SendDecision::Store => Cow::Borrowed(&incoming.message),
         _ => incoming
             .decode_message()
             .map_or_else(Vec::new, |message| encode_refusal(&message, &incoming.message).into())
@@ -278,10 +279,10 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, limits: BatchLimits) ->
     let mut refusal_count = 0;
     let mut bytes = 0;
     while let Some(next) = channel.append_queue.front() {
-        if next.verdict.is_appended() {
+        if next.decision.is_appended() {
             let len = next.incoming.message.len();
             // Refusals have their own limit, so that expired replays do not take the place of new messages.
-            let is_refusal = next.verdict != Verdict::Store;
+            let is_refusal = next.decision != SendDecision::Store;
             let is_full = match is_refusal {
                 true => refusal_count >= limits.refusals_max,
                 false => message_count - refusal_count >= limits.messages_max,
@@ -296,7 +297,7 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, limits: BatchLimits) ->
         entries.extend(channel.append_queue.pop_front());
     }
     let mut encoded_batch = BytesMut::with_capacity(bytes + message_count * 12 + channel.key.id.len() + 16);
-    let appended = entries.iter().filter(|entry| entry.verdict.is_appended());
+    let appended = entries.iter().filter(|entry| entry.decision.is_appended());
     let messages: Vec<_> = appended.clone().map(encode_entry).collect();
     let senders = appended.map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
     ChannelBatch::encode_with_senders(

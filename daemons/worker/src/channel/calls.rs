@@ -158,8 +158,9 @@ impl ClusterCaller {
             }),
             Call::CompleteMessage(stream_index, stream_end) => Box::pin(async move {
                 let completed = completion::complete_message(&cluster, &stream_end).await;
-                let completed =
-                    completed.inspect_err(|err| tracing::debug!(%err, "message of a stream has no text yet"));
+                let completed = completed.inspect_err(
+                    |err| tracing::debug!(%err, "cannot write the final text of a stream into its message"),
+                );
                 Reply::MessageCompleted(stream_index, completed.map_err(|err| error_code(&err)))
             }),
             Call::SaveStreams(request_id, commands) => Box::pin(async move {

@@ -494,7 +494,7 @@ impl Parts {
         }
     }
 
-    /// Gives verdicts to the messages of a channel, in order. Stops at the first one that has to wait.
+    /// Decides about the messages of a channel, in order. Stops at the first one that has to wait.
     fn decide_incoming(&mut self, channel: &mut ChannelMut<'_>, now: Now, output: &mut impl Output) {
         if self.conversations.is_enabled() && channel.incoming.iter().any(|message| !message.no_persist()) {
             self.conversations.query(channel, &self.permissions, &mut self.queries);

@@ -25,7 +25,7 @@ use super::move_deadline::MoveDeadline;
 use super::permissions::{Permission, Permissions};
 use super::queries::Queries;
 use super::registry::{ChannelIndex, ChannelRegistry};
-use super::state::{Channel, DecidedMessage, IncomingMessage, Verdict};
+use super::state::{Channel, DecidedMessage, IncomingMessage, SendDecision};
 use crate::limits::{
     HOOK_REQUESTS_MAX, OVERTAKE_DEPTH_MAX, PLUGIN_FAILOVER_TIMEOUT_MS, PLUGIN_HOST_REPORTS_MAX, PLUGIN_TIMEOUT_MS,
 };
@@ -264,11 +264,11 @@ impl Hooks {
         }
     }
 
-    /// Verdict of the hooks on a message; `None` while a hook has still to be asked or to respond.
-    pub(super) fn verdict(&self, incoming: &IncomingMessage, channel_type: ChannelType) -> Option<Verdict> {
+    /// Decision of the hooks on a message; `None` while a hook has still to be asked or to respond.
+    pub(super) fn decision(&self, incoming: &IncomingMessage, channel_type: ChannelType) -> Option<SendDecision> {
         match self.progress(incoming, channel_type) {
-            HookProgress::Allowed => Some(incoming.verdict_if_allowed()),
-            HookProgress::Refused(reason) => Some(Verdict::Refuse(SendRefusal::new(reason))),
+            HookProgress::Allowed => Some(incoming.decision_if_allowed()),
+            HookProgress::Refused(reason) => Some(SendDecision::Refuse(SendRefusal::new(reason))),
             HookProgress::Next(_) | HookProgress::Pending(_) => None,
         }
     }
@@ -289,8 +289,8 @@ impl Hooks {
         if !is_new || permissions.check(channel, first) != Permission::Granted {
             return None;
         }
-        let verdict = self.verdict(first, channel.key.kind)?;
-        channel.incoming.remove(position).map(|incoming| DecidedMessage { incoming, verdict })
+        let decision = self.decision(first, channel.key.kind)?;
+        channel.incoming.remove(position).map(|incoming| DecidedMessage { incoming, decision })
     }
 
     /// Asks hooks about the first messages of a channel that pass the permission check.
@@ -379,15 +379,15 @@ impl Hooks {
     /// Handles the response of a hook. Late and repeated responses are ignored.
     pub(super) fn on_response(
         &mut self,
-        verdict: &HookResponse<'_>,
+        response: &HookResponse<'_>,
         channels: &mut ChannelRegistry,
         output: &mut impl Output,
     ) {
-        if verdict.worker_incarnation == self.incarnation
-            && let Some(request) = self.in_flight.remove(&verdict.request_id)
+        if response.worker_incarnation == self.incarnation
+            && let Some(request) = self.in_flight.remove(&response.request_id)
         {
             output.settle_request(request.hook, request.ticket);
-            self.apply_response(verdict.request_id, &request, verdict.decision, channels);
+            self.apply_response(response.request_id, &request, response.decision, channels);
         }
     }
 

@@ -93,7 +93,10 @@ impl OwnershipHandler<'_> {
     pub(super) fn on_fenced(&mut self, bucket: Bucket, output: &mut impl Output) {
         if self.buckets.is_owned(bucket) && self.buckets.close(bucket) {
             let bucket = bucket.index();
-            tracing::error!(bucket, "the cluster has seen a newer owner of a bucket that is ours: activating it again");
+            tracing::error!(
+                bucket,
+                "the cluster knows a newer owner of a bucket that this worker owns: activating it again"
+            );
             self.activate(vec![bucket], output);
         }
     }

@@ -265,7 +265,7 @@ fn is_channel_level(missing_item: MissingData) -> bool {
 
 /// Applies one response. If it is an error, the messages that need the data are refused.
 pub(super) fn apply_response(channel: &mut Channel, lookup: &PermissionLookup, response: &pb::QueryResult) {
-    // Ignore responses to queries from before a change of rows. The next verdict queries again.
+    // Ignore responses to queries from before a change of rows. The next decision queries again.
     if channel.permissions.epoch != lookup.epoch {
         return;
     }

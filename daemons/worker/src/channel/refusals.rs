@@ -21,7 +21,7 @@ use super::handler::Output;
 use super::outcome::SendState;
 use super::queries::Queries;
 use super::registry::{ChannelIndex, ChannelRegistry};
-use super::state::{Channel, DecidedMessage, IncomingMessage, PendingRefusal, Verdict};
+use super::state::{Channel, DecidedMessage, IncomingMessage, PendingRefusal, SendDecision};
 use crate::limits::{BATCH_REFUSALS_MAX, LOG_GRACE_MS, RETRY_DEADLINE_MS, UNRECORDED_REFUSALS_MAX};
 use crate::lookups::DedupState;
 use crate::types::Now;
@@ -166,15 +166,15 @@ impl RefusalHandler<'_> {
         now: Now,
         output: &mut impl Output,
     ) {
-        let DecidedMessage { incoming, verdict } = decided;
-        match self.refusals.recent.as_ref().map_or(verdict, |recent| recent.resolve(&incoming, verdict)) {
-            Verdict::Refuse(refusal) => self.begin_refusal(channel, incoming, refusal, now, output),
-            Verdict::ProposeRefusal(pending)
+        let DecidedMessage { incoming, decision } = decided;
+        match self.refusals.recent.as_ref().map_or(decision, |recent| recent.resolve(&incoming, decision)) {
+            SendDecision::Refuse(refusal) => self.begin_refusal(channel, incoming, refusal, now, output),
+            SendDecision::ProposeRefusal(pending)
                 if pending.is_overdue(now) || self.buckets.refuses_messages(channel.bucket) =>
             {
                 self.on_log_unavailable(channel, incoming, pending.refusal, output);
             }
-            verdict => channel.append_queue.push_back(DecidedMessage { incoming, verdict }),
+            decision => channel.append_queue.push_back(DecidedMessage { incoming, decision }),
         }
     }
 
@@ -217,8 +217,8 @@ impl RefusalHandler<'_> {
             SendState::Contested | SendState::Released => millis(SEND_OUTCOME_DEADLINE),
             SendState::Finished => return,
         };
-        let verdict = Verdict::ProposeRefusal(pending_refusal(&message, refusal, duration_ms, now));
-        channel.append_queue.push_back(DecidedMessage { incoming: message, verdict });
+        let decision = SendDecision::ProposeRefusal(pending_refusal(&message, refusal, duration_ms, now));
+        channel.append_queue.push_back(DecidedMessage { incoming: message, decision });
     }
 
     fn on_log_unavailable(
@@ -282,7 +282,7 @@ impl RefusalHandler<'_> {
                 }
                 AfterLookup::Refuse => message.send_refusal(pending.refusal, self.counts, output),
                 AfterLookup::Propose => {
-                    let decided = DecidedMessage { incoming: message, verdict: Verdict::ProposeRefusal(pending) };
+                    let decided = DecidedMessage { incoming: message, decision: SendDecision::ProposeRefusal(pending) };
                     self.enqueue_decided(&mut channel, decided, now, output);
                 }
             }

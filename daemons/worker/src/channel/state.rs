@@ -117,16 +117,20 @@ impl IncomingMessage {
         matches!(self.early_refusal, Some(EarlyRefusal::UserWorker(_)))
     }
 
-    /// Verdict if the cluster fails with this error.
-    pub(super) fn verdict_for_error(&self, code: Code) -> Verdict {
+    /// Decision if the cluster fails with this error.
+    pub(super) fn decision_for_error(&self, code: Code) -> SendDecision {
         // The api takes every reason except `SYSTEM_ERROR` as a refusal by the rules, not as an error.
         let is_rule = code == Code::Importing && !self.conn.is_none();
-        Verdict::Refuse(if is_rule { SendRefusal::new(Reason::NOT_ALLOW_SEND) } else { SendRefusal::for_error(code) })
+        SendDecision::Refuse(if is_rule {
+            SendRefusal::new(Reason::NOT_ALLOW_SEND)
+        } else {
+            SendRefusal::for_error(code)
+        })
     }
 
-    /// Verdict if the sender is allowed to write.
-    pub(super) fn verdict_if_allowed(&self) -> Verdict {
-        if self.no_persist() { Verdict::DistributeOnly } else { Verdict::Store }
+    /// Decision if the sender is allowed to write.
+    pub(super) fn decision_if_allowed(&self) -> SendDecision {
+        if self.no_persist() { SendDecision::DistributeOnly } else { SendDecision::Store }
     }
 
     /// True when a client waits for a SENDACK.
@@ -187,12 +191,12 @@ impl PendingRefusal {
 
 /// Decision about a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum SendDecision {
     /// Store it, then distribute it.
     Store,
     /// Distribute it without storing it.
     DistributeOnly,
-    /// Refuse it, unless it turns out to be stored. A queued message never has this verdict.
+    /// Refuse it, unless it turns out to be stored. A queued message never has this decision.
     Refuse(SendRefusal),
     /// Append the refusal to the log, which responds with the first outcome that it has.
     ProposeRefusal(PendingRefusal),
@@ -200,7 +204,7 @@ pub(super) enum Verdict {
     Duplicate(MessageId, MessageSeq),
 }
 
-impl Verdict {
+impl SendDecision {
     pub(super) const SYSTEM_ERROR: Self = Self::Refuse(SendRefusal::SYSTEM_ERROR);
 
     pub(super) fn is_allowed(self) -> bool {
@@ -213,11 +217,11 @@ impl Verdict {
     }
 }
 
-/// Message with its verdict.
+/// Message with its decision.
 #[derive(Debug)]
 pub(super) struct DecidedMessage {
     pub incoming: IncomingMessage,
-    pub verdict: Verdict,
+    pub decision: SendDecision,
 }
 
 /// A channel in memory: the queues that pass its messages from stage to stage, and the state that each part keeps about
@@ -227,11 +231,11 @@ pub(super) struct Channel {
     pub index: ChannelIndex,
     pub key: ChannelKey,
     pub bucket: Bucket,
-    /// Messages without a verdict, in order.
+    /// Messages without a decision, in order.
     pub incoming: VecDeque<IncomingMessage>,
     /// `incoming` has replays whose order is not checked yet.
     pub has_new_replays: bool,
-    /// Messages with a verdict that wait to be appended or answered, in order.
+    /// Messages with a decision that wait to be appended or answered, in order.
     pub append_queue: VecDeque<DecidedMessage>,
     /// Released messages whose refusals the log could not record. The next message to store retries them.
     pub unrecorded_refusals: Vec<(IncomingMessage, SendRefusal)>,
@@ -290,7 +294,7 @@ impl Channel {
     /// Messages that are being appended, or wait for their append.
     pub(super) fn storing(&self) -> impl Iterator<Item = &IncomingMessage> {
         let decided = self.append.entries().iter().chain(&self.append_queue);
-        decided.filter(|entry| entry.verdict == Verdict::Store).map(|entry| &entry.incoming)
+        decided.filter(|entry| entry.decision == SendDecision::Store).map(|entry| &entry.incoming)
     }
 
     pub(super) fn is_storing(&self, identity: u64) -> bool {
@@ -301,18 +305,18 @@ impl Channel {
     pub(super) fn propose_unrecorded_refusals(&mut self, now: Now) {
         let deadline_ms = now.mono_ms + millis(SEND_DEADLINE);
         for (incoming, refusal) in std::mem::take(&mut self.unrecorded_refusals) {
-            let verdict = Verdict::ProposeRefusal(PendingRefusal { refusal, deadline_ms });
-            self.append_queue.push_back(DecidedMessage { incoming, verdict });
+            let decision = SendDecision::ProposeRefusal(PendingRefusal { refusal, deadline_ms });
+            self.append_queue.push_back(DecidedMessage { incoming, decision });
         }
     }
 
-    /// True when a message that waits for a verdict or for its first append has reached its deadline.
+    /// True when a message that waits for a decision or for its first append has reached its deadline.
     pub(super) fn has_overdue_message(&self, now: Now) -> bool {
         let mut queued = self.append_queue.iter().map(|queued| &queued.incoming).chain(self.incoming.front());
         queued.any(|message| now.mono_ms >= message.deadline_ms())
     }
 
-    /// Decides whether the first incoming message may get a verdict.
+    /// Applies the throttle to the first incoming message.
     pub(super) fn throttle_decision(&self, now: Now) -> ThrottleDecision {
         match self.incoming.front() {
             // A replay has passed the throttle before.

@@ -1,4 +1,4 @@
-//! Takes messages with a verdict to their outcome. Starts appends, handles their results, and ends those that cannot
+//! Takes messages with a decision to their outcome. Starts appends, handles their results, and ends those that cannot
 //! succeed: at the deadline of a SEND, after the loss of a bucket, and while a shard is stopped.
 
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use crate::channel::outgoing::CursorHold;
 use crate::channel::queries::Queries;
 use crate::channel::refusals::{RefusalHandler, Refusals};
 use crate::channel::registry::{ChannelMut, ChannelRegistry};
-use crate::channel::state::{Channel, DecidedMessage, Verdict};
+use crate::channel::state::{Channel, DecidedMessage, SendDecision};
 use crate::limits::{APPEND_BACKOFF, LEADER_RETRY_DELAY, LOG_GRACE_MS};
 use crate::types::Now;
 
@@ -52,36 +52,36 @@ impl AppendHandler<'_> {
         }
         let refusals_max = self.refusals.batch_refusals_max();
         while let Some(front) = channel.append_queue.front() {
-            if needs_append(front.verdict, refusals_max) {
+            if needs_append(front.decision, refusals_max) {
                 return self.appends.enqueue(channel);
             }
             if let Some(decided) = channel.append_queue.pop_front() {
-                self.apply_verdict(channel, decided, now, output);
+                self.apply_decision(channel, decided, now, output);
             }
         }
     }
 
-    /// Carries out a verdict that needs no append.
-    fn apply_verdict(
+    /// Carries out a decision that needs no append.
+    fn apply_decision(
         &mut self,
         channel: &mut ChannelMut<'_>,
         decided: DecidedMessage,
         now: Now,
         output: &mut impl Output,
     ) {
-        let DecidedMessage { mut incoming, verdict } = decided;
-        match verdict {
-            Verdict::ProposeRefusal(pending) => {
+        let DecidedMessage { mut incoming, decision } = decided;
+        match decision {
+            SendDecision::ProposeRefusal(pending) => {
                 self.refusal_handler().confirm_by_lookup(channel, incoming, pending, output);
             }
-            Verdict::Duplicate(id, seq) => {
+            SendDecision::Duplicate(id, seq) => {
                 self.counts.duplicates += 1;
                 // Do not distribute it again: this process did so when it stored the message, or when it read the
                 // journal after its start.
                 incoming.acknowledge(id, seq, output);
             }
-            Verdict::DistributeOnly => self.distribution.enqueue_unstored(channel, incoming, now),
-            Verdict::Store | Verdict::Refuse(_) => {
+            SendDecision::DistributeOnly => self.distribution.enqueue_unstored(channel, incoming, now),
+            SendDecision::Store | SendDecision::Refuse(_) => {
                 report_broken_invariant("a queued message that skips the log is neither to be stored nor refused");
             }
         }
@@ -132,11 +132,11 @@ impl AppendHandler<'_> {
         let mut new_count = 0_u32;
         let mut retried_count = 0_u32;
         for decided in append.entries {
-            if !decided.verdict.is_appended() {
-                self.apply_verdict(channel, decided, now, output);
+            if !decided.decision.is_appended() {
+                self.apply_decision(channel, decided, now, output);
                 continue;
             }
-            let DecidedMessage { mut incoming, verdict } = decided;
+            let DecidedMessage { mut incoming, decision } = decided;
             match results.next() {
                 Some(AppendResult::Stored(id, seq)) => {
                     incoming.acknowledge(id, seq, output);
@@ -150,7 +150,7 @@ impl AppendHandler<'_> {
                     // If an earlier attempt of this append stored it and the reply was lost, it still has to be
                     // distributed. Messages that were stored before a restart of this worker were distributed from the
                     // journal.
-                    if id == incoming.message_id && append.attempts > 1 && verdict == Verdict::Store {
+                    if id == incoming.message_id && append.attempts > 1 && decision == SendDecision::Store {
                         // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the
                         // cursor must not pass `cursor_floor` yet.
                         retried_count += 1;
@@ -158,15 +158,15 @@ impl AppendHandler<'_> {
                     }
                 }
                 Some(AppendResult::Refused) => {
-                    let refusal = match verdict {
-                        Verdict::ProposeRefusal(pending) => pending.refusal,
+                    let refusal = match decision {
+                        SendDecision::ProposeRefusal(pending) => pending.refusal,
                         _ => SendRefusal::SYSTEM_ERROR,
                     };
                     incoming.send_refusal(refusal, self.counts, output);
                 }
                 Some(AppendResult::Importing) => {
-                    let verdict = incoming.verdict_for_error(Code::Importing);
-                    self.refusal_handler().enqueue_decided(channel, DecidedMessage { incoming, verdict }, now, output);
+                    let decision = incoming.decision_for_error(Code::Importing);
+                    self.refusal_handler().enqueue_decided(channel, DecidedMessage { incoming, decision }, now, output);
                 }
                 None => report_broken_invariant("an append counts the messages of its batch"),
             }
@@ -198,7 +198,7 @@ impl AppendHandler<'_> {
             }
         }
         if code == Code::UnknownOutcome {
-            for entry in append.entries.iter_mut().filter(|entry| entry.verdict == Verdict::Store) {
+            for entry in append.entries.iter_mut().filter(|entry| entry.decision == SendDecision::Store) {
                 append.outcome_unknown = true;
                 entry.incoming.outcome.on_unknown_append();
             }
@@ -219,10 +219,10 @@ impl AppendHandler<'_> {
             channel.append.pending = Some(append);
             return;
         }
-        for DecidedMessage { incoming, verdict } in &mut append.entries {
-            match verdict {
-                Verdict::Store => *verdict = incoming.verdict_for_error(code),
-                Verdict::ProposeRefusal(pending) => pending.deadline_ms = now.mono_ms,
+        for DecidedMessage { incoming, decision } in &mut append.entries {
+            match decision {
+                SendDecision::Store => *decision = incoming.decision_for_error(code),
+                SendDecision::ProposeRefusal(pending) => pending.deadline_ms = now.mono_ms,
                 _ => {}
             }
         }
@@ -246,20 +246,20 @@ impl AppendHandler<'_> {
     fn refuse_for_lost_bucket(&mut self, channel: &mut ChannelMut<'_>, now: Now, output: &mut impl Output) {
         self.cancel_append(channel);
         for mut decided in take(&mut channel.append_queue) {
-            match decided.verdict {
-                Verdict::Store => decided.verdict = Verdict::SYSTEM_ERROR,
-                Verdict::DistributeOnly | Verdict::Duplicate(..) => {
-                    self.apply_verdict(channel, decided, now, output);
+            match decided.decision {
+                SendDecision::Store => decided.decision = SendDecision::SYSTEM_ERROR,
+                SendDecision::DistributeOnly | SendDecision::Duplicate(..) => {
+                    self.apply_decision(channel, decided, now, output);
                     continue;
                 }
-                Verdict::Refuse(_) | Verdict::ProposeRefusal(_) => {}
+                SendDecision::Refuse(_) | SendDecision::ProposeRefusal(_) => {}
             }
             self.refusal_handler().enqueue_decided(channel, decided, now, output);
         }
     }
 
     /// Refuses the messages of a channel that needs a stopped or damaged shard. If that is only the shard of a user,
-    /// the messages that have a verdict continue.
+    /// the messages that have a decision continue.
     pub(in crate::channel) fn refuse_for_stopped_shard(
         &mut self,
         channel: &mut ChannelMut<'_>,
@@ -267,17 +267,17 @@ impl AppendHandler<'_> {
         output: &mut impl Output,
     ) {
         let code = if self.buckets.is_damaged(channel.bucket) { Code::Damaged } else { Code::NoLeader };
-        let refusal = Verdict::Refuse(SendRefusal::for_error(code));
+        let refusal = SendDecision::Refuse(SendRefusal::for_error(code));
         let mut queued = VecDeque::new();
         if self.buckets.refuses_messages(channel.bucket) {
             self.abandon_append(channel, output);
             queued = take(&mut channel.append_queue);
         }
         let undecided =
-            take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, verdict: refusal });
+            take(&mut channel.incoming).into_iter().map(|incoming| DecidedMessage { incoming, decision: refusal });
         for mut decided in queued.into_iter().chain(undecided) {
-            if decided.verdict.is_allowed() {
-                decided.verdict = refusal;
+            if decided.decision.is_allowed() {
+                decided.decision = refusal;
             }
             self.refusal_handler().enqueue_decided(channel, decided, now, output);
         }
@@ -291,9 +291,11 @@ impl AppendHandler<'_> {
         if !append.in_flight && !append.outcome_unknown {
             return self.cancel_append(channel);
         }
-        for DecidedMessage { incoming, verdict } in &mut append.entries {
-            match *verdict {
-                Verdict::ProposeRefusal(pending) => incoming.refuse_without_log(pending.refusal, self.counts, output),
+        for DecidedMessage { incoming, decision } in &mut append.entries {
+            match *decision {
+                SendDecision::ProposeRefusal(pending) => {
+                    incoming.refuse_without_log(pending.refusal, self.counts, output)
+                }
                 _ if !incoming.wants_ack() => {
                     incoming.send_refusal(SendRefusal::for_error(Code::UnknownOutcome), self.counts, output);
                 }
@@ -327,7 +329,7 @@ impl AppendHandler<'_> {
         }
     }
 
-    /// Refuses the expired messages that wait for a verdict or for their first append.
+    /// Refuses the expired messages that wait for a decision or for their first append.
     pub(in crate::channel) fn expire_queued(
         &mut self,
         channels: &mut ChannelRegistry,
@@ -345,15 +347,16 @@ impl AppendHandler<'_> {
         channel.mark_dirty();
         let (expired, waiting) = channel.incoming.drain(..).partition(|message| message.is_expired(now));
         channel.incoming = waiting;
-        let expired = expired.into_iter().map(|incoming| DecidedMessage { incoming, verdict: Verdict::SYSTEM_ERROR });
+        let expired =
+            expired.into_iter().map(|incoming| DecidedMessage { incoming, decision: SendDecision::SYSTEM_ERROR });
         self.counts.expired += expired.len() as u64;
         for mut decided in take(&mut channel.append_queue).into_iter().chain(expired) {
-            if decided.verdict.is_allowed() && decided.incoming.is_expired(now) {
-                decided.verdict = Verdict::SYSTEM_ERROR;
+            if decided.decision.is_allowed() && decided.incoming.is_expired(now) {
+                decided.decision = SendDecision::SYSTEM_ERROR;
                 self.counts.expired += 1;
             }
-            match decided.verdict {
-                Verdict::Duplicate(..) => self.apply_verdict(channel, decided, now, output),
+            match decided.decision {
+                SendDecision::Duplicate(..) => self.apply_decision(channel, decided, now, output),
                 _ => self.refusal_handler().enqueue_decided(channel, decided, now, output),
             }
         }
@@ -365,12 +368,12 @@ impl AppendHandler<'_> {
         // An append can end before its retry is due.
         let Some(append) = &mut channel.append.pending else { return };
         let mut is_cancelled = false;
-        for DecidedMessage { incoming, verdict } in &mut append.entries {
-            match *verdict {
-                Verdict::ProposeRefusal(pending) if pending.is_overdue(now) => {
+        for DecidedMessage { incoming, decision } in &mut append.entries {
+            match *decision {
+                SendDecision::ProposeRefusal(pending) if pending.is_overdue(now) => {
                     incoming.refuse_without_log(pending.refusal, self.counts, output);
                 }
-                Verdict::Store if incoming.is_expired(now) => {
+                SendDecision::Store if incoming.is_expired(now) => {
                     // A released message can only be refused by the log. So a request that is about to fail gets time.
                     let is_stalled = append.in_flight && now.mono_ms >= incoming.deadline_ms() + LOG_GRACE_MS;
                     if append.outcome_unknown || is_stalled {
@@ -401,7 +404,7 @@ fn prepare<'a>(
         // which would be taken for that of the next append.
         Some(append) => !append.in_flight,
         None => {
-            channel.append_queue.front().is_some_and(|front| needs_append(front.verdict, limits.refusals_max))
+            channel.append_queue.front().is_some_and(|front| needs_append(front.decision, limits.refusals_max))
                 && distribution.has_capacity_for(channel)
         }
     };

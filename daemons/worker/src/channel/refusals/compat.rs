@@ -7,7 +7,7 @@ use hashbrown::HashMap;
 use wk_link::SendRefusal;
 use wk_types::MessageId;
 
-use crate::channel::state::{IncomingMessage, Verdict};
+use crate::channel::state::{IncomingMessage, SendDecision};
 
 /// The oldest refusal is dropped first.
 const REFUSALS_MAX: usize = 65_536;
@@ -30,11 +30,11 @@ impl RecentRefusals {
         }
     }
 
-    /// Returns the refusal of another copy or a later attempt, if there is one, and otherwise `verdict`.
-    pub(super) fn resolve(&self, message: &IncomingMessage, verdict: Verdict) -> Verdict {
+    /// Returns the refusal of another copy or a later attempt, if there is one, and otherwise `decision`.
+    pub(super) fn resolve(&self, message: &IncomingMessage, decision: SendDecision) -> SendDecision {
         match self.find(message) {
-            Some(refusal) if verdict == Verdict::Store => Verdict::Refuse(refusal),
-            _ => verdict,
+            Some(refusal) if decision == SendDecision::Store => SendDecision::Refuse(refusal),
+            _ => decision,
         }
     }
 

@@ -197,7 +197,7 @@ impl StreamState {
             });
             self.keys.len() - 1
         });
-        self.keys.get_mut(index).expect("the place was just found or made")
+        self.keys.get_mut(index).expect("the key was just found or inserted")
     }
 
     /// Effect of an event other than a delta; `None` if it repeats the last one, or if its key has ended.

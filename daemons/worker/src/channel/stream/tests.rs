@@ -448,7 +448,7 @@ fn message_completes_on_main_key_end_or_finish() {
     assert_eq!(
         final_texts(&[delta, finish, delta, close]),
         ["a", "aa"],
-        "a text that goes on after the message has ended"
+        "the text continues after the message has ended"
     );
     assert_eq!(final_texts(&[Event { payload: r#"{"snapshot":{"kind":"text","text":"whole"}}"#, ..close }]), ["whole"]);
     assert_eq!(final_texts(&[Event { payload: r#"{"snapshot":{"kind":"card"}}"#, ..close }]), [""]);

@@ -64,7 +64,7 @@ fn cursor_waits_for_conversations_of_first_message() {
         |read| vec![("u2".to_owned(), Kinds::Chat, Some(read), None), ("u1".to_owned(), Kinds::Chat, Some(read), None)];
     assert_eq!((fixture.requested_conversations(), fixture.unsaved_cursor()), (rows(0), None));
     fixture.respond_conversations(false).settle_delivers();
-    assert_eq!(fixture.out.acks, [success_ack(1, 1)], "the sender waits for one try");
+    assert_eq!(fixture.out.acks, [success_ack(1, 1)], "the sender waits for the first attempt");
     assert_eq!(
         (fixture.requested_conversations(), fixture.unsaved_cursor()),
         (vec![], None),
@@ -77,7 +77,7 @@ fn cursor_waits_for_conversations_of_first_message() {
     fixture.respond_conversations(true);
     assert_eq!((fixture.unsaved_cursor(), fixture.worker.in_flight()), (Some(2), 0));
     fixture.send(3, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
-    assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message asks for nothing");
+    assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message needs no query");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn next_message_recreates_removed_conversation() {
         "with the new message unread"
     );
     fixture.respond_conversations(true).run_until_idle().send(4, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").flush();
-    assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message asks for nothing");
+    assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message needs no query");
 }
 
 #[test]

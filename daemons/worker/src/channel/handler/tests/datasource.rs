@@ -6,7 +6,7 @@ use super::*;
 
 impl Fixture {
     fn respond_datasource(&mut self, outcome: DatasourceOutcome) -> &mut Self {
-        let request_id = self.out.datasource_requests.last().expect("a question").0;
+        let request_id = self.out.datasource_requests.last().expect("a request").0;
         self.deliver_item(Kind::Pulled, &DatasourceResponse { worker_incarnation: 0, request_id, outcome })
             .run_until_idle()
     }

@@ -191,7 +191,7 @@ fn plugins_run_after_backend_hook_and_get_device() {
     };
     fixture.worker.on_item(user_worker_sender(), delivery, fixture.now, &mut fixture.out);
     fixture.run_until_idle().respond_hook(1, HookDecision::ReplacePayload(b"new")).run_until_idle();
-    let last = fixture.out.hook_requests.last().expect("a second question");
+    let last = fixture.out.hook_requests.last().expect("a second request");
     assert_eq!((last.0, last.1, &last.3[..], last.4.as_str()), (Hook::Plugins, 2, &b"new"[..], "phone"));
     fixture.respond_hook(2, HookDecision::Allow).run_until_idle();
     assert_eq!((fixture.out.acks.clone(), fixture.stored_payloads()), (vec![success_ack(1, 1)], vec![&b"new"[..]]));

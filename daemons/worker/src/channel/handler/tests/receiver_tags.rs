@@ -102,7 +102,7 @@ fn many_member_changes_rebuild_tag_once() {
             &MemberChange::Known(pb::MemberChange { left: chunk.to_vec(), ..Default::default() }),
         );
         fixture.flush();
-        assert!(Arc::ptr_eq(&before, &tag(&fixture)), "nothing is done about it yet");
+        assert!(Arc::ptr_eq(&before, &tag(&fixture)), "the tag is not rebuilt before the next message");
     }
     fixture.out.delivers.clear();
     fixture.send(2, "g1", GROUP, "api").flush().respond_lookups().respond_appends();

@@ -32,7 +32,7 @@ pub(super) enum Permission {
 pub(super) struct PermissionLookup {
     missing_item: MissingData,
     uid: Box<str>,
-    /// [`PermissionCache::epoch`] when the query was made.
+    /// [`PermissionCache::epoch()`] when the query was made.
     epoch: u32,
     /// Version of the queried rules when the query was sent.
     version: u32,

@@ -31,7 +31,7 @@ struct MemberUpdate {
 enum TagState {
     #[default]
     Unknown,
-    /// The members are being read. Holds the [`super::permissions::PermissionCache::epoch`] at which the read began.
+    /// The members are being read. Holds the epoch of the permission cache at which the read began.
     Loading(u32),
     Ready(Arc<ReceiverTag>),
 }

@@ -61,7 +61,7 @@ impl NodesReply {
         if self.write_blocker.is_empty() { self.shards.min(named.try_into().unwrap_or(u32::MAX)) } else { self.shards }
     }
 
-    /// Whether nothing is stored only because the homes refuse writes. Reads still work then.
+    /// Whether nothing is stored only because the owners of the shards refuse writes. Reads still work then.
     pub fn is_read_only(&self) -> bool {
         !self.write_blocker.is_empty()
             && !self.no_majority

@@ -164,7 +164,7 @@ pub struct ClusterMetrics {
     shards: GaugeVec,
     /// Problems in the cluster, by [`PROBLEM_KINDS`].
     problems: GaugeVec,
-    home_shards: IntGauge,
+    owned_shards: IntGauge,
     replica_shards: IntGauge,
     /// Requests for a read barrier that were sent to other nodes.
     pub barrier_requests: IntCounter,
@@ -208,7 +208,8 @@ impl ClusterMetrics {
                 "kind",
                 &PROBLEM_KINDS.map(|(_, label)| label),
             ),
-            home_shards: registry.gauge("wk_cluster_home_shards", "Shards whose workers and leaders are on this node."),
+            owned_shards: registry
+                .gauge("wk_cluster_home_shards", "Shards whose workers and leaders are on this node."),
             replica_shards: registry.gauge("wk_cluster_replica_shards", "Shards of which this node has a replica."),
             barrier_requests: registry
                 .counter("wk_cluster_barrier_requests_total", "Requests for a read barrier sent to other nodes."),
@@ -235,7 +236,7 @@ impl ClusterMetrics {
         self.shards.at(0).set((reply.shards - stopped).into());
         self.shards.at(1).set(stopped.into());
         let local = reply.nodes.iter().find(|node| node.id == reply.node);
-        self.home_shards.set(local.map_or(0, |node| node.home_shards.into()));
+        self.owned_shards.set(local.map_or(0, |node| node.home_shards.into()));
         self.replica_shards.set(local.map_or(0, |node| node.replica_shards.into()));
         for (index, (kind, _)) in PROBLEM_KINDS.into_iter().enumerate() {
             let matching = reply.problems.iter().filter(|problem| problem.kind() == kind);

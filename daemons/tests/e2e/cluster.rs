@@ -1,4 +1,4 @@
-//! Several whole nodes, set up as in `cluster.md`. Each is the home of some shards, and keeps replicas of all. One
+//! Several whole nodes, set up as in `cluster.md`. Each owns some shards, and keeps replicas of all. One
 //! of them is the serving node.
 
 use std::path::Path;
@@ -62,7 +62,7 @@ async fn send(node: &Node, payload_base64: &str) -> anyhow::Result<()> {
     node.api().await?.post_ok("/message/send", &message).await.map(drop)
 }
 
-/// Like [`send`], and repeats the request while the shards of a lost node get other homes.
+/// Like [`send`], and repeats the request while the shards of a lost node get other owners.
 async fn send_during_failover(node: &Node, payload_base64: &str) -> anyhow::Result<()> {
     let message = json!({
         "channel_id": "g", "channel_type": 2, "from_uid": "ann", "payload": payload_base64,

@@ -1,6 +1,6 @@
 //! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps:
 //! they ask any known node for an address, repeat messages that were not acknowledged, and read missed ones. Clients of
-//! the other nodes stay connected. Each node is the home of some shards, so each fault hits workers and leaders.
+//! the other nodes stay connected. Each node owns some shards, so each fault hits workers and leaders.
 
 mod availability;
 mod compose_setup;

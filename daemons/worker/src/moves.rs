@@ -35,8 +35,9 @@ mod tests {
             pools: vec![pb::PoolSlots { daemon: POOL.to_string(), slots: vec![0], ..Default::default() }],
             ..Default::default()
         };
-        let homes = PoolHomes { daemon: POOL.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: true };
-        let cluster = ClusterTable { epoch: 1, pools: vec![homes], nodes: vec![node(2)], ..Default::default() };
+        let shard_owners =
+            PoolHomes { daemon: POOL.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: true };
+        let cluster = ClusterTable { epoch: 1, pools: vec![shard_owners], nodes: vec![node(2)], ..Default::default() };
         Table::merged(node(1), cluster, &Table::default())
     }
 

@@ -278,8 +278,8 @@ mod tests {
             };
             let workers = ["worker.channel", "worker.push", "worker.user"];
             let slots = |daemon: &str| pb::PoolSlots { daemon: daemon.into(), slots: vec![0], ..Default::default() };
-            let homes = |daemon: &str| PoolHomes { daemon: daemon.into(), nodes: vec![1], ..Default::default() };
-            let pools = workers.into_iter().chain(["api"]).map(homes).collect();
+            let shard_owners = |daemon: &str| PoolHomes { daemon: daemon.into(), nodes: vec![1], ..Default::default() };
+            let pools = workers.into_iter().chain(["api"]).map(shard_owners).collect();
             let serving = pb::Table {
                 pools: workers.map(slots).to_vec(),
                 epoch: 1,

@@ -197,9 +197,10 @@ impl Follower {
         };
         let local = pb::Table { epoch: 1, node_id: 1001, ..Default::default() };
         let previous = self.table_tx.borrow().clone();
-        let homes = |node: &ServingNode| PoolHomes { daemon: "api".into(), nodes: vec![node.id], ..Default::default() };
+        let api_pool =
+            |node: &ServingNode| PoolHomes { daemon: "api".into(), nodes: vec![node.id], ..Default::default() };
         let cluster = ClusterTable {
-            pools: serving_node.map(homes).into_iter().collect(),
+            pools: serving_node.map(api_pool).into_iter().collect(),
             epoch: previous.epoch + 1,
             nodes: serving_node.map(table).into_iter().collect(),
             ..Default::default()

@@ -1,7 +1,7 @@
 //! Chooses the *serving node*, replaces it when it is lost, and keeps a leader in every raft group.
 //!
-//! The serving node leads the node group, and the home of a shard leads its two groups. When a leader is silent, the
-//! others elect a new one. The leader of the node group then proposes the next serving node, and the next homes
+//! The serving node leads the node group, and the owner of a shard leads its two groups. When a leader is silent, the
+//! others elect a new one. The leader of the node group then proposes the next serving node, and the next owners
 //! ([`crate::PlacementController`]). Proposals are entries of the raft log, so all nodes agree on them.
 //!
 //! No acknowledged message is lost, because each new leader has it in its log. The old node can store nothing more,

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn next_home_becomes_a_voter_while_another_voter_is_away() {
+    fn next_owner_becomes_a_voter_while_another_voter_is_away() {
         let mut members = Members::distributed_for_test(6, &[1]);
         assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Plan(vec![NodeId(6)])));
         let next = |followers| next_step(&status(&[1, 2, 3, 4, 5], &[6], followers), &members, NodeId(1));

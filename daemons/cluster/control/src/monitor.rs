@@ -1,7 +1,7 @@
 //! Derives the [`Health`] of the cluster from the progress that its nodes report.
 //!
 //! A group *commits* while its leader has a valid lease, and applies entries if any are waiting. A shard works while
-//! both of its groups commit, its home leads the channel group, and the workers of its homes are ready and connected
+//! both of its groups commit, its owner leads the channel group, and the workers of its owners are ready and connected
 //! to the other nodes that are up.
 //!
 //! A single success does not reset the timers. A restart does not count as a stall.
@@ -206,15 +206,15 @@ impl Round<'_> {
         let seen = self.seen;
         let groups = [channel_group_id(shard), slot_group_id(shard)];
         let leader = seen.members.preferred_leader(channel_group_id(shard))?;
-        let homes = self.homes(shard);
+        let owners = self.owners(shard);
         let stopped_group = groups.into_iter().find(|group| self.stopped_groups.contains_key(group));
         if stopped_group.is_some()
             && let Some(outage) = groups.into_iter().find_map(|group| self.missing_quorum(group))
         {
             return Some(outage);
         }
-        if let Some((home, _)) = homes.iter().find(|(id, _)| !seen.is_reachable(*id) || seen.members.is_down(*id)) {
-            return Some(Outage::at(OutageCause::HomeDown, *home));
+        if let Some((owner, _)) = owners.iter().find(|(id, _)| !seen.is_reachable(*id) || seen.members.is_down(*id)) {
+            return Some(Outage::at(OutageCause::HomeDown, *owner));
         }
         if self.refuses_writes(leader) {
             return Some(Outage::at(OutageCause::CannotStore, leader));
@@ -222,14 +222,14 @@ impl Round<'_> {
         if let Some(group) = stopped_group {
             return Some(self.explain_stopped_group(group, leader));
         }
-        if let Some((home, _)) = homes.iter().find(|(id, _)| !self.nodes_with_workers.contains(id)) {
-            return Some(Outage::at(OutageCause::NoWorkers, *home));
+        if let Some((owner, _)) = owners.iter().find(|(id, _)| !self.nodes_with_workers.contains(id)) {
+            return Some(Outage::at(OutageCause::NoWorkers, *owner));
         }
-        if let Some(outage) = homes.iter().find_map(|(home, _)| self.link_outages.get(home)) {
+        if let Some(outage) = owners.iter().find_map(|(owner, _)| self.link_outages.get(owner)) {
             return Some(outage.clone());
         }
-        let (home, _) = homes.iter().find(|(_, is_moving)| *is_moving)?;
-        Some(Outage::at(OutageCause::Moving, *home))
+        let (owner, _) = owners.iter().find(|(_, is_moving)| *is_moving)?;
+        Some(Outage::at(OutageCause::Moving, *owner))
     }
 
     /// Why the node group commits nothing, unless the serving node keeps its lease or has announced a restart.
@@ -250,16 +250,16 @@ impl Round<'_> {
         if keeps_lease { None } else { Some(self.explain_stopped_group(NODE_GROUP, serving_node)) }
     }
 
-    /// The home of a shard in each pool, and whether new messages wait for a move in that pool.
-    fn homes(&self, shard: u16) -> Vec<(NodeId, bool)> {
+    /// The owner of a shard in each pool, and whether new messages wait for a move in that pool.
+    fn owners(&self, shard: u16) -> Vec<(NodeId, bool)> {
         let members = &self.seen.members;
         let Some(map) = members.shard_map() else { return Vec::from_iter(members.serving_node().zip(Some(false))) };
-        let homes = map.pools().filter_map(|(pool, homes)| {
-            let home = homes.nodes.get(usize::from(shard))?;
-            let is_moving = homes.next_nodes.get(usize::from(shard)).is_some_and(|next| next != home);
-            Some((*home, is_moving && pool != Pool::Push))
+        let owners = map.pools().filter_map(|(pool, owners)| {
+            let owner = owners.nodes.get(usize::from(shard))?;
+            let is_moving = owners.next_nodes.get(usize::from(shard)).is_some_and(|next| next != owner);
+            Some((*owner, is_moving && pool != Pool::Push))
         });
-        homes.collect()
+        owners.collect()
     }
 
     fn refuses_writes(&self, id: NodeId) -> bool {

@@ -44,10 +44,10 @@ impl RemoteProcesses {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
         let mut pools: Vec<PoolHomes> = match members.shard_map() {
             Some(map) => map.to_proto().collect(),
-            None => Pool::ALL.map(|pool| single_home(Daemon::Worker(pool), serving_node)).into(),
+            None => Pool::ALL.map(|pool| single_node_pool(Daemon::Worker(pool), serving_node)).into(),
         };
-        pools.push(single_home(Daemon::Api, serving_node));
-        pools.push(single_home(Daemon::PluginHost, serving_node));
+        pools.push(single_node_pool(Daemon::Api, serving_node));
+        pools.push(single_node_pool(Daemon::PluginHost, serving_node));
         let distributed = members.shard_map().is_some();
         let table = ClusterTable {
             epoch: members.table_epoch(),
@@ -127,8 +127,8 @@ impl RemoteProcesses {
     }
 }
 
-/// The homes of a daemon that works on one node only.
-fn single_home(daemon: Daemon, node: NodeId) -> PoolHomes {
+/// The pool of a daemon that works on one node only.
+fn single_node_pool(daemon: Daemon, node: NodeId) -> PoolHomes {
     PoolHomes { daemon: daemon.to_string(), nodes: vec![node.0.into()], ..PoolHomes::default() }
 }
 

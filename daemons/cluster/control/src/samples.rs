@@ -15,7 +15,7 @@ use crate::observation::{GroupState, Observation, Peer};
 const LAST_INDEX: u64 = 10;
 
 impl Observation {
-    /// Three healthy nodes, as node 1 sees them. It serves, and node `n` is the home of shard `n - 1`.
+    /// Three healthy nodes, as node 1 sees them. It serves, and node `n` owns shard `n - 1`.
     pub(crate) fn for_test() -> Self {
         let members = Members::distributed_for_test(3, &[1, 2, 3]);
         let groups = (0..7).map(GroupId);

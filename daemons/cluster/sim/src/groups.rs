@@ -28,21 +28,21 @@ pub(crate) fn group_ids() -> impl Iterator<Item = GroupId> {
 }
 
 impl Committed {
-    /// The homes are spread evenly. The other replicas are random, so the planner may still move some.
+    /// The owners are spread evenly. The other replicas are random, so the planner may still move some.
     pub(crate) fn initial(scenario: &Scenario, rng: &mut Rng) -> Self {
         let ids = scenario.node_ids();
-        let homes: Vec<u16> = (0..SHARDS).map(|shard| shard % scenario.nodes + 1).collect();
-        let mut members = Members::distributed_for_test(scenario.nodes, &homes);
-        let random_replicas = |home: &u16| {
+        let owners: Vec<u16> = (0..SHARDS).map(|shard| shard % scenario.nodes + 1).collect();
+        let mut members = Members::distributed_for_test(scenario.nodes, &owners);
+        let random_replicas = |owner: &u16| {
             let mut nodes = ids.clone();
-            nodes.sort_by_cached_key(|id| (id.0 != *home, rng.next_u64()));
+            nodes.sort_by_cached_key(|id| (id.0 != *owner, rng.next_u64()));
             nodes.truncate(scenario.copies.into());
             nodes.sort_unstable();
             nodes
         };
         if scenario.copies > 0 {
             members.apply(MemberChange::SetCopies(scenario.copies));
-            members.change_map_for_test(MapChange::Replicas(homes.iter().map(random_replicas).collect()));
+            members.change_map_for_test(MapChange::Replicas(owners.iter().map(random_replicas).collect()));
         }
         let membership = |group| Membership {
             voter_sets: vec![members.group_voters(group)],

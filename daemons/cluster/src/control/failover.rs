@@ -85,7 +85,7 @@ impl Failover {
     /// continue above them. Runs until `stop`.
     pub async fn track_newest_id(self, stop: CancellationToken) {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
-        let mut home_count = 0;
+        let mut owned_shard_count = 0;
         while stop.run_until_cancelled(sleep(until_next_tick(PEER_STATE_INTERVAL))).await.is_some() {
             while shards.newest_id().has_unscanned()
                 && cluster_state.members().serving_node().is_some()
@@ -97,8 +97,8 @@ impl Failover {
                     return;
                 }
             }
-            let current_count = cluster_state.members().shard_map().map_or(0, |map| map.home_count(*local_id));
-            if std::mem::replace(&mut home_count, current_count) < current_count {
+            let current_count = cluster_state.members().shard_map().map_or(0, |map| map.owned_shard_count(*local_id));
+            if std::mem::replace(&mut owned_shard_count, current_count) < current_count {
                 stop.run_until_cancelled(self.advance_message_ids()).await;
             }
         }
@@ -199,7 +199,7 @@ impl Failover {
         let can_move = is_in_time && self.has_successor(&members, true);
         let is_possible = can_move && self.reconciler.reaches_majority(UNREACHABLE_AFTER, Duration::MAX);
         match members.shard_map() {
-            Some(map) if is_possible => map.home_count(links.node()),
+            Some(map) if is_possible => map.owned_shard_count(links.node()),
             _ => 0,
         }
     }

@@ -1,4 +1,4 @@
-//! Reads that need messages of which this node has no replica. Each part goes to the home of its shards.
+//! Reads that need messages of which this node has no replica. Each part goes to the owner of its shards.
 //!
 //! | Request | How it is split |
 //! |---|---|
@@ -8,7 +8,7 @@
 //! | totals of unread messages | each node counts in its channels; the counts are added |
 //! | lists of channels, searches | a page from each node; the merged page ends where the first incomplete one ends |
 //!
-//! While a home is not available, the read is repeated for 10 s.
+//! While an owner is not available, the read is repeated for 10 s.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Dispatcher {
     }
 
     /// Reads these shards. While their node is not available, the read is repeated, and split again if the shards have
-    /// got different homes.
+    /// got different owners.
     fn read_shards<'a>(
         self: &'a Arc<Self>,
         op: &'a Op,
@@ -112,13 +112,13 @@ impl Dispatcher {
         .boxed()
     }
 
-    /// The node that reads each shard: this one if it can, and otherwise the shard's home.
+    /// The node that reads each shard: this one if it can, and otherwise the shard's owner.
     fn group_by_host(&self, shards: &[u16]) -> BTreeMap<NodeId, Vec<u16>> {
         let members = self.shards.cluster_state().members();
         let mut by_host = BTreeMap::<_, Vec<u16>>::new();
         for shard in shards {
             let host = match members.preferred_leader(channel_group_id(*shard)) {
-                Some(home) if !self.shards.can_read(&members, *shard) => home,
+                Some(owner) if !self.shards.can_read(&members, *shard) => owner,
                 _ => self.shards.groups().node(),
             };
             by_host.entry(host).or_default().push(*shard);

@@ -73,7 +73,7 @@ impl Forwarder {
             Some(replica) if members.keeps(self.shards.groups().node(), group) && replica.leader().is_some() => {
                 usable_leader(&replica, &members)
             }
-            _ => members.replication().and(members.preferred_leader(group)).filter(|home| !members.is_down(*home)),
+            _ => members.replication().and(members.preferred_leader(group)).filter(|owner| !members.is_down(*owner)),
         }
     }
 

@@ -112,7 +112,7 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
         let reason = describe_cause(&reply, OutageCause::NoQuorum, &missing);
         (reply.write_blocker_reason, reply.write_blocker) = (reason.to_field(), reason.text);
     } else if reply.stopped_shards() >= reply.shards {
-        // With one cause for each home, the first one is enough.
+        // With one cause for each owner, the first one is enough.
         let outage = reply.outages.first().cloned().unwrap_or_default();
         (reply.write_blocker_reason, reply.write_blocker) = (outage.reason, outage.text);
     } else if reply.outages.is_empty() {

@@ -380,7 +380,7 @@ fn start_housekeeping(
     tasks.spawn(maintenance::flush_loop(groups, db, config.flush_interval, metrics, stop));
 }
 
-/// Starts the tasks that choose the serving node, the leaders, the homes and the replicas of the shards, and the one
+/// Starts the tasks that choose the serving node, the leaders, the owners and the replicas of the shards, and the one
 /// that contributes to the backups of other nodes. `None`: this node is alone.
 fn start_cluster_tasks(
     config: &Config,

@@ -251,7 +251,7 @@ async fn every_node_answers_alike_with_three_copies() {
     assert_eq!(status.may_fail, 1, "{status:?}");
     assert!(status.nodes.iter().all(|node| node.has_all_replicas && node.groups_missing == 0), "{status:?}");
 
-    // One node is away, and its shard has no home for a moment.
+    // One node is away, and its shard has no owner for a moment.
     nodes.pop().unwrap().close().await;
     assert_same_replies(&nodes, &requests, &expected).await;
     let restore_folder = tempfile::tempdir().unwrap();

@@ -28,7 +28,7 @@ pub(crate) async fn write(client: &mut Client, op: Op) {
     .await;
 }
 
-/// Starts three nodes, and waits until two of them are the home of one shard each.
+/// Starts three nodes, and waits until two of them are the owner of one shard each.
 async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSettings) -> Vec<Node> {
     let first_port = free_port();
     let mut nodes = Vec::new();
@@ -81,13 +81,13 @@ async fn stop_does_not_wait_for_the_barrier_of_a_retention_sweep() {
     // The interval follows from this age, so one sweep follows the other.
     let retention = RetentionSettings { min_age: Duration::from_millis(6), ..RetentionSettings::default() };
     let mut nodes = start_spread_cluster(&folders, &retention).await;
-    let home = list_nodes(&nodes[0]).await.nodes.iter().position(|node| node.home_shards == 1).unwrap();
-    let waits = nodes[home].engine().dispatcher().metrics.cluster.barrier_wait.clone();
+    let owner = list_nodes(&nodes[0]).await.nodes.iter().position(|node| node.home_shards == 1).unwrap();
+    let waits = nodes[owner].engine().dispatcher().metrics.cluster.barrier_wait.clone();
     let earlier_count = waits.get_sample_count();
     POLL.assert("a sweep that uses the barrier", async || waits.get_sample_count() > earlier_count).await;
 
     let earlier_s = waits.get_sample_sum();
-    nodes.remove(home).close().await;
+    nodes.remove(owner).close().await;
     assert!(waits.get_sample_sum() - earlier_s < BARRIER_TIMEOUT.as_secs_f64(), "a barrier has timed out");
     for node in nodes {
         node.close().await;

@@ -1,7 +1,7 @@
 //! Decides the next change of the [`ShardMap`]. It runs on the leader of the node group, and has no I/O and no clock.
 //!
 //! The fittest nodes get equal numbers of shards. Each step of a move begins when all nodes that are up have applied
-//! the previous one. If the number of copies is limited, the nodes also get equal numbers of replicas, and a home is
+//! the previous one. If the number of copies is limited, the nodes also get equal numbers of replicas, and an owner is
 //! always one of the nodes that have the data.
 //!
 //! Nodes that are [`Fitness::Unavailable`] or have [`Fitness::NoWorkers`] never get shards. While the node group
@@ -16,13 +16,13 @@ use wk_types::{NodeId, Pool};
 
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
-use homes::Balancer;
 pub use mesh::{best_mesh, has_any_fault};
 use mesh::{can_lead, keeps_majorities};
+use owners::Balancer;
 use replicas::ReplicaPlanner;
 
-mod homes;
 mod mesh;
+mod owners;
 mod replicas;
 #[cfg(test)]
 mod tests;
@@ -204,7 +204,7 @@ impl Planner {
         }
         let is_applied = up.iter().all(|node| node.has_applied_map);
         let is_scaling = up.iter().any(|node| node.is_scaling);
-        let has_orphans = map.down.iter().any(|node| map.home_count(*node) > 0);
+        let has_orphans = map.down.iter().any(|node| map.owned_shard_count(*node) > 0);
         let is_needed = has_orphans || self.usable_since.is_none();
         let mut recovered = view
             .nodes
@@ -242,7 +242,7 @@ impl Planner {
         if let Some(node) = recovered.next() {
             return Some(MapChange::Up(node.id));
         }
-        if let Some(node) = map.down.iter().copied().find(|node| map.home_count(*node) > 0) {
+        if let Some(node) = map.down.iter().copied().find(|node| map.owned_shard_count(*node) > 0) {
             // A planned move cannot drain a node that is down.
             let change = MapChange::Down { node, successors: successors(map, view, node) };
             let mut changed = map.clone();
@@ -291,7 +291,7 @@ impl Planner {
         let is_broken = |id: NodeId| up.iter().any(|node| node.id == id && node.fitness == Fitness::NoWorkers);
         let mut moves = map.pools.iter().flat_map(|pool| pool.nodes.iter().zip(&pool.next_nodes));
         self.unapplied_since.values().any(|since| *since + MOVE_TIMEOUT <= view.now)
-            && moves.any(|(home, next)| map.is_down(*home) && is_broken(*next))
+            && moves.any(|(owner, next)| map.is_down(*owner) && is_broken(*next))
     }
 
     /// Returns new nodes for the replicas, if their number is limited.
@@ -307,7 +307,7 @@ impl Planner {
         let is_stable = |id: &NodeId| is_settled && self.fitness_age(*id, view.now) >= self.delays.stable_after;
         let planner = ReplicaPlanner {
             replication,
-            homes: &map.targets,
+            owners: &map.targets,
             members: &view.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
             zones: &view.nodes.iter().map(|node| (node.id, &*node.zone)).collect(),
             voters: view.voters,
@@ -367,7 +367,7 @@ impl Planner {
             && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
         let cannot_drain = self.cancelled_moves >= CANCELLED_MOVES_MAX
             && node.fitness != Fitness::Fit
-            && map.targets.iter().enumerate().any(|(shard, target)| *target != node.id && map.is_home(node.id, shard));
+            && map.targets.iter().enumerate().any(|(shard, target)| *target != node.id && map.is_owner(node.id, shard));
         // A node that is only late may be waiting for another one, so every shard keeps a majority of its voters up.
         (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards(map, view, node.id)))
             || ((node.is_stalled || cannot_drain) && blocks_shards(map, view, node.id))
@@ -401,7 +401,7 @@ impl Planner {
         }
         // The channel pool moves last. Messages wait until its new owners lead their groups and have read the journal,
         // and another move would compete with that.
-        let unmoved = map.pools().filter(|(_, homes)| homes.nodes != targets).map(|(pool, _)| pool);
+        let unmoved = map.pools().filter(|(_, owners)| owners.nodes != targets).map(|(pool, _)| pool);
         let pool = unmoved.min_by_key(|pool| *pool == Pool::Channel)?;
         let are_voters = targets.iter().zip(view.voters).all(|(target, voters)| voters.contains(target));
         if !are_voters || view.now < self.paused_until {
@@ -415,21 +415,21 @@ impl Planner {
     /// only if there is no better one.
     fn drawbacks(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> (bool, bool, bool) {
         let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
-        let is_new = map.home_count(node.id) == 0
+        let is_new = map.owned_shard_count(node.id) == 0
             && (has_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
         (node.has_other_settings, node.lacks_cpu, is_new)
     }
 }
 
-/// Whether a node is the home of a shard that another node could take over.
+/// Whether a node owns a shard that another node could take over.
 fn blocks_shards(map: &ShardMap, view: &ClusterView<'_>, id: NodeId) -> bool {
     view.voters.iter().enumerate().any(|(shard, voters)| {
-        map.is_home(id, shard)
+        map.is_owner(id, shard)
             && view.nodes.iter().any(|other| other.id != id && is_usable(map, other) && voters.contains(&other.id))
     })
 }
 
-/// Whether a node can be the home of a shard.
+/// Whether a node can be the owner of a shard.
 fn may_host(map: &ShardMap, view: &ClusterView<'_>, shard: usize, id: NodeId) -> bool {
     let is_target = map.targets.get(shard) == Some(&id);
     // The move of a shard without a quorum could not finish, and would be cancelled together with all others.
@@ -455,14 +455,14 @@ fn has_recovered(node: &NodeReport, up: &[&NodeReport]) -> bool {
     !node.is_lost && node.has_restarted && !up.iter().any(|other| has_any_fault(node, other))
 }
 
-/// Returns a home for each shard that is neither `failed` nor down: its preferred leader, or else the fittest voter
+/// Returns an owner for each shard that is neither `failed` nor down: its preferred leader, or else the fittest voter
 /// with the fewest shards. A shard without such a voter stays on a node that is down.
 fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<NodeId> {
     let is_alive = |node: &&NodeReport| node.id != failed && !map.is_down(node.id) && !node.is_lost;
     let alive: Vec<&NodeReport> = view.nodes.iter().filter(is_alive).collect();
-    let mut homes = map.preferred_leaders();
+    let mut owners = map.preferred_leaders();
     for (shard, voters) in view.voters.iter().enumerate() {
-        let load = |id: NodeId| homes.iter().filter(|home| **home == id).count();
+        let load = |id: NodeId| owners.iter().filter(|owner| **owner == id).count();
         let candidates = alive.iter().filter(|node| voters.contains(&node.id));
         let best = candidates.min_by_key(|node| {
             (
@@ -474,12 +474,12 @@ fn successors(map: &ShardMap, view: &ClusterView<'_>, failed: NodeId) -> Vec<Nod
                 node.id == view.serving_node,
             )
         });
-        let orphan = homes.get_mut(shard).filter(|home| **home == failed || map.is_down(**home));
-        if let Some(home) = orphan
+        let orphan = owners.get_mut(shard).filter(|owner| **owner == failed || map.is_down(**owner));
+        if let Some(owner) = orphan
             && let Some(best) = best
         {
-            *home = best.id;
+            *owner = best.id;
         }
     }
-    homes
+    owners
 }

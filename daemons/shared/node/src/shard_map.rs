@@ -1,5 +1,5 @@
-//! The shard map: which node is the *home* of each shard. The workers of the home own the buckets of the shard, and the
-//! home leads its two raft groups.
+//! The shard map: which node is the *owner* of each shard. The workers of that node own the buckets of the shard, and
+//! the node leads its two raft groups.
 //!
 //! The map is part of the state of the node group, so every node applies the same changes in the same order. The
 //! [`crate::planner`] decides which change is next. Shards move in the three steps of [`crate::assignment`]:
@@ -18,12 +18,12 @@ use std::collections::BTreeSet;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{Daemon, NodeId, Pool};
 
-/// Homes of the shards in one pool of workers.
+/// Owners of the shards in one pool of workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PoolHomes {
-    /// Home of each shard.
+pub struct PoolOwners {
+    /// Owner of each shard.
     pub nodes: Vec<NodeId>,
-    /// Homes after the current move. Empty: there is no move.
+    /// Owners after the current move. Empty: there is no move.
     pub next_nodes: Vec<NodeId>,
     /// True in the second step of the move.
     pub draining: bool,
@@ -40,17 +40,17 @@ pub struct Replication {
     pub retiring: BTreeSet<NodeId>,
 }
 
-/// Homes of all shards, and the nodes that are down.
+/// Owners of all shards, and the nodes that are down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
     /// Increases with each change.
     pub epoch: u64,
     /// Nodes that take no part in the work. They still get the data.
     pub down: BTreeSet<NodeId>,
-    /// Home that each shard will have in all pools when the planned moves are done.
+    /// Owner that each shard will have in all pools when the planned moves are done.
     pub targets: Vec<NodeId>,
     /// In the order of [`Pool::ALL`].
-    pub pools: [PoolHomes; 3],
+    pub pools: [PoolOwners; 3],
     /// `None`: the number of copies has never been limited, so every node has every shard.
     pub replication: Option<Replication>,
 }
@@ -64,7 +64,7 @@ pub enum MapChange {
     Hold(Pool),
     /// Second step.
     Drain,
-    /// Third step: the next homes become the homes.
+    /// Third step: the next owners become the owners.
     Switch,
     /// Cancels a planned move.
     Cancel,
@@ -72,7 +72,7 @@ pub enum MapChange {
     Down {
         /// The node. It may be down already, if its shards had no successor then.
         node: NodeId,
-        /// For each shard, the node that replaces a home that is down. If there is none, it is that home itself.
+        /// For each shard, the node that replaces an owner that is down. If there is none, it is that owner itself.
         successors: Vec<NodeId>,
     },
     /// Marks a node as up again.
@@ -82,11 +82,11 @@ pub enum MapChange {
 }
 
 impl ShardMap {
-    /// Creates a map in which `node` is the home of all shards.
+    /// Creates a map in which `node` owns all shards.
     pub fn new(node: NodeId, shard_count: usize) -> Self {
-        let homes = PoolHomes { nodes: vec![node; shard_count], ..PoolHomes::default() };
+        let owners = PoolOwners { nodes: vec![node; shard_count], ..PoolOwners::default() };
         let targets = vec![node; shard_count];
-        let pools = [homes.clone(), homes.clone(), homes];
+        let pools = [owners.clone(), owners.clone(), owners];
         Self { epoch: 1, down: BTreeSet::new(), targets, pools, replication: None }
     }
 
@@ -95,33 +95,33 @@ impl ShardMap {
         self.down.contains(&node)
     }
 
-    /// Homes of each pool.
-    pub fn pools(&self) -> impl Iterator<Item = (Pool, &PoolHomes)> {
+    /// Owners of each pool.
+    pub fn pools(&self) -> impl Iterator<Item = (Pool, &PoolOwners)> {
         Pool::ALL.into_iter().zip(&self.pools)
     }
 
-    /// Homes in the channel pool, whose workers append to the logs.
-    pub fn channel_pool(&self) -> &PoolHomes {
+    /// Owners in the channel pool, whose workers append to the logs.
+    pub fn channel_pool(&self) -> &PoolOwners {
         let [_, channel, _] = &self.pools;
         channel
     }
 
-    /// Node that should lead the groups of a shard: its home in the channel pool, or the successor of a home that is
+    /// Node that should lead the groups of a shard: its owner in the channel pool, or the successor of an owner that is
     /// down. `None`: there is no such shard.
     pub fn preferred_leader(&self, shard: usize) -> Option<NodeId> {
-        let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
-        let home = *nodes.get(shard)?;
-        if self.is_down(home)
+        let PoolOwners { nodes, next_nodes, .. } = self.channel_pool();
+        let owner = *nodes.get(shard)?;
+        if self.is_down(owner)
             && let Some(next) = next_nodes.get(shard)
         {
             return Some(*next);
         }
-        Some(home)
+        Some(owner)
     }
 
-    /// Nodes that have to be able to lead the groups of a shard: its home, and its next homes.
+    /// Nodes that have to be able to lead the groups of a shard: its owner, and its next owners.
     pub fn leaders(&self, shard: usize) -> impl Iterator<Item = NodeId> {
-        let PoolHomes { nodes, next_nodes, .. } = self.channel_pool();
+        let PoolOwners { nodes, next_nodes, .. } = self.channel_pool();
         [nodes, next_nodes, &self.targets].into_iter().filter_map(move |nodes| nodes.get(shard).copied())
     }
 
@@ -131,7 +131,7 @@ impl ShardMap {
     }
 
     /// Whether a node should have the messages of a shard now. After a failover, a node whose replica was about to be
-    /// deleted may be the home.
+    /// deleted may be the owner.
     pub fn keeps(&self, shard: usize, node: NodeId) -> bool {
         self.planned_replicas(shard)
             .is_none_or(|nodes| nodes.contains(&node) || self.leaders(shard).any(|id| id == node))
@@ -142,23 +142,23 @@ impl ShardMap {
         (0..self.targets.len()).filter_map(|shard| self.preferred_leader(shard)).collect()
     }
 
-    /// Whether a node is the home of a shard in any pool, now or after the current move.
-    pub(crate) fn is_home(&self, node: NodeId, shard: usize) -> bool {
+    /// Whether a node owns a shard in any pool, now or after the current move.
+    pub(crate) fn is_owner(&self, node: NodeId, shard: usize) -> bool {
         self.pools.iter().any(|pool| pool.nodes.get(shard) == Some(&node) || pool.next_nodes.get(shard) == Some(&node))
     }
 
-    /// Number of shards of which a node is the home in any pool, now or after the current move.
-    pub fn home_count(&self, node: NodeId) -> usize {
-        (0..self.targets.len()).filter(|shard| self.is_home(node, *shard)).count()
+    /// Number of shards of which a node is the owner in any pool, now or after the current move.
+    pub fn owned_shard_count(&self, node: NodeId) -> usize {
+        (0..self.targets.len()).filter(|shard| self.is_owner(node, *shard)).count()
     }
 
-    /// Homes of the pools, for the table of the processes.
+    /// Owners of the pools, for the table of the processes.
     pub fn to_proto(&self) -> impl Iterator<Item = pb::PoolHomes> {
-        self.pools().map(|(pool, homes)| pb::PoolHomes {
+        self.pools().map(|(pool, owners)| pb::PoolHomes {
             daemon: Daemon::Worker(pool).to_string(),
-            nodes: encode_ids(&homes.nodes),
-            next: encode_ids(&homes.next_nodes),
-            draining: homes.draining,
+            nodes: encode_ids(&owners.nodes),
+            next: encode_ids(&owners.next_nodes),
+            draining: owners.draining,
         })
     }
 
@@ -174,14 +174,14 @@ impl ShardMap {
             }
             MapChange::Plan(targets) => self.targets.clone_from(targets),
             MapChange::Hold(moving_pool) => {
-                for (_, homes) in Pool::ALL.iter().zip(&mut self.pools).filter(|(pool, _)| *pool == moving_pool) {
-                    homes.next_nodes.clone_from(&self.targets);
+                for (_, owners) in Pool::ALL.iter().zip(&mut self.pools).filter(|(pool, _)| *pool == moving_pool) {
+                    owners.next_nodes.clone_from(&self.targets);
                 }
             }
             MapChange::Drain => self.pools.iter_mut().for_each(|pool| pool.draining = !pool.next_nodes.is_empty()),
             MapChange::Switch => {
                 for pool in self.pools.iter_mut().filter(|pool| !pool.next_nodes.is_empty()) {
-                    *pool = PoolHomes { nodes: std::mem::take(&mut pool.next_nodes), ..PoolHomes::default() };
+                    *pool = PoolOwners { nodes: std::mem::take(&mut pool.next_nodes), ..PoolOwners::default() };
                 }
             }
             MapChange::Cancel => {
@@ -203,8 +203,8 @@ impl ShardMap {
     fn mark_down(&mut self, node: NodeId, successors: &[NodeId]) {
         self.down.insert(node);
         for pool in &mut self.pools {
-            let replace = |(home, successor): (&NodeId, &NodeId)| {
-                if self.down.contains(home) && !self.down.contains(successor) { *successor } else { *home }
+            let replace = |(owner, successor): (&NodeId, &NodeId)| {
+                if self.down.contains(owner) && !self.down.contains(successor) { *successor } else { *owner }
             };
             let next_nodes: Vec<NodeId> = pool.nodes.iter().zip(successors).map(replace).collect();
             pool.next_nodes = if next_nodes == pool.nodes { Vec::new() } else { next_nodes };

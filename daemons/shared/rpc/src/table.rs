@@ -10,7 +10,7 @@ use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, Pool, ProcessA
 mod nodes;
 mod watch;
 
-use nodes::{Cluster, Homes, Node, PoolSlots, addr_on};
+use nodes::{Cluster, Node, PoolSlots, ShardOwners, addr_on};
 
 pub use watch::{NodeTableWatch, follow_local_table, watch, watch_in_cluster};
 pub use wk_proto::node::v1::State as RowState;
@@ -133,8 +133,8 @@ impl Table {
         self.row(daemon, self.serving_addr())
     }
 
-    fn homes(&self, daemon: Daemon) -> Option<&Homes> {
-        self.cluster.as_ref()?.homes(daemon)
+    fn shard_owners(&self, daemon: Daemon) -> Option<&ShardOwners> {
+        self.cluster.as_ref()?.shard_owners(daemon)
     }
 
     fn node(&self, id: NodeId) -> Option<&Node> {
@@ -153,41 +153,42 @@ impl Table {
 
     /// Returns the slots of a pool on all nodes that own buckets.
     fn pools(&self, daemon: Daemon) -> impl Iterator<Item = &PoolSlots> {
-        let is_home = move |id: NodeId| self.homes(daemon).map_or(id.0 == 0, |homes| homes.contains(id));
-        self.nodes().filter(move |(id, _)| is_home(*id)).filter_map(move |(_, node)| node.pool_slots(daemon))
+        let owns_shards = move |id: NodeId| self.shard_owners(daemon).map_or(id.0 == 0, |owners| owners.contains(id));
+        self.nodes().filter(move |(id, _)| owns_shards(*id)).filter_map(move |(_, node)| node.pool_slots(daemon))
     }
 
-    /// Returns the home node of a bucket, now and after the current move.
-    fn home(&self, daemon: Daemon, bucket: Bucket) -> Option<(NodeId, NodeId)> {
-        self.homes(daemon).map_or(Some((NodeId(0), NodeId(0))), |homes| homes.for_bucket(bucket))
+    /// Returns the node that owns the shard of a bucket, now and after the current move.
+    fn shard_owner(&self, daemon: Daemon, bucket: Bucket) -> Option<(NodeId, NodeId)> {
+        self.shard_owners(daemon).map_or(Some((NodeId(0), NodeId(0))), |owners| owners.for_bucket(bucket))
     }
 
     /// Returns the process that owns `bucket` in the pool of `daemon`, even if it is not running. `None`: the pool is
     /// unknown, or its node is down.
     pub fn owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
-        let (home, _) = self.home(daemon, bucket)?;
-        self.pool_slots(home, daemon)?.owner(bucket).map(addr_on(home))
+        let (shard_owner, _) = self.shard_owner(daemon, bucket)?;
+        self.pool_slots(shard_owner, daemon)?.owner(bucket).map(addr_on(shard_owner))
     }
 
     /// Returns the owner after the current move. Without a move it is the current owner. A node that gets a shard
     /// uses its current slots for it.
     #[must_use]
     pub fn next_owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
-        let (home, next_home) = self.home(daemon, bucket)?;
-        let pool = self.pool_slots(next_home, daemon)?;
-        if home == next_home { pool.next_owner(bucket) } else { pool.owner(bucket) }.map(addr_on(next_home))
+        let (shard_owner, next_shard_owner) = self.shard_owner(daemon, bucket)?;
+        let pool = self.pool_slots(next_shard_owner, daemon)?;
+        if shard_owner == next_shard_owner { pool.next_owner(bucket) } else { pool.owner(bucket) }
+            .map(addr_on(next_shard_owner))
     }
 
     /// Returns the addresses for clients of the node whose workers handle the users of `bucket`. `None`: it is this
     /// node, or it is not known to accept logins.
-    pub fn home_client_addrs(&self, bucket: Bucket) -> Option<&pb::Addresses> {
+    pub fn shard_owner_client_addrs(&self, bucket: Bucket) -> Option<&pb::Addresses> {
         let user_worker = Daemon::Worker(Pool::User);
         let owner = self.next_owner(user_worker, bucket)?;
-        let home = self.node(owner.node())?;
+        let node = self.node(owner.node())?;
         let is_ready = |row: &InstanceRow| row.state == RowState::Ready;
-        let has_gateway = home.instances.values().any(|row| row.name.daemon == Daemon::Gateway && is_ready(row));
+        let has_gateway = node.instances.values().any(|row| row.name.daemon == Daemon::Gateway && is_ready(row));
         if has_gateway && self.row(user_worker, owner).is_some_and(is_ready) {
-            home.client_addrs.as_ref()
+            node.client_addrs.as_ref()
         } else {
             None
         }
@@ -210,7 +211,7 @@ impl Table {
 
     /// True when buckets of the pool are moving to other owners.
     pub fn is_moving(&self, daemon: Daemon) -> bool {
-        self.homes(daemon).is_some_and(Homes::is_moving) || self.pools(daemon).any(PoolSlots::is_moving)
+        self.shard_owners(daemon).is_some_and(ShardOwners::is_moving) || self.pools(daemon).any(PoolSlots::is_moving)
     }
 
     /// True when `bucket` is moving to another owner in the pool of `daemon`.
@@ -221,16 +222,17 @@ impl Table {
 
     /// True in the second step of a move: no items for moving buckets are sent any more.
     pub fn is_pool_draining(&self, daemon: Daemon) -> bool {
-        self.homes(daemon).is_some_and(Homes::is_draining) || self.pools(daemon).any(PoolSlots::is_draining)
+        self.shard_owners(daemon).is_some_and(ShardOwners::is_draining)
+            || self.pools(daemon).any(PoolSlots::is_draining)
     }
 
     /// True when `bucket` is in the second step of a move.
     pub fn is_bucket_draining(&self, daemon: Daemon, bucket: Bucket) -> bool {
-        let is_draining = match self.home(daemon, bucket) {
-            Some((home, next_home)) if home == next_home => {
-                self.pool_slots(home, daemon).is_some_and(PoolSlots::is_draining)
+        let is_draining = match self.shard_owner(daemon, bucket) {
+            Some((shard_owner, next_shard_owner)) if shard_owner == next_shard_owner => {
+                self.pool_slots(shard_owner, daemon).is_some_and(PoolSlots::is_draining)
             }
-            _ => self.homes(daemon).is_some_and(Homes::is_draining),
+            _ => self.shard_owners(daemon).is_some_and(ShardOwners::is_draining),
         };
         is_draining && self.is_bucket_moving(daemon, bucket)
     }
@@ -246,12 +248,12 @@ impl Table {
     }
 
     /// True when processes of this kind are active on a node. Gateways and apis are active on every node, and the
-    /// plugin host only on the serving node. Workers are active on the homes of shards. On other nodes they count only
-    /// while they run, so that nothing waits for a worker without buckets.
+    /// plugin host only on the serving node. Workers are active on the nodes that own shards. On other nodes they count
+    /// only while they run, so that nothing waits for a worker without buckets.
     pub fn is_active_on(&self, daemon: Daemon, node: NodeId) -> bool {
         let Some(cluster) = &self.cluster else { return true };
         let is_running = || self.rows_on_all_nodes(daemon).any(|(addr, row)| addr.node() == node && row.is_dialable());
-        cluster.homes(daemon).is_none_or(|homes| homes.contains(node))
+        cluster.shard_owners(daemon).is_none_or(|owners| owners.contains(node))
             || match daemon {
                 Daemon::Api => cluster.is_distributed,
                 Daemon::Worker(_) => cluster.is_distributed && is_running(),

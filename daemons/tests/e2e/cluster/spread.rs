@@ -10,7 +10,7 @@ mod zones;
 use wk_testkit::load::endpoint::{Endpoint, EndpointResolver};
 use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::load::{Duplicates, Load};
-use wk_testkit::shards::wait_home_counts;
+use wk_testkit::shards::wait_shard_counts;
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -31,7 +31,7 @@ async fn all_nodes_work_and_shards_move_unnoticed() -> anyhow::Result<()> {
     let run = async {
         check_follower_reads_itself(&nodes[0], &nodes[1]).await.context("reads")?;
         check_rebuild_covers_all_groups(&nodes[2]).await.context("rebuild")?;
-        route::check_users_are_routed_home(&nodes).await.context("routes")?;
+        route::check_users_are_routed_to_shard_owners(&nodes).await.context("routes")?;
         check_notices_of_all_nodes(&nodes, &sink).await.context("notices")?;
         tunnels::check_new_worker_reaches_other_nodes(&nodes).await.context("tunnels")?;
         check_planned_moves(&mut nodes, &extra_yaml).await.context("moves")
@@ -148,7 +148,7 @@ async fn check_planned_moves(nodes: &mut [Node; 3], extra_yaml: &str) -> anyhow:
     load.wait_more_acks(FLOW_ACKS).await.context("after the join")?;
 
     serving.wkctl_ok(&["nodes", "remove", "1004"]).await.with_context(|| fourth.log_tail())?;
-    wait_home_counts(serving, "three members", |counts| counts.len() == 3).await?;
+    wait_shard_counts(serving, "three members", |counts| counts.len() == 3).await?;
     fourth.kill_all().await?;
     wait_spread(serving, &[1001, 1002, 1003], SHARD_COUNT).await?;
     load.wait_more_acks(FLOW_ACKS).await.context("after the removal")?;

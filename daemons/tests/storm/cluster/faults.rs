@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use wk_testkit::damage::{FileFault, damage_table};
 use wk_testkit::load::recorder::Recorder;
 use wk_testkit::node::Node;
-use wk_testkit::shards::{HomeCounts, wait_home_counts};
+use wk_testkit::shards::{ShardCounts, wait_shard_counts};
 use wk_testkit::wait_until;
 
 use crate::cluster::delays::{LONG_ROUND_TRIP, SLOW_SYNC, SUPPORTED_ROUND_TRIP};
@@ -33,7 +33,7 @@ pub(super) enum Fault {
     RestartServingNode,
     /// Stops all processes of the node that serves with SIGSTOP.
     HangServingNode,
-    /// Stops all processes of another node with SIGSTOP. When it wakes up, its shards have other homes, so its workers
+    /// Stops all processes of another node with SIGSTOP. When it wakes up, its shards have other owners, so its workers
     /// must store nothing.
     HangFollower,
     /// Drops all packets between the two followers. Both still reach the node that serves.
@@ -359,9 +359,9 @@ impl TestCluster {
             _ => return Ok(None),
         };
         let find_down =
-            |counts: &HomeCounts| candidates.iter().copied().find(|node| counts.get(&node_id(*node)) == Some(&0));
+            |counts: &ShardCounts| candidates.iter().copied().find(|node| counts.get(&node_id(*node)) == Some(&0));
         let description = "a follower without shards";
-        let counts = wait_home_counts(&self.nodes[serving], description, |counts| find_down(counts).is_some()).await?;
+        let counts = wait_shard_counts(&self.nodes[serving], description, |counts| find_down(counts).is_some()).await?;
         Ok(find_down(&counts))
     }
 

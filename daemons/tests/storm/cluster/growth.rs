@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use wk_testkit::load::plan::LoadPlan;
-use wk_testkit::shards::wait_home_counts;
+use wk_testkit::shards::wait_shard_counts;
 
 use crate::cluster::harness::{ConfigStyle, NODE_COUNT, node_id};
 use crate::cluster::{ClusterStorm, RETRY_TIMEOUT};
@@ -17,8 +17,8 @@ const SEND_INTERVAL: Duration = Duration::from_millis(400);
 /// The same with the development profile. More sends would overload two slow cores, so that moves of shards exceed
 /// their timeout and are cancelled.
 const DEV_SEND_INTERVAL: Duration = Duration::from_secs(2);
-/// With nine nodes, no node is the home of more shards than this.
-const HOMES_MAX: u64 = 2;
+/// With nine nodes, no node owns more shards than this.
+const SHARDS_PER_NODE_MAX: u64 = 2;
 
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let send_interval = if ScenarioRun::is_release_build() { SEND_INTERVAL } else { DEV_SEND_INTERVAL };
@@ -38,9 +38,9 @@ async fn grow_and_shrink(storm: &mut ClusterStorm, recoveries: &mut Vec<Recovery
         let recovery = wait_settled(storm, "add a node", injected_us).await;
         recoveries.push(recovery.with_context(|| format!("add node {}", node_id(node)))?);
     }
-    let is_even = |homes: &u64| (1..=HOMES_MAX).contains(homes);
+    let is_even = |shard_count: &u64| (1..=SHARDS_PER_NODE_MAX).contains(shard_count);
     let description = "one or two shards on each node";
-    let counts = wait_home_counts(&storm.cluster.nodes[0], description, |counts| counts.values().all(is_even)).await?;
+    let counts = wait_shard_counts(&storm.cluster.nodes[0], description, |counts| counts.values().all(is_even)).await?;
     ensure!(counts.len() == extra_nodes.end, "{counts:?}");
     print_report(&format!("shards by node: {counts:?}"));
     for node in extra_nodes.rev() {

@@ -20,7 +20,7 @@ use wk_testkit::load::plan::{ChannelSpec, LoadPlan};
 use wk_testkit::network::{Machine, Network, SlowLink};
 use wk_testkit::node::{MACHINE_PORTS, Node, NodeOptions};
 use wk_testkit::poll::{Attempt, Poller};
-use wk_testkit::shards::{wait_home_counts, wait_spread};
+use wk_testkit::shards::{wait_shard_counts, wait_spread};
 use wk_types::channel::person_channel_id;
 
 use crate::cluster::compose_setup::{self, Proxy};
@@ -213,7 +213,7 @@ impl TestCluster {
             serving = self.wait_failover(last).await?;
         }
         self.nodes[serving].wkctl_ok(&["nodes", "remove", &id.to_string()]).await?;
-        wait_home_counts(&self.nodes[serving], "a removal", |counts| !counts.contains_key(&id)).await?;
+        wait_shard_counts(&self.nodes[serving], "a removal", |counts| !counts.contains_key(&id)).await?;
         self.nodes[last].kill_all().await?;
         self.nodes.truncate(last);
         self.apis.truncate(last);
@@ -414,7 +414,7 @@ impl TestCluster {
     }
 }
 
-/// Returns the messages in the replicas of one node, and their number. It reads shards that it lacks from their homes.
+/// Returns the messages in the replicas of one node, and their number. It reads shards that it lacks from their owners.
 async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRecords, u32)> {
     let client = ClusterDataClient::connect(wk_rpc::table::watch(
         node.runtime_dir().join(wk_rpc::table::NODE_SOCKET),

@@ -32,8 +32,8 @@ fn distributed(nodes: Vec<NodeState>) -> NodesReply {
     }
 }
 
-fn with_shards(id: u32, homes: u32) -> NodeState {
-    NodeState { home_shards: homes, replica_shards: 16, ..node(id) }
+fn with_shards(id: u32, shard_count: u32) -> NodeState {
+    NodeState { home_shards: shard_count, replica_shards: 16, ..node(id) }
 }
 
 #[test]

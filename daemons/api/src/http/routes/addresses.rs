@@ -79,15 +79,18 @@ impl AddressSelector {
         batches
     }
 
-    /// The home of a user is only a hint, because every node accepts every user. It is not used if it lacks a kind of
-    /// address that this node has, because the client may need that one.
+    /// The owner of a user's shard is only a hint, because every node accepts every user. It is not used if it lacks a
+    /// kind of address that this node has, because the client may need that one.
     fn node_for(&self, uid: &str) -> &pb::Addresses {
         if !uid.is_empty()
             && let Some(table) = &self.table
-            && let Some(home) = table.home_client_addrs(Bucket::for_key(uid))
-            && address_kinds(home).into_iter().zip(address_kinds(&self.local)).all(|(there, here)| there || !here)
+            && let Some(owner_addrs) = table.shard_owner_client_addrs(Bucket::for_key(uid))
+            && address_kinds(owner_addrs)
+                .into_iter()
+                .zip(address_kinds(&self.local))
+                .all(|(there, here)| there || !here)
         {
-            return home;
+            return owner_addrs;
         }
         &self.local
     }

@@ -1,7 +1,7 @@
 //! Gives each raft group its preferred leader: campaigns in groups without a leader, and transfers groups that another
 //! node should lead.
 //!
-//! Candidates begin 250 ms or two round trips apart. A leader that reaches no majority, or not the home of its shard,
+//! Candidates begin 250 ms or two round trips apart. A leader that reaches no majority, or not the owner of its shard,
 //! transfers the group to a follower that does. If the target of a transfer is silent for a second, another voter gets
 //! the group. A restarted leader need not wait for votes, because its followers made their promise to this leader.
 
@@ -52,7 +52,7 @@ impl Round<'_> {
     /// others are needed too.
     fn candidates(&self, group: &GroupState) -> Vec<NodeId> {
         let preferred = self.seen.members.preferred_leader(group.id());
-        // The lost home of a shard keeps its rank. That leaves time to name its successor, which then campaigns first.
+        // The lost owner of a shard keeps its rank. That leaves time to name its successor, which then campaigns first.
         let keeps_rank =
             |id: NodeId| Some(id) == preferred && group.id() != NODE_GROUP && self.seen.members.shard_map().is_some();
         let mut candidates = group.status.voters.clone();
@@ -81,7 +81,7 @@ impl Round<'_> {
         // A transfer stops the heartbeats, so the states of the nodes then show which of them are alive.
         let responsive = seen.responsive_peers(seen.local_id);
         let has_faulty_link = |id| seen.is_lost(id) || seen.reports_link_fault(seen.local_id, id);
-        let unreachable_home = preferred.filter(|id| group.id() != NODE_GROUP && has_faulty_link(*id));
+        let unreachable_owner = preferred.filter(|id| group.id() != NODE_GROUP && has_faulty_link(*id));
         let replaces_down_leader =
             |id| group.id() != NODE_GROUP && seen.members.is_down(seen.local_id) && !seen.members.is_down(id);
         // A target that is not the preferred leader passes the group on.
@@ -91,7 +91,7 @@ impl Round<'_> {
                 self.reaches_majority(*id, &status.voters)
                     && (lacks_majority
                         || replaces_down_leader(*id)
-                        || unreachable_home.is_some_and(|home| self.reaches(*id, home)))
+                        || unreachable_owner.is_some_and(|owner| self.reaches(*id, owner)))
             }
         };
         let mut ready = self.candidates(group);

@@ -46,7 +46,7 @@ fn outage(cause: OutageCause, node: u16) -> Option<Outage> {
 }
 
 #[test]
-fn home_without_leases_is_reported_and_then_blamed() {
+fn owner_without_leases_is_reported_and_then_blamed() {
     let mut cluster = Cluster::new();
     let leases = cluster.lose_leases(3);
     assert_eq!(cluster.run(2 * SECOND).outages, [None, None, None], "an election may take this long");
@@ -100,7 +100,7 @@ fn shared_fault_is_named_but_blamed_on_no_node() {
 }
 
 #[test]
-fn home_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
+fn owner_is_not_blamed_while_it_restarts_or_the_others_are_unhealthy() {
     let faults: [fn(&mut Cluster); 4] = [
         |cluster| cluster.seen.state_mut(3).back_within_ms = 15_000,
         |cluster| cluster.seen.state_mut(3).starting = true,
@@ -168,7 +168,7 @@ fn lost_quorum_and_full_disk_are_reported_at_once() {
 }
 
 #[test]
-fn home_without_workers_stops_its_shards() {
+fn owner_without_workers_stops_its_shards() {
     let mut cluster = Cluster::new();
     cluster.seen.state_mut(2).table = None;
     let outages = vec![None, outage(OutageCause::NoWorkers, 2), None];
@@ -189,7 +189,7 @@ fn link_that_does_not_open_stops_the_shards_of_the_suspect_node() {
 }
 
 #[test]
-fn node_that_is_down_judges_an_unreachable_home_by_its_relayed_state() {
+fn node_that_is_down_judges_an_unreachable_owner_by_its_relayed_state() {
     let mut cluster = Cluster::new();
     let relayed = cluster.seen.state_mut(2).clone();
     cluster.seen.state_mut(3).relayed_states = [(2, relayed)].into();

@@ -57,7 +57,7 @@ mod further_seeds {
             (1_055, "a new voter gives two more nodes a majority"),
             (2_407, "a failover to a broken node"),
             (2_522, "a shard works again while its follower still reports a stuck disk"),
-            (3_361, "a leader that is down has a slow link to the home"),
+            (3_361, "a leader that is down has a slow link to the owner"),
             (3_508, "the node group is idle after a late commit"),
             (3_618, "the serving node has no majority, and the reporting node has one"),
             (4_127, "the serving node restarts, and cannot begin its term"),
@@ -146,7 +146,7 @@ fn missing_replay_order_is_detected() {
 
 #[test]
 fn missing_log_fence_is_detected() {
-    // Node 5 does not learn that it is marked as down. It campaigns in its former shard when the next home crashes.
+    // Node 5 does not learn that it is marked as down. It campaigns in its former shard when the next owner crashes.
     let scenario = Scenario { copies: 0, relays_members: false, ..Scenario::new(0, 5) }
         .with([broken_link(1, 5)], 0, None)
         .with([CRASH], 4_500 * MS, None)

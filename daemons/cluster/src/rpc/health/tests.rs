@@ -103,10 +103,10 @@ fn replica_with_lost_entries_does_not_count() {
 }
 
 #[test]
-fn full_disk_of_a_home_is_quoted() {
+fn full_disk_of_an_owner_is_quoted() {
     let full_disk = |id| NodeState { cannot_store: "full".into(), ..node(id) };
-    let blocker = |home| {
-        let outages = vec![outage(OutageCause::CannotStore, &[home]); SHARDS as usize];
+    let blocker = |owner| {
+        let outages = vec![outage(OutageCause::CannotStore, &[owner]); SHARDS as usize];
         assess((1..=3).map(full_disk).collect(), &[vec![1, 2, 3]], &outages).write_blocker
     };
     assert_eq!(blocker(1), "the serving node 1 reports: full");

@@ -126,7 +126,7 @@ impl NodesService {
                 .and_then(|state| state.zone.clone())
                 .unwrap_or_else(|| members.zones().get(member.id).to_owned()),
             home_shards: match members.shard_map() {
-                Some(map) => u32::try_from(map.home_count(member.id)).unwrap_or(u32::MAX),
+                Some(map) => u32::try_from(map.owned_shard_count(member.id)).unwrap_or(u32::MAX),
                 None => u32::from(self.local.shards.shard_count()) * u32::from(member.id == serving_node),
             },
             ..node_state(

@@ -50,7 +50,7 @@ pub struct Members {
     /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes
     /// and entries the old one had confirmed.
     removed_ids: Vec<NodeId>,
-    /// `None`: the serving node is the home of all shards.
+    /// `None`: the serving node owns all shards.
     /// COMPAT: a cluster that never ran `wkctl nodes upgrade` stays so. A new cluster also begins without a map.
     shard_map: Option<ShardMap>,
     zones: Zones,
@@ -91,7 +91,7 @@ pub enum MemberChange {
     },
     /// An operator removes the node.
     Leave(NodeId),
-    /// Creates the shard map, in which the serving node is the home of all shards.
+    /// Creates the shard map, in which the serving node owns all shards.
     Distribute {
         /// Number of shards.
         shard_count: u16,
@@ -177,7 +177,7 @@ impl Members {
         &self.zones
     }
 
-    /// The homes of the shards. `None`: the serving node does all the work.
+    /// The owners of the shards. `None`: the serving node does all the work.
     pub fn shard_map(&self) -> Option<&ShardMap> {
         self.shard_map.as_ref()
     }
@@ -204,7 +204,7 @@ impl Members {
 
     /// Whether a node has workers that own buckets.
     pub fn has_shards(&self, id: NodeId) -> bool {
-        self.shard_map.as_ref().map_or(self.serving_node == Some(id), |map| map.home_count(id) > 0)
+        self.shard_map.as_ref().map_or(self.serving_node == Some(id), |map| map.owned_shard_count(id) > 0)
     }
 
     /// Epoch of the table that the processes get. It increases with each failover and each change of the shard map.
@@ -225,9 +225,9 @@ impl Members {
         group == NODE_GROUP || self.shard_map.is_none()
     }
 
-    /// Members that should vote in a group, ascending. For a shard these are its home and its next home, which have to
-    /// lead it, and the nodes of its replicas. If every member has all data, voters of the node group make up the usual
-    /// number instead, so the votes can follow the shards at once.
+    /// Members that should vote in a group, ascending. For a shard these are its owner and its next owner, which have
+    /// to lead it, and the nodes of its replicas. If every member has all data, voters of the node group make up the
+    /// usual number instead, so the votes can follow the shards at once.
     pub fn group_voters(&self, group: GroupId) -> Vec<NodeId> {
         let node_voters = self.voters();
         let Some(map) = &self.shard_map else { return node_voters };
@@ -568,14 +568,14 @@ mod tests {
     }
 
     #[test]
-    fn votes_of_a_shard_follow_its_home() {
+    fn votes_of_a_shard_follow_its_owner() {
         let voters = |members: &Members, shard| -> Vec<u16> {
             members.group_voters(crate::group::channel_group_id(shard)).iter().map(|id| id.0).collect()
         };
         let mut members = Members::distributed_for_test(4, &[2, 4]);
         assert_eq!((voters(&members, 0), voters(&members, 1)), (vec![1, 2, 3], vec![1, 2, 4]));
         assert!(members.change_map_for_test(MapChange::Plan([2, 3].map(NodeId).to_vec())));
-        assert_eq!(voters(&members, 1), [1, 3, 4], "the next home votes before the move begins");
+        assert_eq!(voters(&members, 1), [1, 3, 4], "the next owner votes before the move begins");
         assert_eq!(voters(&Members::distributed_for_test(9, &[9]), 0), [1, 2, 3, 4, 9]);
         assert_eq!(voters(&Members::distributed_for_test(2, &[1]), 0), [1]);
     }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 use wk_link::codec::{DecodeError, Reader};
-use wk_node::shard_map::{MapChange, PoolHomes, Replication, ShardMap};
+use wk_node::shard_map::{MapChange, PoolOwners, Replication, ShardMap};
 use wk_types::{NodeId, Pool};
 
 const KIND_PLAN: u8 = 1;
@@ -61,8 +61,8 @@ pub(super) fn read_map(r: &mut Reader<'_>, has_replication: bool) -> Result<Shar
     Ok(ShardMap { epoch, down, targets, pools, replication })
 }
 
-fn read_pool(r: &mut Reader<'_>) -> Result<PoolHomes, DecodeError> {
-    Ok(PoolHomes { nodes: read_nodes(r)?, next_nodes: read_nodes(r)?, draining: r.u8("draining")? != 0 })
+fn read_pool(r: &mut Reader<'_>) -> Result<PoolOwners, DecodeError> {
+    Ok(PoolOwners { nodes: read_nodes(r)?, next_nodes: read_nodes(r)?, draining: r.u8("draining")? != 0 })
 }
 
 pub(super) fn put_change(out: &mut BytesMut, change: &MapChange) {

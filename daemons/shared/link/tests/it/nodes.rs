@@ -9,18 +9,23 @@ use wk_types::NodeId;
 use super::raw_link::RawLink;
 use super::*;
 
-/// Creates the table of node `local_node` in a cluster. Node `home` has all shards; 0: the receivers work on every
-/// node. `rows` lists the receivers on the nodes that are up.
-fn table(local_node: u32, epoch: u64, home: u32, rows: &[(u32, &FakeReceiver)]) -> Table {
-    table_with_homes(local_node, epoch, (home != 0).then(|| homes(home, &[], false)), rows)
+/// Creates the table of node `local_node` in a cluster. Node `shard_owner` has all shards; 0: the receivers work on
+/// every node. `rows` lists the receivers on the nodes that are up.
+fn table(local_node: u32, epoch: u64, shard_owner: u32, rows: &[(u32, &FakeReceiver)]) -> Table {
+    table_with_shard_owners(local_node, epoch, (shard_owner != 0).then(|| shard_owners(shard_owner, &[], false)), rows)
 }
 
-/// Creates the homes of one shard, which moves to `next` unless that is empty.
-fn homes(home: u32, next: &[u32], is_draining: bool) -> PoolHomes {
-    PoolHomes { daemon: RECEIVER.to_string(), nodes: vec![home], next: next.to_vec(), draining: is_draining }
+/// Creates the owners of one shard, which moves to `next` unless that is empty.
+fn shard_owners(shard_owner: u32, next: &[u32], is_draining: bool) -> PoolHomes {
+    PoolHomes { daemon: RECEIVER.to_string(), nodes: vec![shard_owner], next: next.to_vec(), draining: is_draining }
 }
 
-fn table_with_homes(local_node: u32, epoch: u64, homes: Option<PoolHomes>, rows: &[(u32, &FakeReceiver)]) -> Table {
+fn table_with_shard_owners(
+    local_node: u32,
+    epoch: u64,
+    shard_owners: Option<PoolHomes>,
+    rows: &[(u32, &FakeReceiver)],
+) -> Table {
     let pool = pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
     let node = |id: u32| {
         let instances = rows.iter().filter(|(node, _)| *node == id).map(|(_, receiver)| receiver.row.clone()).collect();
@@ -29,7 +34,7 @@ fn table_with_homes(local_node: u32, epoch: u64, homes: Option<PoolHomes>, rows:
     let nodes = rows.iter().filter(|(id, _)| *id != local_node).map(|(id, _)| node(*id)).collect();
     let cluster = ClusterTable {
         epoch,
-        pools: Vec::from_iter(homes),
+        pools: Vec::from_iter(shard_owners),
         nodes,
         applied_epoch: u64::MAX,
         distributed: true,
@@ -120,7 +125,12 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
     assert_eq!(remote.handler.items.lock()[2].0.addr(), ProcessAddr::new(NodeId(1), 0));
 
     // Node 2 is down, and its shard moves to node 1.
-    sender.table.send_replace(Arc::new(table_with_homes(1, 2, Some(homes(2, &[1], true)), &[(1, &local)])));
+    sender.table.send_replace(Arc::new(table_with_shard_owners(
+        1,
+        2,
+        Some(shard_owners(2, &[1], true)),
+        &[(1, &local)],
+    )));
     sender.wait_until(|s| *s.done.lock() == [9]).await;
     sender.push(3, RetainUntil::Settled);
     assert_eq!(sender.links.unsettled_count(), 3);
@@ -135,22 +145,27 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
 }
 
 #[tokio::test]
-async fn planned_move_holds_new_items_for_the_next_home() {
+async fn planned_move_holds_new_items_for_the_next_shard_owner() {
     let [dir, dir2] = [(); 2].map(|()| tempfile::tempdir().expect("temporary folder"));
     let local = FakeReceiver::start(dir.path(), 1);
     let remote = FakeReceiver::start(dir2.path(), 2);
     let sender = TestSender::start(Window::default());
-    let publish = |epoch, homes| {
-        sender.table.send_replace(Arc::new(table_with_homes(1, epoch, Some(homes), &[(1, &local), (2, &remote)])));
+    let publish = |epoch, shard_owners| {
+        sender.table.send_replace(Arc::new(table_with_shard_owners(
+            1,
+            epoch,
+            Some(shard_owners),
+            &[(1, &local), (2, &remote)],
+        )));
     };
-    publish(1, homes(1, &[2], false));
+    publish(1, shard_owners(1, &[2], false));
     // The preambles show that the sender has applied the table.
     local.handler.wait_for_items(2).await;
     remote.handler.wait_for_items(2).await;
     sender.push(1, RetainUntil::Settled);
-    publish(2, homes(1, &[2], true));
+    publish(2, shard_owners(1, &[2], true));
     sender.push(2, RetainUntil::Settled);
-    publish(3, homes(2, &[], false));
+    publish(3, shard_owners(2, &[], false));
     sender.push(3, RetainUntil::Settled);
     remote.handler.wait_for_items(5).await;
     assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 3]);

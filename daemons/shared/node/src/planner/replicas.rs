@@ -1,6 +1,6 @@
 //! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
 //!
-//! To even out the numbers, one replica of a shard moves at a time, never that of the home, and only while all nodes
+//! To even out the numbers, one replica of a shard moves at a time, never that of the owner, and only while all nodes
 //! with replicas are up. If a node has no space for a new replica, another one keeps or gets it, and the full node is
 //! tried again after five minutes.
 //!
@@ -18,8 +18,8 @@ use crate::zones::Zones;
 /// What the choice depends on.
 pub(super) struct ReplicaPlanner<'a> {
     pub(super) replication: &'a Replication,
-    /// Home of each shard. It keeps its replica.
-    pub(super) homes: &'a [NodeId],
+    /// Owner of each shard. It keeps its replica.
+    pub(super) owners: &'a [NodeId],
     pub(super) members: &'a [NodeId],
     pub(super) zones: &'a Zones,
     /// Nodes that have the data of each shard now. Empty: they are not known.
@@ -66,11 +66,12 @@ impl ReplicaPlanner<'_> {
         if copies == 0 || !has_enough_members || (is_first && self.receivers.len() < copies) {
             return Table::new();
         }
-        let mut table = if is_first { self.homes.iter().map(|home| vec![*home]).collect() } else { old_table.clone() };
-        for (shard, home) in self.homes.iter().enumerate() {
-            let mut row = self.resized_row(&table, shard, *home);
+        let mut table =
+            if is_first { self.owners.iter().map(|owner| vec![*owner]).collect() } else { old_table.clone() };
+        for (shard, owner) in self.owners.iter().enumerate() {
+            let mut row = self.resized_row(&table, shard, *owner);
             if !self.dead.is_empty() && (self.has_quorum)(shard) {
-                self.replace_unusable(&table, shard, *home, &mut row);
+                self.replace_unusable(&table, shard, *owner, &mut row);
             }
             if let Some(old_row) = table.get_mut(shard) {
                 *old_row = row;
@@ -93,18 +94,18 @@ impl ReplicaPlanner<'_> {
 
     /// The nodes of a shard, without removed ones, and filled or cut to the number of copies. A node that has no space
     /// for its planned replica is replaced, if another one can take it.
-    fn resized_row(&self, table: &Table, shard: usize, home: NodeId) -> Vec<NodeId> {
+    fn resized_row(&self, table: &Table, shard: usize, owner: NodeId) -> Vec<NodeId> {
         let copies = usize::from(self.replication.copies);
         let mut row = table.get(shard).cloned().unwrap_or_default();
         row.retain(|id| self.members.contains(id));
         // The replica may be meant to replace a dead one, so the stricter rule for zones applies then.
-        let is_refused = |id: NodeId| self.dead.is_empty() && self.has_refused(shard, id) && id != home;
+        let is_refused = |id: NodeId| self.dead.is_empty() && self.has_refused(shard, id) && id != owner;
         let stays = |id: &NodeId| self.stays(*id) && !is_refused(*id);
         while row.iter().copied().filter(stays).count() < copies {
             let Some(best) = self.best_receiver(table, shard, &row, stays) else { break };
             row.push(best);
         }
-        row.sort_by_key(|id| (!stays(id), *id != home, replica_count(table, *id)));
+        row.sort_by_key(|id| (!stays(id), *id != owner, replica_count(table, *id)));
         row = self.zones.interleave(&row);
         row.sort_by_key(|id| !stays(id));
         row.truncate(copies);
@@ -113,8 +114,8 @@ impl ReplicaPlanner<'_> {
     }
 
     /// Replaces the dead nodes of a shard, and those without space for it, where the zones allow that.
-    fn replace_unusable(&self, table: &Table, shard: usize, home: NodeId, row: &mut Vec<NodeId>) {
-        let is_unusable = |id: &NodeId| *id != home && (self.dead.contains(id) || self.has_refused(shard, *id));
+    fn replace_unusable(&self, table: &Table, shard: usize, owner: NodeId, row: &mut Vec<NodeId>) {
+        let is_unusable = |id: &NodeId| *id != owner && (self.dead.contains(id) || self.has_refused(shard, *id));
         for from in row.clone().into_iter().filter(is_unusable) {
             let best = self.best_receiver(table, shard, row, |id| *id != from);
             if let Some(to) = best.filter(|to| self.zones.spread_gain(row, from, *to).is_ge()) {
@@ -159,10 +160,10 @@ impl ReplicaPlanner<'_> {
 
     /// In each shard, moves one replica to a zone that has fewer of them, if there is one.
     fn spread_over_zones(&self, table: &mut Table) {
-        for (shard, home) in self.homes.iter().enumerate() {
+        for (shard, owner) in self.owners.iter().enumerate() {
             let row = table.get(shard).cloned().unwrap_or_default();
             let targets = || self.balanced.iter().filter(|to| !row.contains(to) && self.has_capacity(table, **to));
-            let moves = row.iter().filter(|from| *from != home).flat_map(|from| targets().map(|to| (*from, *to)));
+            let moves = row.iter().filter(|from| *from != owner).flat_map(|from| targets().map(|to| (*from, *to)));
             let best = moves
                 .filter(|(from, to)| self.zones.spread_gain(&row, *from, *to).is_gt())
                 .min_by_key(|(from, to)| (replica_count(table, *to), Reverse(replica_count(table, *from))));
@@ -183,9 +184,9 @@ impl ReplicaPlanner<'_> {
                 if !self.has_capacity(table, *to) {
                     continue;
                 }
-                let mut rows = table.iter_mut().zip(self.homes).enumerate();
-                let found = rows.find(|(shard, (row, home))| {
-                    *home != from
+                let mut rows = table.iter_mut().zip(self.owners).enumerate();
+                let found = rows.find(|(shard, (row, owner))| {
+                    *owner != from
                         && row.contains(from)
                         && !row.contains(to)
                         && may_change(*shard, row)

@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     fn counts(&self) -> Vec<usize> {
-        self.nodes.iter().map(|node| self.map.home_count(node.id)).collect()
+        self.nodes.iter().map(|node| self.map.owned_shard_count(node.id)).collect()
     }
 }
 
@@ -125,7 +125,7 @@ fn pools_move_in_turn_and_each_step_waits_for_all_nodes() {
 #[test]
 fn shard_without_a_quorum_stays_while_the_others_move() {
     let mut cluster = Cluster::spread(5);
-    let shard = cluster.map.targets.iter().position(|home| *home == NodeId(2)).unwrap();
+    let shard = cluster.map.targets.iter().position(|owner| *owner == NodeId(2)).unwrap();
     cluster.voters[shard] = [2, 4, 5].map(NodeId).into();
     [4, 5].into_iter().for_each(|id| cluster.node(id).is_lost = true);
     cluster.settle().node(2).fitness = Fitness::Drained;
@@ -222,11 +222,11 @@ fn move_waits_until_the_targets_vote() {
 #[test]
 fn failover_replaces_a_planned_move_and_is_never_cancelled() {
     let mut cluster = Cluster::spread(3);
-    let homes = cluster.map.targets.clone();
+    let owners = cluster.map.targets.clone();
     cluster.begin_drain(2).node(3).is_lost = true;
     assert_eq!(cluster.step_down(), 3);
-    let expected: Vec<NodeId> = homes.iter().map(|home| if home.0 == 3 { NodeId(1) } else { *home }).collect();
-    assert!(cluster.map.pools.iter().all(|pool| !pool.draining && pool.nodes == homes && pool.next_nodes == expected));
+    let expected: Vec<NodeId> = owners.iter().map(|owner| if owner.0 == 3 { NodeId(1) } else { *owner }).collect();
+    assert!(cluster.map.pools.iter().all(|pool| !pool.draining && pool.nodes == owners && pool.next_nodes == expected));
     assert_eq!(cluster.map.preferred_leaders(), expected, "the leaders do not wait for the move");
     cluster.planner = Planner::new(DELAYS);
     cluster.node(2).is_scaling = true;
@@ -251,10 +251,10 @@ fn second_failure_keeps_the_successors_that_are_up() {
 #[test]
 fn shard_without_a_successor_waits_for_a_voter() {
     let mut cluster = Cluster::spread(3);
-    let shard = cluster.map.targets.iter().position(|home| home.0 == 3).expect("it has shards");
+    let shard = cluster.map.targets.iter().position(|owner| owner.0 == 3).expect("it has shards");
     cluster.voters[shard] = vec![NodeId(3)];
     cluster.node(3).is_lost = true;
-    assert_eq!(cluster.settle().map.home_count(NodeId(3)), 1);
+    assert_eq!(cluster.settle().map.owned_shard_count(NodeId(3)), 1);
     cluster.voters[shard].push(NodeId(2));
     assert_eq!(cluster.step_down(), 3);
     assert_eq!(cluster.settle().counts(), [8, 8, 0]);
@@ -381,7 +381,7 @@ fn link_fault_spares_the_only_node_that_can_host_a_shard() {
 #[test]
 fn broken_node_keeps_a_shard_that_no_other_node_can_take() {
     let mut cluster = Cluster::spread(3);
-    cluster.voters = cluster.map.targets.iter().map(|home| vec![*home]).collect();
+    cluster.voters = cluster.map.targets.iter().map(|owner| vec![*owner]).collect();
     cluster.node(3).fitness = Fitness::NoWorkers;
     assert_eq!(cluster.settle().wait(STABLE_AFTER).step(), None);
 }
@@ -409,7 +409,7 @@ fn map_refuses_late_and_malformed_changes() {
     assert_eq!(map, before);
 }
 
-/// Checks one change: planned moves take one pool, and a home changes only after all nodes that are up have drained.
+/// Checks one change: planned moves take one pool, and an owner changes only after all nodes that are up have drained.
 fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
     let is_applied = nodes.iter().all(|node| node.has_applied_map || before.is_down(node.id));
     let may_withdraw = !is_applied
@@ -420,13 +420,13 @@ fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
     for (old, new) in before.pools.iter().zip(&after.pools) {
         assert!(new.nodes == old.nodes || (is_applied && old.draining && new.nodes == old.next_nodes));
         assert!(!new.draining || (is_applied && new.next_nodes == old.next_nodes) || new == old);
-        let moves = || new.nodes.iter().zip(&new.next_nodes).filter(|(home, next)| home != next);
+        let moves = || new.nodes.iter().zip(&new.next_nodes).filter(|(owner, next)| owner != next);
         assert!(moves().all(|(_, next)| !after.is_down(*next)));
-        planned_moves += usize::from(moves().any(|(home, _)| !after.is_down(*home)));
+        planned_moves += usize::from(moves().any(|(owner, _)| !after.is_down(*owner)));
         // The shards of a node that is down move, unless their failover was withdrawn, now or earlier.
-        for (shard, home) in new.nodes.iter().enumerate().filter(|(_, home)| after.is_down(**home)) {
+        for (shard, owner) in new.nodes.iter().enumerate().filter(|(_, owner)| after.is_down(**owner)) {
             let was_withdrawn = old.next_nodes.is_empty() && after.down.is_subset(&before.down);
-            assert!(new.next_nodes.get(shard).map_or(may_withdraw || was_withdrawn, |next| next != home));
+            assert!(new.next_nodes.get(shard).map_or(may_withdraw || was_withdrawn, |next| next != owner));
         }
     }
     assert!(planned_moves <= 1);
@@ -436,20 +436,20 @@ fn check_change(before: &ShardMap, nodes: &[NodeReport], after: &ShardMap) {
 proptest! {
     #[test]
     fn balance_is_even_and_moves_only_the_surplus(
-        homes in prop::collection::vec((1u16..6).prop_map(NodeId), 1..40),
+        owners in prop::collection::vec((1u16..6).prop_map(NodeId), 1..40),
         receivers in prop::collection::btree_set((1u16..8).prop_map(NodeId), 1..6),
     ) {
         let receivers = Vec::from_iter(receivers);
-        let balance = |homes: &[NodeId], serving_node| {
-            Balancer { receivers: &receivers, serving_node, pinned: &[], may_host: &|_, _| true }.balance(homes)
+        let balance = |owners: &[NodeId], serving_node| {
+            Balancer { receivers: &receivers, serving_node, pinned: &[], may_host: &|_, _| true }.balance(owners)
         };
-        let next = balance(&homes, NodeId(1));
-        let count = |homes: &[NodeId], id: &NodeId| homes.iter().filter(|home| *home == id).count();
-        let even = homes.len() / receivers.len()..=homes.len().div_ceil(receivers.len());
-        prop_assert!(next.iter().all(|home| receivers.contains(home)));
+        let next = balance(&owners, NodeId(1));
+        let count = |owners: &[NodeId], id: &NodeId| owners.iter().filter(|owner| *owner == id).count();
+        let even = owners.len() / receivers.len()..=owners.len().div_ceil(receivers.len());
+        prop_assert!(next.iter().all(|owner| receivers.contains(owner)));
         prop_assert!(receivers.iter().all(|id| even.contains(&count(&next, id))));
-        let kept = homes.iter().zip(&next).filter(|(old, new)| old == new).count();
-        prop_assert_eq!(kept, receivers.iter().map(|id| count(&homes, id).min(count(&next, id))).sum::<usize>());
+        let kept = owners.iter().zip(&next).filter(|(old, new)| old == new).count();
+        prop_assert_eq!(kept, receivers.iter().map(|id| count(&owners, id).min(count(&next, id))).sum::<usize>());
         prop_assert_eq!(&balance(&next, NodeId(2)), &next);
     }
 

@@ -1,4 +1,4 @@
-//! Parts of the node table: which slots of a node own the buckets, and which node is the home of each shard.
+//! Parts of the node table: which slots of a node own the buckets, and which node owns each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,22 +94,22 @@ impl Node {
     }
 }
 
-/// Home nodes of a pool's shards, now and after a move. For other daemons: the serving node.
+/// Nodes that own a pool's shards, now and after a move. For other daemons: the serving node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Homes {
+pub(super) struct ShardOwners {
     nodes: Box<[NodeId]>,
     next_nodes: Box<[NodeId]>,
     draining: bool,
 }
 
-impl Homes {
-    /// Returns the home of a bucket's shard, now and after the current move.
+impl ShardOwners {
+    /// Returns the owner of a bucket's shard, now and after the current move.
     pub(super) fn for_bucket(&self, bucket: Bucket) -> Option<(NodeId, NodeId)> {
-        let current = home_in(&self.nodes, bucket)?;
-        Some((current, home_in(&self.next_nodes, bucket).unwrap_or(current)))
+        let current = shard_owner_in(&self.nodes, bucket)?;
+        Some((current, shard_owner_in(&self.next_nodes, bucket).unwrap_or(current)))
     }
 
-    /// True when a node is the home of any shard, now or after the current move.
+    /// True when a node owns any shard, now or after the current move.
     pub(super) fn contains(&self, node: NodeId) -> bool {
         self.nodes.contains(&node) || self.next_nodes.contains(&node)
     }
@@ -123,7 +123,7 @@ impl Homes {
     }
 }
 
-fn home_in(nodes: &[NodeId], bucket: Bucket) -> Option<NodeId> {
+fn shard_owner_in(nodes: &[NodeId], bucket: Bucket) -> Option<NodeId> {
     nodes.get(usize::from(bucket.index()).checked_rem(nodes.len())?).copied()
 }
 
@@ -132,7 +132,7 @@ fn home_in(nodes: &[NodeId], bucket: Bucket) -> Option<NodeId> {
 pub(super) struct Cluster {
     pub(super) epoch: u64,
     /// Daemons that are missing here, such as gateways, work on every node.
-    homes: BTreeMap<Daemon, Homes>,
+    shard_owners: BTreeMap<Daemon, ShardOwners>,
     /// The api and the workers are active on every node.
     pub(super) is_distributed: bool,
     /// Other nodes that are up.
@@ -148,14 +148,17 @@ impl Cluster {
     pub(super) fn for_node(local_node: NodeId, table: cluster::ClusterTable) -> Self {
         let node = |id: u32| NodeId(u16::try_from(id).ok().filter(|id| *id != local_node.0).unwrap_or(0));
         let nodes = |ids: Vec<u32>| ids.into_iter().map(node).collect();
-        let homes_entry = |pool: cluster::PoolHomes| {
+        let owners_entry = |pool: cluster::PoolHomes| {
             let daemon = pool.daemon.parse().ok()?;
-            Some((daemon, Homes { nodes: nodes(pool.nodes), next_nodes: nodes(pool.next), draining: pool.draining }))
+            Some((
+                daemon,
+                ShardOwners { nodes: nodes(pool.nodes), next_nodes: nodes(pool.next), draining: pool.draining },
+            ))
         };
         let others = table.nodes.into_iter().map(|table| (node(table.node_id), Node::from(table)));
         Self {
             epoch: table.epoch,
-            homes: table.pools.into_iter().filter_map(homes_entry).collect(),
+            shard_owners: table.pools.into_iter().filter_map(owners_entry).collect(),
             is_distributed: table.distributed,
             other_nodes: others.filter(|(id, _)| id.0 != 0).collect(),
             remote_acked_epoch: table.applied_epoch,
@@ -163,12 +166,12 @@ impl Cluster {
         }
     }
 
-    pub(super) fn homes(&self, daemon: Daemon) -> Option<&Homes> {
-        self.homes.get(&daemon)
+    pub(super) fn shard_owners(&self, daemon: Daemon) -> Option<&ShardOwners> {
+        self.shard_owners.get(&daemon)
     }
 
     pub(super) fn serving_node(&self) -> Option<NodeId> {
-        self.homes(Daemon::Api)?.nodes.first().copied()
+        self.shard_owners(Daemon::Api)?.nodes.first().copied()
     }
 
     pub(super) fn epochs(&self) -> BTreeMap<NodeId, u64> {

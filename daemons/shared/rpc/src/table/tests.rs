@@ -1,5 +1,5 @@
 use super::*;
-use wk_proto::cluster::v1::PoolHomes as PbHomes;
+use wk_proto::cluster::v1::PoolHomes;
 use wk_types::Pool;
 
 const USER: Daemon = Daemon::Worker(Pool::User);
@@ -25,7 +25,7 @@ fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
 
 /// Cluster of nodes 1 to 3, as node 1 sees it. User workers work on `serving_node`.
 fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
-    let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node], ..PbHomes::default() };
+    let pool_nodes = PoolHomes { daemon: USER.to_string(), nodes: vec![serving_node], ..PoolHomes::default() };
     ClusterTable {
         stopped_shards: Vec::new(),
         epoch,
@@ -120,9 +120,9 @@ fn workers_are_active_on_serving_node_gateways_on_all() {
 
 /// Nodes 1 to 3 with one user worker each, as node 1 sees them.
 fn distributed(nodes: &[u32], next: &[u32], held: bool, up_nodes: &[u32]) -> Table {
-    let homes = PbHomes { daemon: USER.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: held };
-    let api = PbHomes { daemon: Daemon::Api.to_string(), nodes: vec![3], ..PbHomes::default() };
-    let cluster_table = ClusterTable { pools: vec![homes, api], distributed: true, ..cluster(3, 1, up_nodes) };
+    let user_pool = PoolHomes { daemon: USER.to_string(), nodes: nodes.to_vec(), next: next.to_vec(), draining: held };
+    let api = PoolHomes { daemon: Daemon::Api.to_string(), nodes: vec![3], ..PoolHomes::default() };
+    let cluster_table = ClusterTable { pools: vec![user_pool, api], distributed: true, ..cluster(3, 1, up_nodes) };
     Table::merged(node(1, 4, [1, 0]), cluster_table, &Table::default())
 }
 
@@ -153,19 +153,21 @@ fn worker_without_shards_is_active_only_while_it_runs() {
 }
 
 #[test]
-fn home_is_named_only_while_it_accepts_logins() {
+fn shard_owner_is_named_only_while_it_accepts_logins() {
     let is_named = |change: fn(&mut pb::Table)| {
         let mut cluster = cluster(3, 2, &[2]);
-        let home = &mut cluster.nodes[0];
-        (home.admitted, home.client_addrs) = (true, Some(pb::Addresses::default()));
-        home.instances.push(pb::Instance { name: "gateway@0".into(), ..pb::Instance::default() });
-        home.instances.iter_mut().for_each(|row| row.set_state(RowState::Ready));
-        change(home);
-        Table::merged(node(1, 4, [1, 0]), cluster, &Table::default()).home_client_addrs(Bucket::default()).is_some()
+        let shard_owner = &mut cluster.nodes[0];
+        (shard_owner.admitted, shard_owner.client_addrs) = (true, Some(pb::Addresses::default()));
+        shard_owner.instances.push(pb::Instance { name: "gateway@0".into(), ..pb::Instance::default() });
+        shard_owner.instances.iter_mut().for_each(|row| row.set_state(RowState::Ready));
+        change(shard_owner);
+        Table::merged(node(1, 4, [1, 0]), cluster, &Table::default())
+            .shard_owner_client_addrs(Bucket::default())
+            .is_some()
     };
     assert!(is_named(|_| {}));
-    assert!(!is_named(|home| home.client_addrs = None), "an older release, or no lease");
-    assert!(!is_named(|home| home.quiescing = true));
-    assert!(!is_named(|home| home.instances[0].set_state(RowState::Suspect)), "the node is silent");
-    assert!(!is_named(|home| home.instances[1].set_state(RowState::Backoff)), "its gateway has crashed");
+    assert!(!is_named(|shard_owner| shard_owner.client_addrs = None), "an older release, or no lease");
+    assert!(!is_named(|shard_owner| shard_owner.quiescing = true));
+    assert!(!is_named(|shard_owner| shard_owner.instances[0].set_state(RowState::Suspect)), "the node is silent");
+    assert!(!is_named(|shard_owner| shard_owner.instances[1].set_state(RowState::Backoff)), "its gateway has crashed");
 }

@@ -108,8 +108,8 @@ impl TableMerger {
 
 /// A [`Table`] uses the id 0 for this node, so an invalid id would give it the buckets of another node.
 fn check_node_ids(table: &ClusterTable) -> Result<(), OutOfRange> {
-    let homes = table.pools.iter().flat_map(|pool| pool.nodes.iter().chain(&pool.next));
-    homes.chain(table.nodes.iter().map(|node| &node.node_id)).try_for_each(|id| NodeId::try_from(*id).map(drop))
+    let shard_owners = table.pools.iter().flat_map(|pool| pool.nodes.iter().chain(&pool.next));
+    shard_owners.chain(table.nodes.iter().map(|node| &node.node_id)).try_for_each(|id| NodeId::try_from(*id).map(drop))
 }
 
 /// Watches the table that is served on `node_sock`. `instance` and `incarnation` are those of this process. Incarnation
@@ -370,9 +370,9 @@ mod tests {
             cluster_row: tokio_watch::Sender::default(),
             epochs: Arc::default(),
         };
-        let publish = |node_id, home| {
+        let publish = |node_id, serving_node| {
             merger.set_local(pb::Table { node_id, ..Default::default() });
-            let pools = vec![PoolHomes { daemon: "api".into(), nodes: vec![home], ..Default::default() }];
+            let pools = vec![PoolHomes { daemon: "api".into(), nodes: vec![serving_node], ..Default::default() }];
             merger.set_remote(RemoteTables::Cluster(ClusterTable { pools, ..Default::default() }));
             Arc::clone(&merger.table.borrow())
         };

@@ -22,21 +22,21 @@ async fn route_batch(node: &Node) -> anyhow::Result<Vec<Value>> {
     Ok(body.as_array().cloned().unwrap_or_default())
 }
 
-pub(super) async fn check_users_are_routed_home(nodes: &[Node; 3]) -> anyhow::Result<()> {
+pub(super) async fn check_users_are_routed_to_shard_owners(nodes: &[Node; 3]) -> anyhow::Result<()> {
     let groups = wait_until("the same three groups from two nodes", async || {
         let groups = route_batch(&nodes[0]).await?;
         Ok((groups.len() == 3 && groups == route_batch(&nodes[1]).await?).then_some(groups))
     })
     .await?;
     ensure!(route_batch(&nodes[2]).await?.len() == 1, "the default has changed");
-    for (home, addr) in nodes.iter().zip(ADDRS) {
-        ensure!(route(home, "").await? == addr, "without a uid, a node names itself");
+    for (owner, addr) in nodes.iter().zip(ADDRS) {
+        ensure!(route(owner, "").await? == addr, "without a uid, a node names itself");
         let group = groups.iter().find(|group| group["tcp_addr"] == addr).context(addr)?;
         let uid = group["uids"][0].as_str().context("a uid")?;
         for (node, expected) in nodes.iter().zip([addr, addr, ADDRS[2]]) {
             ensure!(route(node, uid).await? == expected, "{uid} is not routed to {expected}");
         }
-        let count_logins = async || counter(home, "wk_worker_user_logins_total", "").await;
+        let count_logins = async || counter(owner, "wk_worker_user_logins_total", "").await;
         let before = count_logins().await?;
         let _client = Client::connect(nodes[0].tcp_addr().await?, &Login::new(uid)).await?;
         wait_until("the login on the named node", async || Ok((count_logins().await? > before).then_some(()))).await?;

@@ -91,8 +91,8 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Number of shards whose home it is. A shard that moves counts on both nodes.
-    pub(super) fn homes(&self) -> u32 {
+    /// Number of shards that it owns. A shard that moves counts on both nodes.
+    pub(super) fn shard_count(&self) -> u32 {
         self.homes.unwrap_or(0)
     }
 }
@@ -332,8 +332,8 @@ fn render_config(dir: &Path, number: u8, ip: Ipv4Addr, seed_ip: Option<Ipv4Addr>
 }
 
 fn is_balanced(members: &[Member], node_count: usize) -> bool {
-    let fewest = members.iter().map(Member::homes).min().unwrap_or(0);
-    let most = members.iter().map(Member::homes).max().unwrap_or(0);
+    let fewest = members.iter().map(Member::shard_count).min().unwrap_or(0);
+    let most = members.iter().map(Member::shard_count).max().unwrap_or(0);
     let is_ready = |member: &Member| member.state == "up" && member.groups_missing == 0 && member.takes_clients;
     members.len() == node_count
         && (node_count == 1 || (members.iter().all(is_ready) && fewest > 0 && most - fewest <= 1))
@@ -368,16 +368,16 @@ fn entry_bytes(entry: &fs::DirEntry) -> u64 {
 mod tests {
     use super::*;
 
-    fn members(homes: &[u32]) -> Vec<Member> {
-        let member = |homes: &u32| Member {
+    fn members(shard_counts: &[u32]) -> Vec<Member> {
+        let member = |shard_count: &u32| Member {
             id: 1,
             serves: false,
-            homes: Some(*homes),
+            homes: Some(*shard_count),
             state: "up".to_owned(),
             groups_missing: 0,
             takes_clients: true,
         };
-        homes.iter().map(member).collect()
+        shard_counts.iter().map(member).collect()
     }
 
     #[test]

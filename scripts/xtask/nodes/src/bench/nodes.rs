@@ -193,9 +193,9 @@ impl Bench {
                 line["largest_message_share"] = json!(round(cluster.largest_message_share()?));
             }
             // Unequal numbers show that a node was marked as down during the run.
-            let homes: BTreeMap<String, u32> =
-                cluster.members()?.iter().map(|member| (member.id.to_string(), member.homes())).collect();
-            line["homes"] = json!(homes);
+            let shard_counts: BTreeMap<String, u32> =
+                cluster.members()?.iter().map(|member| (member.id.to_string(), member.shard_count())).collect();
+            line["homes"] = json!(shard_counts);
             line["disk_bytes"] = json!(cluster.disk_bytes());
             line["cpu_percent"] = json!(cpu_percent);
             series.add(line)?;
@@ -275,7 +275,7 @@ impl Bench {
         // The first node is spared, because `wkctl` talks to it.
         let first_id = cluster.nodes.first().context("no node")?.id;
         let candidates = members.iter().filter(|member| !member.serves && member.id != first_id);
-        let target = candidates.max_by_key(|member| member.homes()).context("no follower")?;
+        let target = candidates.max_by_key(|member| member.shard_count()).context("no follower")?;
         let target_node = cluster.nodes.iter().find(|node| node.id == target.id).context("an unknown member")?;
         let others: Vec<&ClusterNode> = cluster.nodes.iter().filter(|node| node.id != target.id).collect();
         let mut command = self.load_command("pauses", &others, "pause", PAUSE_SENDERS);
@@ -294,8 +294,9 @@ impl Bench {
         ensure!(status.success(), "wk-load ended with {status}");
         let mut report: Value = serde_json::from_str(&next_line()?).context("read the report of wk-load")?;
         // A SEND needs two shards. This is the share of the senders for which neither is expected on the target.
-        let other_homes = 1.0 - f64::from(target.homes()) / f64::from(members.iter().map(Member::homes).sum::<u32>());
-        report["expected_unaffected_share"] = json!(round(other_homes * other_homes));
+        let other_share =
+            1.0 - f64::from(target.shard_count()) / f64::from(members.iter().map(Member::shard_count).sum::<u32>());
+        report["expected_unaffected_share"] = json!(round(other_share * other_share));
         Ok(report)
     }
 }
@@ -317,8 +318,8 @@ impl Fault {
             Self::Kill => node.kill()?,
         }
         cluster.wait_until(|| {
-            let has_homes = cluster.members()?.iter().any(|member| member.id == node.id && member.homes() > 0);
-            ensure!(!has_homes, "node {} still has shards", node.id);
+            let has_shards = cluster.members()?.iter().any(|member| member.id == node.id && member.shard_count() > 0);
+            ensure!(!has_shards, "node {} still has shards", node.id);
             Ok(())
         })
     }

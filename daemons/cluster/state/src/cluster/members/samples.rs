@@ -18,11 +18,11 @@ impl Members {
         members
     }
 
-    /// Like [`Members::for_test`], with one shard on each of `homes`.
-    pub fn distributed_for_test(count: u16, homes: &[u16]) -> Self {
+    /// Like [`Members::for_test`], with one shard on each of `owners`.
+    pub fn distributed_for_test(count: u16, owners: &[u16]) -> Self {
         let mut members = Self::for_test(count);
-        assert!(members.apply(MemberChange::Distribute { shard_count: u16::try_from(homes.len()).unwrap() }));
-        assert!(members.change_map_for_test(MapChange::Plan(homes.iter().copied().map(NodeId).collect())));
+        assert!(members.apply(MemberChange::Distribute { shard_count: u16::try_from(owners.len()).unwrap() }));
+        assert!(members.change_map_for_test(MapChange::Plan(owners.iter().copied().map(NodeId).collect())));
         for pool in wk_types::Pool::ALL {
             assert!(members.change_map_for_test(MapChange::Hold(pool)));
             assert!(members.change_map_for_test(MapChange::Switch));

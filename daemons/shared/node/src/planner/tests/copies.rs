@@ -14,12 +14,14 @@ impl Cluster {
         self.map.replication.clone().unwrap_or_default().nodes
     }
 
-    /// Lets the voters follow the plan until nothing changes any more. Homes must always have the data.
+    /// Lets the voters follow the plan until nothing changes any more. Owners must always have the data.
     pub(super) fn copy_data(&mut self) -> &mut Self {
         for _ in 0..40 {
             let before = self.map.clone();
             self.settle().wait(STABLE_AFTER).settle();
-            assert!(self.map.preferred_leaders().iter().zip(&self.voters).all(|(home, voters)| voters.contains(home)));
+            assert!(
+                self.map.preferred_leaders().iter().zip(&self.voters).all(|(owner, voters)| voters.contains(owner))
+            );
             let voters =
                 |shard| self.nodes.iter().map(|node| node.id).filter(|id| self.map.keeps(shard, *id)).collect();
             let voters: Vec<Vec<NodeId>> = (0..SHARDS).map(voters).collect();
@@ -44,12 +46,12 @@ impl Cluster {
 }
 
 #[test]
-fn replicas_and_homes_are_even_for_any_size() {
+fn replicas_and_owners_are_even_for_any_size() {
     for (copies, node_count) in [3, 5].into_iter().flat_map(|copies| (copies..=16).map(move |count| (copies, count))) {
-        let homes = Cluster::spread(node_count.into()).map.targets;
+        let owners = Cluster::spread(node_count.into()).map.targets;
         let cluster = Cluster::with_copies(node_count.into(), copies);
         cluster.assert_even(copies.into());
-        assert_eq!(cluster.map.targets, homes, "no home has to move");
+        assert_eq!(cluster.map.targets, owners, "no owner has to change");
     }
 }
 
@@ -140,8 +142,8 @@ fn drained_node_keeps_its_replicas_and_its_shards_go_to_nodes_with_the_data() {
     // A rolling upgrade does not wait until the previous nodes count as stable.
     for id in 1..=9 {
         cluster.node(id).fitness = Fitness::Drained;
-        assert_eq!(cluster.settle().map.home_count(NodeId(id)), 0);
-        assert!(cluster.map.targets.iter().zip(&before).all(|(home, nodes)| nodes.contains(home)));
+        assert_eq!(cluster.settle().map.owned_shard_count(NodeId(id)), 0);
+        assert!(cluster.map.targets.iter().zip(&before).all(|(owner, nodes)| nodes.contains(owner)));
         cluster.node(id).fitness = Fitness::Fit;
     }
     assert_eq!(cluster.copy_data().replicas(), before);

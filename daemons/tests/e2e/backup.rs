@@ -219,7 +219,7 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     assert_same_responses(&node, &before).await
 }
 
-/// Release 0.4 made this backup of four nodes with three copies of each shard.
+/// Release 0.4 made this backup of four nodes with three replicas of each shard.
 #[tokio::test]
 async fn backup_of_format_2_restores_the_shards_of_all_nodes() -> anyhow::Result<()> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/backup/format-2.tar");

@@ -108,7 +108,7 @@ pub(crate) async fn start_three_nodes_with_env(
         Node::start_with_env(&node_options(1002, next_port()?, &join_config), env[1]).await?,
         Node::start_with_env(&node_options(1003, next_port()?, &join_config), env[2]).await?,
     ];
-    let polling = POLL.until_true("whole copies", async || {
+    let polling = POLL.until_true("nodes in sync", async || {
         let nodes = list_nodes(&all[0]).await?;
         let is_in_sync =
             |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
@@ -165,7 +165,7 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     second.wait_state("ready").await?;
     let third = Node::start(&node_options(1003, next_port()?, &join_config(TOKEN_CONFIG))).await?;
     send(&first, "dHdv").await?;
-    let polling = POLL.until_true("three whole copies", async || {
+    let polling = POLL.until_true("three nodes in sync", async || {
         let nodes = list_nodes(&first).await?;
         Ok(nodes.len() == 3
             && nodes.iter().all(|node| {
@@ -263,7 +263,7 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     send(&first, "b25l").await?;
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
     let wait_in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
-        let polling = POLL.until_true("whole copies", async || {
+        let polling = POLL.until_true("nodes in sync", async || {
             let nodes = list_nodes(&first).await?;
             let is_in_sync =
                 |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
@@ -321,7 +321,7 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let join_config = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{first_port}\n");
     // The nodes in `voters` are the only voters, and have complete replicas.
     let wait_in_sync = async |node: &Node, voters: &[u16]| {
-        POLL.until_true("whole copies", async || {
+        POLL.until_true("nodes in sync", async || {
             let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
             let nodes = status["nodes"].as_array().context("nodes")?;
             let is_in_sync =

@@ -115,14 +115,14 @@ pub(crate) async fn run_with_damaged_files(run: &ScenarioRun) -> anyhow::Result<
     run_faults(run, ConfigStyle::FrequentScrub, &DAMAGES).await
 }
 
-/// Three copies survive the loss of only one node, so the faults that hit several nodes are left out.
-pub(crate) async fn run_with_three_copies(run: &ScenarioRun) -> anyhow::Result<()> {
+/// Three replicas survive the loss of only one node, so the faults that hit several nodes are left out.
+pub(crate) async fn run_with_three_replicas(run: &ScenarioRun) -> anyhow::Result<()> {
     let faults: Vec<Fault> = FAULTS.into_iter().filter(|fault| fault.keeps_quorum()).collect();
-    run_faults(run, ConfigStyle::ThreeCopies, &faults).await
+    run_faults(run, ConfigStyle::ThreeReplicas, &faults).await
 }
 
 pub(crate) async fn run_with_partial_faults(run: &ScenarioRun) -> anyhow::Result<()> {
-    run_faults(run, ConfigStyle::ThreeCopies, &PARTIAL_FAULTS).await
+    run_faults(run, ConfigStyle::ThreeReplicas, &PARTIAL_FAULTS).await
 }
 
 pub(crate) async fn run_with_delays(run: &ScenarioRun) -> anyhow::Result<()> {

@@ -198,9 +198,9 @@ impl ScenarioRun {
         crate::cluster::run_with_damaged_files(self).await
     }
 
-    /// Runs the faults of `nodes` on five nodes that keep three copies of the messages.
+    /// Runs the faults of `nodes` on five nodes that keep three replicas of the messages.
     pub(crate) async fn copies(&self) -> anyhow::Result<()> {
-        crate::cluster::run_with_three_copies(self).await
+        crate::cluster::run_with_three_replicas(self).await
     }
 
     /// Takes two links, a worker or the api from the serving node of five.

@@ -491,7 +491,7 @@ pub(crate) enum NodesCommand {
     Copies {
         /// New number of copies; without it, shows the current one
         #[arg(value_enum, ignore_case = true, allow_negative_numbers = true)]
-        number: Option<Copies>,
+        number: Option<ReplicationFactor>,
         /// Confirm a lower number, which deletes replicas
         #[arg(long)]
         yes: bool,
@@ -554,7 +554,7 @@ fn parse_node(text: &str) -> Result<NodeRef, &'static str> {
 
 /// Number of nodes that keep the messages of each shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Copies {
+pub(crate) enum ReplicationFactor {
     /// One node may fail
     #[value(name = "3")]
     Three,

@@ -16,12 +16,12 @@ use crate::status::paint_for_stdout;
 use crate::{daemon_client, interrupt, json, prompt, screen};
 
 mod confirmation;
-mod copies;
 mod display;
 mod events;
 mod forced_removal;
 mod moves;
 mod remove_address;
+mod replication_factor;
 
 pub(crate) use display::{cluster_health_json, format_problem};
 use display::{nodes_json, render_table};
@@ -60,8 +60,10 @@ pub(crate) async fn run(
                 ),
             }
         }
-        Some(NodesCommand::Copies { number: None, .. }) => return copies::show(&mut client, output).await,
-        Some(NodesCommand::Copies { number: Some(number), yes }) => copies::set(&mut client, *number, *yes).await?,
+        Some(NodesCommand::Copies { number: None, .. }) => return replication_factor::show(&mut client, output).await,
+        Some(NodesCommand::Copies { number: Some(number), yes }) => {
+            replication_factor::set(&mut client, *number, *yes).await?
+        }
         Some(NodesCommand::Drain { id }) => {
             let note = || format!("the drain continues; `wkctl nodes resume {id}` undoes it");
             interrupt::with_note(drain(&mut client, (*id).into(), output), output, note).await?

@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(
             next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])),
             None,
-            "node 3 has no full copy yet"
+            "node 3 has no full replicas yet"
         );
         let all = members_with(&[1, 2, 3], &[]);
         assert_eq!(
@@ -271,7 +271,7 @@ mod tests {
     fn old_replica_stays_until_the_new_one_votes() {
         let mut members = Members::distributed_for_test(5, &[1]);
         let replicas = wk_node::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
-        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert!(members.change_map_for_test(replicas));
         let next = |group, voters, learners, matched| {
             let status = status(voters, learners, &[(2, 1_000), (3, 1_000), (4, matched)]);

@@ -1,5 +1,5 @@
-//! Which nodes have which channel groups, when the number of copies is limited (`docs/internals/replication.md` §17). A
-//! node learns about the groups that it lacks from the states of the other nodes.
+//! Which nodes have which channel groups, when the number of replicas is limited (`docs/internals/replication.md` §17).
+//! A node learns about the groups that it lacks from the states of the other nodes.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub struct ReplicaView {
 }
 
 impl ReplicaView {
-    /// `state_of`: the last state of a member, and whether it is reachable. The view is empty if the number of copies
+    /// `state_of`: the last state of a member, and whether it is reachable. The view is empty if the number of replicas
     /// has never been limited.
     pub fn new(members: &Members, state_of: impl Fn(NodeId) -> Option<(Arc<State>, bool)>) -> Self {
         if members.replication().is_none() {
@@ -88,10 +88,10 @@ impl ReplicaView {
         let all = members.list();
         let actual = self.members_of(group).unwrap_or_default();
         let planned: Vec<NodeId> = all.iter().map(|member| member.id).filter(|id| members.keeps(*id, group)).collect();
-        let copies = if replication.copies == 0 { all.len() } else { all.len().min(replication.copies.into()) };
+        let replica_count = if replication.factor == 0 { all.len() } else { all.len().min(replication.factor.into()) };
         // If too few nodes stay, each of them keeps everything. Then the replicas of a retiring node cannot move.
         let must_move = |id: &NodeId| replication.retiring.contains(id) && !replication.nodes.is_empty();
-        planned.len() == copies
+        planned.len() == replica_count
             && planned.iter().all(|id| actual.contains(*id) && !must_move(id))
             && actual.voters == members.group_voters(group)
             && self.applied(group).all(|(node, index)| (index > 0) == planned.contains(&node))
@@ -118,10 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn retiring_one_of_three_nodes_with_three_copies_moves_nothing() {
+    fn retiring_one_of_three_nodes_with_three_replicas_moves_nothing() {
         let mut members = Members::distributed_for_test(3, &[1]);
         let group = channel_group_id(0);
-        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert!(members.apply(MemberChange::Retire(NodeId(3))));
         let report = GroupMembers { group: group.0, voters: vec![1, 2, 3], ..GroupMembers::default() };
         let state = Arc::new(State { channel_groups: vec![report], applied: vec![1; 64], ..State::default() });

@@ -73,9 +73,9 @@ impl Simulator {
             // The next message of each group lets it apply its entries.
             Fault::StuckApply(_) => {}
             Fault::Drain(node) => self.run_command(&MemberChange::Drain { node, drained: is_active }),
-            Fault::ChangeCopies => {
-                let is_limited = (self.scenario.copies == 0) == is_active;
-                self.run_command(&MemberChange::SetCopies(if is_limited { 3 } else { 0 }));
+            Fault::ChangeReplicationFactor => {
+                let is_limited = (self.scenario.replication_factor == 0) == is_active;
+                self.run_command(&MemberChange::SetReplicationFactor(if is_limited { 3 } else { 0 }));
             }
             Fault::Crash(id)
             | Fault::Hang(id)

@@ -36,12 +36,12 @@ impl Committed {
         let random_replicas = |owner: &u16| {
             let mut nodes = ids.clone();
             nodes.sort_by_cached_key(|id| (id.0 != *owner, rng.next_u64()));
-            nodes.truncate(scenario.copies.into());
+            nodes.truncate(scenario.replication_factor.into());
             nodes.sort_unstable();
             nodes
         };
-        if scenario.copies > 0 {
-            members.apply(MemberChange::SetCopies(scenario.copies));
+        if scenario.replication_factor > 0 {
+            members.apply(MemberChange::SetReplicationFactor(scenario.replication_factor));
             members.change_map_for_test(MapChange::Replicas(owners.iter().map(random_replicas).collect()));
         }
         let membership = |group| Membership {

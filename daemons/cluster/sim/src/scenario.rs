@@ -21,8 +21,8 @@ pub struct Scenario {
     pub seed: u64,
     /// The nodes have the ids from 1. Node 1 serves at first.
     pub nodes: u16,
-    /// Number of copies of the messages. 0: one on every node.
-    pub copies: u8,
+    /// Number of replicas of the messages. 0: one on every node.
+    pub replication_factor: u8,
     /// See [`STABLE_AFTER`].
     pub stable_after: Duration,
     /// See [`Delays::replace_after`].
@@ -65,8 +65,8 @@ pub enum Fault {
     /// A round trip between two nodes takes this time.
     SlowLink(NodeId, NodeId, Time),
     Drain(NodeId),
-    /// The number of copies changes from three to all, or from all to three.
-    ChangeCopies,
+    /// The replication factor changes from three to all, or from all to three.
+    ChangeReplicationFactor,
 }
 
 /// Mechanism that preserves a guarantee when shards move or a node fails.
@@ -89,12 +89,12 @@ pub enum Protection {
 }
 
 impl Scenario {
-    /// A cluster with three copies and no faults.
+    /// A cluster with three replicas and no faults.
     pub fn new(seed: u64, nodes: u16) -> Self {
         Self {
             seed,
             nodes,
-            copies: 3,
+            replication_factor: 3,
             stable_after: STABLE_AFTER,
             replace_after: None,
             faults: Vec::new(),
@@ -115,7 +115,7 @@ impl Scenario {
         let mut rng = Rng(!seed);
         let mut scenario = Self::new(seed, rng.choose(&[3, 3, 3, 4, 5, 5, 5, 5, 6, 7, 8, 9]).unwrap_or(3));
         if rng.chance(25) {
-            scenario.copies = 0;
+            scenario.replication_factor = 0;
         }
         // A node that returns then gets shards at once, so that these moves meet the next faults.
         if rng.chance(60) {
@@ -185,7 +185,7 @@ impl Fault {
             | Self::BrokenTunnels(..)
             | Self::SlowLink(..)
             | Self::Drain(_)
-            | Self::ChangeCopies => None,
+            | Self::ChangeReplicationFactor => None,
         }
     }
 }
@@ -204,7 +204,7 @@ fn random_incident(rng: &mut Rng, ids: &[NodeId]) -> Vec<Fault> {
         9 | 10 if delay == 30 * MS => vec![Fault::StuckApply(node)],
         9 | 10 => vec![Fault::SlowDisk(node, delay)],
         11 => vec![Fault::Drain(node)],
-        12 => vec![if rng.chance(50) { Fault::ChangeCopies } else { Fault::Drain(node) }],
+        12 => vec![if rng.chance(50) { Fault::ChangeReplicationFactor } else { Fault::Drain(node) }],
         13 | 14 => {
             random_links(rng, ids, node).into_iter().map(|(from, to)| Fault::SlowLink(from, to, delay)).collect()
         }

@@ -65,7 +65,7 @@ impl CatchUp {
             }
             is_whole &= has_role && has_reached;
         }
-        is_whole && !lacks_copies(members, groups)
+        is_whole && !lacks_replicas(members, groups)
     }
 }
 
@@ -78,14 +78,15 @@ impl GroupView {
     }
 }
 
-/// Whether the number of copies is limited, and a shard has too few. That is so after this node has replaced a member,
-/// and before the planner has given the replicas of that member to this node or to others.
-fn lacks_copies(members: &Members, groups: &[GroupView]) -> bool {
+/// Whether the number of replicas is limited, and a shard has too few replicas. That is so after this node has replaced
+/// a member, and before the planner has given the replicas of that member to this node or to others.
+fn lacks_replicas(members: &Members, groups: &[GroupView]) -> bool {
     let Some(replication) = members.replication() else { return false };
-    let copies = members.list().len().min(replication.copies.into());
+    let replicas_min = members.list().len().min(replication.factor.into());
     let is_limited = |id: GroupId| (0..).zip(&replication.nodes).any(|(shard, _)| channel_group_id(shard) == id);
-    let count_copies = |group: &GroupView| group.members.voters.iter().filter(|id| members.get(**id).is_some()).count();
-    groups.iter().any(|group| is_limited(group.id) && count_copies(group) < copies)
+    let count_replicas =
+        |group: &GroupView| group.members.voters.iter().filter(|id| members.get(**id).is_some()).count();
+    groups.iter().any(|group| is_limited(group.id) && count_replicas(group) < replicas_min)
 }
 
 /// Returns all groups of the cluster, also those that this node does not keep.
@@ -177,9 +178,9 @@ mod tests {
     }
 
     #[test]
-    fn limited_copies_must_exist_on_members() {
+    fn limited_replicas_must_exist_on_members() {
         let mut members = Members::distributed_for_test(5, &[1]);
-        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert!(members.change_map_for_test(MapChange::Replicas(vec![[1, 2, 3].map(NodeId).into()])));
         let messages = |voters: &[u16]| [GroupView { id: channel_group_id(0), ..group(voters, &[], 0, &[(1, 9)]) }];
         let is_fifth_whole = |members: &Members, voters| CatchUp::default().step(NodeId(5), members, &messages(voters));

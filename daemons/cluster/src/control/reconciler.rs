@@ -418,4 +418,4 @@ impl PeerHandler for RequestHandler {
 }
 
 const _: () =
-    assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its copies soon");
+    assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its replicas soon");

@@ -17,7 +17,7 @@ use wk_types::NodeId;
 use super::reconciler::Reconciler;
 
 impl Reconciler {
-    /// The replicas of all nodes. The view is empty if the number of copies has never been limited.
+    /// The replicas of all nodes. The view is empty if the number of replicas has never been limited.
     pub fn replica_view(&self, members: &Members) -> ReplicaView {
         ReplicaView::new(members, |id| self.last_state_of(id))
     }

@@ -1,13 +1,13 @@
 //! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their replicas, reasons for delays, and the addresses
 //! of their processes.
 
-mod copies;
 mod describe;
 mod events;
 mod forced_removal;
 mod preconditions;
 mod removal;
 mod replacement;
+mod replication_factor;
 mod status;
 
 use std::collections::HashMap;
@@ -362,7 +362,7 @@ impl Nodes for NodesService {
         &self,
         request: Request<pb::SetCopiesRequest>,
     ) -> Result<Response<pb::SetCopiesReply>, tonic::Status> {
-        self.change_copies(request.into_inner()).await.map(Response::new)
+        self.change_replication_factor(request.into_inner()).await.map(Response::new)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<ClusterTable, tonic::Status>> + Send>>;

@@ -104,7 +104,7 @@ async fn clone_that_replaced_a_member_is_reported() {
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     let config = joining_config(folders[1].path(), 1002, first_port);
     let original = Node::open_with(folders[1].path(), &config).await.unwrap();
-    POLL.assert("a complete copy", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
+    POLL.assert("complete replicas", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
         .await;
     original.close().await;
     for part in ["cluster", "raft"] {

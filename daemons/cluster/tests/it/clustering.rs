@@ -112,7 +112,7 @@ pub(crate) async fn list_nodes(node: &Node) -> pb::NodesReply {
 }
 
 pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
-    POLL.assert("equal copies", async || {
+    POLL.assert("equal replicas", async || {
         nodes.iter().all(|node| replicated_rows(node.engine().db()) == replicated_rows(nodes[0].engine().db()))
     })
     .await;
@@ -156,7 +156,7 @@ async fn first_release_data_grows_to_three_nodes() {
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     upgrade::check_messages(&mut Client::connect(&first.socket).await).await;
     wait_for_three_voters(&first).await;
-    POLL.assert("a whole cluster, as a copy sees it", async || {
+    POLL.assert("a whole cluster, as a follower sees it", async || {
         let listing = list_nodes(&second).await;
         (listing.serving_node, listing.nodes.len()) == (1001, 3)
             && listing.nodes.iter().all(|node| node.has_all_replicas && node.waits_for.is_empty())
@@ -224,7 +224,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let second =
         Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
-    POLL.assert("three whole copies", async || {
+    POLL.assert("three nodes in sync", async || {
         let listing = list_nodes(&third).await;
         let has_three_voters = |node: &Node| {
             node.engine().dispatcher().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
@@ -247,13 +247,14 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         .append(append_request(&[("g", vec![TestMessage::new(99, "ann", "", b"text")])]))
         .await
         .unwrap();
-    assert!(refused[0].error.is_some(), "a copy stores nothing");
+    assert!(refused[0].error.is_some(), "a follower stores nothing");
 
     // Store messages with ids from a clock that is a day ahead.
     let future_id = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
     write_messages_to(&[&first.socket, &second.socket, &third.socket], future_id).await;
     let knows_newest_id = |node: &Node| !node.engine().dispatcher().shards.newest_id().has_unscanned();
-    POLL.assert("copies that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third)).await;
+    POLL.assert("followers that know the newest id", async || knows_newest_id(&second) && knows_newest_id(&third))
+        .await;
 
     first.kill();
     // The first node dies again after each start. The others must take over, although they hear from each new process.
@@ -367,7 +368,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     assert!(longest < Duration::from_secs(10), "a message took {longest:?}");
 
     let third = start().await;
-    POLL.assert("the copy has all again", async || {
+    POLL.assert("the follower has all again", async || {
         let state = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
         state.has_all_replicas
             && state.lag_entries == 0
@@ -377,7 +378,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     .await;
     assert_eq!(third.stop().await, 0);
     let follower_db = DataDb::open(&folders[2].path().join("data/cluster/data"), &Options::default()).unwrap();
-    assert!(replicated_rows(&follower_db) == replicated_rows(first.engine().db()), "the copies differ");
+    assert!(replicated_rows(&follower_db) == replicated_rows(first.engine().db()), "the replicas differ");
     for node in [second, first] {
         node.close().await;
     }
@@ -534,7 +535,7 @@ async fn follower_compacts_removed_messages() {
     let size = || follower.engine().db().stats().files_bytes;
     POLL.assert("a flush of all messages", async || size() > 4_500_000).await;
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(pb::clear_request::Before::Seq(5)))).await, Ok(4));
-    POLL.assert("a compaction on the copy", async || size() < 3_500_000).await;
+    POLL.assert("a compaction on the follower", async || size() < 3_500_000).await;
     follower.close().await;
     first.close().await;
 }

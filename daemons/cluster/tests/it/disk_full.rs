@@ -55,7 +55,7 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
 
     second.close().await;
     let second = Node::open_with(folders[1].path(), &join_config).await.unwrap();
-    POLL.assert("a whole copy", async || {
+    POLL.assert("complete replicas", async || {
         state().await.is_some_and(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
     .await;

@@ -84,7 +84,7 @@ async fn diverged_node_is_reset_from_snapshots() {
         first.close().await;
         first = open(0).await;
         let is_in_sync = || replicated_rows(first.engine().db()) == replicated_rows(serving_node.engine().db());
-        POLL.assert("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
+        POLL.assert("a replica like that of the others", async || has_diverged(&first) || is_in_sync()).await;
     }
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     POLL.assert("three nodes that count", async || {

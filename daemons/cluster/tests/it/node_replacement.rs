@@ -96,7 +96,7 @@ async fn lost_node_is_replaced_under_load() {
     let second = join(1, 1002).await;
     let third = join(2, 1003).await;
     wait_for_three_voters(&first).await;
-    eprintln!("two nodes have their copies after {:?}", started.elapsed());
+    eprintln!("two nodes have their replicas after {:?}", started.elapsed());
 
     third.close().await;
     let mut admin = NodesClient::new(wk_rpc::dial(&first.socket).await.unwrap());
@@ -109,7 +109,7 @@ async fn lost_node_is_replaced_under_load() {
     })
     .await;
     wait_for_three_voters(&first).await;
-    eprintln!("the new one has its copies after {:?}", started.elapsed());
+    eprintln!("the new one has its replicas after {:?}", started.elapsed());
     stop.cancel();
     let (stored, longest) = load.await.unwrap();
     eprintln!("{stored} messages meanwhile, the slowest took {longest:?}");

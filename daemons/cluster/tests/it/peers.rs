@@ -159,7 +159,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
             connect_all(&peers);
             propose(&peers, command).await;
         }
-        POLL.assert("equal copies", async || {
+        POLL.assert("equal replicas", async || {
             peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one", "two", "three", "four", "five"])
         })
         .await;
@@ -215,7 +215,7 @@ fn snapshots_install_while_entries_are_applied() {
         let all = applied_commands(&first.node.data, GROUP);
         assert!(all.len() >= written, "{} rows of {written}", all.len());
         assert!(written > 0, "{} rows of {written}", all.len());
-        POLL.assert("equal copies", async || {
+        POLL.assert("equal replicas", async || {
             peers[1..]
                 .iter()
                 .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&first.node.data, GROUP))
@@ -261,7 +261,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         }
         eprintln!("a command beside the copy took {longest:?} at most");
         first.add_learner(NODE_IDS[2]).await.unwrap();
-        POLL.assert("equal copies", async || {
+        POLL.assert("equal replicas", async || {
             peers[1..]
                 .iter()
                 .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&peers[0].node.data, GROUP))

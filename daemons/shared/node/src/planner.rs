@@ -1,8 +1,8 @@
 //! Decides the next change of the [`ShardMap`]. It runs on the leader of the node group, and has no I/O and no clock.
 //!
 //! The fittest nodes get equal numbers of shards. Each step of a move begins when all nodes that are up have applied
-//! the previous one. If the number of copies is limited, the nodes also get equal numbers of replicas, and an owner is
-//! always one of the nodes that have the data.
+//! the previous one. If the number of replicas is limited, the nodes also get equal numbers of replicas, and an owner
+//! is always one of the nodes that have the data.
 //!
 //! Nodes that are [`Fitness::Unavailable`] or have [`Fitness::NoWorkers`] never get shards. While the node group
 //! commits nothing through no fault of the serving node, the timers that mark nodes as down do not run. A link is

@@ -32,8 +32,8 @@ pub struct PoolOwners {
 /// Which nodes keep the messages of each shard. Every node keeps all metadata.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replication {
-    /// Number of copies that the operator has asked for. 0: one on every node.
-    pub copies: u8,
+    /// Number of replicas that the operator has asked for. 0: one on every node.
+    pub factor: u8,
     /// Planned nodes of each shard, ascending. They are its voters. Empty: every node keeps every shard.
     pub nodes: Vec<Vec<NodeId>>,
     /// Nodes that are about to be removed, so that their replicas move to other nodes.
@@ -51,7 +51,7 @@ pub struct ShardMap {
     pub targets: Vec<NodeId>,
     /// In the order of [`Pool::ALL`].
     pub pools: [PoolOwners; 3],
-    /// `None`: the number of copies has never been limited, so every node has every shard.
+    /// `None`: the number of replicas has never been limited, so every node has every shard.
     pub replication: Option<Replication>,
 }
 

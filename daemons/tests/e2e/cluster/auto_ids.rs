@@ -51,7 +51,7 @@ impl Machines {
             node.wait_state("ready").await?;
             let is_whole =
                 async || Ok(node.manager_api().await?.get("/readyz?copy=whole").await.is_ok_and(|r| r.0 == 200));
-            POLL.until_true("a whole copy", is_whole).await.with_context(|| node.log_tail())?;
+            POLL.until_true("a node in sync", is_whole).await.with_context(|| node.log_tail())?;
             let id = nodes_status(node).await?["node"].as_u64().context("an id")?;
             ensure!(u64::from(node.status().await?.node_id) == id, "the supervisor knows the id");
             ids.push(id);

@@ -61,7 +61,7 @@ async fn reports_split(node: &Node) -> anyhow::Result<bool> {
 async fn wait_joined(node: &Node) -> anyhow::Result<()> {
     node.wait_state("ready").await?;
     let manager = node.manager_api().await?;
-    POLL.until_true("a whole copy", async || Ok(manager.get("/readyz?copy=whole").await?.0 == 200)).await?;
+    POLL.until_true("a node in sync", async || Ok(manager.get("/readyz?copy=whole").await?.0 == 200)).await?;
     POLL.until_true("the end of the split", async || Ok(!reports_split(node).await?)).await
 }
 

@@ -16,7 +16,7 @@ async fn probe(node: &Node, path: &str) -> anyhow::Result<u16> {
 /// Waits until the node says that it is whole. Returns `wkctl nodes` of that moment.
 async fn wait_whole(node: &Node) -> anyhow::Result<Value> {
     node.wait_status("listening", |status| !status.addresses.is_empty()).await?;
-    POLL.until_true("a whole copy", async || Ok(probe(node, WHOLE).await? == 200))
+    POLL.until_true("a node in sync", async || Ok(probe(node, WHOLE).await? == 200))
         .await
         .with_context(|| node.log_tail())?;
     let status: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;

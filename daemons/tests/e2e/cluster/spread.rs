@@ -1,8 +1,8 @@
 //! Every node works: it answers reads, and its workers handle a share of the shards. Planned moves of shards are not
 //! noticed by clients.
 
-mod copies;
 mod lost_quorum;
+mod replication_factor;
 mod route;
 mod tunnels;
 mod zones;

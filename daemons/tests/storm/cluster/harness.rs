@@ -89,8 +89,8 @@ pub(super) enum ConfigStyle {
     /// Settings of `docs/operate/cluster.md`, for a cluster that grows to nine nodes.
     NineNodes,
     /// Settings of `docs/operate/cluster.md`, for five nodes with `wkctl nodes copies 3`.
-    ThreeCopies,
-    /// Like `ThreeCopies`, with four nodes and `cluster.replaceAfter`.
+    ThreeReplicas,
+    /// Like `ThreeReplicas`, with four nodes and `cluster.replaceAfter`.
     Replacement,
 }
 
@@ -100,7 +100,7 @@ impl ConfigStyle {
         match self {
             Self::Documented | Self::FrequentScrub | Self::OriginalCompose => NODE_COUNT,
             Self::Replacement => 4,
-            Self::ThreeCopies => 5,
+            Self::ThreeReplicas => 5,
             Self::NineNodes => 9,
         }
     }
@@ -108,7 +108,7 @@ impl ConfigStyle {
     pub(super) fn shard_count(self) -> u64 {
         match self {
             Self::Documented | Self::FrequentScrub | Self::Replacement => 4,
-            Self::ThreeCopies => 5,
+            Self::ThreeReplicas => 5,
             Self::OriginalCompose | Self::NineNodes => 16,
         }
     }
@@ -162,15 +162,15 @@ impl TestCluster {
             "no node says that {unreported:?} have no effect: {}",
             cluster.log_tail()
         );
-        if matches!(config_style, ConfigStyle::ThreeCopies | ConfigStyle::Replacement) {
-            cluster.grow_and_limit_copies().await.map_err(|err| err.context(cluster.log_tail()))?;
+        if matches!(config_style, ConfigStyle::ThreeReplicas | ConfigStyle::Replacement) {
+            cluster.grow_and_limit_replicas().await.map_err(|err| err.context(cluster.log_tail()))?;
         }
         cluster.wait_shards_spread().await.map_err(|err| err.context(cluster.log_tail()))?;
         Ok(cluster)
     }
 
     /// Starts the remaining nodes, and waits until each shard has only three replicas.
-    async fn grow_and_limit_copies(&mut self) -> anyhow::Result<()> {
+    async fn grow_and_limit_replicas(&mut self) -> anyhow::Result<()> {
         while self.nodes.len() < self.config_style.machine_count() {
             self.spawn_node()?;
         }
@@ -364,7 +364,7 @@ impl TestCluster {
         let check = async || match self.serving_nodes().await.as_slice() {
             [serving] => match self.sync_problem(*serving).await? {
                 None => Ok(*serving),
-                Some(problem) => bail!("the copies are not complete: {problem}"),
+                Some(problem) => bail!("the replicas are not complete: {problem}"),
             },
             candidates => bail!("nodes that serve: {candidates:?}"),
         };
@@ -449,7 +449,7 @@ async fn read_replica(node: &Node, plan: &LoadPlan) -> anyhow::Result<(ChannelRe
 fn cluster_config(config_style: ConfigStyle, n: usize, network: &Network) -> String {
     let tuning = match config_style {
         ConfigStyle::OriginalCompose => return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}"),
-        ConfigStyle::Documented | ConfigStyle::ThreeCopies | ConfigStyle::Replacement => "",
+        ConfigStyle::Documented | ConfigStyle::ThreeReplicas | ConfigStyle::Replacement => "",
         ConfigStyle::FrequentScrub => "storage: {flushEvery: 5s, scrubEvery: 2s}\n",
         ConfigStyle::NineNodes => SLOW_RAFT_CONFIG,
     };

@@ -1,4 +1,4 @@
-//! Four nodes with three copies lose two of their three voters under load. They survive that only if the vote and the
+//! Four nodes with three replicas lose two of their three voters under load. They survive that only if the vote and the
 //! replicas of the first one have moved. Then both nodes return.
 
 use std::time::{Duration, Instant};

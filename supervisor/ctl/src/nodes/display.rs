@@ -5,7 +5,7 @@ use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, ShardOutage};
 use wk_types::features::LEVEL_DISTRIBUTED;
 
-use super::{UNREACHABLE_AFTER_MS, copies};
+use super::{UNREACHABLE_AFTER_MS, replication_factor};
 use crate::humanize::format_duration;
 use crate::json;
 use crate::report::{TableRow, fit_columns};
@@ -26,7 +26,7 @@ pub(super) fn nodes_json(reply: &NodesReply) -> Value {
         "taken_out": reply.removed,
         "nodes": nodes,
     });
-    json::merge(&json::merge(&value, copies::to_json(reply)), cluster_health_json(reply))
+    json::merge(&json::merge(&value, replication_factor::to_json(reply)), cluster_health_json(reply))
 }
 
 fn node_json(node: &NodeState, reply: &NodesReply) -> Value {
@@ -185,8 +185,8 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
         text.push_str("\n\nThis node is alone. To add nodes, see docs/operate/cluster.md");
         return text;
     }
-    if reply.replication_factor > 0 || reply.shards_moving > 0 || copies::should_limit(reply) {
-        text.push_str(&format!("\n\n{}", copies::describe(reply)));
+    if reply.replication_factor > 0 || reply.shards_moving > 0 || replication_factor::should_limit(reply) {
+        text.push_str(&format!("\n\n{}", replication_factor::describe(reply)));
     }
     if !reply.summary.is_empty() {
         text.push_str(&format!("\n\n{}", reply.summary));

@@ -55,8 +55,8 @@ pub(super) async fn drain(
     }
 }
 
-/// Removes a node. The cluster daemon first moves its shards and, if the number of copies is limited, its replicas. It
-/// answers UNAVAILABLE until they have moved. Returns true if the node was unreachable and could not pass them on.
+/// Removes a node. The cluster daemon first moves its shards and, if the number of replicas is limited, its replicas.
+/// It answers UNAVAILABLE until they have moved. Returns true if the node was unreachable and could not pass them on.
 pub(super) async fn remove(
     client: &mut NodesClient<DaemonChannel>,
     id: u32,

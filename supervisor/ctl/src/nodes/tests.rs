@@ -56,7 +56,7 @@ fn table_shows_shards_and_nodes_that_are_down() {
 }
 
 #[test]
-fn table_shows_limited_copies() {
+fn table_shows_limited_replicas() {
     let nodes = (1..=5).map(|id| NodeState { replica_shards: 10, ..node(id) }).collect();
     let reply = NodesReply { replication_factor: 3, shards_moving: 2, ..distributed(nodes) };
     let text = render_table(&reply, None);
@@ -68,10 +68,10 @@ fn table_shows_limited_copies() {
 }
 
 #[test]
-fn removal_waits_only_for_limited_copies_on_a_reachable_node() {
-    let count = |copies, silent_ms| {
+fn removal_waits_only_for_limited_replicas_on_a_reachable_node() {
+    let count = |replication_factor, silent_ms| {
         let leaving = NodeState { silent_ms, ..with_shards(2, 0) };
-        let reply = NodesReply { replication_factor: copies, ..distributed(vec![node(1), leaving]) };
+        let reply = NodesReply { replication_factor, ..distributed(vec![node(1), leaving]) };
         replicas_to_move(&reply, &reply.nodes[1])
     };
     assert_eq!([count(3, Some(40)), count(0, Some(40)), count(3, Some(9_000))], [16, 0, 0]);

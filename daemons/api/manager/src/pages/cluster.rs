@@ -62,9 +62,9 @@ texts! {
     cluster_this_node = "you are here", "当前所在";
     cluster_node_behind(entries) = "{entries} entries behind", "落后 {entries} 条";
     cluster_details = "Details", "详细信息";
-    cluster_copies_all = "Every node keeps all messages.", "每个节点都保存全部消息。";
-    cluster_copies(copies) = "The messages of each shard are kept on up to {copies} nodes.",
-        "每个分片的消息最多保存在 {copies} 个节点上。";
+    cluster_replication_all = "Every node keeps all messages.", "每个节点都保存全部消息。";
+    cluster_replication(factor) = "The messages of each shard are kept on up to {factor} nodes.",
+        "每个分片的消息最多保存在 {factor} 个节点上。";
     cluster_unusable_replicas(nodes) = "Do not rely on the replicas on these nodes now: {nodes}.",
         "以下节点上的副本目前不可依赖：{nodes}。";
     cluster_moving = "Replicas are moving between the nodes", "副本正在节点之间迁移";
@@ -127,8 +127,8 @@ struct ClusterPage<'a> {
 }
 
 impl ClusterPage<'_> {
-    fn copies_note(&self) -> Option<String> {
-        describe_copies(self.ctx.t, self.nodes)
+    fn replication_note(&self) -> Option<String> {
+        describe_replication(self.ctx.t, self.nodes)
     }
 
     fn can_drain(&self) -> bool {
@@ -191,15 +191,15 @@ fn list_all_problems(t: Lang, reply: &pb::NodesReply) -> Vec<node_problems::Node
     node_problems::list_problems(t, &pb::NodesReply { node: 0, ..reply.clone() })
 }
 
-/// Describes the number of copies, and the replicas that are moving or unusable. `None`: they were not reported.
-fn describe_copies(t: Lang, reply: &pb::NodesReply) -> Option<String> {
+/// Describes the replication factor, and the replicas that are moving or unusable. `None`: they were not reported.
+fn describe_replication(t: Lang, reply: &pb::NodesReply) -> Option<String> {
     if reply.shards == 0 {
         return None;
     }
     let mut text = if reply.replication_factor == 0 {
-        t.cluster_copies_all().to_owned()
+        t.cluster_replication_all().to_owned()
     } else {
-        t.cluster_copies(reply.replication_factor)
+        t.cluster_replication(reply.replication_factor)
     };
     if reply.shards_moving > 0 {
         text = format!("{text} {}", t.cluster_shards_moving(reply.shards_moving, reply.shards));
@@ -366,11 +366,11 @@ mod tests {
     }
 
     #[test]
-    fn copies_and_moving_shards_are_shown_only_if_reported() {
-        let describe = |shards, copies, shards_moving| {
-            describe_copies(
+    fn replication_factor_and_moving_shards_are_shown_only_if_reported() {
+        let describe = |shards, replication_factor, shards_moving| {
+            describe_replication(
                 EN,
-                &pb::NodesReply { shards, replication_factor: copies, shards_moving, ..Default::default() },
+                &pb::NodesReply { shards, replication_factor, shards_moving, ..Default::default() },
             )
         };
         assert_eq!(describe(16, 0, 0).as_deref(), Some("Every node keeps all messages."));
@@ -378,7 +378,9 @@ mod tests {
         assert_eq!(describe(0, 0, 0), None);
         let down = pb::NodeState { id: 3, down: true, ..Default::default() };
         let reply = pb::NodesReply { shards: 16, nodes: vec![down], ..Default::default() };
-        assert!(describe_copies(EN, &reply).unwrap().ends_with("Do not rely on the replicas on these nodes now: 3."));
+        assert!(
+            describe_replication(EN, &reply).unwrap().ends_with("Do not rely on the replicas on these nodes now: 3.")
+        );
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         })
         .await;
         cluster.groups[leader].read_barrier().await.unwrap();
-        POLL.assert("the leader hears of both copies", async || {
+        POLL.assert("the leader hears of both replicas", async || {
             let status = cluster.groups[leader].status();
             status.followers.len() == 2
                 && status

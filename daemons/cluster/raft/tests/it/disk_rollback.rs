@@ -69,7 +69,7 @@ impl Harness {
         harness.running[&1].group.initialize(&NODE_IDS.map(NodeId)).await.unwrap();
         harness.write(10).await;
         harness
-            .wait_until("three copies", |harness| NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id)))
+            .wait_until("three replicas", |harness| NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id)))
             .await;
         harness
     }
@@ -178,7 +178,7 @@ fn rolled_back_follower_catches_up_repeatedly() {
                     .await;
             }
             harness.start(other, other_disk).await;
-            harness.wait_until("three copies", |harness| harness.is_caught_up(other)).await;
+            harness.wait_until("three replicas", |harness| harness.is_caught_up(other)).await;
         }
         harness.close().await;
     });
@@ -211,7 +211,7 @@ fn rolled_back_follower_refuses_vote_to_lagging_candidate() {
         harness.start(leader, leader_disk).await;
         harness.write(1).await;
         harness
-            .wait_until("three copies", |harness| {
+            .wait_until("three replicas", |harness| {
                 NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id) && harness.is_intact(*node_id))
             })
             .await;
@@ -254,7 +254,7 @@ fn node_that_discards_its_replica_keeps_its_vote_and_elects_no_lagging_node() {
             harness.start(leader, leader_disk).await;
             harness.write(1).await;
             let is_whole = |harness: &Harness, node_id| harness.is_caught_up(node_id) && harness.is_intact(node_id);
-            harness.wait_until("three copies", |harness| NODE_IDS.iter().all(|id| is_whole(harness, *id))).await;
+            harness.wait_until("three replicas", |harness| NODE_IDS.iter().all(|id| is_whole(harness, *id))).await;
             harness.close().await;
         });
     }
@@ -267,7 +267,7 @@ fn rolled_back_follower_votes_for_up_to_date_candidate() {
         let [leader, other, rolled_back] = harness.leader_and_followers().await;
         let old_disk = copy_as_if_killed(harness.disk(rolled_back)).unwrap();
         harness.write(40).await;
-        harness.wait_until("three copies", |harness| harness.is_caught_up(other)).await;
+        harness.wait_until("three replicas", |harness| harness.is_caught_up(other)).await;
         drop(harness.stop(rolled_back).await);
         harness.heartbeats_only.store(true, Ordering::Relaxed);
         harness.start(rolled_back, old_disk).await;
@@ -276,7 +276,7 @@ fn rolled_back_follower_votes_for_up_to_date_candidate() {
         harness.heartbeats_only.store(false, Ordering::Relaxed);
         harness.write(1).await;
         harness
-            .wait_until("two copies", |harness| {
+            .wait_until("two replicas", |harness| {
                 harness.is_caught_up(other) && harness.is_caught_up(rolled_back) && harness.is_intact(rolled_back)
             })
             .await;
@@ -313,7 +313,7 @@ fn diverged_node_is_reset_from_a_snapshot() {
         harness.start(leader, leader_disk).await;
         harness.write(1).await;
         harness
-            .wait_until("three copies", |harness| {
+            .wait_until("three replicas", |harness| {
                 NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id) && harness.is_intact(*node_id))
             })
             .await;
@@ -345,7 +345,7 @@ fn node_without_log_is_not_intact_until_leader_repairs_it() {
             })
             .await;
         harness.start(other, other_disk).await;
-        harness.wait_until("three copies", |harness| harness.is_caught_up(other)).await;
+        harness.wait_until("three replicas", |harness| harness.is_caught_up(other)).await;
         harness.close().await;
     });
 }

@@ -54,12 +54,12 @@ fn crashed_node_is_replaced_within_three_seconds() {
 
 #[test]
 fn nine_nodes_survive_the_loss_of_three_voters_in_turn() {
-    let scenario = Scenario { copies: 0, ..lasting(9, [Fault::Crash(NodeId(2)), Fault::Crash(FOLLOWER)]) };
+    let scenario = Scenario { replication_factor: 0, ..lasting(9, [Fault::Crash(NodeId(2)), Fault::Crash(FOLLOWER)]) };
     assert_recovers(&scenario.with([Fault::Crash(SERVING)], 30 * SECOND, None), 5, 4);
 }
 
 #[test]
-fn three_copies_survive_a_second_loss_only_if_the_first_node_is_replaced() {
+fn three_replicas_survive_a_second_loss_only_if_the_first_node_is_replaced() {
     let scenario = lasting(4, [Fault::Crash(FOLLOWER)]).with([Fault::Crash(SERVING)], 30 * SECOND, None);
     assert!(run(&scenario).longest_pause > 15 * SECOND);
     assert_recovers(&Scenario { replace_after: Some(Duration::from_secs(10)), ..scenario }, 5, 3);
@@ -121,7 +121,7 @@ fn evicted_node_replicates_the_log_that_only_it_has() {
     // Each shard needs all three nodes that are left, and node 3 keeps appending until it learns of its eviction.
     let faults = [4, 5].map(|id| Fault::Crash(NodeId(id)));
     assert_recovers(
-        &Scenario { copies: 0, ..lasting(5, faults) }.with(broken_links(&[(1, 3)]), 5 * SECOND, None),
+        &Scenario { replication_factor: 0, ..lasting(5, faults) }.with(broken_links(&[(1, 3)]), 5 * SECOND, None),
         8,
         5,
     );
@@ -130,7 +130,7 @@ fn evicted_node_replicates_the_log_that_only_it_has() {
 #[test]
 fn leader_without_a_majority_releases_its_last_follower() {
     let faults = broken_links(&[(1, 4), (1, 5)]).chain([Fault::Crash(FOLLOWER)]);
-    assert_recovers(&Scenario { copies: 0, ..lasting(5, faults) }, 6, 3);
+    assert_recovers(&Scenario { replication_factor: 0, ..lasting(5, faults) }, 6, 3);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn slow_disk_hands_its_work_over_without_an_eviction() {
 fn slow_disk_that_a_quorum_needs_keeps_its_work() {
     let crashes = lasting(5, [4, 5].map(|id| Fault::Crash(NodeId(id))));
     assert_recovers(
-        &Scenario { copies: 0, ..crashes }.with([Fault::SlowDisk(FOLLOWER, 600 * MS)], 6 * SECOND, None),
+        &Scenario { replication_factor: 0, ..crashes }.with([Fault::SlowDisk(FOLLOWER, 600 * MS)], 6 * SECOND, None),
         4,
         2,
     );

@@ -147,7 +147,7 @@ fn missing_replay_order_is_detected() {
 #[test]
 fn missing_log_fence_is_detected() {
     // Node 5 does not learn that it is marked as down. It campaigns in its former shard when the next owner crashes.
-    let scenario = Scenario { copies: 0, relays_members: false, ..Scenario::new(0, 5) }
+    let scenario = Scenario { replication_factor: 0, relays_members: false, ..Scenario::new(0, 5) }
         .with([broken_link(1, 5)], 0, None)
         .with([CRASH], 4_500 * MS, None)
         .with([2, 3, 4].map(|id| broken_link(id, 5)), 0, Some(3 * SECOND));

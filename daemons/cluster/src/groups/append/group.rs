@@ -107,7 +107,7 @@ impl ChannelGroup {
         self.journal_head.send_modify(|_| {});
     }
 
-    /// Whether the replica is close enough to the others to be read. It is set only if the number of copies has ever
+    /// Whether the replica is close enough to the others to be read. It is set only if the number of replicas has ever
     /// been limited.
     pub fn is_in_sync(&self) -> bool {
         self.in_sync.load(Ordering::Relaxed)

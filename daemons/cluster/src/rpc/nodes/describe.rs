@@ -209,7 +209,7 @@ pub(super) fn node_state(
     let missing_groups = used_groups.iter().filter(|(group, _)| applied(*group) == 0).count();
     let lag_entries = used_groups.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
     let shard_groups = reported.applied.get(1..).unwrap_or_default();
-    let copies = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
+    let replica_count = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.incomplete_groups == 0;
     if !reported.damaged.is_empty() {
@@ -235,7 +235,7 @@ pub(super) fn node_state(
         groups: u32::try_from(used_groups.len()).unwrap_or(u32::MAX),
         waits_for: blockers,
         drained: member.drained,
-        replica_shards: u32::try_from(copies).unwrap_or(u32::MAX),
+        replica_shards: u32::try_from(replica_count).unwrap_or(u32::MAX),
         cannot_store: reported.cannot_store,
         lost_entries: reported.lost_entries,
         damaged: reported.damaged,

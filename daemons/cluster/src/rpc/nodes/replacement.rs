@@ -97,7 +97,7 @@ mod tests {
     /// Code of the note for the dead one of five nodes. Nodes 1 and 5 share a zone.
     fn note(planned: [u16; 3], voters: &[u16], reachable: &[u16], replace_after_s: Option<u64>) -> String {
         let mut members = Members::distributed_for_test(5, &[1]);
-        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert!([1, 5].into_iter().all(|id| members.apply(MemberChange::SetZone(NodeId(id), "a".into()))));
         assert!(members.change_map_for_test(MapChange::Replicas(vec![planned.map(NodeId).into()])));
         assert!(members.change_map_for_test(MapChange::Down { node: DEAD, successors: vec![NodeId(1)] }));

@@ -76,7 +76,7 @@ impl NodesService {
             problems: self.split_problem(peers).into_iter().chain(problems.concat()).collect(),
             shards: shard_count,
             distributed: members.shard_map().is_some(),
-            replication_factor: members.replication().map_or(0, |replication| replication.copies.into()),
+            replication_factor: members.replication().map_or(0, |replication| replication.factor.into()),
             shards_moving: self.moving_shard_count(members),
             ..pb::NodesReply::default()
         };

@@ -103,8 +103,8 @@ pub enum MemberChange {
         /// The change.
         change: MapChange,
     },
-    /// An operator sets [`Replication::copies`].
-    SetCopies(u8),
+    /// An operator sets [`Replication::factor`].
+    SetReplicationFactor(u8),
     /// Drains a node, and moves its replicas to other nodes. The end of the drain cancels this.
     Retire(NodeId),
     /// A node has reported another zone; empty: none. Needs feature level 9.
@@ -182,7 +182,7 @@ impl Members {
         self.shard_map.as_ref()
     }
 
-    /// `None`: the number of copies has never been limited.
+    /// `None`: the number of replicas has never been limited.
     pub fn replication(&self) -> Option<&Replication> {
         self.shard_map.as_ref()?.replication.as_ref()
     }
@@ -341,9 +341,11 @@ impl Members {
                 true
             }
             MemberChange::ShardMap { epoch, change } => self.change_shard_map(epoch, &change),
-            MemberChange::SetCopies(copies) => {
-                self.shard_map.as_mut().map(|map| map.replication.get_or_insert_default().copies = copies).is_some()
-            }
+            MemberChange::SetReplicationFactor(replication_factor) => self
+                .shard_map
+                .as_mut()
+                .map(|map| map.replication.get_or_insert_default().factor = replication_factor)
+                .is_some(),
             MemberChange::SetZone(id, zone) => self.get(id).is_some() && self.zones.set(id, &zone),
             MemberChange::SetVoters(voters) => {
                 // A failover or a removal may have overtaken the proposal.
@@ -462,7 +464,7 @@ mod tests {
         for id in [2, 3, 4] {
             assert!(members.apply(join(id)));
         }
-        assert!(!members.apply(serve(2, 1)), "it has no copies yet");
+        assert!(!members.apply(serve(2, 1)), "it has no replicas yet");
         for id in [2, 3, 4] {
             assert!(members.apply(MemberChange::Synced(NodeId(id))));
         }

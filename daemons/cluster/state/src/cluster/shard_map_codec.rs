@@ -42,8 +42,8 @@ pub(super) fn put_map(out: &mut BytesMut, map: &ShardMap) {
         put_nodes(out, pool.next_nodes.iter());
         out.put_u8(u8::from(pool.draining));
     }
-    if let Some(Replication { copies, nodes, retiring }) = &map.replication {
-        out.put_u8(*copies);
+    if let Some(Replication { factor, nodes, retiring }) = &map.replication {
+        out.put_u8(*factor);
         put_replicas(out, nodes);
         put_nodes(out, retiring.iter());
     }
@@ -55,7 +55,7 @@ pub(super) fn read_map(r: &mut Reader<'_>, has_replication: bool) -> Result<Shar
     let targets = read_nodes(r)?;
     let pools = [read_pool(r)?, read_pool(r)?, read_pool(r)?];
     let replication = match has_replication {
-        true => Some(Replication { copies: r.u8("copies")?, nodes: read_replicas(r)?, retiring: read_nodes(r)? }),
+        true => Some(Replication { factor: r.u8("copies")?, nodes: read_replicas(r)?, retiring: read_nodes(r)? }),
         false => None,
     };
     Ok(ShardMap { epoch, down, targets, pools, replication })
@@ -139,7 +139,7 @@ mod tests {
     fn changes_and_maps_round_trip() {
         let [one, two] = [1, 2].map(NodeId);
         let mut map = ShardMap::new(one, 2);
-        map.replication = Some(Replication { copies: 3, nodes: Vec::new(), retiring: [two].into() });
+        map.replication = Some(Replication { factor: 3, nodes: Vec::new(), retiring: [two].into() });
         for change in [
             MapChange::Plan(vec![one, two]),
             MapChange::Hold(Pool::Channel),

@@ -1,4 +1,4 @@
-//! Chooses the nodes that keep the messages of each shard, when the number of copies is limited.
+//! Chooses the nodes that keep the messages of each shard, when the number of replicas is limited.
 //!
 //! To even out the numbers, one replica of a shard moves at a time, never that of the owner, and only while all nodes
 //! with replicas are up. If a node has no space for a new replica, another one keeps or gets it, and the full node is
@@ -59,11 +59,11 @@ fn replace(row: &mut Vec<NodeId>, from: NodeId, to: NodeId) {
 impl ReplicaPlanner<'_> {
     /// Returns the next value of [`Replication::nodes`].
     pub(super) fn plan(&self) -> Table {
-        let copies = usize::from(self.replication.copies);
+        let replication_factor = usize::from(self.replication.factor);
         let old_table = &self.replication.nodes;
         let is_first = old_table.is_empty();
-        let has_enough_members = self.members.iter().filter(|id| self.stays(**id)).count() >= copies;
-        if copies == 0 || !has_enough_members || (is_first && self.receivers.len() < copies) {
+        let has_enough_members = self.members.iter().filter(|id| self.stays(**id)).count() >= replication_factor;
+        if replication_factor == 0 || !has_enough_members || (is_first && self.receivers.len() < replication_factor) {
             return Table::new();
         }
         let mut table =
@@ -92,23 +92,23 @@ impl ReplicaPlanner<'_> {
         self.members.contains(&node) && !self.replication.retiring.contains(&node)
     }
 
-    /// The nodes of a shard, without removed ones, and filled or cut to the number of copies. A node that has no space
-    /// for its planned replica is replaced, if another one can take it.
+    /// The nodes of a shard, without removed ones, and filled or cut to the replication factor. A node that has no
+    /// space for its planned replica is replaced, if another one can take it.
     fn resized_row(&self, table: &Table, shard: usize, owner: NodeId) -> Vec<NodeId> {
-        let copies = usize::from(self.replication.copies);
+        let replication_factor = usize::from(self.replication.factor);
         let mut row = table.get(shard).cloned().unwrap_or_default();
         row.retain(|id| self.members.contains(id));
         // The replica may be meant to replace a dead one, so the stricter rule for zones applies then.
         let is_refused = |id: NodeId| self.dead.is_empty() && self.has_refused(shard, id) && id != owner;
         let stays = |id: &NodeId| self.stays(*id) && !is_refused(*id);
-        while row.iter().copied().filter(stays).count() < copies {
+        while row.iter().copied().filter(stays).count() < replication_factor {
             let Some(best) = self.best_receiver(table, shard, &row, stays) else { break };
             row.push(best);
         }
         row.sort_by_key(|id| (!stays(id), *id != owner, replica_count(table, *id)));
         row = self.zones.interleave(&row);
         row.sort_by_key(|id| !stays(id));
-        row.truncate(copies);
+        row.truncate(replication_factor);
         row.sort_unstable();
         row
     }

@@ -3,8 +3,8 @@ use wk_types::Pool;
 
 use super::*;
 
-mod copies;
 mod replacement;
+mod replication_factor;
 
 const SHARDS: usize = 16;
 const MS: Duration = Duration::from_millis(1);

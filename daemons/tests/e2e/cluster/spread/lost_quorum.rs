@@ -1,4 +1,4 @@
-//! Five nodes keep three copies, and two of them are lost, among them the serving node. The shards that keep a quorum
+//! Five nodes keep three replicas, and two of them are lost, among them the serving node. The shards that keep a quorum
 //! work on, and a forced removal restarts the others.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use wk_testkit::shards::wait_spread;
 use wk_testkit::webhook_sink::WebhookSink;
 use wk_types::{Bucket, Reason};
 
-use super::copies::{SHARDS, cluster_status, start_nodes};
+use super::replication_factor::{SHARDS, cluster_status, start_nodes};
 use crate::cluster::POLL;
 
 /// A name that belongs to a shard.
@@ -40,7 +40,7 @@ pub(super) async fn send_to(node: &Node, shards: &BTreeSet<u64>, client_msg_no: 
     Ok(())
 }
 
-/// Limits the copies to three, and stores the message `first` in each shard.
+/// Sets the replication factor to three, and stores the message `first` in each shard.
 pub(super) async fn prepare(nodes: &[Node]) -> anyhow::Result<()> {
     let ids: Vec<u16> = (1001..).take(nodes.len()).collect();
     wait_spread(&nodes[0], &ids, SHARDS).await?;
@@ -55,9 +55,9 @@ pub(super) async fn prepare(nodes: &[Node]) -> anyhow::Result<()> {
 async fn wait_replicas_placed(node: &Node) -> anyhow::Result<()> {
     POLL.until_true("three replicas of each shard", async || {
         let status = cluster_status(node).await?;
-        let copies: u64 =
+        let replica_count: u64 =
             status["nodes"].as_array().context("nodes")?.iter().filter_map(|node| node["copies"].as_u64()).sum();
-        Ok(copies == 3 * SHARDS && status["shards_moving"] == 0 && status["may_fail"] == 1)
+        Ok(replica_count == 3 * SHARDS && status["shards_moving"] == 0 && status["may_fail"] == 1)
     })
     .await
 }
@@ -127,9 +127,9 @@ impl Survivors<'_> {
             );
         }
         ensure!(cluster_status(&self.nodes[0]).await?["nodes"].as_array().is_some_and(|nodes| nodes.len() == 5));
-        let copies = self.nodes[0].wkctl_ok(&["nodes", "copies"]).await?;
-        ensure!(copies.contains("Do not rely on the replicas on nodes 1001 and 1002"), "{copies}");
-        ensure!(!copies.contains("in place"), "{copies}");
+        let output = self.nodes[0].wkctl_ok(&["nodes", "copies"]).await?;
+        ensure!(output.contains("Do not rely on the replicas on nodes 1001 and 1002"), "{output}");
+        ensure!(!output.contains("in place"), "{output}");
         Ok(())
     }
 

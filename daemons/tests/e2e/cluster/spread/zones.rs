@@ -1,10 +1,10 @@
-//! Six nodes in three zones keep three copies, and lose the zone of the serving node.
+//! Six nodes in three zones keep three replicas, and lose the zone of the serving node.
 
 use anyhow::{Context, ensure};
 use wk_testkit::node::Node;
 
-use super::copies::{SHARDS, cluster_status, start_nodes};
 use super::lost_quorum::{name_in, prepare, send_to};
+use super::replication_factor::{SHARDS, cluster_status, start_nodes};
 
 #[tokio::test]
 async fn every_shard_survives_the_loss_of_a_zone() -> anyhow::Result<()> {

@@ -187,8 +187,8 @@ impl Bench {
                 self.with_custom_node("app", measure_node, |dir| BenchNode::start(bin_dir, dir, &config))
             }
             (Programs::Build(bin_dir), Some(network)) => {
-                let copies = if options.three_copies { 3 } else { nodes };
-                let size = ClusterSize { nodes, copies, shards: DEFAULT_SHARDS };
+                let replication_factor = if options.three_copies { 3 } else { nodes };
+                let size = ClusterSize { nodes, replication_factor, shards: DEFAULT_SHARDS };
                 let bench = Self { bin_dir: self.bin_dir.clone(), config, ..*self };
                 let progress = spinner(&format!("start {nodes} nodes"));
                 let cluster = BenchCluster::start_in(network, &bench, bin_dir, size, interrupted)?;
@@ -236,9 +236,9 @@ impl Bench {
         let counters: &[_] = if after.is_empty() { &[] } else { &COUNTERS };
         for &(key, name, label) in counters {
             // Every node applies each entry.
-            let copies = if key == "metadata_entries" { f64::from(nodes) } else { 1.0 };
+            let replica_count = if key == "metadata_entries" { f64::from(nodes) } else { 1.0 };
             let count = sum_series(&after, name, label) - sum_series(&before, name, label);
-            line[key] = json!(round(count / copies / total));
+            line[key] = json!(round(count / replica_count / total));
         }
         Ok(line)
     }

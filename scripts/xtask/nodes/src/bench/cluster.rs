@@ -39,7 +39,7 @@ pub(super) const DEFAULT_SHARDS: u16 = 16;
 pub(super) struct ClusterSize {
     pub(super) nodes: u8,
     /// Number of nodes that keep the messages of each shard, at most `nodes`.
-    pub(super) copies: u8,
+    pub(super) replication_factor: u8,
     pub(super) shards: u16,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct BenchCluster<'a> {
     /// Dropped after the nodes.
     network: Network,
     /// Number of nodes that keep the messages of each shard.
-    copies: u8,
+    replication_factor: u8,
     /// Time from the start of the first node until the shards were spread.
     pub(super) start_time: Duration,
 }
@@ -116,9 +116,10 @@ impl<'a> BenchCluster<'a> {
         size: ClusterSize,
         interrupted: &'a AtomicBool,
     ) -> anyhow::Result<Self> {
-        let ClusterSize { nodes: node_count, copies, .. } = size;
+        let ClusterSize { nodes: node_count, replication_factor, .. } = size;
         let started = Instant::now();
-        let mut cluster = Self { bin_dir, interrupted, nodes: Vec::new(), network, copies, start_time: Duration::ZERO };
+        let mut cluster =
+            Self { bin_dir, interrupted, nodes: Vec::new(), network, replication_factor, start_time: Duration::ZERO };
         cluster.check_interrupt()?;
         for number in 1..=node_count {
             cluster.nodes.push(ClusterNode::spawn(bench, bin_dir, &cluster.network, number, size)?);
@@ -130,8 +131,8 @@ impl<'a> BenchCluster<'a> {
         cluster.wait_ready()?;
         cluster.wait_balanced()?;
         cluster.start_time = started.elapsed();
-        if copies < node_count {
-            cluster.wkctl(&["nodes", "copies", &copies.to_string(), "--yes"])?;
+        if replication_factor < node_count {
+            cluster.wkctl(&["nodes", "copies", &replication_factor.to_string(), "--yes"])?;
             cluster.wait_balanced()?;
         }
         Ok(cluster)
@@ -208,14 +209,14 @@ impl<'a> BenchCluster<'a> {
         self.nodes.iter().try_for_each(|node| node.cgroup.set_quota(quota_us))
     }
 
-    /// Largest share of one complete copy of the messages that a node has stored. Sizes of files would not show it,
+    /// Largest share of one complete replica of the messages that a node has stored. Sizes of files would not show it,
     /// because they depend on the raft log, on flushes, and on how far compactions have compressed them.
     pub(super) fn largest_message_share(&self) -> anyhow::Result<f64> {
         let mut bytes = Vec::new();
         for node in &self.nodes {
             bytes.push(parse_message_bytes(&self.wkctl_on(node, &["metrics"])?)?);
         }
-        Ok(largest_share(&bytes, self.copies))
+        Ok(largest_share(&bytes, self.replication_factor))
     }
 
     /// Size of the data of each node. Unit: bytes.
@@ -345,9 +346,9 @@ fn parse_message_bytes(metrics: &str) -> anyhow::Result<f64> {
     value.with_context(|| format!("a node does not report {MESSAGE_BYTES_METRIC}"))
 }
 
-fn largest_share(bytes_by_node: &[f64], copies: u8) -> f64 {
-    let copy_bytes = bytes_by_node.iter().sum::<f64>() / f64::from(copies);
-    bytes_by_node.iter().copied().fold(0.0, f64::max) / copy_bytes
+fn largest_share(bytes_by_node: &[f64], replication_factor: u8) -> f64 {
+    let replica_bytes = bytes_by_node.iter().sum::<f64>() / f64::from(replication_factor);
+    bytes_by_node.iter().copied().fold(0.0, f64::max) / replica_bytes
 }
 
 /// Disk space of all files below a folder.
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn message_share_is_relative_to_one_copy() {
+    fn message_share_is_relative_to_one_replica() {
         let metrics = format!("# TYPE {MESSAGE_BYTES_METRIC} counter\n{MESSAGE_BYTES_METRIC}{{slot=\"0\"}} 80\n");
         let bytes = parse_message_bytes(&metrics).unwrap();
         assert_eq!(largest_share(&[70.0, bytes, 75.0, 75.0], 3).to_string(), "0.8");

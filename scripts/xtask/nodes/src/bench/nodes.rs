@@ -53,7 +53,7 @@ pub(super) struct NodesOptions {
     nodes: Vec<u8>,
     /// Copies of the messages in clusters with more nodes than this. `all,3` measures such clusters both ways
     #[arg(long, value_enum, value_delimiter = ',', default_value = "all")]
-    copies: Vec<Copies>,
+    copies: Vec<ReplicationFactor>,
     /// CPU quota of each node. Unit: percent of a core
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(5..=10_000))]
     cpu_percent: u32,
@@ -72,7 +72,7 @@ pub(super) struct NodesOptions {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Copies {
+enum ReplicationFactor {
     All,
     #[value(name = "3")]
     Three,
@@ -102,16 +102,16 @@ impl NodesOptions {
         check_sizes(&self.nodes)
     }
 
-    /// Number of nodes and of copies of each cluster to measure.
+    /// Number of nodes and replication factor of each cluster to measure.
     fn clusters(&self) -> Vec<(u8, u8)> {
         let mut clusters = Vec::new();
         for &node_count in &self.nodes {
-            let copies = self.copies.iter().map(|copies| match copies {
-                Copies::All => node_count,
-                Copies::Three => node_count.min(3),
-                Copies::Five => node_count.min(5),
+            let factors = self.copies.iter().map(|factor| match factor {
+                ReplicationFactor::All => node_count,
+                ReplicationFactor::Three => node_count.min(3),
+                ReplicationFactor::Five => node_count.min(5),
             });
-            clusters.extend(copies.collect::<BTreeSet<u8>>().into_iter().rev().map(|copies| (node_count, copies)));
+            clusters.extend(factors.collect::<BTreeSet<u8>>().into_iter().rev().map(|factor| (node_count, factor)));
         }
         clusters
     }
@@ -124,11 +124,12 @@ impl Bench {
         let mut steps = Steps::default();
         let mut single_node_rates: BTreeMap<Load, f64> = BTreeMap::new();
         let mut summary = Vec::new();
-        for (node_count, copies) in options.clusters() {
-            let suffix = if copies < node_count { format!("-copies-{copies}") } else { String::new() };
+        for (node_count, replication_factor) in options.clusters() {
+            let suffix =
+                if replication_factor < node_count { format!("-copies-{replication_factor}") } else { String::new() };
             let mut started = None;
             steps.run(&format!("start a cluster of {node_count}{suffix}"), || {
-                let size = ClusterSize { nodes: node_count, copies, shards: options.shards };
+                let size = ClusterSize { nodes: node_count, replication_factor, shards: options.shards };
                 started = Some(BenchCluster::start(self, &self.bin_dir, size, &interrupted)?);
                 Ok(())
             });
@@ -449,8 +450,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_limited_only_in_larger_clusters() {
-        let copies = vec![Copies::All, Copies::Three];
+    fn replicas_are_limited_only_in_larger_clusters() {
+        let copies = vec![ReplicationFactor::All, ReplicationFactor::Three];
         let options = NodesOptions {
             nodes: vec![1, 3, 5],
             copies,

@@ -105,7 +105,7 @@ impl Bench {
     /// Measures the capacity of this build with a closed loop, and then offers multiples of it to new clusters.
     pub(super) fn overload(&self, options: &OverloadOptions) -> anyhow::Result<()> {
         let interrupted = interrupt_flag()?;
-        let size = ClusterSize { nodes: options.nodes, copies: options.nodes, shards: DEFAULT_SHARDS };
+        let size = ClusterSize { nodes: options.nodes, replication_factor: options.nodes, shards: DEFAULT_SHARDS };
         let measure = |bin_dir: &Path, subcommand: &str, args: &[&str]| {
             let progress = spinner(&format!("wk-load {subcommand} {}", args.join(" ")));
             let cluster = BenchCluster::start(self, bin_dir, size, &interrupted)?;

@@ -111,7 +111,7 @@ impl Bench {
         let backend = TcpListener::bind((network.host_ip(), 0))?.local_addr()?;
         let config = app_config(backend, "") + CONFIG + &self.config;
         let bench = Self { bin_dir: self.bin_dir.clone(), config, env: ENV, ..*self };
-        let size = ClusterSize { nodes: NODES, copies: NODES, shards: DEFAULT_SHARDS };
+        let size = ClusterSize { nodes: NODES, replication_factor: NODES, shards: DEFAULT_SHARDS };
         let mut cluster = BenchCluster::start_in(network, &bench, &self.bin_dir, size, &interrupted)?;
         let status = self.app_command("setup", &Endpoints::for_cluster(&cluster), backend).status()?;
         ensure!(status.success(), "wk-load ended with {status}");

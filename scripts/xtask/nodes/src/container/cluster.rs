@@ -109,7 +109,7 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
     let first = wait_serving_node(&nodes)?;
     let message = send_message(&nodes[first])?;
     // Wait for complete replicas, because until then the message is on one disk only.
-    nodes[first].wait_until("three whole copies", |node| {
+    nodes[first].wait_until("three nodes in sync", |node| {
         let stdout = node.exec(&["wkctl", "nodes"])?.stdout;
         Ok(String::from_utf8_lossy(&stdout).matches(" in sync  ").count() == 3)
     })?;

@@ -16,7 +16,7 @@ const KIND_DRAIN: u8 = 8;
 const KIND_LEAVE: u8 = 9;
 const KIND_DISTRIBUTE: u8 = 10;
 const KIND_SHARD_MAP: u8 = 11;
-const KIND_SET_COPIES: u8 = 12;
+const KIND_SET_REPLICATION_FACTOR: u8 = 12;
 const KIND_RETIRE: u8 = 13;
 const KIND_SET_ZONE: u8 = 14;
 const KIND_SET_VOTERS: u8 = 15;
@@ -178,7 +178,9 @@ impl MemberChange {
                 out.put_u64_le(*epoch);
                 shard_map_codec::put_change(&mut out, change);
             }
-            Self::SetCopies(copies) => out.put_slice(&[KIND_SET_COPIES, *copies]),
+            Self::SetReplicationFactor(replication_factor) => {
+                out.put_slice(&[KIND_SET_REPLICATION_FACTOR, *replication_factor])
+            }
             Self::SetZone(id, zone) => {
                 out.put_u8(KIND_SET_ZONE);
                 out.put_u16_le(id.0);
@@ -213,7 +215,7 @@ impl MemberChange {
             KIND_SHARD_MAP => {
                 Some(Self::ShardMap { epoch: r.u64("epoch").ok()?, change: shard_map_codec::read_change(r)? })
             }
-            KIND_SET_COPIES => r.u8("copies").ok().map(Self::SetCopies),
+            KIND_SET_REPLICATION_FACTOR => r.u8("copies").ok().map(Self::SetReplicationFactor),
             KIND_SET_ZONE => Some(Self::SetZone(read_id(r)?, r.text("zone").ok()?.into())),
             KIND_SET_VOTERS => read_nodes(r).ok().map(Self::SetVoters),
             KIND_RETIRE => read_id(r).map(Self::Retire),
@@ -233,8 +235,8 @@ impl MemberChange {
             Self::Leave(id) => format!("node {id} leaves"),
             Self::Distribute { shard_count } => format!("{shard_count} shards are distributed over the nodes"),
             Self::ShardMap { change, .. } => shard_map_codec::describe_change(change),
-            Self::SetCopies(0) => "every node keeps all messages".to_owned(),
-            Self::SetCopies(copies) => format!("{copies} nodes keep each message"),
+            Self::SetReplicationFactor(0) => "every node keeps all messages".to_owned(),
+            Self::SetReplicationFactor(replication_factor) => format!("{replication_factor} nodes keep each message"),
             Self::SetZone(id, zone) => format!("node {id} is in zone {zone:?}"),
             Self::SetVoters(voters) => {
                 format!("the nodes {} vote", voters.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "))

@@ -5,9 +5,9 @@ use super::*;
 const REPLACE_AFTER: Duration = Duration::from_secs(600);
 
 impl Cluster {
-    /// Creates a cluster with three copies. `zones` has a letter for each node.
+    /// Creates a cluster with three replicas. `zones` has a letter for each node.
     fn with_replacement(zones: &str) -> Self {
-        let mut cluster = Self::with_copies(zones.len().try_into().unwrap(), 3);
+        let mut cluster = Self::with_replication_factor(zones.len().try_into().unwrap(), 3);
         cluster.planner = Planner::new(Delays { replace_after: Some(REPLACE_AFTER), ..DELAYS });
         for (node, zone) in cluster.nodes.iter_mut().zip(zones.chars()) {
             node.zone = zone.to_string().into();

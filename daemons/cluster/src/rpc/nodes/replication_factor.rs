@@ -1,4 +1,4 @@
-//! The number of copies of the messages, and the replicas of a node that is being removed.
+//! The replication factor, and the replicas of a node that is being removed.
 
 use tonic::Status;
 use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
@@ -10,38 +10,43 @@ use wk_types::NodeId;
 use super::NodesService;
 use super::preconditions::first_unreachable;
 
-/// Checks a new number of copies. Returns it, and how many nodes may fail with it.
-fn check_copies(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8, u32), Status> {
-    let copies = u8::try_from(request.replication_factor).ok().filter(|copies| [0, 3, 5].contains(copies));
-    let copies = copies.ok_or_else(|| Status::invalid_argument("the number of copies must be 3, 5 or all"))?;
+/// Checks a new replication factor. Returns it, and how many nodes may fail with it.
+fn check_replication_factor(members: &Members, request: pb::SetCopiesRequest) -> Result<(u8, u32), Status> {
+    let replication_factor = u8::try_from(request.replication_factor).ok().filter(|factor| [0, 3, 5].contains(factor));
+    let replication_factor =
+        replication_factor.ok_or_else(|| Status::invalid_argument("the number of copies must be 3, 5 or all"))?;
     if members.shard_map().is_none() {
         return Err(Status::failed_precondition(match members.list() {
             [] => "this node is alone: let other nodes join first (docs/operate/cluster.md)",
             _ => "the cluster does not use the newest features: run `wkctl nodes upgrade` first",
         }));
     }
-    let may_fail = voter_count(members.list().len().min(node_limit(copies))) / 2;
-    let old_copies = members.replication().map_or(0, |replication| replication.copies);
-    if node_limit(copies) < node_limit(old_copies) && !request.confirmed {
+    let may_fail = voter_count(members.list().len().min(node_limit(replication_factor))) / 2;
+    let old_factor = members.replication().map_or(0, |replication| replication.factor);
+    if node_limit(replication_factor) < node_limit(old_factor) && !request.confirmed {
         let failures = ["no node", "one node", "two nodes"].get(may_fail).copied().unwrap_or_default();
         return Err(Status::failed_precondition(format!(
-            "only {copies} nodes will keep each message, and the others will delete it. Then {failures} may fail. \
-             Repeat the command with --yes"
+            "only {replication_factor} nodes will keep each message, and the others will delete it. Then \
+             {failures} may fail. Repeat the command with --yes"
         )));
     }
-    Ok((copies, u32::try_from(may_fail).unwrap_or(0)))
+    Ok((replication_factor, u32::try_from(may_fail).unwrap_or(0)))
 }
 
 /// The most nodes that keep a message. A setting of 0 means all nodes.
-fn node_limit(copies: u8) -> usize {
-    if copies == 0 { usize::MAX } else { copies.into() }
+fn node_limit(replication_factor: u8) -> usize {
+    if replication_factor == 0 { usize::MAX } else { replication_factor.into() }
 }
 
 impl NodesService {
-    pub(super) async fn change_copies(&self, request: pb::SetCopiesRequest) -> Result<pb::SetCopiesReply, Status> {
+    pub(super) async fn change_replication_factor(
+        &self,
+        request: pb::SetCopiesRequest,
+    ) -> Result<pb::SetCopiesReply, Status> {
         let members = self.local.cluster_state.members();
-        let (copies, may_fail) = check_copies(&members, request)?;
-        let is_set = move |members: &Members| members.replication().map_or(0, |current| current.copies) == copies;
+        let (replication_factor, may_fail) = check_replication_factor(&members, request)?;
+        let is_set =
+            move |members: &Members| members.replication().map_or(0, |current| current.factor) == replication_factor;
         if !is_set(&members) {
             if let Some(unreachable) = first_unreachable(&members, |node| self.peer_status(node)) {
                 return Err(Status::failed_precondition(format!(
@@ -49,9 +54,12 @@ impl NodesService {
                     unreachable.id
                 )));
             }
-            self.propose(MemberChange::SetCopies(copies).encode()).await?;
+            self.propose(MemberChange::SetReplicationFactor(replication_factor).encode()).await?;
             self.wait_until_applied(is_set).await;
-            tracing::info!(copies, "the number of copies of the messages was changed; 0 means one on every node");
+            tracing::info!(
+                copies = replication_factor,
+                "the number of copies of the messages was changed; 0 means one on every node"
+            );
         }
         Ok(pb::SetCopiesReply { may_fail })
     }
@@ -65,7 +73,8 @@ impl NodesService {
         tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, applied).await.ok();
     }
 
-    /// Lets the replicas of a running node move to other nodes, so that no shard has a copy too few after its removal.
+    /// Lets the replicas of a running node move to other nodes, so that no shard has a replica too few after its
+    /// removal.
     ///
     /// # Errors
     /// UNAVAILABLE until they have moved.
@@ -96,16 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_fewer_copies_need_a_confirmation() {
+    fn only_fewer_replicas_need_a_confirmation() {
         let mut members = Members::distributed_for_test(6, &[1]);
-        let check = |members: &Members, copies, confirmed| {
-            check_copies(members, pb::SetCopiesRequest { replication_factor: copies, confirmed })
+        let check = |members: &Members, replication_factor, confirmed| {
+            check_replication_factor(members, pb::SetCopiesRequest { replication_factor, confirmed })
                 .map_err(|status| status.message().to_owned())
         };
         assert!(check(&members, 3, false).unwrap_err().contains("Then one node may fail"));
         assert!(check(&members, 4, true).unwrap_err().contains("3, 5 or all"));
         assert_eq!([check(&members, 3, true), check(&members, 0, false)], [Ok((3, 1)), Ok((0, 2))]);
-        assert!(members.apply(MemberChange::SetCopies(3)));
+        assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert_eq!([check(&members, 3, false), check(&members, 5, false)], [Ok((3, 1)), Ok((5, 2))]);
         assert!(check(&Members::default(), 3, true).unwrap_err().contains("alone"));
     }

@@ -8,7 +8,7 @@ use wk_types::Exit;
 
 use super::forced_removal::node_names;
 use super::{CALL_TIMEOUT, call, no_answer, status_failure};
-use crate::cli::{Copies, OutputFormat};
+use crate::cli::{OutputFormat, ReplicationFactor};
 use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
 use crate::json;
@@ -22,16 +22,15 @@ pub(super) async fn show(client: &mut NodesClient<DaemonChannel>, output: Output
 /// Changes the setting, without waiting for the replicas to move. Returns the text for the operator.
 pub(super) async fn set(
     client: &mut NodesClient<DaemonChannel>,
-    number: Copies,
+    number: ReplicationFactor,
     confirmed: bool,
 ) -> Result<String, Failure> {
-    let copies = match number {
-        Copies::Three => 3,
-        Copies::Five => 5,
-        Copies::All => 0,
+    let replication_factor = match number {
+        ReplicationFactor::Three => 3,
+        ReplicationFactor::Five => 5,
+        ReplicationFactor::All => 0,
     };
-    let result =
-        timeout(CALL_TIMEOUT, client.set_copies(SetCopiesRequest { replication_factor: copies, confirmed })).await;
+    let result = timeout(CALL_TIMEOUT, client.set_copies(SetCopiesRequest { replication_factor, confirmed })).await;
     let may_fail = match result.map_err(|_| no_answer())? {
         Ok(response) => response.into_inner().may_fail,
         Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -41,14 +40,14 @@ pub(super) async fn set(
     };
     // The setting is stored, so a failure of this call is not a failure of the command.
     let reply = call(client.list(NodesRequest {})).await.ok();
-    Ok(changed_message(copies, may_fail, reply.as_ref()))
+    Ok(changed_message(replication_factor, may_fail, reply.as_ref()))
 }
 
 pub(super) fn to_json(reply: &NodesReply) -> Value {
     json!({ "copies": (reply.replication_factor > 0).then_some(reply.replication_factor), "shards_moving": reply.shards_moving })
 }
 
-/// From five nodes on, a cluster stores more messages only if it keeps fewer copies.
+/// From five nodes on, a cluster stores more messages only if it keeps fewer replicas.
 pub(super) fn should_limit(reply: &NodesReply) -> bool {
     reply.replication_factor == 0 && reply.nodes.len() >= 5
 }
@@ -72,19 +71,24 @@ pub(super) fn describe(reply: &NodesReply) -> String {
     }
 }
 
-fn describe_setting(copies: u32, node_count: Option<usize>) -> String {
-    match copies {
+fn describe_setting(replication_factor: u32, node_count: Option<usize>) -> String {
+    match replication_factor {
         0 => "Copies: all. Every node keeps all messages.".to_owned(),
-        _ if node_count.is_some_and(|count| count <= copies as usize) => {
-            format!("Copies: {copies}. Every node keeps all messages until the cluster has more than {copies} nodes.")
+        _ if node_count.is_some_and(|count| count <= replication_factor as usize) => {
+            format!(
+                "Copies: {replication_factor}. Every node keeps all messages until the cluster has more than \
+                 {replication_factor} nodes."
+            )
         }
-        _ => format!("Copies: {copies}. The messages of each shard are kept on {copies} nodes."),
+        _ => {
+            format!("Copies: {replication_factor}. The messages of each shard are kept on {replication_factor} nodes.")
+        }
     }
 }
 
 /// Text after a change. `reply`: the state after it, if known.
-fn changed_message(copies: u32, may_fail: u32, reply: Option<&NodesReply>) -> String {
-    let setting = describe_setting(copies, reply.map(|reply| reply.nodes.len()));
+fn changed_message(replication_factor: u32, may_fail: u32, reply: Option<&NodesReply>) -> String {
+    let setting = describe_setting(replication_factor, reply.map(|reply| reply.nodes.len()));
     let mut tolerance = match may_fail {
         0 => "no node may fail".to_owned(),
         1 => "1 node may fail".to_owned(),
@@ -111,9 +115,9 @@ mod tests {
     use super::*;
     use crate::cli::Cli;
 
-    fn five_nodes(copies: u32, shards_moving: u32) -> NodesReply {
+    fn five_nodes(replication_factor: u32, shards_moving: u32) -> NodesReply {
         NodesReply {
-            replication_factor: copies,
+            replication_factor,
             shards_moving,
             nodes: (1..=5).map(|id| NodeState { id, has_all_replicas: true, ..NodeState::default() }).collect(),
             ..NodesReply::default()
@@ -134,10 +138,10 @@ mod tests {
 
     #[test]
     fn description_has_setting_and_progress() {
-        let mut all_copies = five_nodes(0, 0);
-        assert!(describe(&all_copies).contains("With `wkctl nodes copies 3`"));
-        all_copies.nodes.pop();
-        assert_eq!(describe(&all_copies), "Copies: all. Every node keeps all messages.");
+        let mut unlimited = five_nodes(0, 0);
+        assert!(describe(&unlimited).contains("With `wkctl nodes copies 3`"));
+        unlimited.nodes.pop();
+        assert_eq!(describe(&unlimited), "Copies: all. Every node keeps all messages.");
         assert!(describe(&five_nodes(3, 0)).ends_with("kept on 3 nodes. All replicas are in place."));
         assert!(describe(&five_nodes(0, 4)).ends_with("The replicas of 4 shards are moving."));
         assert!(describe(&five_nodes(5, 0)).contains("until the cluster has more than 5 nodes"));

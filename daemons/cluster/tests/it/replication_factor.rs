@@ -198,10 +198,10 @@ async fn assert_same_replies(nodes: &[Node], requests: &[Op], expected: &[(Op, R
     }
 }
 
-async fn set_copies(node: &Node, copies: u32) {
+async fn set_replication_factor(node: &Node, replication_factor: u32) {
     let mut client = NodesClient::new(wk_rpc::dial(&node.socket).await.unwrap());
     POLL.assert("the number is accepted", async || {
-        client.set_copies(pb::SetCopiesRequest { replication_factor: copies, confirmed: true }).await.is_ok()
+        client.set_copies(pb::SetCopiesRequest { replication_factor, confirmed: true }).await.is_ok()
     })
     .await;
     POLL.assert("the replicas have moved", async || list_nodes(node).await.shards_moving == 0).await;
@@ -224,7 +224,7 @@ async fn restore_backup_of(node: &Node, folder: &TempDir) -> Node {
 }
 
 #[tokio::test]
-async fn every_node_answers_alike_with_three_copies() {
+async fn every_node_answers_alike_with_three_replicas() {
     let folders: [TempDir; 5] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let mut configs = Vec::new();
@@ -244,7 +244,7 @@ async fn every_node_answers_alike_with_three_copies() {
     let expected = read_all(&nodes[0], &requests).await;
     assert!(expected.len() > requests.len() + 30, "the lists have several pages");
 
-    set_copies(&nodes[1], 3).await;
+    set_replication_factor(&nodes[1], 3).await;
     POLL.assert("each node keeps three shards", async || nodes.iter().all(|node| stored_shard_count(node) == 3)).await;
     assert_same_replies(&nodes, &requests, &expected).await;
     let status = list_nodes(&nodes[2]).await;
@@ -278,7 +278,7 @@ async fn every_node_answers_alike_with_three_copies() {
     let expected = read_all(&nodes[0], &requests).await;
 
     // The deleted replicas come back.
-    set_copies(&nodes[4], 0).await;
+    set_replication_factor(&nodes[4], 0).await;
     wait_for_equal_replicas(&nodes.iter().collect::<Vec<_>>()).await;
     assert_same_replies(&nodes, &requests, &expected).await;
     assert!(list_nodes(&nodes[0]).await.problems.is_empty());

@@ -1,4 +1,4 @@
-//! Four nodes keep three copies of the messages. Reads, webhooks and backups work as if each node had all of them.
+//! Four nodes keep three replicas of the messages. Reads, webhooks and backups work as if each node had all of them.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::cluster::{POLL, SHARD_COUNT, TOKEN_CONFIG, free_ports, node_options, 
 use crate::edits::edit_message;
 
 const NODE_IDS: [u16; 4] = [1001, 1002, 1003, 1004];
-/// With three copies, each node lacks two of them.
+/// With three replicas, each node lacks two of them.
 pub(super) const SHARDS: u64 = 8;
 /// Number of groups, and of person chats, that the read routes are asked about.
 const CHAT_COUNT: usize = 12;
@@ -32,7 +32,7 @@ type Responses = Vec<(String, Value)>;
 
 /// One cluster serves all checks, because its start takes longer than most of them.
 #[tokio::test]
-async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Result<()> {
+async fn three_replicas_keep_reads_webhooks_and_backups_complete() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let sink = WebhookSink::start().await?;
     let full = dir.path().join("full.tar");
@@ -46,8 +46,8 @@ async fn three_copies_keep_reads_webhooks_and_backups_complete() -> anyhow::Resu
         let client = Client::connect(nodes[2].tcp_addr().await?, &Login::new("writer")).await?;
         let mut sender = Sender { client, acked_ids: Vec::new() };
 
-        sender.send_during(limit_copies(&nodes[0])).await.context("limit the copies")?;
-        check_responses(&nodes, &message_id, &before).await.context("with three copies")?;
+        sender.send_during(limit_replicas(&nodes[0])).await.context("limit the replicas")?;
+        check_responses(&nodes, &message_id, &before).await.context("with three replicas")?;
 
         sender.send_to_all_shards().await?;
         sender.send_during(create_backup(&nodes[1], &full, &[])).await.context("full backup")?;
@@ -100,7 +100,7 @@ pub(super) async fn cluster_status(node: &Node) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?)
 }
 
-async fn limit_copies(node: &Node) -> anyhow::Result<()> {
+async fn limit_replicas(node: &Node) -> anyhow::Result<()> {
     let refused = node.wkctl(&["nodes", "copies", "3"]).await?;
     ensure!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--yes"), "{refused:?}");
     ensure!(cluster_status(node).await?["copies"].is_null(), "the refused command has set the number");

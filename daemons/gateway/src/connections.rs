@@ -20,7 +20,7 @@ use wk_rpc::status::with_code;
 use wk_types::Incarnation;
 
 use crate::hubs::Hubs;
-use crate::limits::{LISTED_CONNS_HEADROOM, LISTED_CONNS_MAX, STATS_BATCH_SLOTS};
+use crate::limits::{LISTED_CONNS_HEADROOM, LISTED_CONNS_MAX, STATS_BATCH_ENTRIES};
 use crate::messages::{Mailbox, SharedState};
 use crate::metrics::Metrics;
 use crate::reactor::{Command, MailboxMessage};
@@ -49,12 +49,12 @@ impl ConnectionsService {
         request: &ConnectionsRequest,
         top: &Mutex<TopConns>,
     ) -> Result<(), Status> {
-        let mut next_slot = Some(0);
-        while let Some(slot) = next_slot {
+        let mut next_index = Some(0);
+        while let Some(index) = next_index {
             let (tx, rx) = oneshot::channel();
-            mailbox.post_one(Command::CollectStats(slot, tx));
+            mailbox.post_one(Command::CollectStats(index, tx));
             let batch = rx.await.map_err(|_| with_code(Code::NotReady, "the gateway is stopping"))?;
-            next_slot = batch.next_slot;
+            next_index = batch.next_index;
             {
                 let mut top = top.lock();
                 for stats in batch.stats {
@@ -76,7 +76,7 @@ impl ConnectionsService {
     /// Builds at most `limit` rows from `candidates`. Connections that have ended since the scan are skipped.
     async fn build_rows(&self, candidates: Vec<(u64, ConnStats)>, limit: usize) -> Vec<Connection> {
         let mut rows = Vec::with_capacity(limit.min(candidates.len()));
-        for chunk in candidates.chunks(STATS_BATCH_SLOTS) {
+        for chunk in candidates.chunks(STATS_BATCH_ENTRIES) {
             let now_ms = monotonic_ms();
             for (rank, stats) in chunk {
                 if rows.len() == limit {

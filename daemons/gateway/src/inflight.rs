@@ -357,7 +357,7 @@ mod tests {
     }
 
     fn pending() -> PendingSend {
-        let location = ConnLocation { conn: ConnId(1), slot: 0, reactor: 0 };
+        let location = ConnLocation { conn: ConnId(1), index: 0, reactor: 0 };
         PendingSend {
             location,
             client_seq: 7,
@@ -423,7 +423,7 @@ mod tests {
                     2 => table.mark_settled(id),
                     3 => {
                         let before = table;
-                        table = InFlightSends::unpack(before.pack(), |conn| ConnLocation { conn, slot: 0, reactor: 0 })
+                        table = InFlightSends::unpack(before.pack(), |conn| ConnLocation { conn, index: 0, reactor: 0 })
                             .unwrap();
                         prop_assert_eq!(table.len(), before.len());
                     }

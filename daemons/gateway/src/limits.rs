@@ -180,13 +180,13 @@ pub const REEXEC_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// original and the serialized copy. Sessions do not count, because waiting would not reduce them. Unit: bytes.
 pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
 /// Number of sockets whose requests are cancelled together before a reexec.
-pub const CANCEL_BATCH_SLOTS: usize = 256;
+pub const CANCEL_BATCH_ENTRIES: usize = 256;
 /// After a reexec, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
 pub const IO_URING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay
 /// clients.
-pub const STATS_BATCH_SLOTS: usize = 1000;
+pub const STATS_BATCH_ENTRIES: usize = 1000;
 /// Number of extra connections that a scan collects, to replace those that end before the list is complete.
 pub const LISTED_CONNS_HEADROOM: usize = 1000;
 /// Maximum number of connections in one list. Even with the longest uids, the list fits into one gRPC message.

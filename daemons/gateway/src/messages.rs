@@ -24,12 +24,12 @@ mod tls_handshakes;
 pub use mailbox::Mailbox;
 pub use tls_handshakes::{HandshakeGuard, HandshakeTracker};
 
-/// Location of a connection. A slot can be reused by a later connection, which then has another connection id.
+/// Location of a connection. An index can be reused by a later connection, which then has another connection id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnLocation {
     pub conn: ConnId,
-    /// Slot of the connection inside its reactor.
-    pub slot: u32,
+    /// Index of the connection inside its reactor.
+    pub index: u32,
     /// Reactor that has the connection.
     pub reactor: u16,
 }

@@ -6,8 +6,8 @@
 //! Modules:
 //! - `driver` is the interface to the kernel. [`uring`] implements it with io_uring (the only unsafe code), and `epoll`
 //!   with epoll. `driver_selection` selects one of them for all reactors.
-//! - `control` defines the commands, and `command` carries them out. `event_loop` is the loop, and `slot` is the state
-//!   of one socket.
+//! - `control` defines the commands, and `command` carries them out. `event_loop` is the loop, and `socket_entry` is
+//!   the state of one socket.
 //! - `conn`, with `transport_layers`, `binary_frames`, `json_rpc` and `deadlines`, is the state machine of one
 //!   connection. It does no I/O.
 //! - [`tls`], [`ws`], [`ws_upgrade`], [`timer_wheel`] and [`buffer_pool`] also do no I/O.
@@ -40,7 +40,7 @@ mod json_rpc;
 mod listener;
 mod liveness;
 mod message_ids;
-mod slot;
+mod socket_entry;
 mod socket_io;
 mod start_error;
 mod subscriptions;

@@ -65,12 +65,12 @@ pub struct ConnStats {
     pub last_active_ms: u64,
 }
 
-/// One batch of a scan over a reactor's connections. A batch is a fixed range of slots, so no connection appears in two
-/// batches.
+/// One batch of a scan over a reactor's connections. A batch is a fixed range of indexes, so no connection appears in
+/// two batches.
 #[derive(Debug, Default)]
 pub struct StatsBatch {
     /// Connections that are not about to end.
     pub stats: Vec<ConnStats>,
-    /// First slot of the next batch; `None`: this is the last batch.
-    pub next_slot: Option<usize>,
+    /// First index of the next batch; `None`: this is the last batch.
+    pub next_index: Option<usize>,
 }

@@ -58,9 +58,9 @@ impl RaftGroups {
         self.by_id(0)
     }
 
-    /// The log of a slot.
-    fn slot_group(&self, slot: u16) -> pb::Group {
-        self.by_id(1 + 2 * (u64::from(slot) % u64::from(self.0.slot_groups.max(1))))
+    /// The slot group that has the log of a bucket.
+    fn slot_group(&self, bucket: u16) -> pb::Group {
+        self.by_id(1 + 2 * (u64::from(bucket) % u64::from(self.0.slot_groups.max(1))))
     }
 
     fn by_id(&self, id: u64) -> pb::Group {
@@ -252,7 +252,7 @@ pub fn set_channel_running(running: bool) -> Result<Status, ApiError> {
     }
 }
 
-/// Slot of a key.
-fn slot_for_key(id: &str) -> u16 {
+/// Bucket of a key, as a number.
+fn bucket_for_key(id: &str) -> u16 {
     Bucket::for_key(id).index()
 }

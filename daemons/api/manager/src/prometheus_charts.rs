@@ -203,12 +203,12 @@ fn merge_series(fields: &[ChartField], responses: Vec<Vec<Series>>) -> Vec<Value
             for (timestamp, value) in values {
                 let Some(value) = value.parse::<f64>().ok().filter(|value| value.is_finite()) else { continue };
                 let point = points.entry(to_u64(timestamp)).or_insert_with(|| fields.iter().map(blank_entry).collect());
-                let Some(slot) = point.get_mut(&field.name) else { continue };
-                match (field.kind, slot) {
-                    (ValueKind::Integer, slot) => *slot = json!(to_u64(value)),
-                    (ValueKind::Float, slot) => *slot = json!(value),
+                let Some(entry) = point.get_mut(&field.name) else { continue };
+                match (field.kind, entry) {
+                    (ValueKind::Integer, entry) => *entry = json!(to_u64(value)),
+                    (ValueKind::Float, entry) => *entry = json!(value),
                     (ValueKind::ByNode, Value::Array(nodes)) => nodes.push(json!({"label": node, "value": value})),
-                    (ValueKind::ByNode, slot) => *slot = json!([{"label": node, "value": value}]),
+                    (ValueKind::ByNode, entry) => *entry = json!([{"label": node, "value": value}]),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! A connection with its timeouts and its slot within the connection limit of the port.
+//! A connection with its timeouts and its permit within the connection limit of the port.
 
 use std::io;
 use std::pin::Pin;
@@ -11,15 +11,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 use wk_telemetry::IntGauge;
 
-use super::connection_limit::{ConnSlot, ConnState};
+use super::connection_limit::{ConnPermit, ConnState};
 use super::{SilentConnGuard, Timeouts};
 use crate::limits::{
     BUSY_CONNECTION_TIMEOUT, FIRST_BYTE_TIMEOUT, HEAD_TIMEOUT, SMALL_HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT,
 };
 
 /// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes
-/// longer than [`HEAD_TIMEOUT`], and when another connection needs its slot. Writes fail when the client reads nothing
-/// for [`WRITE_STALL_TIMEOUT`], and when the download of an answer takes longer than the port allows.
+/// longer than [`HEAD_TIMEOUT`], and when another connection needs its permit. Writes fail when the client reads
+/// nothing for [`WRITE_STALL_TIMEOUT`], and when the download of an answer takes longer than the port allows.
 pub(super) struct Conn {
     stream: TcpStream,
     /// Timer that first waits for the first byte ([`FIRST_BYTE_TIMEOUT`]), and then for the idle timeout.
@@ -31,7 +31,7 @@ pub(super) struct Conn {
     partial_head: Option<PartialHead>,
     connection_gauge: IntGauge,
     silent_guard: Option<SilentConnGuard>,
-    slot: ConnSlot,
+    permit: ConnPermit,
 }
 
 struct PartialHead {
@@ -43,7 +43,7 @@ struct PartialHead {
 impl Conn {
     pub(super) fn new(
         stream: TcpStream,
-        slot: ConnSlot,
+        permit: ConnPermit,
         connection_gauge: IntGauge,
         timeouts: Timeouts,
         silent_guard: SilentConnGuard,
@@ -57,18 +57,18 @@ impl Conn {
             partial_head: None,
             connection_gauge,
             silent_guard: Some(silent_guard),
-            slot,
+            permit,
         }
     }
 
     pub(super) fn state(&self) -> &Arc<ConnState> {
-        &self.slot.state
+        &self.permit.state
     }
 
     fn reset_timer(&mut self) {
-        self.slot.state.set_write_blocked(false);
+        self.permit.state.set_write_blocked(false);
         let idle_deadline =
-            Instant::now() + if self.slot.state.has_request() { BUSY_CONNECTION_TIMEOUT } else { self.timeouts.idle };
+            Instant::now() + if self.permit.state.has_request() { BUSY_CONNECTION_TIMEOUT } else { self.timeouts.idle };
         self.timer.as_mut().reset(
             self.partial_head.as_ref().map_or(idle_deadline, |partial_head| partial_head.deadline.min(idle_deadline)),
         );
@@ -89,7 +89,7 @@ impl Conn {
             self.reset_timer();
             return written;
         }
-        if !self.slot.state.set_write_blocked(true) {
+        if !self.permit.state.set_write_blocked(true) {
             let stall_deadline = Instant::now() + WRITE_STALL_TIMEOUT;
             self.timer.as_mut().reset(deadline.map_or(stall_deadline, |deadline| deadline.min(stall_deadline)));
         }
@@ -99,7 +99,7 @@ impl Conn {
     /// Returns the deadline of the answer that is being written. It is counted from the answer's first write.
     fn write_deadline(&mut self) -> Option<Instant> {
         let timeout = self.timeouts.response?;
-        let response_id = self.slot.state.response_id();
+        let response_id = self.permit.state.response_id();
         let current = self.response_deadline.filter(|(id, _)| *id == response_id);
         let (_, deadline) =
             *self.response_deadline.insert(current.unwrap_or_else(|| (response_id, Instant::now() + timeout)));
@@ -108,7 +108,7 @@ impl Conn {
 
     /// Counts received bytes. False: there are too many large heads.
     fn try_record_read(&mut self, bytes: usize) -> bool {
-        if self.slot.state.has_request() {
+        if self.permit.state.has_request() {
             self.partial_head = None;
             return true;
         }
@@ -119,7 +119,7 @@ impl Conn {
         });
         partial_head.bytes += bytes;
         if partial_head.bytes > SMALL_HEAD_BYTES_MAX && partial_head.large_permit.is_none() {
-            partial_head.large_permit = self.slot.state.try_large_head_permit();
+            partial_head.large_permit = self.permit.state.try_large_head_permit();
             return partial_head.large_permit.is_some();
         }
         true
@@ -127,12 +127,12 @@ impl Conn {
 
     /// Returns the reason if the connection has to end now.
     fn poll_abort(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        if self.slot.state.check_evicted(cx.waker()) {
+        if self.permit.state.check_evicted(cx.waker()) {
             return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
         }
         while self.timer.as_mut().poll(cx).is_ready() {
             let is_timed_out =
-                self.silent_guard.take().is_none() && (self.partial_head.is_none() || !self.slot.state.has_request());
+                self.silent_guard.take().is_none() && (self.partial_head.is_none() || !self.permit.state.has_request());
             if is_timed_out {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }

@@ -1,4 +1,4 @@
-//! Limits the connections of a port. Each connection takes one slot. When all slots are taken, the connections that
+//! Limits the connections of a port. Each connection takes one permit. When all permits are taken, the connections that
 //! have been idle for longest are closed for new ones.
 
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ use crate::limits::LARGE_HEADS_MAX;
 /// would cost too much.
 const EVICT_BATCH_DIVISOR: usize = 64;
 
-/// Time after which a new connection without a slot looks again for idle ones.
+/// Time after which a new connection without a permit looks again for idle ones.
 const EVICT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time that a new connection gets for its first request, on ports that close no busy connections. Without it, each
@@ -34,7 +34,7 @@ const LARGE_RESPONSE_BYTES: u64 = 4 << 10;
 
 static EVICTION_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
-/// Connection slots of a port.
+/// Connection permits of a port.
 #[derive(Clone)]
 pub(super) struct ConnectionLimit(Arc<Inner>);
 
@@ -63,9 +63,9 @@ impl ConnectionLimit {
         }))
     }
 
-    /// Returns a slot for a new connection. If all are taken, evicts idle connections and waits for a slot. After
-    /// `stop` there are no further connections, and the last one needs no slot.
-    pub(super) async fn acquire(&self, stop: &CancellationToken) -> ConnSlot {
+    /// Returns a permit for a new connection. If all are taken, evicts idle connections and waits for a permit. After
+    /// `stop` there are no further connections, and the last one needs no permit.
+    pub(super) async fn acquire(&self, stop: &CancellationToken) -> ConnPermit {
         let mut permit = Arc::clone(&self.0.permits).try_acquire_owned().ok();
         while permit.is_none() && !stop.is_cancelled() {
             self.evict_idle();
@@ -86,7 +86,7 @@ impl ConnectionLimit {
             waker: AtomicWaker::new(),
         });
         self.0.conns.lock().insert(id, Arc::clone(&state));
-        ConnSlot { id, state, _permit: permit }
+        ConnPermit { id, state, _semaphore_permit: permit }
     }
 
     fn evict_idle(&self) {
@@ -108,14 +108,14 @@ impl ConnectionLimit {
     }
 }
 
-/// A slot that a connection holds until this is dropped.
-pub(super) struct ConnSlot {
+/// A permit that a connection holds until this is dropped.
+pub(super) struct ConnPermit {
     id: u64,
     pub(super) state: Arc<ConnState>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _semaphore_permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Drop for ConnSlot {
+impl Drop for ConnPermit {
     fn drop(&mut self) {
         self.state.limit.conns.lock().remove(&self.id);
     }
@@ -211,29 +211,29 @@ mod tests {
     #[tokio::test]
     async fn evicts_unauthenticated_first_and_idle_before_busy() {
         let limit = ConnectionLimit::new(4, true);
-        let mut slots = Vec::new();
+        let mut permits = Vec::new();
         for _ in 0..4 {
-            slots.push(limit.acquire(&CancellationToken::new()).await);
+            permits.push(limit.acquire(&CancellationToken::new()).await);
         }
         // 0 is an idle backend, 1 a stranger with a request in flight, 2 a stranger with an answer, 3 a silent
         // connection.
-        for (n, slot) in slots.iter().enumerate().take(3) {
+        for (n, permit) in permits.iter().enumerate().take(3) {
             let mut extensions = Extensions::new();
-            slot.state.begin_request(&mut extensions);
+            permit.state.begin_request(&mut extensions);
             if n == 0 {
                 mark_authenticated(&extensions);
             }
             if n != 1 {
-                slot.state.end_request(0);
+                permit.state.end_request(0);
             }
         }
         for closed in [3, 2, 1, 0] {
-            assert!(!slots[closed].state.is_evicted());
+            assert!(!permits[closed].state.is_evicted());
             limit.evict_idle();
-            assert!(slots[closed].state.is_evicted(), "{closed}");
+            assert!(permits[closed].state.is_evicted(), "{closed}");
         }
         limit.evict_idle();
-        slots.clear();
+        permits.clear();
         assert!(limit.0.conns.lock().is_empty());
         assert_eq!(limit.0.permits.available_permits(), 4);
     }
@@ -241,16 +241,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_or_downloading_connection_is_not_evicted() {
         let limit = ConnectionLimit::new(1, false);
-        let slot = limit.acquire(&CancellationToken::new()).await;
+        let permit = limit.acquire(&CancellationToken::new()).await;
         limit.evict_idle();
-        assert!(!slot.state.is_evicted(), "its first request was not read yet");
+        assert!(!permit.state.is_evicted(), "its first request was not read yet");
         tokio::time::advance(FIRST_REQUEST_GRACE).await;
         for (bytes, is_evicted) in [(LARGE_RESPONSE_BYTES, false), (LARGE_RESPONSE_BYTES - 1, true)] {
-            slot.state.begin_request(&mut Extensions::new());
-            slot.state.end_request(bytes);
-            slot.state.set_write_blocked(true);
+            permit.state.begin_request(&mut Extensions::new());
+            permit.state.end_request(bytes);
+            permit.state.set_write_blocked(true);
             limit.evict_idle();
-            assert_eq!(slot.state.is_evicted(), is_evicted, "{bytes}");
+            assert_eq!(permit.state.is_evicted(), is_evicted, "{bytes}");
         }
     }
 
@@ -258,17 +258,17 @@ mod tests {
     async fn new_connection_waits_for_requests_in_flight() {
         let limit = ConnectionLimit::new(1, false);
         let stop = CancellationToken::new();
-        let slot = limit.acquire(&stop).await;
-        slot.state.begin_request(&mut Extensions::new());
+        let permit = limit.acquire(&stop).await;
+        permit.state.begin_request(&mut Extensions::new());
         let shared_limit = limit.clone();
         let shared_stop = stop.clone();
         let next = tokio::spawn(async move { shared_limit.acquire(&shared_stop).await });
         tokio::time::sleep(EVICT_INTERVAL * 10).await;
-        assert!(!slot.state.is_evicted());
-        slot.state.end_request(0);
+        assert!(!permit.state.is_evicted());
+        permit.state.end_request(0);
         tokio::time::sleep(EVICT_INTERVAL * 2).await;
-        assert!(slot.state.is_evicted());
-        drop(slot);
+        assert!(permit.state.is_evicted());
+        drop(permit);
         let next = next.await.unwrap();
         next.state.begin_request(&mut Extensions::new());
         stop.cancel();

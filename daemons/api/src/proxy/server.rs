@@ -66,8 +66,8 @@ impl ProxyServer {
     /// Accepts requests for this port from now on.
     pub fn set_router(&self, port: Port, router: Router) {
         self.routers.send_modify(|routers| {
-            if let Some(slot) = routers.get_mut(port as usize) {
-                *slot = Some(router);
+            if let Some(entry) = routers.get_mut(port as usize) {
+                *entry = Some(router);
             }
         });
     }

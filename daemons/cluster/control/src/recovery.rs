@@ -57,8 +57,8 @@ mod tests {
     /// Survivors of one shard. Nodes from 1 on have these replicas of its slot group; its channel group has a quorum.
     fn choose(positions: &[(u64, u64, bool, bool)]) -> Result<Vec<u16>, Vec<u16>> {
         let reply = |&(term, index, is_voter, lacks_quorum)| {
-            let slot = ReplicaPosition { group: 1, term, index, is_voter, lacks_quorum, newest_message_ms: 0 };
-            let replicas = vec![slot, ReplicaPosition { group: 2, ..ReplicaPosition::default() }];
+            let slot_group = ReplicaPosition { group: 1, term, index, is_voter, lacks_quorum, newest_message_ms: 0 };
+            let replicas = vec![slot_group, ReplicaPosition { group: 2, ..ReplicaPosition::default() }];
             RecoveryReply { replicas, ..RecoveryReply::default() }
         };
         let replies: Vec<_> = (1..).map(NodeId).zip(positions.iter().map(reply)).collect();

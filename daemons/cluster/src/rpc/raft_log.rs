@@ -25,14 +25,14 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
         let end = if request.before == 0 { last + 1 } else { request.before.min(last + 1) };
         (end.saturating_sub(limit), end)
     };
-    let is_slot = group_kind_name(group.id().0) == "slot";
+    let is_slot_group = group_kind_name(group.id().0) == "slot";
     let mut entries = Vec::new();
     // Entries are read one at a time, because each may be large.
     for index in (first..end).rev() {
         let Some(log_entry) = group.log_entry(index).map_err(|err| Refusal::rejected(err.to_string()))? else { break };
         let (at_ms, name, text) = match &log_entry.command {
             None => (0, "members", log_entry.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
-            Some(command) if is_slot => describe_slot_command(command),
+            Some(command) if is_slot_group => describe_slot_command(command),
             Some(command) => (0, "cluster", describe_command(command)),
         };
         entries.push(pb::LogEntry { index, term: log_entry.term, at_ms, name: name.to_owned(), text });

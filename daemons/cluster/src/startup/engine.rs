@@ -157,10 +157,10 @@ async fn open_groups(
     let channel_groups: Vec<GroupId> = (0..layout.shard_count).map(channel_group_id).filter(is_needed).collect();
     let shards = Shards::new(context.clone(), layout);
     // Slot and channel groups are independent, so they open concurrently and share their log syncs.
-    let slots = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
+    let slot_groups = async { shards.open_slot_groups().await.map(|()| on_stage(StartupStage::SlotRaft)) };
     let channels =
         async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(StartupStage::ChannelRaft)) };
-    tokio::try_join!(slots, channels)?;
+    tokio::try_join!(slot_groups, channels)?;
     shards.refresh_content_epoch().map_err(OpenError::Read)?;
     Ok((shards, node_group))
 }

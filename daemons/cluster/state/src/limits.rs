@@ -46,7 +46,7 @@ pub const SPOOL_NAME_BYTES_MAX: usize = 128;
 /// Maximum number of queries in one lookup.
 pub const QUERIES_PER_LOOKUP_MAX: usize = 4_096;
 /// Number of last sequence numbers and unread counts that are kept in memory. Each takes 20 bytes.
-pub const ACTIVITY_CACHE_SLOTS: usize = 1 << 20;
+pub const ACTIVITY_CACHE_ENTRIES: usize = 1 << 20;
 /// Maximum number of messages in one request that counts readers.
 pub const READ_COUNT_MESSAGES_MAX: usize = 100;
 /// Shortest and longest time for which the read positions of a channel's members are cached. So many requests for one

@@ -275,10 +275,10 @@ pub fn idx_expiry_backfilled(bucket: Bucket) -> [u8; 3] {
     key
 }
 
-/// Key of the row with the highest refused id among the messages that hash to `slot`.
-pub fn idx_refusal(bucket: Bucket, slot: u16) -> [u8; 5] {
+/// Key of the row with the highest refused id among the messages that hash to `table_index`.
+pub fn idx_refusal(bucket: Bucket, table_index: u16) -> [u8; 5] {
     let mut key = [0; 5];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_REFUSAL).u16(slot);
+    Writer(&mut key).u16(bucket.index()).u8(IDX_REFUSAL).u16(table_index);
     key
 }
 

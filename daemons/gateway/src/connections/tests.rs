@@ -22,8 +22,8 @@ fn service_with_users(uids: &[String]) -> ConnectionsService {
         1,
         || {},
     );
-    for (slot, uid) in (0..).zip(uids) {
-        let location = ConnLocation { conn: ConnId(u64::from(slot) + 1), slot, reactor: 0 };
+    for (index, uid) in (0..).zip(uids) {
+        let location = ConnLocation { conn: ConnId(u64::from(index) + 1), index, reactor: 0 };
         shared.inc_pre_login_conns();
         hubs.hub_for_conn(location.conn).on_event(Event::Login(Box::new(login(location, uid))));
         let connack = item::Connack {
@@ -94,9 +94,9 @@ async fn run_fake_reactor(mailbox: Arc<Mailbox<MailboxMessage>>, count: usize) {
         mailbox.take_all(&mut messages);
         for message in messages.drain(..) {
             let MailboxMessage::Command(Command::CollectStats(from, tx)) = message else { continue };
-            let next_slot = from + STATS_BATCH_SLOTS;
-            let stats = (from..next_slot.min(count)).map(|slot| conn_stats(slot as u64 + 1)).collect();
-            drop(tx.send(StatsBatch { stats, next_slot: Some(next_slot).filter(|next_slot| *next_slot < count) }));
+            let next_index = from + STATS_BATCH_ENTRIES;
+            let stats = (from..next_index.min(count)).map(|index| conn_stats(index as u64 + 1)).collect();
+            drop(tx.send(StatsBatch { stats, next_index: Some(next_index).filter(|next_index| *next_index < count) }));
         }
         yield_now().await;
     }
@@ -148,7 +148,7 @@ async fn closed_connections_do_not_count_against_the_limit() {
     let service = service_with_users(&uids);
     let candidates: Vec<_> = (1..=9).map(|conn| (0, conn_stats(conn))).collect();
     for conn in [1, 3] {
-        let location = ConnLocation { conn: ConnId(conn), slot: 0, reactor: 0 };
+        let location = ConnLocation { conn: ConnId(conn), index: 0, reactor: 0 };
         service.hubs.hub_for_conn(location.conn).on_event(Event::Closed(location, CloseReason::Refused));
     }
     let rows = service.build_rows(candidates, 3).await;

@@ -36,8 +36,8 @@ impl HubHandover {
             last_item_ms: _,
             answers: ready_subacks,
         } = state;
-        // A connection that is gone gets a slot that does not exist, so the reactor drops responses to it.
-        let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, slot: u32::MAX, reactor: 0 });
+        // A connection that is gone gets an index that does not exist, so the reactor drops responses to it.
+        let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, index: u32::MAX, reactor: 0 });
         let unpack_sub = |pb::SubState { token, conn, answer: suback }| (SubId(token), (locate(ConnId(conn)), suback));
         let mut sessions = SessionMap::default();
         for state in session_states {

@@ -79,7 +79,7 @@ struct Fixture {
     uplink: FakeUplink,
 }
 
-const LOCATION: ConnLocation = ConnLocation { conn: ConnId(77), slot: 3, reactor: 0 };
+const LOCATION: ConnLocation = ConnLocation { conn: ConnId(77), index: 3, reactor: 0 };
 
 impl Fixture {
     fn new() -> Self {

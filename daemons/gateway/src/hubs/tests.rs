@@ -111,7 +111,7 @@ impl Fixture {
 
 fn location(reactor: u16, reactor_count: usize) -> ConnLocation {
     let conn = ConnId::new(NodeId(1), 0, conn_counter(1, 0, reactor, u16::try_from(reactor_count).unwrap()));
-    ConnLocation { conn, slot: 0, reactor }
+    ConnLocation { conn, index: 0, reactor }
 }
 
 fn login(location: ConnLocation) -> Event {
@@ -303,7 +303,7 @@ fn handover_from_three_reactors_to_one_and_back() {
         let state = fixture.hubs.pack();
         assert_eq!((state.sessions.len(), state.sends.len()), (3, 3));
         let next = Fixture::new(reactor_count);
-        let locate = |n: u16| ConnLocation { conn: conns[usize::from(n)], slot: 0, reactor: n % reactor_count };
+        let locate = |n: u16| ConnLocation { conn: conns[usize::from(n)], index: 0, reactor: n % reactor_count };
         let locations = (0..3).map(|n| (locate(n).conn, locate(n))).collect();
         let handover = HubsHandover::unpack(state, &locations, usize::from(reactor_count)).unwrap();
         next.hubs.restore(handover, (0..reactor_count).map(|_| RestoredConns::default()).collect());

@@ -14,7 +14,7 @@ use super::driver::Completion;
 use super::event_loop::{ACCEPT_TIMER, Reactor};
 use super::fd_limit::{Admission, log_limit_reached};
 use super::io_op::{GENERATION_MASK, IoOp};
-use super::slot::{ReceiveState, Slot, peer_addr};
+use super::socket_entry::{ReceiveState, SocketEntry, peer_addr};
 use crate::limits::ACCEPT_BACKOFF;
 use crate::messages::{CloseReason, ConnLocation, Event, Transport};
 use crate::router::conn_counter;
@@ -118,10 +118,10 @@ impl Reactor {
             conn_counter(settings.incarnation, self.conns_created, self.params.index, self.params.reactor_count);
         self.conns_created += 1;
         let conn = ConnId::new(settings.node, settings.instance_slot, counter);
-        let entry = self.slots.vacant_entry();
-        let index = entry.key();
+        let vacant = self.entries.vacant_entry();
+        let index = vacant.key();
         let location =
-            ConnLocation { conn, slot: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.params.index };
+            ConnLocation { conn, index: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.params.index };
         let mut conn = Conn::new(location, transport, peer, settings, self.state.now_ms);
         if Admission::for_socket(&socket) != Admission::Serve {
             conn.registration = HubRegistration::OverFdLimit;
@@ -130,7 +130,7 @@ impl Reactor {
             conn.shorten_deadline(settings);
         }
         let due_ms = conn.due_ms(settings);
-        entry.insert(Slot {
+        vacant.insert(SocketEntry {
             socket,
             conn,
             generation: self.last_generation,

@@ -8,7 +8,7 @@ use super::close_request::CloseRequest;
 use super::conn::{Conn, ConnContext, Stage};
 use super::control::Command;
 use super::event_loop::Reactor;
-use crate::limits::{OUTPUT_EVICT_THRESHOLD_BYTES, STATS_BATCH_SLOTS};
+use crate::limits::{OUTPUT_EVICT_THRESHOLD_BYTES, STATS_BATCH_ENTRIES};
 use crate::messages::{CloseReason, ConnLocation};
 use crate::traffic::{ConnStats, StatsBatch};
 
@@ -62,23 +62,24 @@ impl Reactor {
         Ok(())
     }
 
-    /// Returns the slot of a connection; `None`: the slot is free, or another connection uses it now.
-    fn find_slot(&self, location: ConnLocation) -> Option<usize> {
-        let index = location.slot as usize;
-        self.slots.get(index).filter(|slot| slot.conn.location.conn == location.conn).map(|_| index)
+    /// Returns the index of a connection; `None`: the entry is free, or another connection uses it now.
+    fn find_index(&self, location: ConnLocation) -> Option<usize> {
+        let index = location.index as usize;
+        self.entries.get(index).filter(|entry| entry.conn.location.conn == location.conn).map(|_| index)
     }
 
-    /// Reports the connections in the next [`STATS_BATCH_SLOTS`] slots, starting at `from`.
+    /// Reports the connections in the next [`STATS_BATCH_ENTRIES`] entries, starting at `from`.
     fn collect_stats(&self, from: usize) -> StatsBatch {
-        let next_slot = from.saturating_add(STATS_BATCH_SLOTS);
-        let end = self.slots.capacity();
-        let slots =
-            (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
-        let stats = slots.map(|slot| {
-            let Conn { location, traffic, peer, last_active_ms, .. } = slot.conn;
-            ConnStats { conn: location.conn, peer, traffic, pending_bytes: slot.unsent_bytes(), last_active_ms }
+        let next_index = from.saturating_add(STATS_BATCH_ENTRIES);
+        let end = self.entries.capacity();
+        let entries = (from..next_index.min(end))
+            .filter_map(|index| self.entries.get(index))
+            .filter(|entry| entry.closing.is_none());
+        let stats = entries.map(|entry| {
+            let Conn { location, traffic, peer, last_active_ms, .. } = entry.conn;
+            ConnStats { conn: location.conn, peer, traffic, pending_bytes: entry.unsent_bytes(), last_active_ms }
         });
-        StatsBatch { stats: stats.collect(), next_slot: Some(next_slot).filter(|next_slot| *next_slot < end) }
+        StatsBatch { stats: stats.collect(), next_index: Some(next_index).filter(|next_index| *next_index < end) }
     }
 
     /// Runs `f` on a connection. A panic ends only this connection. Returns false if the connection is gone or ending.
@@ -87,18 +88,18 @@ impl Reactor {
         location: ConnLocation,
         f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
     ) -> bool {
-        self.find_slot(location).is_some_and(|index| self.with_slot(index, f))
+        self.find_index(location).is_some_and(|index| self.with_conn_at(index, f))
     }
 
     /// Writes a RECV. One round can bring many RECVs for a client that does not read. So the output limits are checked
     /// at once, not only at the end of the round.
     fn on_write_recv(&mut self, location: ConnLocation, frame: &Bytes) {
-        let Some(index) = self.find_slot(location) else { return };
-        let handled = self.with_slot(index, |conn, cx| {
+        let Some(index) = self.find_index(location) else { return };
+        let handled = self.with_conn_at(index, |conn, cx| {
             conn.write_recv(frame, cx);
             Ok(())
         });
-        if handled && self.slots.get(index).is_some_and(|slot| slot.out.len() > OUTPUT_EVICT_THRESHOLD_BYTES) {
+        if handled && self.entries.get(index).is_some_and(|entry| entry.out.len() > OUTPUT_EVICT_THRESHOLD_BYTES) {
             self.enforce_output_limits(index);
         }
     }
@@ -106,29 +107,29 @@ impl Reactor {
     /// Writes the CONNACK in a separate send, because some clients lose frames that arrive in the same read as the
     /// CONNACK (client.md §8.3).
     fn on_connack(&mut self, location: ConnLocation, frame: &Bytes) -> io::Result<()> {
-        let Some(index) = self.find_slot(location) else { return Ok(()) };
-        let awaits_connack = self.slots.get(index).is_some_and(|s| s.conn.stage == Stage::AwaitingConnack);
+        let Some(index) = self.find_index(location) else { return Ok(()) };
+        let awaits_connack = self.entries.get(index).is_some_and(|entry| entry.conn.stage == Stage::AwaitingConnack);
         if awaits_connack
-            && self.with_slot(index, |conn, cx| {
+            && self.with_conn_at(index, |conn, cx| {
                 conn.write_frame(frame, cx);
                 Ok(())
             })
         {
             self.start_send(index)?;
-            if let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) {
-                slot.is_logged_in = true;
-                self.deps.shared.inc_clients(&slot.conn.uid);
+            if let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.closing.is_none()) {
+                entry.is_logged_in = true;
+                self.deps.shared.inc_clients(&entry.conn.uid);
             }
-            self.with_slot(index, |conn, cx| conn.complete_login(cx));
+            self.with_conn_at(index, |conn, cx| conn.complete_login(cx));
         }
         Ok(())
     }
 
     fn on_kick(&mut self, location: ConnLocation, frame: &Bytes, after_ms: u32) {
-        let Some(index) = self.find_slot(location) else { return };
+        let Some(index) = self.find_index(location) else { return };
         let close_ms = self.state.now_ms + u64::from(after_ms);
         // Send the frame only for the first kick, so that the client gets only one DISCONNECT.
-        let handled = self.with_slot(index, |conn, cx| {
+        let handled = self.with_conn_at(index, |conn, cx| {
             if conn.stage != Stage::Kicked {
                 conn.write_frame(frame, cx);
             }
@@ -145,12 +146,12 @@ impl Reactor {
 
     fn resume_blocked(&mut self) {
         for key in std::mem::take(&mut self.state.blocked_conns) {
-            let index = key.slot as usize;
-            if let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) {
+            let index = key.index as usize;
+            if let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.generation == key.generation) {
                 // The connection was removed from the list of waiting connections. If it still has to wait, it is added
                 // again.
-                slot.conn.awaits_resume = false;
-                if !self.with_slot(index, Conn::resume) {
+                entry.conn.awaits_resume = false;
+                if !self.with_conn_at(index, Conn::resume) {
                     self.mark_dirty(index);
                 }
             }
@@ -163,9 +164,9 @@ impl Reactor {
         self.state.quiesced = true;
         let settings = &self.deps.settings;
         let silent: Vec<(usize, u64)> = self
-            .slots
+            .entries
             .iter_mut()
-            .filter_map(|(index, slot)| Some((index, slot.conn.shorten_deadline(settings)?)))
+            .filter_map(|(index, entry)| Some((index, entry.conn.shorten_deadline(settings)?)))
             .collect();
         for (index, due_ms) in silent {
             if due_ms <= self.state.now_ms {
@@ -181,12 +182,12 @@ impl Reactor {
     fn on_drain(&mut self) -> io::Result<()> {
         self.draining = true;
         // A client that has not sent anything has no output to flush.
-        let slots: Vec<(usize, bool)> =
-            self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
-        for (index, flush) in slots {
+        let entries: Vec<(usize, bool)> =
+            self.entries.iter().map(|(index, entry)| (index, !entry.conn.is_silent())).collect();
+        for (index, flush) in entries {
             let request = CloseRequest { reason: CloseReason::Stopping, flush };
-            if self.slots.get(index).is_some_and(|slot| slot.conn.stage == Stage::AwaitingConnack) {
-                self.with_slot(index, |conn, cx| Err(conn.abort(request, cx)));
+            if self.entries.get(index).is_some_and(|entry| entry.conn.stage == Stage::AwaitingConnack) {
+                self.with_conn_at(index, |conn, cx| Err(conn.abort(request, cx)));
             } else {
                 self.close_conn(index, request);
             }

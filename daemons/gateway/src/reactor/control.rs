@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use wk_proto::gateway::v1 as pb;
 
-use super::slot::Slot;
+use super::socket_entry::SocketEntry;
 use crate::messages::{CloseReason, ConnLocation, Event, Transport, WorkerMessage};
 use crate::traffic::StatsBatch;
 
@@ -80,7 +80,7 @@ pub enum Command {
     Quiesce,
     /// Reply on this channel, to show that the reactor's loop is still running.
     HealthCheck(oneshot::Sender<()>),
-    /// Report the connections in the next [`crate::limits::STATS_BATCH_SLOTS`] slots, starting at this slot.
+    /// Report the connections in the next [`crate::limits::STATS_BATCH_ENTRIES`] entries, starting at this index.
     CollectStats(usize, oneshot::Sender<StatsBatch>),
     /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them
     /// over in this process.
@@ -118,6 +118,6 @@ pub(super) struct PackedConns {
 /// Restored connections, with their sockets, for one reactor.
 #[derive(Debug, Default)]
 pub struct RestoredConns {
-    pub(super) slots: Vec<Slot>,
+    pub(super) entries: Vec<SocketEntry>,
     pub(super) conn_ids_issued: u64,
 }

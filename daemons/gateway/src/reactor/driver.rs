@@ -61,18 +61,18 @@ pub(super) trait Driver {
     fn receive(&mut self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
     /// Starts to send `bytes[offset..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`]
-    /// with the same `slot` returns the buffer.
+    /// with the same `index` returns the buffer.
     fn send(
         &mut self,
         socket: BorrowedFd<'_>,
-        slot: usize,
+        index: usize,
         bytes: Vec<u8>,
         offset: usize,
         token: u64,
     ) -> io::Result<()>;
 
     /// Returns the buffer of a send that has completed.
-    fn take_send_buffer(&mut self, slot: usize) -> Vec<u8>;
+    fn take_send_buffer(&mut self, index: usize) -> Vec<u8>;
 
     /// Starts a request that completes when another thread writes to this eventfd. Only one such request may be active.
     fn arm_wakeup(&mut self, wake_fd: BorrowedFd<'_>, token: u64) -> io::Result<()>;

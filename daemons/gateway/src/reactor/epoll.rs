@@ -40,7 +40,7 @@ pub(super) struct Epoll {
     receive_memory: Box<[u8]>,
     /// Size of a part. Unit: bytes.
     chunk_bytes: usize,
-    /// Buffers of sends, by slot. They stay here until [`Driver::take_send_buffer`] returns them.
+    /// Buffers of sends, by index. They stay here until [`Driver::take_send_buffer`] returns them.
     send_buffers: HashMap<usize, Vec<u8>>,
     /// Completions that are ready for the next [`Driver::submit_and_wait`].
     completions: Vec<Completion>,
@@ -135,7 +135,7 @@ impl Driver for Epoll {
     fn send(
         &mut self,
         socket: BorrowedFd<'_>,
-        slot: usize,
+        index: usize,
         bytes: Vec<u8>,
         offset: usize,
         token: u64,
@@ -146,16 +146,16 @@ impl Driver for Epoll {
         if would_block {
             result = epoll::add(&self.write_set, socket, EventData::new_u64(token), EventFlags::OUT).map(|()| 0);
         }
-        let previous = self.send_buffers.insert(slot, bytes);
-        assert!(previous.is_none(), "one send per slot at a time");
+        let previous = self.send_buffers.insert(index, bytes);
+        assert!(previous.is_none(), "one send per socket at a time");
         if !would_block || result.is_err() {
             self.completions.push(final_completion(token, result));
         }
         Ok(())
     }
 
-    fn take_send_buffer(&mut self, slot: usize) -> Vec<u8> {
-        self.send_buffers.remove(&slot).expect("a send of this slot has completed")
+    fn take_send_buffer(&mut self, index: usize) -> Vec<u8> {
+        self.send_buffers.remove(&index).expect("a send of this socket has completed")
     }
 
     /// The eventfd is registered as edge-triggered. So each write causes an event, and the eventfd never has to be
@@ -240,10 +240,10 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
-    use super::super::io_op::SlotKey;
+    use super::super::io_op::EntryKey;
     use super::*;
 
-    const KEY: SlotKey = SlotKey { slot: 0, generation: 1 };
+    const KEY: EntryKey = EntryKey { index: 0, generation: 1 };
 
     fn driver() -> Epoll {
         Epoll::new(DriverOptions { sq_entries: 0, cq_entries: 0, buffer_count: 4, buffer_bytes: 8 }).unwrap()

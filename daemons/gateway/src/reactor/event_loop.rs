@@ -22,10 +22,10 @@ use super::conn::{Conn, ConnContext, HubRegistration, Stage};
 use super::control::{Command, FreezeRequest, MailboxMessage};
 use super::deps::ReactorDeps;
 use super::driver::{Completion, Driver};
-use super::io_op::{IoOp, SlotKey};
+use super::io_op::{EntryKey, IoOp};
 use super::listener::{AddressLimiter, Listener};
 use super::message_ids::MessageIds;
-use super::slot::{CloseState, ReceiveState, Slot};
+use super::socket_entry::{CloseState, ReceiveState, SocketEntry};
 use super::timer_wheel::TimerWheel;
 use super::ws;
 use crate::limits::{PROCESS_PAUSE_MS_MIN, TLS_HANDSHAKES_PER_ROUND};
@@ -33,7 +33,7 @@ use crate::messages::{CloseReason, Event, Mailbox, Transport};
 use wk_base::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
-/// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of a slot, which is below
+/// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of an entry, which is below
 /// 2^56.
 pub(super) const ACCEPT_TIMER: u64 = u64::MAX;
 
@@ -72,28 +72,28 @@ pub(super) struct Reactor {
     /// Unit: monotonic ms.
     pub(super) next_evict_scan_ms: u64,
     pub(super) next_sub_reactor: usize,
-    pub(super) slots: Slab<Slot>,
+    pub(super) entries: Slab<SocketEntry>,
     pub(super) last_generation: u32,
     pub(super) conns_created: u64,
     pub(super) timer_wheel: TimerWheel,
-    /// Slots that have changed in this round. Their I/O requests are updated at its end.
-    pub(super) dirty_slots: Vec<usize>,
+    /// Entries that have changed in this round. Their I/O requests are updated at its end.
+    pub(super) dirty_entries: Vec<usize>,
     pub(super) state: LoopState,
     /// Latencies from SEND to SENDACK, collected during this round.
     pub(super) sendack_latency: LocalHistogram,
     /// Set only while requests are being cancelled for a reexec. It collects the buffer of each cancelled send, by
-    /// slot.
+    /// entry.
     pub(super) cancelled_sends: Option<HashMap<usize, Vec<u8>>>,
 }
 
 /// Working memory that all connections of a reactor share. It is a separate struct, so that it can be borrowed together
-/// with a slot.
+/// with an entry.
 pub(super) struct LoopState {
     pub(super) events: Vec<Event>,
     pub(super) encoder: Encoder,
     pub(super) message_ids: MessageIds,
     pub(super) admission: Admission,
-    /// Slots whose output consists of refusals, with the time when it must be sent. Earliest first.
+    /// Entries whose output consists of refusals, with the time when it must be sent. Earliest first.
     pub(super) deferred_writes: VecDeque<(u64, u32)>,
     pub(super) buffer_pool: BufferPool,
     pub(super) scratch: Vec<u8>,
@@ -102,9 +102,9 @@ pub(super) struct LoopState {
     /// Number of TLS handshake steps that the reactor may still do in this round.
     pub(super) tls_handshake_budget: u32,
     /// Connections whose next TLS handshake step was postponed to a later round.
-    pub(super) deferred_handshakes: VecDeque<SlotKey>,
+    pub(super) deferred_handshakes: VecDeque<EntryKey>,
     /// Connections that wait for [`Command::Resume`]: see [`Conn::awaits_resume`].
-    pub(super) blocked_conns: Vec<SlotKey>,
+    pub(super) blocked_conns: Vec<EntryKey>,
     /// Start of this round. Unit: monotonic ms.
     pub(super) now_ms: u64,
     /// Start of this round, for latency metrics. Unit: monotonic µs.
@@ -152,11 +152,11 @@ impl Reactor {
             draining: false,
             next_evict_scan_ms: 0,
             next_sub_reactor: 0,
-            slots: Slab::new(),
+            entries: Slab::new(),
             last_generation: 0,
             conns_created: 0,
             timer_wheel: TimerWheel::new(now_ms),
-            dirty_slots: Vec::new(),
+            dirty_entries: Vec::new(),
             state,
             sendack_latency,
             cancelled_sends: None,
@@ -187,7 +187,7 @@ impl Reactor {
         loop {
             let can_sleep = self.params.mailbox.prepare_sleep()
                 && self.state.deferred_handshakes.is_empty()
-                && self.dirty_slots.is_empty();
+                && self.dirty_entries.is_empty();
             let timeout = if can_sleep { self.time_to_next_timer() } else { Some(Duration::ZERO) };
             self.poll(timeout, &mut completions)?;
             self.params.mailbox.mark_awake();
@@ -215,10 +215,10 @@ impl Reactor {
                 self.on_timer(key)?;
             }
             self.release_deferred_writes();
-            self.update_dirty_slots()?;
+            self.update_dirty_entries()?;
             self.flush_events();
             self.sendack_latency.flush();
-            if self.draining && self.slots.is_empty() && self.listeners.iter().all(|l| !l.armed) {
+            if self.draining && self.entries.is_empty() && self.listeners.iter().all(|l| !l.armed) {
                 return Ok(());
             }
         }
@@ -233,9 +233,9 @@ impl Reactor {
         let gap_ms = self.state.now_ms.saturating_sub(last_ms);
         if timeout.is_some_and(|timeout| u128::from(gap_ms) > timeout.as_millis() + u128::from(PROCESS_PAUSE_MS_MIN)) {
             tracing::info!(reactor = self.params.index, gap_ms, "reactor was paused, timeouts of clients are extended");
-            for (_, slot) in &mut self.slots {
-                slot.conn.extend_deadlines(gap_ms);
-                if let Some(sending) = &mut slot.sending {
+            for (_, entry) in &mut self.entries {
+                entry.conn.extend_deadlines(gap_ms);
+                if let Some(sending) = &mut entry.sending {
                     sending.last_progress_ms += gap_ms;
                 }
             }
@@ -263,9 +263,9 @@ impl Reactor {
 
     /// Submits the queued requests and collects completions. Waits at most `timeout` for the first completion.
     pub(super) fn poll(&mut self, timeout: Option<Duration>, completions: &mut Vec<Completion>) -> io::Result<()> {
-        let slots = &self.slots;
+        let entries = &self.entries;
         let listeners = &self.listeners;
-        self.driver.submit_and_wait(timeout, &|token| socket_for_token(slots, listeners, token), completions)
+        self.driver.submit_and_wait(timeout, &|token| socket_for_token(entries, listeners, token), completions)
     }
 
     /// Time until the next timer expires or the hub must be called; `None`: no deadline is set.
@@ -301,46 +301,46 @@ impl Reactor {
         }
     }
 
-    pub(super) fn with_slot(
+    pub(super) fn with_conn_at(
         &mut self,
         index: usize,
         f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
     ) -> bool {
-        let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) else { return false };
-        run_catching_panics(slot, &mut self.state, &self.deps, f);
+        let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.closing.is_none()) else { return false };
+        run_catching_panics(entry, &mut self.state, &self.deps, f);
         self.mark_dirty(index);
         true
     }
 
-    /// Marks a slot as changed, so that its I/O is updated at the end of the round. Starts to close its connection if
+    /// Marks an entry as changed, so that its I/O is updated at the end of the round. Starts to close its connection if
     /// that was requested.
     pub(super) fn mark_dirty(&mut self, index: usize) {
-        let Some(slot) = self.slots.get_mut(index) else { return };
-        if !slot.dirty {
-            slot.dirty = true;
-            self.dirty_slots.push(index);
+        let Some(entry) = self.entries.get_mut(index) else { return };
+        if !entry.dirty {
+            entry.dirty = true;
+            self.dirty_entries.push(index);
         }
-        let Some(mut closing) = slot.closing else { return };
-        if slot.conn.stage != Stage::Ended {
+        let Some(mut closing) = entry.closing else { return };
+        if entry.conn.stage != Stage::Ended {
             let close_deadline_ms = self.state.now_ms + self.deps.settings.handshake_timeout_ms;
             if closing.request.reason.is_graceful() {
-                if slot.conn.is_ws {
-                    ws::write_close(&mut slot.out, closing.request.reason == CloseReason::Stopping);
+                if entry.conn.is_ws {
+                    ws::write_close(&mut entry.out, closing.request.reason == CloseReason::Stopping);
                 }
-                let sends_close_notify = slot.conn.tls.as_mut().is_some_and(|tls| tls.request_close_notify());
-                closing.request.flush |= slot.conn.is_ws || sends_close_notify;
-                slot.closing = Some(closing);
+                let sends_close_notify = entry.conn.tls.as_mut().is_some_and(|tls| tls.request_close_notify());
+                closing.request.flush |= entry.conn.is_ws || sends_close_notify;
+                entry.closing = Some(closing);
             }
-            if slot.is_logged_in {
-                self.deps.shared.dec_clients(&slot.conn.uid);
-            } else if !slot.conn.is_registered() {
+            if entry.is_logged_in {
+                self.deps.shared.dec_clients(&entry.conn.uid);
+            } else if !entry.conn.is_registered() {
                 self.deps.shared.dec_pre_login_conns();
             }
-            slot.conn.mark_ended(close_deadline_ms);
+            entry.conn.mark_ended(close_deadline_ms);
             if !closing.request.flush {
-                self.state.buffer_pool.put(std::mem::take(&mut slot.out));
+                self.state.buffer_pool.put(std::mem::take(&mut entry.out));
             }
-            let needs_timer = closing.request.flush || slot.conn.parked.is_some();
+            let needs_timer = closing.request.flush || entry.conn.parked.is_some();
             if needs_timer {
                 self.insert_timer(index, close_deadline_ms);
             }
@@ -351,27 +351,27 @@ impl Reactor {
     /// Reports the end of a connection to the hub, as soon as all its held-back SENDs are passed on. The socket may
     /// stay open for some more seconds.
     fn report_closed(&mut self, index: usize) {
-        let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.conn.is_registered()) else { return };
+        let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.conn.is_registered()) else { return };
         if self.state.quiesced {
-            slot.conn.parked = None;
+            entry.conn.parked = None;
         }
-        if slot.conn.parked.is_some() {
-            run_catching_panics(slot, &mut self.state, &self.deps, |conn, cx| {
+        if entry.conn.parked.is_some() {
+            run_catching_panics(entry, &mut self.state, &self.deps, |conn, cx| {
                 // Ignore an unreadable frame, because the connection has ended already.
                 conn.unpark(cx).ok();
                 Ok(())
             });
         }
-        if slot.conn.parked.is_none() {
-            slot.conn.registration = HubRegistration::Unregistered;
-            let reason = slot.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
-            self.state.events.push(Event::Closed(slot.conn.location, reason));
+        if entry.conn.parked.is_none() {
+            entry.conn.registration = HubRegistration::Unregistered;
+            let reason = entry.closing.map_or(CloseReason::PeerClosed, |closing| closing.request.reason);
+            self.state.events.push(Event::Closed(entry.conn.location, reason));
         }
     }
 
     pub(super) fn close_conn(&mut self, index: usize, close: CloseRequest) {
-        if let Some(slot) = self.slots.get_mut(index) {
-            request_close(slot, close);
+        if let Some(entry) = self.entries.get_mut(index) {
+            request_close(entry, close);
         }
         self.mark_dirty(index);
     }
@@ -380,29 +380,31 @@ impl Reactor {
         if key == ACCEPT_TIMER {
             return if self.accepting { self.arm_accepts() } else { Ok(()) };
         }
-        let key = SlotKey::unpack(key);
-        let index = key.slot as usize;
-        let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) else { return Ok(()) };
-        slot.timer_count -= 1;
-        let stall_timer_fired = slot.stall_timer_ms > 0 && slot.stall_timer_ms <= self.state.now_ms;
+        let key = EntryKey::unpack(key);
+        let index = key.index as usize;
+        let Some(entry) = self.entries.get_mut(index).filter(|entry| entry.generation == key.generation) else {
+            return Ok(());
+        };
+        entry.timer_count -= 1;
+        let stall_timer_fired = entry.stall_timer_ms > 0 && entry.stall_timer_ms <= self.state.now_ms;
         if stall_timer_fired {
-            slot.stall_timer_ms = 0;
+            entry.stall_timer_ms = 0;
         }
         // A short pause can make the timer fire before the input is read. So ask the socket before a client is closed
         // as idle.
-        let has_unread_input = slot.conn.is_idle(self.state.now_ms, &self.deps.settings)
-            && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
-        let is_reading = slot.receive_state == ReceiveState::Armed && !has_unread_input;
+        let has_unread_input = entry.conn.is_idle(self.state.now_ms, &self.deps.settings)
+            && rustix::io::ioctl_fionread(&entry.socket).is_ok_and(|bytes| bytes > 0);
+        let is_reading = entry.receive_state == ReceiveState::Armed && !has_unread_input;
         let mut next_due_ms = None;
         let state = &mut self.state;
         let deps = &self.deps;
-        run_catching_panics(slot, state, deps, |conn, cx| {
+        run_catching_panics(entry, state, deps, |conn, cx| {
             next_due_ms = Some(conn.on_timer(is_reading, cx)?);
             Ok(())
         });
         // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer
         // for a stalled send is pending, because that may be the only one.
-        let needs_timer = slot.timer_count == 0 || slot.stall_timer_ms > 0;
+        let needs_timer = entry.timer_count == 0 || entry.stall_timer_ms > 0;
         if stall_timer_fired {
             self.on_stall_timer(index);
         }
@@ -414,40 +416,44 @@ impl Reactor {
     }
 
     pub(super) fn insert_timer(&mut self, index: usize, due_ms: u64) {
-        if let Some(slot) = self.slots.get_mut(index) {
-            slot.timer_count += 1;
-            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
+        if let Some(entry) = self.entries.get_mut(index) {
+            entry.timer_count += 1;
+            let key = EntryKey { index: entry.conn.location.index, generation: entry.generation };
             self.timer_wheel.insert(due_ms, key.pack());
         }
     }
 }
 
 /// Returns the socket of the request with this token; `None`: it is closed.
-fn socket_for_token<'a>(slots: &'a Slab<Slot>, listeners: &'a [Listener], token: u64) -> Option<BorrowedFd<'a>> {
+fn socket_for_token<'a>(
+    entries: &'a Slab<SocketEntry>,
+    listeners: &'a [Listener],
+    token: u64,
+) -> Option<BorrowedFd<'a>> {
     match IoOp::from_token(token) {
         IoOp::Accept(listener) => listeners.get(listener).map(|l| l.socket.as_fd()),
         IoOp::Receive(key) | IoOp::Send(key) => {
-            slots.get(key.slot as usize).filter(|s| s.generation == key.generation).map(|s| s.socket.as_fd())
+            entries.get(key.index as usize).filter(|s| s.generation == key.generation).map(|s| s.socket.as_fd())
         }
         IoOp::Wake | IoOp::Cancel => None,
     }
 }
 
-/// Runs `f` on the connection of a slot. Panics are caught.
+/// Runs `f` on the connection of an entry. Panics are caught.
 pub(super) fn run_catching_panics(
-    slot: &mut Slot,
+    entry: &mut SocketEntry,
     state: &mut LoopState,
     deps: &ReactorDeps,
     f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
 ) {
-    if slot.out.capacity() == 0 {
-        slot.out = state.buffer_pool.get();
+    if entry.out.capacity() == 0 {
+        entry.out = state.buffer_pool.get();
     }
-    let was_blocked = slot.conn.awaits_resume;
-    let was_deferred = slot.conn.handshake_deferred;
-    let conn = &mut slot.conn;
+    let was_blocked = entry.conn.awaits_resume;
+    let was_deferred = entry.conn.handshake_deferred;
+    let conn = &mut entry.conn;
     let mut cx = ConnContext {
-        out: &mut slot.out,
+        out: &mut entry.out,
         events: &mut state.events,
         encoder: &mut state.encoder,
         message_ids: &mut state.message_ids,
@@ -466,27 +472,29 @@ pub(super) fn run_catching_panics(
         quiesced: state.quiesced,
     };
     let result = wk_lifecycle::catch_panic(|| f(conn, &mut cx));
-    if slot.out.is_empty() {
-        state.buffer_pool.put(std::mem::take(&mut slot.out));
+    if entry.out.is_empty() {
+        state.buffer_pool.put(std::mem::take(&mut entry.out));
     }
-    if slot.conn.awaits_resume && !was_blocked {
-        state.blocked_conns.push(SlotKey { slot: slot.conn.location.slot, generation: slot.generation });
+    if entry.conn.awaits_resume && !was_blocked {
+        state.blocked_conns.push(EntryKey { index: entry.conn.location.index, generation: entry.generation });
     }
-    if slot.conn.handshake_deferred && !was_deferred {
-        state.deferred_handshakes.push_back(SlotKey { slot: slot.conn.location.slot, generation: slot.generation });
+    if entry.conn.handshake_deferred && !was_deferred {
+        state
+            .deferred_handshakes
+            .push_back(EntryKey { index: entry.conn.location.index, generation: entry.generation });
     }
     match result {
         Ok(Ok(())) => {}
-        Ok(Err(close)) => request_close(slot, close),
-        Err(_) => request_close(slot, CloseRequest::immediate(CloseReason::Panicked)),
+        Ok(Err(close)) => request_close(entry, close),
+        Err(_) => request_close(entry, CloseRequest::immediate(CloseReason::Panicked)),
     }
 }
 
 /// Requests that a connection is closed. If it is already closing, the first reason is kept, but `request` can cancel
 /// the flush.
-pub(super) fn request_close(slot: &mut Slot, request: CloseRequest) {
-    match &mut slot.closing {
+pub(super) fn request_close(entry: &mut SocketEntry, request: CloseRequest) {
+    match &mut entry.closing {
         Some(closing) => closing.request.flush &= request.flush,
-        None => slot.closing = Some(CloseState { request, half_closed: false, cancelled: false }),
+        None => entry.closing = Some(CloseState { request, half_closed: false, cancelled: false }),
     }
 }

@@ -20,10 +20,10 @@ use super::close_request::CloseRequest;
 use super::conn::{Conn, HubRegistration, Stage};
 use super::control::{Command, FreezeRequest, MailboxMessage, PackedConns, RestoredConns};
 use super::event_loop::Reactor;
-use super::io_op::{GENERATION_MASK, IoOp, SlotKey};
-use super::slot::{CloseState, ReceiveState, Slot, peer_addr};
+use super::io_op::{EntryKey, GENERATION_MASK, IoOp};
+use super::socket_entry::{CloseState, ReceiveState, SocketEntry, peer_addr};
 use super::ws;
-use crate::limits::{CANCEL_BATCH_SLOTS, HANDOVER_BYTES_MAX};
+use crate::limits::{CANCEL_BATCH_ENTRIES, HANDOVER_BYTES_MAX};
 use crate::messages::{CloseReason, ConnLocation, Mailbox};
 use crate::session::ConnLocations;
 
@@ -113,9 +113,9 @@ impl ConnsHandover {
         for state in clients {
             let reactor = crate::router::reactor_for_conn(ConnId(state.conn), count);
             let clients = by_reactor.get_mut(reactor)?;
-            let slot = u32::try_from(clients.len()).ok()?;
+            let index = u32::try_from(clients.len()).ok()?;
             let reactor = u16::try_from(reactor).ok()?;
-            clients.push(DetachedConn::unpack(state, slot, reactor)?);
+            clients.push(DetachedConn::unpack(state, index, reactor)?);
         }
         Some(Self { by_reactor, conn_ids_issued })
     }
@@ -135,21 +135,21 @@ impl ConnsHandover {
     pub fn attach_sockets(self, mut take_socket: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<RestoredConns> {
         let mut restored = Vec::new();
         for clients in self.by_reactor {
-            let mut slots = Vec::new();
+            let mut entries = Vec::new();
             for detached in clients {
                 if let Some(socket) = take_socket(detached.fd) {
-                    slots.push(detached.into_slot(socket));
+                    entries.push(detached.into_entry(socket));
                 }
             }
-            restored.push(RestoredConns { slots, conn_ids_issued: self.conn_ids_issued });
+            restored.push(RestoredConns { entries, conn_ids_issued: self.conn_ids_issued });
         }
         restored
     }
 }
 
 impl DetachedConn {
-    fn unpack(mut state: pb::ClientState, slot: u32, reactor: u16) -> Option<Self> {
-        let location = ConnLocation { conn: ConnId(state.conn), slot, reactor };
+    fn unpack(mut state: pb::ClientState, index: u32, reactor: u16) -> Option<Self> {
+        let location = ConnLocation { conn: ConnId(state.conn), index, reactor };
         let fd = state.socket;
         let close = state.end.take();
         let is_logged_in = state.client;
@@ -170,9 +170,9 @@ impl DetachedConn {
         Some(Self { fd, conn, output, closing, is_logged_in, eof })
     }
 
-    fn into_slot(self, socket: OwnedFd) -> Slot {
+    fn into_entry(self, socket: OwnedFd) -> SocketEntry {
         let Self { fd: _, conn, output, closing, is_logged_in, eof } = self;
-        Slot {
+        SocketEntry {
             peer_ip: conn.peer.ip(),
             socket,
             conn,
@@ -192,8 +192,8 @@ impl DetachedConn {
     }
 }
 
-impl Slot {
-    /// Serializes the slot. `unsent` is the rest of a cancelled send, which must be sent before the other output.
+impl SocketEntry {
+    /// Serializes the entry. `unsent` is the rest of a cancelled send, which must be sent before the other output.
     fn pack(&self, unsent: &[u8]) -> pb::ClientState {
         let Self {
             socket,
@@ -284,9 +284,9 @@ impl Reactor {
         self.cancelled_sends = Some(HashMap::new());
         self.cancel_all_io()?;
         let buffered_bytes = self
-            .slots
+            .entries
             .iter()
-            .map(|(_, slot)| slot.unsent_bytes() + slot.conn.input.len() + slot.conn.parked_bytes())
+            .map(|(_, entry)| entry.unsent_bytes() + entry.conn.input.len() + entry.conn.parked_bytes())
             .sum();
         if request.stopped_tx.send(buffered_bytes).is_err() || request.all_stopped_rx.recv().is_err() {
             let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
@@ -296,11 +296,11 @@ impl Reactor {
         let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
         self.flush_events();
         let mut clients = Vec::new();
-        for (index, slot) in self.slots.iter().filter(|(_, slot)| slot.needs_handover()) {
-            slot.set_inheritable(true);
-            let offset = slot.sending.map_or(0, |sending| sending.offset);
+        for (index, entry) in self.entries.iter().filter(|(_, entry)| entry.needs_handover()) {
+            entry.set_inheritable(true);
+            let offset = entry.sending.map_or(0, |sending| sending.offset);
             let unsent = cancelled_sends.get(&index).and_then(|bytes| bytes.get(offset..)).unwrap_or_default();
-            clients.push(slot.pack(unsent));
+            clients.push(entry.pack(unsent));
         }
         let conn_ids_issued = (self.conns_created + 1) * u64::from(self.params.reactor_count.max(1));
         // The send fails if the main thread has aborted the reexec. Then resume at once.
@@ -316,15 +316,16 @@ impl Reactor {
     fn cancel_all_io(&mut self) -> io::Result<()> {
         // The kernel keeps the requests of a ring in at most 256 lists, newest first, and searches one for each
         // cancellation. In any other order, the time would grow with the square of the number of connections.
-        let age = |slot: &Slot| self.last_generation.wrapping_sub(slot.generation) & GENERATION_MASK;
-        let mut newest_first: Vec<(u32, usize)> = self.slots.iter().map(|(index, slot)| (age(slot), index)).collect();
+        let age = |entry: &SocketEntry| self.last_generation.wrapping_sub(entry.generation) & GENERATION_MASK;
+        let mut newest_first: Vec<(u32, usize)> =
+            self.entries.iter().map(|(index, entry)| (age(entry), index)).collect();
         newest_first.sort_unstable();
         let mut completions = Vec::new();
-        for batch in newest_first.chunks(CANCEL_BATCH_SLOTS) {
-            batch.iter().try_for_each(|(_, index)| self.cancel_slot_io(*index))?;
-            // A slot that has stopped starts no new requests.
+        for batch in newest_first.chunks(CANCEL_BATCH_ENTRIES) {
+            batch.iter().try_for_each(|(_, index)| self.cancel_entry_io(*index))?;
+            // An entry that has stopped starts no new requests.
             for (_, index) in batch {
-                while !self.is_slot_stopped(*index) {
+                while !self.is_entry_stopped(*index) {
                     self.poll(Some(CANCEL_POLL_TIMEOUT), &mut completions)?;
                     completions.drain(..).try_for_each(|completion| self.on_completion(completion))?;
                 }
@@ -340,40 +341,40 @@ impl Reactor {
         Ok(())
     }
 
-    fn cancel_slot_io(&mut self, index: usize) -> io::Result<()> {
-        let Some(slot) = self.slots.get_mut(index) else { return Ok(()) };
-        let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-        if slot.receive_state == ReceiveState::Armed {
-            slot.receive_state = ReceiveState::Cancelled;
-            self.driver.cancel(slot.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
+    fn cancel_entry_io(&mut self, index: usize) -> io::Result<()> {
+        let Some(entry) = self.entries.get_mut(index) else { return Ok(()) };
+        let key = EntryKey { index: entry.conn.location.index, generation: entry.generation };
+        if entry.receive_state == ReceiveState::Armed {
+            entry.receive_state = ReceiveState::Cancelled;
+            self.driver.cancel(entry.socket.as_fd(), IoOp::Receive(key).token(), IoOp::Cancel.token())?;
         }
-        if slot.sending.is_some() {
-            self.driver.cancel(slot.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
+        if entry.sending.is_some() {
+            self.driver.cancel(entry.socket.as_fd(), IoOp::Send(key).token(), IoOp::Cancel.token())?;
         }
         Ok(())
     }
 
-    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in
+    /// True when all requests of an entry have completed. The rest of a cancelled send may be waiting in
     /// `cancelled_sends`.
-    fn is_slot_stopped(&self, index: usize) -> bool {
-        let Some(slot) = self.slots.get(index) else { return true };
+    fn is_entry_stopped(&self, index: usize) -> bool {
+        let Some(entry) = self.entries.get(index) else { return true };
         let is_send_stopped =
-            slot.sending.is_none() || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
-        slot.receive_state == ReceiveState::Idle && is_send_stopped
+            entry.sending.is_none() || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
+        entry.receive_state == ReceiveState::Idle && is_send_stopped
     }
 
     /// Resumes after an aborted reexec: repeats the cancelled sends, and restarts the receives.
     fn thaw(&mut self, cancelled_sends: HashMap<usize, Vec<u8>>) -> io::Result<()> {
         for (index, bytes) in cancelled_sends {
-            let Some(slot) = self.slots.get_mut(index) else { continue };
-            let Some(sending) = slot.sending else { continue };
-            let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
-            self.driver.send(slot.socket.as_fd(), index, bytes, sending.offset, IoOp::Send(key).token())?;
+            let Some(entry) = self.entries.get_mut(index) else { continue };
+            let Some(sending) = entry.sending else { continue };
+            let key = EntryKey { index: entry.conn.location.index, generation: entry.generation };
+            self.driver.send(entry.socket.as_fd(), index, bytes, sending.offset, IoOp::Send(key).token())?;
         }
-        let indexes: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
+        let indexes: Vec<usize> = self.entries.iter().map(|(index, _)| index).collect();
         for index in indexes {
-            if let Some(slot) = self.slots.get(index) {
-                slot.set_inheritable(false);
+            if let Some(entry) = self.entries.get(index) {
+                entry.set_inheritable(false);
             }
             self.mark_dirty(index);
         }
@@ -384,30 +385,30 @@ impl Reactor {
     pub(super) fn restore_conns(&mut self, restored: RestoredConns) {
         let reactor_count = u64::from(self.params.reactor_count.max(1));
         self.conns_created = self.conns_created.max(restored.conn_ids_issued.div_ceil(reactor_count));
-        for mut slot in restored.slots {
+        for mut entry in restored.entries {
             self.last_generation = self.last_generation.wrapping_add(1) & GENERATION_MASK;
-            slot.generation = self.last_generation;
+            entry.generation = self.last_generation;
             if self.params.address_limiter.has_limit() {
-                slot.peer_ip = peer_addr(&slot.socket).ip();
-                self.params.address_limiter.force_acquire(slot.peer_ip);
+                entry.peer_ip = peer_addr(&entry.socket).ip();
+                self.params.address_limiter.force_acquire(entry.peer_ip);
             }
             self.deps.metrics.conns.inc();
-            match slot.conn.stage {
+            match entry.conn.stage {
                 Stage::Ended => {}
-                _ if slot.is_logged_in => self.deps.shared.inc_clients(&slot.conn.uid),
-                _ if slot.conn.registration != HubRegistration::Registered => self.deps.shared.inc_pre_login_conns(),
+                _ if entry.is_logged_in => self.deps.shared.inc_clients(&entry.conn.uid),
+                _ if entry.conn.registration != HubRegistration::Registered => self.deps.shared.inc_pre_login_conns(),
                 _ => {}
             }
-            let due_ms = slot.conn.due_ms(&self.deps.settings);
-            let entry = self.slots.vacant_entry();
-            let index = entry.key();
+            let due_ms = entry.conn.due_ms(&self.deps.settings);
+            let vacant = self.entries.vacant_entry();
+            let index = vacant.key();
             debug_assert_eq!(
-                slot.conn.location.slot as usize, index,
-                "the slot must match the location that the hub has"
+                entry.conn.location.index as usize, index,
+                "the index must match the location that the hub has"
             );
-            entry.insert(slot);
+            vacant.insert(entry);
             self.insert_timer(index, due_ms);
-            if !self.with_slot(index, Conn::resume) {
+            if !self.with_conn_at(index, Conn::resume) {
                 self.mark_dirty(index);
             }
         }
@@ -417,17 +418,18 @@ impl Reactor {
     /// Then detaches the sessions from rustls. If that is impossible, for example during a handshake, the connection is
     /// closed. Returns the number of closed connections.
     fn detach_tls_sessions(&mut self) -> usize {
-        let tls_slots = self.slots.iter().filter(|(_, slot)| slot.conn.tls.is_some());
-        let tls_slots: Vec<(usize, bool)> = tls_slots.map(|(index, slot)| (index, slot.closing.is_none())).collect();
+        let tls_entries = self.entries.iter().filter(|(_, entry)| entry.conn.tls.is_some());
+        let tls_entries: Vec<(usize, bool)> =
+            tls_entries.map(|(index, entry)| (index, entry.closing.is_none())).collect();
         let mut closed = 0;
-        for (index, is_open) in tls_slots {
-            let Some(slot) = self.slots.get_mut(index) else { continue };
-            slot.encrypt_pending();
-            if is_open && !slot.detach_tls_session() {
+        for (index, is_open) in tls_entries {
+            let Some(entry) = self.entries.get_mut(index) else { continue };
+            entry.encrypt_pending();
+            if is_open && !entry.detach_tls_session() {
                 closed += 1;
                 self.close_conn(index, CloseRequest::after_flush(CloseReason::Stopping));
-                if let Some(slot) = self.slots.get_mut(index) {
-                    slot.encrypt_pending();
+                if let Some(entry) = self.entries.get_mut(index) {
+                    entry.encrypt_pending();
                 }
             }
         }

@@ -5,37 +5,37 @@
 pub(super) enum IoOp {
     /// Accept of a listener.
     Accept(usize),
-    /// Receive of a slot.
-    Receive(SlotKey),
-    /// Send of a slot.
-    Send(SlotKey),
+    /// Receive of an entry.
+    Receive(EntryKey),
+    /// Send of an entry.
+    Send(EntryKey),
     /// Read of the eventfd that wakes the reactor.
     Wake,
     /// A cancellation. Its own completion has no effect.
     Cancel,
 }
 
-/// A slot and its generation.
+/// The index of an entry, and its generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SlotKey {
-    pub(super) slot: u32,
-    /// The low 24 bits of the slot's generation.
+pub(super) struct EntryKey {
+    pub(super) index: u32,
+    /// The low 24 bits of the entry's generation.
     pub(super) generation: u32,
 }
 
 /// Only these low bits of a generation are stored and compared.
 pub(super) const GENERATION_MASK: u32 = 0xff_ffff;
 
-impl SlotKey {
+impl EntryKey {
     /// Packs the key into a number below 2^56, for tokens and for the timing wheel.
     pub(super) fn pack(self) -> u64 {
-        u64::from(self.generation & GENERATION_MASK) << 32 | u64::from(self.slot)
+        u64::from(self.generation & GENERATION_MASK) << 32 | u64::from(self.index)
     }
 
     pub(super) fn unpack(bits: u64) -> Self {
-        let slot = u32::try_from(bits & 0xffff_ffff).unwrap_or(u32::MAX);
+        let index = u32::try_from(bits & 0xffff_ffff).unwrap_or(u32::MAX);
         let generation = u32::try_from(bits >> 32).unwrap_or(0) & GENERATION_MASK;
-        Self { slot, generation }
+        Self { index, generation }
     }
 }
 
@@ -57,8 +57,8 @@ impl IoOp {
         let payload = token & ((1 << 56) - 1);
         match token >> 56 {
             1 => Self::Accept(usize::try_from(payload).unwrap_or(usize::MAX)),
-            2 => Self::Receive(SlotKey::unpack(payload)),
-            3 => Self::Send(SlotKey::unpack(payload)),
+            2 => Self::Receive(EntryKey::unpack(payload)),
+            3 => Self::Send(EntryKey::unpack(payload)),
             4 => Self::Wake,
             _ => Self::Cancel,
         }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn tokens_round_trip() {
-        let key = SlotKey { slot: u32::MAX, generation: GENERATION_MASK };
+        let key = EntryKey { index: u32::MAX, generation: GENERATION_MASK };
         for op in [IoOp::Accept(3), IoOp::Receive(key), IoOp::Send(key), IoOp::Wake, IoOp::Cancel] {
             assert_eq!(IoOp::from_token(op.token()), op);
         }

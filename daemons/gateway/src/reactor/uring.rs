@@ -70,7 +70,7 @@ impl Completion {
 pub(super) struct Uring {
     ring: IoUring,
     buffers: Option<BufferRing>,
-    /// Bytes being sent, by slot. A slot has at most one send in flight.
+    /// Bytes being sent, by index. A socket has at most one send in flight.
     send_buffers: Vec<Option<Vec<u8>>>,
     sends_in_flight: usize,
     /// Completions that were removed from the ring early, to make room for a request. The next
@@ -147,16 +147,16 @@ impl Driver for Uring {
     fn send(
         &mut self,
         socket: BorrowedFd<'_>,
-        slot: usize,
+        index: usize,
         bytes: Vec<u8>,
         offset: usize,
         token: u64,
     ) -> io::Result<()> {
-        if self.send_buffers.len() <= slot {
-            self.send_buffers.resize_with(slot + 1, || None);
+        if self.send_buffers.len() <= index {
+            self.send_buffers.resize_with(index + 1, || None);
         }
-        let stored = self.send_buffers.get_mut(slot).expect("the vector was grown to hold the slot");
-        assert!(stored.is_none(), "one send per slot at a time");
+        let stored = self.send_buffers.get_mut(index).expect("the vector was grown to hold the index");
+        assert!(stored.is_none(), "one send per socket at a time");
         // Moving the vector does not move its heap memory. That memory is not touched until `take_send_buffer` returns
         // the vector.
         let rest = stored.insert(bytes).get(offset..).expect("the offset is within the buffer");
@@ -165,15 +165,16 @@ impl Driver for Uring {
         self.sends_in_flight += 1;
         let pushed = self.push(entry, token);
         if pushed.is_err() {
-            // The kernel never got the request, so no completion will come. Remove the buffer, or the slot would stay
+            // The kernel never got the request, so no completion will come. Remove the buffer, or its place would stay
             // occupied.
-            drop(self.take_send_buffer(slot));
+            drop(self.take_send_buffer(index));
         }
         pushed
     }
 
-    fn take_send_buffer(&mut self, slot: usize) -> Vec<u8> {
-        let bytes = self.send_buffers.get_mut(slot).and_then(Option::take).expect("a send of this slot has completed");
+    fn take_send_buffer(&mut self, index: usize) -> Vec<u8> {
+        let bytes =
+            self.send_buffers.get_mut(index).and_then(Option::take).expect("a send of this socket has completed");
         self.sends_in_flight -= 1;
         bytes
     }
@@ -410,8 +411,8 @@ mod tests {
     fn requests_beyond_queue_size_all_complete() {
         let mut ring = ring();
         let pairs: Vec<_> = (0..100).map(|_| UnixStream::pair().unwrap()).collect();
-        for (slot, (local, _)) in pairs.iter().enumerate() {
-            ring.send(local.as_fd(), slot, vec![7; 16], 0, slot as u64).unwrap();
+        for (index, (local, _)) in pairs.iter().enumerate() {
+            ring.send(local.as_fd(), index, vec![7; 16], 0, index as u64).unwrap();
         }
         let mut completions = Vec::new();
         let mut tokens = Vec::new();
@@ -422,8 +423,8 @@ mod tests {
         }
         tokens.sort_unstable();
         assert_eq!(tokens, (0..100).collect::<Vec<_>>());
-        for (slot, (_, mut remote)) in pairs.into_iter().enumerate() {
-            assert_eq!(ring.take_send_buffer(slot), [7; 16]);
+        for (index, (_, mut remote)) in pairs.into_iter().enumerate() {
+            assert_eq!(ring.take_send_buffer(index), [7; 16]);
             remote.read_exact(&mut [0; 16]).unwrap();
         }
         assert_eq!(ring.sends_in_flight, 0);

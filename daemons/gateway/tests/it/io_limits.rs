@@ -255,7 +255,7 @@ fn inspect_reports_traffic_of_open_connections(driver: Reactor) {
     let batch = collect_stats(0);
     let message_counts: Vec<_> = batch.stats.iter().map(|stats| (stats.conn, stats.traffic.received.msgs)).collect();
     assert_eq!(
-        (message_counts, batch.next_slot),
+        (message_counts, batch.next_index),
         (vec![(ann_login.location.conn, 1), (ben_login.location.conn, 0)], None)
     );
     assert!(collect_stats(1_000).stats.is_empty());

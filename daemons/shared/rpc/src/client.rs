@@ -180,7 +180,7 @@ impl ClusterDataClient {
     /// changed. A cluster daemon of a release without this request refuses it with [`Code::Rejected`].
     ///
     /// # Cancel safety
-    /// A cancelled call frees its slot. The request may still be carried out.
+    /// A cancelled call frees its entry. The request may still be carried out.
     pub async fn call<R: ClusterRequest>(&self, request: R) -> Result<R::Reply, CallError> {
         let result = self.execute(request.into_op()).await?;
         R::unwrap_reply(result).ok_or(CallError::Mismatch)
@@ -385,7 +385,7 @@ enum SubmitResult {
     NoStream,
 }
 
-/// Frees the slot of a call that ends without a response.
+/// Frees the entry of a call that ends without a response.
 struct CallGuard<'a> {
     shared: &'a Shared,
     id: u64,

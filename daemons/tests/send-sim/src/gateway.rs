@@ -234,7 +234,7 @@ impl Uplink for SimUplink {
 }
 
 fn location(conn: ConnId) -> ConnLocation {
-    ConnLocation { conn, slot: 0, reactor: 0 }
+    ConnLocation { conn, index: 0, reactor: 0 }
 }
 
 fn parse_sendack(conn: ConnId, frame: &[u8]) -> Packet {

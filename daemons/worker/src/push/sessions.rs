@@ -97,8 +97,8 @@ impl RecentIds {
         self.newest = self.newest.max(id);
         if self.ids.len() < RECENT_IDS_MAX {
             self.ids.push(id);
-        } else if let Some(slot) = self.ids.get_mut(self.next_index) {
-            *slot = id;
+        } else if let Some(entry) = self.ids.get_mut(self.next_index) {
+            *entry = id;
             self.next_index = (self.next_index + 1) % RECENT_IDS_MAX;
         }
         true

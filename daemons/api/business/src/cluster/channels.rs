@@ -10,7 +10,7 @@ use wk_types::{BUCKETS, Bucket, ChannelKey};
 
 use super::newest_first::{NewestFirstReader, is_sort_unavailable};
 use super::paging::{PageCollector, bucket_channels, sort_key_for};
-use super::{Paging, STATUS_NORMAL, Services, slot_for_key};
+use super::{Paging, STATUS_NORMAL, Services, bucket_for_key};
 use crate::dto::{
     ChannelListEntry, ChannelReplica, ChannelReplicaConfig, ChannelReplicaRole, ChannelState, ChannelStateRequest,
     ListPage, NodeChannelEntry, NodeChannelPage,
@@ -167,7 +167,7 @@ fn to_entry((channel, row): &ChannelRow, responses: &[pb::QueryResult]) -> Chann
     let to_sort_key = |ms| if ms == 0 { 0 } else { sort_key_for(ms, &channel.id, channel.r#type) };
     ChannelListEntry {
         id: fnv1a64(format!("{}-{}", channel.id, channel.r#type).as_bytes()),
-        slot: slot_for_key(&channel.id),
+        slot: bucket_for_key(&channel.id),
         channel_id: channel.id.clone(),
         channel_type: channel.r#type,
         ban: row.ban.into(),
@@ -277,7 +277,7 @@ fn to_node_channel_entry(node_id: u16, sort_key: i64, channel: pb::ChannelRef, h
         replicas: vec![node_id],
         leader_id: node_id,
         term: 1,
-        slot_id: slot_for_key(&channel.id),
+        slot_id: bucket_for_key(&channel.id),
         slot_leader_id: node_id,
         last_message_seq: head.last,
         last_append_time: format_minute(head.last_ms),

@@ -63,7 +63,8 @@ fn describe_single_node(config: &Config) -> NodeListEntry {
 }
 
 fn describe_member(members: &NodesReply, node: &NodeState, report: Option<&NodeReport>) -> NodeListEntry {
-    let slots = |shards: u32| u16::try_from(shards * u32::from(BUCKETS) / members.shards.max(1)).unwrap_or(BUCKETS);
+    let bucket_count =
+        |shards: u32| u16::try_from(shards * u32::from(BUCKETS) / members.shards.max(1)).unwrap_or(BUCKETS);
     let (status, status_format) = if node.has_all_replicas { (3, "已加入") } else { (2, "加入中") };
     NodeListEntry {
         id: u16::try_from(node.id).unwrap_or(0),
@@ -72,8 +73,8 @@ fn describe_member(members: &NodesReply, node: &NodeState, report: Option<&NodeR
         api_server_addr: report.map(|report| report.api_url.clone()).unwrap_or_default(),
         online: (!is_unreachable(members, node.id)).into(),
         allow_vote: members.voters.contains(&node.id).into(),
-        slot_count: slots(node.replica_shards),
-        slot_leader_count: slots(node.home_shards),
+        slot_count: bucket_count(node.replica_shards),
+        slot_leader_count: bucket_count(node.home_shards),
         status,
         status_format,
         ..NodeListEntry::default()

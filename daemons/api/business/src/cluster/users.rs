@@ -12,7 +12,7 @@ use wk_types::Bucket;
 use super::channels::type_name;
 use super::newest_first::NewestFirstReader;
 use super::paging::{BucketScan, PageCollector, bucket_rows, sort_key_for};
-use super::{Paging, Services, slot_for_key};
+use super::{Paging, Services, bucket_for_key};
 use crate::conversations::{ConversationEntry, list_newest};
 use crate::dto::{ConversationListEntry, CountedList, DeviceListEntry, ListPage, UserListEntry};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, GENERIC_FAILURE, internal_error};
@@ -92,7 +92,7 @@ async fn describe_user(
         updated_at: sort_key,
         created_at_format: format_minute(row.created_at_ms),
         updated_at_format: format_minute(row.created_at_ms),
-        slot: slot_for_key(uid),
+        slot: bucket_for_key(uid),
         ..UserListEntry::default()
     })
 }

@@ -63,7 +63,7 @@ impl std::fmt::Debug for Ring {
 impl Default for Ring {
     fn default() -> Self {
         let mut bytes = vec![0; RING_BYTES];
-        bytes.iter_mut().zip(MAGIC).for_each(|(slot, byte)| *slot = *byte);
+        bytes.iter_mut().zip(MAGIC).for_each(|(entry, byte)| *entry = *byte);
         Self(bytes)
     }
 }
@@ -95,8 +95,8 @@ impl Ring {
             return None;
         }
         let mut found = SeriesValues::default();
-        for (slot, value) in found.0.iter_mut().zip(values.as_chunks().0) {
-            *slot = f32::from_le_bytes(*value);
+        for (entry, value) in found.0.iter_mut().zip(values.as_chunks().0) {
+            *entry = f32::from_le_bytes(*value);
         }
         Some(found)
     }
@@ -121,7 +121,7 @@ impl Ring {
         let time = tier.row_time(at_s).to_le_bytes();
         let row = time.into_iter().chain(checksum(&time, &values)).chain(values);
         let range = tier.offset(at_s)..tier.offset(at_s) + ROW_BYTES;
-        self.0.iter_mut().skip(range.start).zip(row).for_each(|(slot, byte)| *slot = byte);
+        self.0.iter_mut().skip(range.start).zip(row).for_each(|(entry, byte)| *entry = byte);
         range
     }
 }

@@ -79,9 +79,9 @@ impl Scrape {
             if let Some(bound) = name.strip_prefix(ACK_BUCKET_PREFIX) {
                 scrape.ack_buckets.push((bound.trim_end_matches("\"}").parse().unwrap_or(f64::INFINITY), value));
             } else if let Some(index) = COUNTERS.iter().position(|(counter, ..)| *counter == name) {
-                scrape.counters.iter_mut().skip(index).take(1).for_each(|slot| *slot = value);
+                scrape.counters.iter_mut().skip(index).take(1).for_each(|entry| *entry = value);
             } else if let Some(index) = GAUGES.iter().position(|(gauge, _)| *gauge == name) {
-                scrape.gauges.iter_mut().skip(index).take(1).for_each(|slot| *slot = Some(value));
+                scrape.gauges.iter_mut().skip(index).take(1).for_each(|entry| *entry = Some(value));
             } else if DROPPED_CONN_METRICS.contains(&name) {
                 scrape.dropped_conns += value;
             } else {

@@ -132,8 +132,8 @@ impl SeriesValues {
     /// Sets the value of a column. Use it for series that have a column for each daemon.
     pub(crate) fn set_at(&mut self, column: usize, value: f64) {
         #[expect(clippy::cast_possible_truncation, reason = "seven digits are enough for a chart")]
-        if let Some(slot) = self.0.get_mut(column) {
-            *slot = value as f32;
+        if let Some(entry) = self.0.get_mut(column) {
+            *entry = value as f32;
         }
     }
 
@@ -164,7 +164,7 @@ impl SeriesValues {
     /// Combines several samples. Unknown values are ignored.
     pub(crate) fn aggregate<'a>(samples: impl Iterator<Item = &'a Self> + Clone) -> Self {
         let mut aggregated = Self::default();
-        for (column, slot) in aggregated.0.iter_mut().enumerate() {
+        for (column, entry) in aggregated.0.iter_mut().enumerate() {
             let known =
                 samples.clone().filter_map(|values| values.0.get(column).copied()).filter(|value| !value.is_nan());
             let result = match Series::aggregation(column) {
@@ -176,7 +176,7 @@ impl SeriesValues {
                     if count > 0.0 { Some(sum / count) } else { None }
                 }
             };
-            *slot = result.unwrap_or(f32::NAN);
+            *entry = result.unwrap_or(f32::NAN);
         }
         aggregated
     }

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use wk_store::DataDb;
 
 use super::channel_heads::{ChannelActivity, UnreadQuery};
-use crate::limits::ACTIVITY_CACHE_SLOTS;
+use crate::limits::ACTIVITY_CACHE_ENTRIES;
 
-/// Cache by the key of the channel's row. It has a fixed number of slots, so a new entry may evict the entry of another
+/// Cache by the key of the channel's row. It has a fixed number of entries, so a new one may evict that of another
 /// channel.
 ///
 /// INVARIANT: an entry is valid only while the row has the same version ([`DataDb::channel_version`]) as before the
@@ -18,59 +18,62 @@ use crate::limits::ACTIVITY_CACHE_SLOTS;
 pub struct ActivityCache {
     /// Hash function with a random key. Its 64 bits are enough to identify a channel.
     hasher: RandomState,
-    slots: Mutex<Slots>,
+    table: Mutex<CacheTable>,
 }
 
-/// Slots that were never written use no physical memory.
+/// Entries that were never written use no physical memory.
 #[derive(Debug)]
-struct Slots {
+struct CacheTable {
     /// Hash (64 bits), version, and last sequence number or unread count (32 bits each).
     entries: Vec<u128>,
     /// Time of the last change of each entry's channel. Unit: s since 1970.
     changed_s: Vec<u32>,
 }
 
-impl Slots {
-    fn get(&self, (slot, entry_prefix): (usize, u128)) -> Option<u32> {
-        u32::try_from(self.entries[slot] ^ entry_prefix).ok()
+impl CacheTable {
+    fn get(&self, (index, entry_prefix): (usize, u128)) -> Option<u32> {
+        u32::try_from(self.entries[index] ^ entry_prefix).ok()
     }
 }
 
 impl Default for ActivityCache {
     fn default() -> Self {
-        let slots = Slots { entries: vec![0; ACTIVITY_CACHE_SLOTS], changed_s: vec![0; ACTIVITY_CACHE_SLOTS] };
-        Self { hasher: RandomState::new(), slots: Mutex::new(slots) }
+        let table = CacheTable { entries: vec![0; ACTIVITY_CACHE_ENTRIES], changed_s: vec![0; ACTIVITY_CACHE_ENTRIES] };
+        Self { hasher: RandomState::new(), table: Mutex::new(table) }
     }
 }
 
 impl ActivityCache {
-    /// Returns the slot index of a key, and the value of its entry without the cached number.
+    /// Returns the index of a key, and the value of its entry without the cached number.
     fn locate(&self, key: impl Hash, version: u32) -> (usize, u128) {
         let hash = self.hasher.hash_one(key);
-        (usize::try_from(hash).unwrap_or(0) % ACTIVITY_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
+        (
+            usize::try_from(hash).unwrap_or(0) % ACTIVITY_CACHE_ENTRIES,
+            u128::from(hash) << 64 | u128::from(version) << 32,
+        )
     }
 
     /// Whether a channel is known to have no message after `seq`, and no change from `since_ms` on (0: ignore changes).
     /// Never waits for the lock, because a thread with low priority may hold it.
     pub(crate) fn is_unchanged(&self, db: &DataDb, channel_key: &[u8], seq: u32, since_ms: i64) -> bool {
-        let (slot, entry_prefix) = self.locate(channel_key, db.channel_version(channel_key));
-        self.slots.try_lock().is_some_and(|slots| {
-            slots.get((slot, entry_prefix)).is_some_and(|last_seq| last_seq <= seq)
-                && (since_ms == 0 || i64::from(slots.changed_s[slot]) < since_ms / 1000)
+        let (index, entry_prefix) = self.locate(channel_key, db.channel_version(channel_key));
+        self.table.try_lock().is_some_and(|table| {
+            table.get((index, entry_prefix)).is_some_and(|last_seq| last_seq <= seq)
+                && (since_ms == 0 || i64::from(table.changed_s[index]) < since_ms / 1000)
         })
     }
 
     /// Stores the activity of a channel. `version`: version of its row before the row was read.
     pub(crate) fn put(&self, channel_key: &[u8], version: u32, activity: ChannelActivity) {
-        let (slot, entry_prefix) = self.locate(channel_key, version);
-        if let Some(mut slots) = self.slots.try_lock() {
-            slots.entries[slot] = entry_prefix | u128::from(activity.last_seq);
-            slots.changed_s[slot] = u32::try_from(activity.changed_ms / 1000).unwrap_or(u32::MAX);
+        let (index, entry_prefix) = self.locate(channel_key, version);
+        if let Some(mut table) = self.table.try_lock() {
+            table.entries[index] = entry_prefix | u128::from(activity.last_seq);
+            table.changed_s[index] = u32::try_from(activity.changed_ms / 1000).unwrap_or(u32::MAX);
         }
     }
 
     /// Returns the known unread counts, for the key and version of each channel. Unlike the other methods, it waits for
-    /// the lock. All slots are read in one loop, so that the processor's cache misses overlap.
+    /// the lock. All entries are read in one loop, so that the processor's cache misses overlap.
     pub(crate) fn unread_counts<'a>(
         &self,
         chats: impl Iterator<Item = (&'a [u8], u32, UnreadQuery)>,
@@ -80,18 +83,18 @@ impl ActivityCache {
                 (self.locate(key, version), self.locate((key, query), version), query.after_seq)
             })
             .collect();
-        let slots = self.slots.lock();
-        let counts = lookups.into_iter().map(|(channel, count, after_seq)| match slots.get(channel) {
+        let table = self.table.lock();
+        let counts = lookups.into_iter().map(|(channel, count, after_seq)| match table.get(channel) {
             Some(last_seq) if last_seq <= after_seq => Some(0),
-            _ => slots.get(count),
+            _ => table.get(count),
         });
         counts.collect()
     }
 
     pub(crate) fn put_unread_count(&self, channel_key: &[u8], version: u32, query: UnreadQuery, count: u32) {
-        let (slot, entry_prefix) = self.locate((channel_key, query), version);
-        if let Some(mut slots) = self.slots.try_lock() {
-            slots.entries[slot] = entry_prefix | u128::from(count);
+        let (index, entry_prefix) = self.locate((channel_key, query), version);
+        if let Some(mut table) = self.table.try_lock() {
+            table.entries[index] = entry_prefix | u128::from(count);
         }
     }
 }

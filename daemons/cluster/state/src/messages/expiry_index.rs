@@ -113,20 +113,20 @@ impl Default for ExpirySchedule {
 impl ExpirySchedule {
     /// Makes the next scan begin at this deadline, or earlier. 0: it covers the whole index.
     pub fn add(&self, bucket: Bucket, deadline_ms: i64) {
-        self.slot(bucket).fetch_min(deadline_ms, Ordering::AcqRel);
+        self.cell(bucket).fetch_min(deadline_ms, Ordering::AcqRel);
     }
 
     /// `i64::MAX`: the bucket needs no scan.
     pub fn next_ms(&self, bucket: Bucket) -> i64 {
-        self.slot(bucket).load(Ordering::Acquire)
+        self.cell(bucket).load(Ordering::Acquire)
     }
 
     /// Returns the start of a scan, which must [add](Self::add) the first deadline that it leaves.
     pub fn take(&self, bucket: Bucket) -> i64 {
-        self.slot(bucket).swap(i64::MAX, Ordering::AcqRel)
+        self.cell(bucket).swap(i64::MAX, Ordering::AcqRel)
     }
 
-    fn slot(&self, bucket: Bucket) -> &AtomicI64 {
+    fn cell(&self, bucket: Bucket) -> &AtomicI64 {
         &self.0[usize::from(bucket.index())]
     }
 }

@@ -28,8 +28,8 @@ impl RecentSenders {
             entry.seq = newest.seq;
             return None;
         }
-        let slot = self.0.iter_mut().min_by_key(|entry| entry.seq)?;
-        Some(std::mem::replace(slot, newest)).filter(|evicted| evicted.seq != 0)
+        let entry = self.0.iter_mut().min_by_key(|entry| entry.seq)?;
+        Some(std::mem::replace(entry, newest)).filter(|evicted| evicted.seq != 0)
     }
 
     /// Sequence number of the user's newest message, if the user is among the last senders.
@@ -58,8 +58,8 @@ impl RecentSenders {
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let count = reader.u8("senders")?;
         let mut senders = Self::default();
-        for slot in senders.0.iter_mut().take(usize::from(count)) {
-            *slot = LastSent { uid_hash: reader.u64("sender")?, seq: reader.u32("sequence of a sender")? };
+        for entry in senders.0.iter_mut().take(usize::from(count)) {
+            *entry = LastSent { uid_hash: reader.u64("sender")?, seq: reader.u32("sequence of a sender")? };
         }
         if usize::from(count) > SENDERS_MAX { Err(DecodeError::OutOfRange("senders")) } else { Ok(senders) }
     }

@@ -77,7 +77,7 @@ pub(super) struct BatchOverlay {
     /// (channel number, `client_msg_no`) → stored sequence, or `None` if there is none. Read in advance by
     /// [`MessageWriter::prefetch`].
     prefetched: HashMap<(u64, ClientMsgHash), Option<u64>>,
-    /// Key of a slot of refusals → its id.
+    /// Key of a row of refusals → its id.
     refused_ids: HashMap<[u8; 5], MessageId>,
     pub(super) mentions: MentionWriter,
     pub(super) reactions: ReactionWriter,

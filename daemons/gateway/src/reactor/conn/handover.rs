@@ -104,7 +104,7 @@ impl Conn {
             pinged_ms: *last_ping_ms,
             ping_open: *awaits_pong,
             close_ms: *close_deadline_ms,
-            // `Slot::pack` sets these fields.
+            // `SocketEntry::pack` sets these fields.
             socket: 0,
             output: bytes::Bytes::new(),
             end: None,

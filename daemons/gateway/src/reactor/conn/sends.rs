@@ -194,7 +194,7 @@ impl Conn {
         let waiting_bytes = cx.out.len();
         self.write_frame_with(cx, |out| append_sendack(out, protocol, id, &sendack));
         if waiting_bytes == 0 {
-            cx.deferred_writes.push_back((cx.now_ms + REFUSAL_DELAY_MS_MAX, self.location.slot));
+            cx.deferred_writes.push_back((cx.now_ms + REFUSAL_DELAY_MS_MAX, self.location.index));
         }
         if waiting_bytes == usize::from(self.refusal_bytes) {
             self.refusal_bytes = u16::try_from(cx.out.len()).unwrap_or(0);

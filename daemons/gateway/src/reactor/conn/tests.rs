@@ -28,7 +28,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(transport: Transport, settings: Settings) -> Self {
-        let location = ConnLocation { conn: ConnId(1), slot: 0, reactor: 0 };
+        let location = ConnLocation { conn: ConnId(1), index: 0, reactor: 0 };
         let conn = Conn::new(location, transport, ([127, 0, 0, 1], 9).into(), &settings, 0);
         let ids = IdAllocator::new(1, IdSource::Gateway);
         let id = |ms| first_id(ms, NodeId(1), 0);

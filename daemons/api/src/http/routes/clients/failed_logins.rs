@@ -32,22 +32,22 @@ impl Default for FailedLogins {
 impl FailedLogins {
     /// Whether these credentials may be checked.
     pub(super) fn allows_attempt(&self, address: IpAddr, credentials: Credentials<'_>) -> bool {
-        let (slot, hash) = self.slot(credentials);
-        slot.load(Ordering::Relaxed) == hash || self.failures.has_capacity(network_prefix(address))
+        let (entry, hash) = self.entry(credentials);
+        entry.load(Ordering::Relaxed) == hash || self.failures.has_capacity(network_prefix(address))
     }
 
     /// Records the result of a check.
     pub(super) fn record(&self, address: IpAddr, credentials: Credentials<'_>, is_valid: bool) {
-        let (slot, hash) = self.slot(credentials);
+        let (entry, hash) = self.entry(credentials);
         if is_valid {
-            return slot.store(hash, Ordering::Relaxed);
+            return entry.store(hash, Ordering::Relaxed);
         }
-        // If the slot has other credentials, they stay.
-        slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
+        // If the entry has other credentials, they stay.
+        entry.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
         self.failures.try_acquire(network_prefix(address));
     }
 
-    fn slot(&self, credentials: Credentials<'_>) -> (&AtomicU64, u64) {
+    fn entry(&self, credentials: Credentials<'_>) -> (&AtomicU64, u64) {
         let hash = self.hasher.hash_one(credentials);
         (&self.valid_hashes[usize::try_from(hash % self.valid_hashes.len() as u64).unwrap_or(0)], hash)
     }

@@ -1,7 +1,7 @@
 //! Records refusals, so that no late copy or earlier attempt of a refused message is stored
 //! (`docs/internals/delivery.md` §9).
 //!
-//! Each bucket has a hash table of 65,536 slots. A slot holds the highest refused id of its messages, and no message up
+//! Each bucket has a hash table of 65,536 rows. A row holds the highest refused id of its messages, and no message up
 //! to that id is stored through it. The table is bounded, so nothing has to expire. A collision can only refuse another
 //! message that is in flight at that moment, and that refusal is final too.
 
@@ -30,7 +30,7 @@ impl MessageWriter<'_> {
         if !is_proposal && id > *self.refused_id_max {
             return Ok(false);
         }
-        let key = keys::idx_refusal(bucket, slot(frame, id, hash));
+        let key = keys::idx_refusal(bucket, table_index(frame, id, hash));
         let was_refused = id <= self.refused_id(key)?;
         if was_refused || !is_proposal {
             return Ok(was_refused);
@@ -41,7 +41,7 @@ impl MessageWriter<'_> {
         Ok(true)
     }
 
-    /// Id in a slot; 0: the slot is empty.
+    /// Id in a row; 0: the row is empty.
     fn refused_id(&self, key: [u8; 5]) -> Result<MessageId, StoreError> {
         match self.overlay.refused_ids.get(&key) {
             Some(id) => Ok(*id),
@@ -50,8 +50,8 @@ impl MessageWriter<'_> {
     }
 }
 
-/// All attempts of a message have the same slot. It is part of keys on disk, so it must never change.
-fn slot(frame: &ChannelBatch<'_>, id: MessageId, hash: Option<ClientMsgHash>) -> u16 {
+/// All attempts of a message have the same row. It is part of keys on disk, so it must never change.
+fn table_index(frame: &ChannelBatch<'_>, id: MessageId, hash: Option<ClientMsgHash>) -> u16 {
     let identity = hash.map_or(id.cast_unsigned(), |hash| hash.msg_no_hash ^ hash.payload_hash);
     let channel = hash_payload(frame.channel_id.as_bytes()) ^ u64::from(frame.channel_type.0);
     let [low, high, ..] = mix(mix(identity) ^ channel).to_le_bytes();

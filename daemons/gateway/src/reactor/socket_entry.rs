@@ -31,10 +31,10 @@ pub(super) struct CloseState {
 
 /// A socket and its connection.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct SocketEntry {
     pub(super) socket: OwnedFd,
     pub(super) conn: Conn,
-    /// Distinguishes this connection from earlier ones in the same slot.
+    /// Distinguishes this connection from earlier ones in the same entry.
     pub(super) generation: u32,
     /// Output that waits for the next send.
     pub(super) out: Vec<u8>,
@@ -46,15 +46,15 @@ pub(super) struct Slot {
     pub(super) is_logged_in: bool,
     /// The peer has sent its last byte: nothing is received any more.
     pub(super) eof: bool,
-    /// The slot is in the reactor's list of slots to update at the end of the round.
+    /// The entry is in the reactor's list of entries to update at the end of the round.
     pub(super) dirty: bool,
-    /// Number of timers that this slot has in the timing wheel.
+    /// Number of timers that this entry has in the timing wheel.
     pub(super) timer_count: u16,
     /// Expiry time of the timer that detects a stalled send; 0: there is no such timer. Unit: monotonic ms.
     pub(super) stall_timer_ms: u64,
-    /// Output memory that this slot has currently added to the total of the process. Unit: bytes.
+    /// Output memory that this entry has currently added to the total of the process. Unit: bytes.
     pub(super) accounted_output_bytes: usize,
-    /// Input memory that this slot has currently added to the total of the process. Unit: bytes.
+    /// Input memory that this entry has currently added to the total of the process. Unit: bytes.
     pub(super) accounted_input_bytes: u32,
     /// Address for the limit of connections per address.
     pub(super) peer_ip: IpAddr,
@@ -95,7 +95,7 @@ impl SendProgress {
     }
 }
 
-impl Slot {
+impl SocketEntry {
     /// Output that is not sent yet. Unit: bytes.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.out.len()
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_size_stays_small() {
-        assert!(size_of::<Slot>() <= 352, "{} bytes", size_of::<Slot>());
+    fn entry_size_stays_small() {
+        assert!(size_of::<SocketEntry>() <= 352, "{} bytes", size_of::<SocketEntry>());
     }
 }

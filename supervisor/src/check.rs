@@ -7,11 +7,11 @@
 use std::fs;
 use std::path::Path;
 
-use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, UNIT_DIRS, Unit};
 use wk_ctl::systemd_mode::{self, SystemdMode};
+use wk_os::error::error_chain;
 use wk_types::Daemon;
 
 use crate::config::{Config, ConfigSource};

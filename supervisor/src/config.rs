@@ -357,7 +357,7 @@ impl Config {
     fn certificate_warning(&self) -> Option<String> {
         let (certificate, key) = self.settings.tls_files();
         self.public_addrs.iter().find(|addr| addr.has_tls())?;
-        let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_base::clock::unix_s())?;
+        let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_os::clock::unix_s())?;
         Some(format!(
             "{}{cert_problem}",
             if cert_problem.is_serving { "" } else { "the certificate is refused, the previous one stays in use: " }

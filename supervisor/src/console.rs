@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use wk_node::password::PasswordFile;
 use wk_proto::supervisor::v1 as pb;
+use wk_topology::password::PasswordFile;
 use wk_types::InstanceName;
 
 pub use output::Output;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use wk_config::Env;
-use wk_node::shortage::Shortage;
+use wk_topology::shortage::Shortage;
 
 use crate::console::Console;
 use crate::systemd::notify;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
 pub use wk_ctl::limits::{CALL_TIMEOUT, CLOSE_DEADLINE, QUIESCE_DEADLINE, SLOTS_MAX};
+use wk_os::backoff::Backoff;
 
 /// Backlog of the public listeners. It is large, so that clients can connect while the gateway does not accept yet.
 pub const LISTEN_BACKLOG: i32 = 16_384;

@@ -7,10 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt, sym
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use wk_base::file::ignore_not_found;
 use wk_ctl::discovery::LOGS_LINK;
 use wk_ctl::saved_config::SavedConfig;
-use wk_node::EpochFile;
+use wk_os::file::ignore_not_found;
+use wk_topology::EpochFile;
 
 use crate::limits::FORK_TO_EXEC_TIMEOUT;
 use crate::os::proc;

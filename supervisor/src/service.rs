@@ -17,15 +17,15 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
-use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation;
-use wk_node::password::PasswordFile;
+use wk_os::error::error_chain;
 use wk_proto::node::v1::node_table_server::NodeTableServer;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_server::SupervisorServer;
 use wk_rpc::serve::ServeError;
 use wk_telemetry::LogFormat;
+use wk_topology::password::PasswordFile;
 use wk_types::Exit;
 
 use crate::config::{Config, ConfigSource};

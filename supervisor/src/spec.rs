@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use wk_config::{DaemonPolicy, LivenessPolicy, Restart};
-use wk_node::dependencies;
+use wk_topology::dependencies;
 use wk_types::{Daemon, Pool};
 
 use crate::limits::{

@@ -29,10 +29,10 @@ use axum::{Router, middleware};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_base::clock::unix_ms;
 use wk_business::config;
 use wk_business::infra::text::constant_time_eq;
 use wk_manager::supervisor_client::SupervisorConnection;
+use wk_os::clock::unix_ms;
 use wk_types::demo::make_id;
 
 use crate::http::routes::Api;

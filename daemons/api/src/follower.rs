@@ -10,10 +10,10 @@ use rustls::ServerConfig;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::until_next_tick;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, FileFollower, OrExit};
+use wk_os::clock::until_next_tick;
 
 use crate::http::auth::AuthConfig;
 use crate::http::outage::with_outage_page;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 
 /// Bodies up to this announced size do not count towards `BODY_BUDGET_BYTES`. Only `REQUESTS_MAX` limits them. Unit:
 /// bytes.

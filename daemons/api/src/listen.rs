@@ -343,7 +343,7 @@ mod tests {
             let file = dir.path().join("both.pem");
             std::fs::write(&file, chain + &key).unwrap();
             let tls_config =
-                Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_base::clock::unix_s())
+                Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_os::clock::unix_s())
                     .server_config(&["http/1.1"]);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let gauge = wk_telemetry::Metrics::new().gauge("wk_api_test", "Open.");

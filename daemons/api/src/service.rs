@@ -153,7 +153,7 @@ pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
         folder,
         node,
         append_only: &["ledger", "ledger.1", "import/prints"],
-        protected: wk_files::API,
+        protected: wk_protected_files::API,
         charts_file: "past",
         delete_extraneous: false,
     }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use wk_base::memory;
 use wk_cluster_peer::PeerConfig;
 use wk_config::Config as ConfigFile;
+use wk_os::memory;
 use wk_raft::RaftOptions;
 use wk_store::limits::WRITE_BUFFERS_BYTES;
 use wk_types::NodeId;
@@ -120,7 +120,7 @@ impl Config {
             raft,
             peers: PeerConfig::from_file(file),
             feature_raise_delay: FEATURE_RAISE_DELAY,
-            stable_after: wk_node::planner::STABLE_AFTER,
+            stable_after: wk_topology::planner::STABLE_AFTER,
             write_delay: None,
             log_buffer_bytes: None,
             request_fault: crate::fault::RequestFault::from_env(file.mode, &wk_config::Env::from_process()),

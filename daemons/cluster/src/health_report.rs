@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use wk_base::clock::until_next_tick;
 use wk_cluster_state::error::Refusal;
 use wk_lifecycle::Context;
+use wk_os::clock::until_next_tick;
 use wk_proto::cluster::v1::{Code, NodesReply};
 use wk_proto::{Reason, reasons};
 use wk_telemetry::IntGaugeVec;

@@ -10,10 +10,10 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use wk_base::clock::{unix_ms_u64, until_next_tick};
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_peer::PeerLinks;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
+use wk_os::clock::{unix_ms_u64, until_next_tick};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_telemetry::{Damaged, IntGauge, OkOrReport as _, read_text_or_report};
 
 /// Name of the file in the folder of this daemon. It contains the time and the size of the backup.

@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::{millis, until_next_tick};
-use wk_base::disk::DiskSpace;
-use wk_base::error::error_chain;
 use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, STORAGE_STALL_TIMEOUT};
 use wk_cluster_control::sync_times::SyncTimes;
 use wk_cluster_state::cluster::{ClusterLayout, ClusterState};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::flush::blocking_flush;
 use wk_cluster_state::group::group_kind_name;
-use wk_node::shortage::Shortage;
+use wk_os::clock::{millis, until_next_tick};
+use wk_os::disk::DiskSpace;
+use wk_os::error::error_chain;
 use wk_proto::{Reason, reasons};
 use wk_raft::{Group, Groups};
 use wk_store::limits::FLUSH_THRESHOLD_BYTES;
 use wk_store::{DataDb, LogWriter, RaftDb, WriterStats, abort_process};
 use wk_telemetry::{IntCounter, IntGauge};
+use wk_topology::shortage::Shortage;
 use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
 use crate::dispatch::Dispatcher;

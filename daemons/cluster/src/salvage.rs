@@ -13,12 +13,12 @@ use std::process::ExitCode;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_backup::{LostFile, SalvageReport};
-use wk_base::clock::unix_ms;
-use wk_base::error::error_chain;
 use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
 use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_cluster_state::messages::newest_id::scan_newest_id;
+use wk_os::clock::unix_ms;
+use wk_os::error::error_chain;
 use wk_raft::{MachineError, OnGap, ReplicaError};
 use wk_store::{Damage, DataDb, Database, OpenError, Options, RaftDb, StoreError, holds_data, salvage};
 use wk_types::NodeId;
@@ -176,7 +176,7 @@ pub(crate) fn salvage_in_place(folder: &Path, options: &Options) -> Result<(), S
     fs::create_dir_all(folder)?;
     fs::rename(folder, &old)?;
     fs::rename(&new, folder)?;
-    wk_base::file::sync_folder(folder.parent().unwrap_or(folder))?;
+    wk_os::file::sync_folder(folder.parent().unwrap_or(folder))?;
     Ok(fs::remove_dir_all(old)?)
 }
 

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use wk_base::clock::{unix_ms, until_next_tick};
 use wk_cluster_peer::IdentityError;
 use wk_cluster_peer::join::JoinError;
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_table_host::TableServer;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
+use wk_os::clock::{unix_ms, until_next_tick};
 use wk_raft::Groups;
 use wk_rpc::NodeTableWatch;
 use wk_rpc::table::{NODE_SOCKET, Table};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use wk_base::clock::millis;
 use wk_config::{Network, OnSendTimeout, ParseNetworkError, Reactor};
+use wk_os::clock::millis;
 use wk_types::visitors::Visitors;
 use wk_types::{Incarnation, JsonDialect, NodeId};
 use wk_wire::detect::ProxyMode;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tonic::{Request, Response, Status};
-use wk_base::clock::monotonic_ms;
+use wk_os::clock::monotonic_ms;
 use wk_proto::cluster::v1::Code;
 use wk_proto::gateway::v1::gateway_admin_server::GatewayAdmin;
 use wk_proto::gateway::v1::{Connection, ConnectionsReply, ConnectionsRequest, SortBy, Traffic};

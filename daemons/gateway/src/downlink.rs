@@ -68,7 +68,7 @@ impl Handler for Downlink {
             peer.settle(item.position);
             (item.kind, item.body)
         };
-        self.hubs.deliver(wk_base::clock::monotonic_ms(), peer.addr(), items.into_iter().map(settle));
+        self.hubs.deliver(wk_os::clock::monotonic_ms(), peer.addr(), items.into_iter().map(settle));
     }
 
     /// Only push workers are slowed down. Other workers send small responses, and their number is limited by the

@@ -6,11 +6,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wk_base::clock::millis;
 use wk_config::OnSendTimeout;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::PoisonedItem;
 use wk_link::{Attempt, Kind, RetainUntil};
+use wk_os::clock::millis;
 use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};

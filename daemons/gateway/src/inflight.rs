@@ -12,9 +12,9 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 
 use bytes::Bytes;
-use wk_base::clock::millis;
 use wk_link::item::{self, Body as _, Encoder, Sendack};
 use wk_link::sender::Ticket;
+use wk_os::clock::millis;
 use wk_proto::gateway::v1 as pb;
 use wk_telemetry::report_broken_invariant;
 use wk_types::hash::{hash_payload, mix};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 use wk_types::limits::{FRAME_BODY_BYTES_MAX, IO_URING_LOCKED_BYTES_MAX, REACTOR_BUFFER_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 

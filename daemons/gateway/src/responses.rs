@@ -102,7 +102,7 @@ pub fn append_suback(out: &mut Vec<u8>, protocol: ClientProtocol<Version>, id: O
 
 /// Appends the EVENT that tells a client that it will get updates of edited messages.
 pub fn append_edits_ready(out: &mut Vec<u8>, protocol: ClientProtocol<Version>) {
-    let timestamp = wk_base::clock::unix_ms();
+    let timestamp = wk_os::clock::unix_ms();
     let event = Event { id: "message_updates", kind: "message_updates.ready", timestamp, data: br#"{"enabled":true}"# };
     match protocol {
         ClientProtocol::JsonRpc { dialect, .. } => notices::event(out, &event, dialect.into()),

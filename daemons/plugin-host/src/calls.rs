@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::{Reason, reasons};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 /// Number of recent calls over which the failure rate is measured.
 const WINDOW_CALLS: u32 = 20;

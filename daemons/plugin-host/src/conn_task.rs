@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::LogRateLimiter;
 

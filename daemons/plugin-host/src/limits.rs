@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
-use wk_base::memory::ScaledLimit;
+use wk_os::backoff::Backoff;
+use wk_os::memory::ScaledLimit;
 
 /// Maximum total size of the frames that are queued for one plugin. Further frames are refused. Unit: bytes.
 pub(crate) const OUTBOX_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(8 << 20);

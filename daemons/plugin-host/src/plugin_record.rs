@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use wk_files::Lock;
+use wk_protected_files::Lock;
 use wk_proto::wkplugin as plugin_pb;
 
 use crate::limits::PLUGIN_NO_BYTES_MAX;
@@ -113,7 +113,7 @@ pub(crate) fn plugin_no_error(plugin_no: &str) -> Option<&'static str> {
 }
 
 fn read_record(path: &std::path::Path) -> io::Result<PluginRecord> {
-    let text = wk_files::read(path)?.unwrap_or_default();
+    let text = wk_protected_files::read(path)?.unwrap_or_default();
     Ok(serde_json::from_slice(&text)?)
 }
 
@@ -160,7 +160,7 @@ impl RecordStore {
 
     /// Replaces a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, record: &PluginRecord) -> io::Result<()> {
-        wk_files::replace(&self.path(&record.no), serde_json::to_vec_pretty(record)?)
+        wk_protected_files::replace(&self.path(&record.no), serde_json::to_vec_pretty(record)?)
     }
 
     /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_link::item::{Body as _, OfflineNotice};
+use wk_os::clock::{unix_ms, unix_ms_u64};
 use wk_proto::wkplugin as plugin_pb;
 use wk_telemetry::{Damaged, LogRateLimiter, OkOrReport as _};
 

@@ -5,7 +5,7 @@
 //! before the first message, and no other index has consumed the journal since. [`Row::IndexOwner`] names that index.
 
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::search_plugin::{PLUGIN_NO, Row};
 use wk_rpc::CallError;

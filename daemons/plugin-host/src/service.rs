@@ -76,7 +76,7 @@ fn replicated_files(context: &Context) -> ReplicatedFiles {
         folder,
         node,
         append_only: &[],
-        protected: wk_files::PLUGIN_HOST,
+        protected: wk_protected_files::PLUGIN_HOST,
         charts_file: "",
         delete_extraneous: true,
     }

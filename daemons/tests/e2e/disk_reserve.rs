@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use wk_base::disk::DiskSpace;
+use wk_os::disk::DiskSpace;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::{Node, NodeOptions};

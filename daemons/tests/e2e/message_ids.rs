@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;

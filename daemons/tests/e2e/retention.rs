@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::client::{CLIENT_TIMESTAMP, Client, Login};
 use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_types::Reason;

@@ -1,6 +1,6 @@
 //! Monotonic and wall clock. The event loop of each pool reads them and passes the time to the decisions.
 
-use wk_base::clock::{monotonic_ms, unix_ms};
+use wk_os::clock::{monotonic_ms, unix_ms};
 
 use crate::types::Now;
 

@@ -1,7 +1,7 @@
 //! Converts the configuration into the rules of each pool.
 
-use wk_base::clock::millis;
 use wk_config::{Config, Secret};
+use wk_os::clock::millis;
 use wk_token::UserTokenKeys;
 
 use crate::channel;

@@ -10,9 +10,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::until_next_tick;
 use wk_link::sender::{LostItem, PoisonedItem};
 use wk_link::{Delivery, Kind, PeerEvent, RefusedItem};
+use wk_os::clock::until_next_tick;
 use wk_rpc::{EpochAcker, NodeTableWatch, Table};
 use wk_telemetry::IntCounter;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
-use wk_base::memory::ScaledLimit;
+use wk_os::backoff::Backoff;
+use wk_os::memory::ScaledLimit;
 use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 
 /// Maximum number of cached rows of each kind (info, device, visitor) in a user worker.

@@ -417,7 +417,7 @@ impl WorkerContext {
         let state = Arc::new(PoolState::default());
         let (crash_record, last_exit) = self.open_crash_record(instance);
         let policy = config::retry_policy(&self.config);
-        let first_scan_ms = wk_base::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
+        let first_scan_ms = wk_os::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
         let notices = self.start_notices(instance, MSG_OFFLINE, &inbox);
         let context_clone = self.clone();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::ArgPredicate;
 use clap::{Parser, Subcommand};
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_proto::supervisor::v1 as pb;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs, SalvageArgs, VerifyArgs};

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
 use std::path::Path;
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::supervisor::v1 as pb;
 
 use crate::names;

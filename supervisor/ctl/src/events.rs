@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use futures_util::{Stream, TryStreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
-use wk_base::clock::unix_ms_u64;
+use wk_os::clock::unix_ms_u64;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
-use wk_base::clock::unix_ms_u64;
+use wk_os::clock::unix_ms_u64;
 use wk_proto::api::v1::import_client::ImportClient;
 use wk_proto::api::v1::{self as pb, ImportPhase, ImportState};
 use wk_types::{Daemon, Exit};

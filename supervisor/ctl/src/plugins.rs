@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;

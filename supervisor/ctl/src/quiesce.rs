@@ -2,7 +2,7 @@
 
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tonic::transport::Channel;
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::lifecycle::v1::{InFlightRequest, QuiesceRequest};
 use wk_types::{Daemon, InstanceName};

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use wk_backup::{BackupPart, CheckResult, Damage, FileEntry, Manifest, RestoreMarker};
-use wk_base::clock::unix_ms_u64;
-use wk_base::disk::DiskSpace;
 use wk_config::Env;
+use wk_os::clock::unix_ms_u64;
+use wk_os::disk::DiskSpace;
 use wk_types::{Exit, features};
 
 use crate::backup::progress::ProgressPrinter;

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use clap::CommandFactory;
-use wk_base::clock::millis;
 use wk_config::Env;
+use wk_os::clock::millis;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 

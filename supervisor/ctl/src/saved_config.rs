@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_config::{Config, Env};
+use wk_os::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_types::hash::fnv1a64;
 
 use crate::config_loading::ConfigSource;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use wk_base::clock::unix_ms_u64;
 use wk_config::Env;
+use wk_os::clock::unix_ms_u64;
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;

@@ -9,8 +9,8 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use wk_base::clock::monotonic_us;
 use wk_config::Env;
+use wk_os::clock::monotonic_us;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, Pool};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
-use wk_base::clock::{millis, unix_ms_u64};
+use wk_os::clock::{millis, unix_ms_u64};
 
 const FORMAT_ERROR: &str = "expected an age (2h), a date (2026-05-01) or a time (2026-05-01 08:00, \
     2026-05-01T08:00:00Z); the default time zone is that of this machine";

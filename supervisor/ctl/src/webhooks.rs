@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use tonic::{Code as GrpcCode, Response, Status};
-use wk_base::clock::unix_ms_u64;
+use wk_os::clock::unix_ms_u64;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_client::WebhooksClient;
 use wk_proto::cluster::v1::{self as cluster, Code};

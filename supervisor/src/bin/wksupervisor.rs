@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation::UNIT_DIRS;
 use wk_ctl::paint::Paint;
 use wk_ctl::{GraphFormat, graph, report};
+use wk_os::error::error_chain;
 use wk_supervisor::config::ConfigSource;
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};

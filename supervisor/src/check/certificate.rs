@@ -27,7 +27,7 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         Ok(cert_pair) => cert_pair,
         Err(err) => return vec![error(SUBJECT, err.to_string(), err.advice())],
     };
-    let mut findings = vec![match cert_pair.problem(wk_base::clock::unix_s()) {
+    let mut findings = vec![match cert_pair.problem(wk_os::clock::unix_s()) {
         None => passed(SUBJECT, format!("valid until {}", cert_pair.expiry_date())),
         Some(problem) if problem.is_serving => warning(SUBJECT, problem.text, problem.advice),
         Some(problem) => error(SUBJECT, problem.text, problem.advice),
@@ -153,7 +153,7 @@ mod tests {
         assert!(wrong_name[1].level == Level::Warning, "{wrong_name:?}");
         assert!(wrong_name[1].text.contains("im.example.com,"), "{wrong_name:?}");
         let day_s = 24 * 3600;
-        let now_s = wk_base::clock::unix_s();
+        let now_s = wk_os::clock::unix_s();
         for (days, level, word) in [
             ([-80_i64, 10], Level::Warning, "expires on"),
             ([-90, -1], Level::Error, "expired on"),

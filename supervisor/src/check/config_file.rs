@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env};
 use wk_ctl::config_loading::EnvFileProblem;
+use wk_os::error::error_chain;
 
 use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};

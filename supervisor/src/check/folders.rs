@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use wk_backup::RestoreMarker;
-use wk_base::disk::DiskSpace;
 use wk_config::Env;
+use wk_os::disk::DiskSpace;
 
 use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use wk_base::memory::{FULL_LIMITS_BYTES, NODE_BYTES_MIN};
 use wk_config::DaemonPolicy;
+use wk_os::memory::{FULL_LIMITS_BYTES, NODE_BYTES_MIN};
 
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::RunAs;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Gid, Group, User};
 use rustix::fs::Access;
-use wk_base::memory;
 use wk_config::Env;
 use wk_ctl::installation::Unit;
+use wk_os::memory;
 
 use crate::config::ConfigSource;
 

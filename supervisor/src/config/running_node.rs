@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use wk_base::error::error_chain;
 use wk_config::{Env, LoadedConfig};
 use wk_ctl::config_loading::is_usable_base;
+use wk_os::error::error_chain;
 use wk_types::Daemon;
 
 use super::{Config, ConfigSource, LoadError, PublicAddr, opened_addrs};

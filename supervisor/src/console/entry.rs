@@ -46,7 +46,7 @@ impl<'a> Entry<'a> {
 
 /// Time since 1970.
 pub(super) fn now() -> Duration {
-    Duration::from_millis(wk_base::clock::unix_ms_u64())
+    Duration::from_millis(wk_os::clock::unix_ms_u64())
 }
 
 /// Adds `logger` to a log line in JSON, and leaves the rest as it is. `None`: the line is not a log entry in JSON.

@@ -13,8 +13,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tower::{Service, ServiceExt as _};
-use wk_base::error::error_chain;
 use wk_ctl::daemon_sockets::SOCKET_HEADER;
+use wk_os::error::error_chain;
 use wk_proto::supervisor::v1 as pb;
 
 use super::peer::ResponseFuture;
@@ -69,7 +69,7 @@ impl Forwarder {
         if is_new {
             let text = format!("forwarded the call {}", call_name(path));
             let event = new_event(Some(peer), "command", EventCause::Command, text, pb::EventDetails::default());
-            self.events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
+            self.events.push(pb::Event { wall_ms: wk_os::clock::unix_ms(), ..event });
         }
     }
 

@@ -164,7 +164,7 @@ impl<S> AuthGuard<S> {
         tracing::warn!(actor, text = reason.text, "call refused");
         let details = pb::EventDetails { reason: reason.to_field(), ..Default::default() };
         let event = new_event(Some(peer), "denied", EventCause::Denied, reason.to_string(), details);
-        self.events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
+        self.events.push(pb::Event { wall_ms: wk_os::clock::unix_ms(), ..event });
         Some(reason.into_status(tonic::Code::PermissionDenied))
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tonic::Response;
-use wk_base::clock::millis;
 use wk_ctl::event_format::state_name;
 use wk_ctl::names;
+use wk_os::clock::millis;
 use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use wk_base::clock::millis;
-use wk_base::error::error_chain;
 use wk_config::Effect;
+use wk_os::clock::millis;
+use wk_os::error::error_chain;
 use wk_proto::lifecycle::v1::SetLogFilterRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::reasons;
@@ -179,7 +179,7 @@ pub(super) async fn set_log_level(
         text = format!("{text}; {}", details.result);
     }
     let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text.clone(), details);
-    events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
+    events.push(pb::Event { wall_ms: wk_os::clock::unix_ms(), ..event });
     Ok(text)
 }
 

@@ -61,7 +61,7 @@ pub(super) async fn stream_events(
                 let text = format!("lagged({lagged}): this reader was too slow");
                 let marker = pb::Event {
                     kind: "lagged".into(),
-                    wall_ms: wk_base::clock::unix_ms(),
+                    wall_ms: wk_os::clock::unix_ms(),
                     lagged,
                     text,
                     ..Default::default()

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use wk_base::error::error_chain;
 use wk_config::BackoffPolicy;
 use wk_ctl::log_files::LogPosition;
+use wk_os::error::error_chain;
 use wk_proto::reasons;
 use wk_proto::supervisor::v1 as pb;
 use wk_telemetry::report_broken_invariant;

@@ -17,7 +17,7 @@ use socket2::{Domain, SockAddr, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
-use wk_base::file::ignore_not_found;
+use wk_os::file::ignore_not_found;
 
 use crate::config::Config;
 use crate::engine::Command;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 use wk_telemetry::report_broken_invariant;
 use wk_types::Exit;
 

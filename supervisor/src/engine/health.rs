@@ -13,9 +13,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use wk_config::LivenessPolicy;
-use wk_node::probe::{CHECK_TIMEOUT, CpuWatch, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_rpc::dial::DialOptions;
 use wk_rpc::serve::INSTANCE_HEADER;
+use wk_topology::probe::{CHECK_TIMEOUT, CpuWatch, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_types::Daemon;
 
 use crate::engine::ProcessEventSender;

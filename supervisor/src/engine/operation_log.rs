@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
-use wk_base::clock::{micros, millis};
+use wk_os::clock::{micros, millis};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use wk_base::error::error_chain;
 use wk_config::Effect;
+use wk_os::error::error_chain;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::{Reason, reasons};
 use wk_types::{Daemon, Exit, InstanceName, Pool};

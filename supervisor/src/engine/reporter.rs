@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
-use wk_base::clock::micros;
 use wk_ctl::event_format::KIND_CRASH_LOOP;
+use wk_os::clock::micros;
 use wk_proto::Reason;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
@@ -56,7 +56,7 @@ impl Reporter {
     /// Adds the time to an event and sends it. If the queue is full, the event is dropped and counted.
     pub(super) fn send_event(&self, event: pb::Event) {
         let mono_us = micros(self.clock_origin.elapsed());
-        let event = pb::Event { wall_ms: wk_base::clock::unix_ms(), mono_us, ..event };
+        let event = pb::Event { wall_ms: wk_os::clock::unix_ms(), mono_us, ..event };
         if self.events.try_send(event).is_err() {
             self.counters.events_dropped.inc();
         }

@@ -5,10 +5,10 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Instant;
 
-use wk_base::clock::monotonic_us;
-use wk_base::error::error_chain;
 use wk_ctl::marker::EnvMarker;
 use wk_ctl::saved_config::SavedConfig;
+use wk_os::clock::monotonic_us;
+use wk_os::error::error_chain;
 
 use super::children::Children;
 use super::ports::Ports;

@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use wk_base::file::ignore_not_found;
 use wk_config::Env;
+use wk_os::file::ignore_not_found;
 
 use crate::config::Config;
 

@@ -77,7 +77,7 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
 fn read_sample(pid: u32) -> Sample {
     let limit = proc::process(pid).and_then(|process| Some(process.limits().ok()?.max_open_files.soft_limit));
     let fds_max = if let Some(LimitValue::Value(max)) = limit { max } else { 0 };
-    let memory_max = wk_base::memory::cgroup_limit(pid).unwrap_or(0);
+    let memory_max = wk_os::memory::cgroup_limit(pid).unwrap_or(0);
     Sample { usage: read_usage(pid), fds_max, memory_max }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use wk_base::file;
+use wk_os::file;
 
 use crate::limits::START_HISTORY_MAX;
 use crate::process_table::timing::StartTiming;

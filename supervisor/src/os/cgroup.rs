@@ -9,8 +9,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use wk_base::file::ignore_not_found;
 use wk_config::DaemonPolicy;
+use wk_os::file::ignore_not_found;
 use wk_types::InstanceName;
 
 use crate::limits::CGROUP_EMPTY_TIMEOUT;

@@ -1,8 +1,8 @@
 //! Tracks which slots own the *buckets* of a pool, the partitions of its work. `slots` is the wanted number of owners,
-//! and the *owner count* is the published number. [`wk_node::assignment`] decides when that count changes. This file
+//! and the *owner count* is the published number. [`wk_topology::assignment`] decides when that count changes. This file
 //! tells that module which daemons have acknowledged the current *epoch* (version) of the node table.
 
-use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
+use wk_topology::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
 use wk_types::{Daemon, InstanceName};
 
 use super::backoff::Time;
@@ -82,7 +82,7 @@ impl BucketOwners {
     pub(super) fn unacked_instances(&self, instances: &Instances) -> impl Iterator<Item = InstanceName> {
         instances
             .iter()
-            .filter(|i| wk_node::dependencies::has_worker_links(i.name.daemon))
+            .filter(|i| wk_topology::dependencies::has_worker_links(i.name.daemon))
             .filter(|i| i.process.as_ref().is_some_and(|p| p.acked_epoch < self.epoch))
             .map(|i| i.name)
     }

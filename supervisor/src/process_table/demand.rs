@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use wk_node::activation;
-use wk_node::assignment::DesiredSlots;
+use wk_topology::activation;
+use wk_topology::assignment::DesiredSlots;
 use wk_types::{Daemon, InstanceName};
 
 use super::Instance;

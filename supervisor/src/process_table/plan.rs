@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 use wk_proto::supervisor::v1::{PlanReply, PlanStep};
 use wk_types::{Daemon, InstanceName};
 

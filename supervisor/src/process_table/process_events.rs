@@ -151,6 +151,6 @@ fn shorten_abort_grace(now: Time, instance: &mut Instance) {
         && let Some(termination) = &mut process.termination
         && termination.step == TerminationStep::Abort
     {
-        termination.deadline = termination.deadline.min(now + wk_node::probe::ABORT_GRACE);
+        termination.deadline = termination.deadline.min(now + wk_topology::probe::ABORT_GRACE);
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use wk_ctl::event_format::{ON_HOLD_REASON, state_name};
-use wk_node::table::TableHeader;
 use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::node::v1 as node;
 use wk_proto::{Reason, reasons};
+use wk_topology::table::TableHeader;
 use wk_types::InstanceName;
 
 use super::backoff::Time;
@@ -400,7 +400,7 @@ impl Viewer<'_> {
         let pools = self.demand.spec.daemons.keys().flat_map(|host| {
             self.demand.spec.daemons_in_process(*host).map(|daemon| {
                 let (next_slots, migrating) = self.demand.owners.move_target(daemon);
-                wk_node::table::PoolAssignment {
+                wk_topology::table::PoolAssignment {
                     daemon,
                     slots: (0..self.demand.owners.owner_count(daemon)).collect(),
                     next_slots: (0..next_slots).collect(),
@@ -414,7 +414,7 @@ impl Viewer<'_> {
             accepts_clients: self.accepts_clients,
             quiescing: self.demand.ops.is_quiescing(),
         };
-        wk_node::table::build(table_header, rows, pools)
+        wk_topology::table::build(table_header, rows, pools)
     }
 
     /// Checks that each state other than Ready has a reason.

@@ -13,8 +13,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use wk_base::clock::monotonic_us;
 use wk_config::Env;
+use wk_os::clock::monotonic_us;
 
 use messages::NotifyState;
 pub use passed_fds::PassedFds;

@@ -81,7 +81,7 @@ pub(super) fn stop_node(
         let text = format!("stopped the daemons that had no supervisor; lost {lost}");
         let details = pb::EventDetails { code: Some(0), ..Default::default() };
         let event = new_event(None, "supervisor", EventCause::Stop, text, details);
-        EventHub::open(logs_dir, Arc::default()).push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
+        EventHub::open(logs_dir, Arc::default()).push(pb::Event { wall_ms: wk_os::clock::unix_ms(), ..event });
     }
     NodeDirs::clear_runtime_dir(dir)?;
     Ok(terminated)

@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use wk_base::file::{self, MODE_DEFAULT};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::Daemon;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use wk_base::clock::monotonic_us;
-use wk_node::tunnel_socket;
+use wk_os::clock::monotonic_us;
+use wk_topology::tunnel_socket;
 use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;

@@ -10,9 +10,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use wk_base::clock::boot_id;
-use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_ctl::marker::EnvMarker;
+use wk_os::clock::boot_id;
+use wk_os::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
 use wk_types::hash::fnv1a64;

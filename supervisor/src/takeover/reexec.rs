@@ -19,10 +19,10 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{SigSet, Signal};
 use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
-use wk_base::clock::boot_id;
 use wk_config::Env;
 use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::env_files_of_this_process;
+use wk_os::clock::boot_id;
 
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::os::sys;

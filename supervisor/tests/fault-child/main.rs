@@ -291,7 +291,7 @@ impl Admin for FaultDaemon {
         if let Some(clients) = self.fault_value("clients") {
             text += &format!(
                 "app_conn_count_total {clients}\nwk_gateway_send_packets_total {}\n",
-                wk_base::clock::monotonic_us()
+                wk_os::clock::monotonic_us()
             );
         }
         Ok(Response::new(pb::MetricsReply { text }))

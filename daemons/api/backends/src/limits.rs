@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 
 /// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an
 /// operator has tested it. A single bad event cannot trigger this, because fewer requests are needed to halve its batch

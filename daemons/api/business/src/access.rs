@@ -2,7 +2,7 @@
 //! the assistant. Each request reads the rows again, so a new token, a ban or a change of members applies at once.
 
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_rpc::CallError;

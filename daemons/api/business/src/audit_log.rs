@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::Reason;
 use wk_telemetry::Damaged;
 
@@ -66,7 +66,7 @@ fn append(path: &Path, line: &[u8]) -> io::Result<()> {
         Err(err) if err.kind() != io::ErrorKind::AlreadyExists => return Err(err),
         _ => {}
     }
-    let lock = wk_files::Lock::acquire(path)?;
+    let lock = wk_protected_files::Lock::acquire(path)?;
     let (mut file, size) = open_for_append(path)?;
     file.write_all(line)?;
     if size.saturating_add(line.len() as u64) < AUDIT_LOG_BYTES_MAX { Ok(()) } else { lock.rename(&rotated_path(path)) }

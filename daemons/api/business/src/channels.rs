@@ -8,7 +8,7 @@ mod batched_writes;
 mod members;
 
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_telemetry::OkOrReport as _;

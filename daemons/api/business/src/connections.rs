@@ -1,6 +1,6 @@
 //! Lists and closes single client connections (`docs/reference/http.md` §9).
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::gateway::v1 as pb;
 use wk_proto::worker::v1::KickRequest;
 use wk_types::{ConnId, NodeId};

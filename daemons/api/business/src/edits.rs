@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use wk_base::clock::unix_ms;
 use wk_link::item::{EditNotice, Receivers};
 use wk_link::record::StoredMessage;
+use wk_message_text::{RECALL_TYPE, is_recall};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::MessageChange;
 use wk_rpc::CallError;
 use wk_types::features::{LEVEL_EDITS, LEVEL_MESSAGE_CHANGES};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, MessageId, MessageSeq};
-use wk_words::{RECALL_TYPE, is_recall};
 
 use crate::access::to_unavailable;
 use crate::channel_log::{ChannelView, decode_messages, resolve_channel_strict, set_channel_id};

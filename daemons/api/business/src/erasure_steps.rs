@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use wk_base::clock::unix_ms;
 use wk_link::record::StoredMessage;
+use wk_os::clock::unix_ms;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::reasons;
 use wk_types::features::LEVEL_RETENTION;
 use wk_types::limits::SEND_DEADLINE;
@@ -355,11 +355,11 @@ fn try_lock_folder(folder: &Path) -> io::Result<File> {
 }
 
 fn read_record(path: &Path) -> io::Result<Option<ErasureRecord>> {
-    wk_files::read(path)?.map(|bytes| state_file::parse(&bytes)).transpose()
+    wk_protected_files::read(path)?.map(|bytes| state_file::parse(&bytes)).transpose()
 }
 
 fn write_record(path: &Path, record: &ErasureRecord) -> io::Result<()> {
-    wk_files::replace(path, serde_json::to_vec(record)?)
+    wk_protected_files::replace(path, serde_json::to_vec(record)?)
 }
 
 #[cfg(test)]

@@ -149,7 +149,7 @@ const DATA_DAMAGED: &str = "服务器存储的数据已损坏！ Stored data on 
 ///
 /// COMPAT: backends get 400, unless data are damaged. Clients get 503, because their SDKs retry only after this status.
 pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
-    tracing::warn!(err = wk_base::error::error_chain(err), "request failed");
+    tracing::warn!(err = wk_os::error::error_chain(err), "request failed");
     let text = match err.code() {
         Some(Code::DiskFull) => DISK_FULL,
         Some(Code::Damaged) => DATA_DAMAGED,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 
 /// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in
 /// base64.

@@ -279,7 +279,7 @@ impl Node for LiveNode {
         if self.links.is_congested() {
             return Err(NodeError::Congested);
         }
-        let admitted_ms = wk_base::clock::monotonic_ms();
+        let admitted_ms = wk_os::clock::monotonic_ms();
         if !self.admission.admit(ChannelSend::decode(&body).map_or("", |send| send.message.from_uid), admitted_ms) {
             return Err(NodeError::Overloaded);
         }

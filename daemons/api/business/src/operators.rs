@@ -20,11 +20,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use tokio::sync::Semaphore;
-use wk_base::clock::unix_s;
 use wk_config::Secret;
-use wk_node::password::{self, PasswordFile};
+use wk_os::clock::unix_s;
 use wk_proto::reasons;
 use wk_telemetry::LogRateLimiter;
+use wk_topology::password::{self, PasswordFile};
 
 use crate::audit_actions::Action;
 use crate::audit_log::{AuditLog, DescribeAction};
@@ -383,7 +383,7 @@ fn random_secret() -> io::Result<String> {
 /// them creates it.
 fn load_or_create_secret(folder: &Path) -> io::Result<String> {
     let path = folder.join(SECRET_FILE);
-    let file = wk_files::Lock::acquire(&path)?;
+    let file = wk_protected_files::Lock::acquire(&path)?;
     if let Some(secret) = file.inspect()?.into_content()? {
         return String::from_utf8(secret).map_err(io::Error::other);
     }

@@ -10,7 +10,7 @@ use std::future::Future;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status as GrpcStatus};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;

@@ -3,7 +3,7 @@
 
 use futures_util::future::try_join_all;
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{KickRequest, OnlineConn};
 use wk_telemetry::OkOrReport as _;

@@ -1,7 +1,7 @@
 //! Deletes messages, and sets limits for their age, number and size (`http.md` §7, `retention.md`).
 
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_telemetry::OkOrReport as _;

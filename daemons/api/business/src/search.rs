@@ -12,12 +12,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wk_message_text::Words;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_types::ChannelKey;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::sync_filter::user_facing_id;
-use wk_words::Words;
 
 use crate::access::{is_receiver_of, to_unavailable};
 use crate::channel_log::{ChannelView, decode_messages};

@@ -393,7 +393,7 @@ fn encode(outgoing: &OutgoingMessage, message_id: MessageId, receivers: &[String
     let (count, list) = Receivers::encode_list(receivers.iter().map(String::as_str));
     let item = ChannelSend {
         conn: ConnId::NONE,
-        accepted_ms: wk_base::clock::monotonic_ms(),
+        accepted_ms: wk_os::clock::monotonic_ms(),
         system_device: true,
         channel_type: outgoing.channel.kind,
         channel_id: &outgoing.channel.id,

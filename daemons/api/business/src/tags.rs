@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use wk_base::clock::millis_i64;
+use wk_os::clock::millis_i64;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as pb;
 use wk_types::channel::{Recipients, recipients, strip_cmd_suffix};

@@ -9,7 +9,7 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
 use parking_lot::Mutex;
-use wk_base::file::{AtomicFile, MODE_PRIVATE};
+use wk_os::file::{AtomicFile, MODE_PRIVATE};
 use wk_types::hash::hash_payload;
 
 const RECORD_BYTES: usize = 16;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::api::v1::ImportPhase;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Kinds, MergeMode};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 /// Parallel requests of an import to the old server, unless the operator sets another number.
 pub const IMPORT_CONCURRENCY: usize = 8;

@@ -1,7 +1,7 @@
 //! Imports the messages of channels. Messages keep their sequences, ids and times. An interrupted import of a channel
 //! continues after the newest message that is stored here.
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::search_plugin;
 use wk_types::ChannelType;

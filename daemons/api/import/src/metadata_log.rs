@@ -208,7 +208,7 @@ impl LogPositions {
 impl ImportRun {
     /// Reads the current positions of the logs. Slots or positions are empty if the old server does not return them.
     pub(super) async fn fetch_log_positions(&self) -> Result<(Vec<Slot>, LogPositions), ImportError> {
-        let at_ms = wk_base::clock::unix_ms() + self.source.clock_skew_ms();
+        let at_ms = wk_os::clock::unix_ms() + self.source.clock_skew_ms();
         let slots = self.fetch_slots().await?;
         let last_indexes: BTreeMap<u32, u64> = slots.iter().map(|slot| (slot.id, slot.log_index)).collect();
         let checksum = self.log_checksum(&slots, &last_indexes).await?;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use wk_base::clock::unix_ms_u64;
+use wk_os::clock::unix_ms_u64;
 use wk_proto::api::v1::{ImportEnd, ImportLeft, ImportPhase, ImportRow, ImportState};
 use wk_types::Exit;
 use wk_types::hash::hash_payload;

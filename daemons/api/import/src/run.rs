@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use wk_base::error::error_chain;
 use wk_config::Retention;
+use wk_os::error::error_chain;
 use wk_proto::api::v1::ImportPhase;
 use wk_types::Exit;
 use wk_types::hash::hash_payload;

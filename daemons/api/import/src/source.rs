@@ -264,7 +264,7 @@ impl Source {
                 if let Some(remote_time) =
                     remote_time.and_then(|remote_time| i64::try_from(remote_time.as_millis()).ok())
                 {
-                    *self.clock_skew_ms.lock() = remote_time - wk_base::clock::unix_ms();
+                    *self.clock_skew_ms.lock() = remote_time - wk_os::clock::unix_ms();
                 }
                 AttemptResult::Success(body)
             }

@@ -9,7 +9,7 @@ use futures_util::future::try_join;
 use prost::Message as _;
 use serde_json::json;
 use tokio::time::Instant;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, List, MergeMode};

@@ -30,10 +30,10 @@ use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::config::Config;
 use wk_business::infra::state_file;
 use wk_config::{AlertReceiver, Language};
+use wk_os::clock::{millis_i64, unix_ms};
 use wk_telemetry::IntCounter;
 
 use crate::lang::Lang;

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join;
 use parking_lot::Mutex;
-use wk_base::clock::{millis_i64, monotonic_ms, unix_ms};
-use wk_base::disk::DiskSpace;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::monitor::Monitor;
+use wk_os::clock::{millis_i64, monotonic_ms, unix_ms};
+use wk_os::disk::DiskSpace;
 use wk_proto::api::v1::ReportRequest;
 use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_proto::supervisor::v1::Event;

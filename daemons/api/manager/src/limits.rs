@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 /// Timeout of one query to Prometheus for a chart.
 pub const CHART_TIMEOUT: Duration = Duration::from_secs(10);

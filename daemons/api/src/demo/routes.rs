@@ -12,7 +12,6 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
 use wk_business::channel_log::resolve_channel_strict;
 use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
@@ -27,6 +26,7 @@ use wk_business::reactions::{self, ReactionChange};
 use wk_business::{access, conversations, history};
 use wk_manager::lang::Lang;
 use wk_manager::pages::context::RequestInfo;
+use wk_os::clock::unix_ms;
 use wk_types::ChannelType;
 use wk_types::demo::{NAMES, SESSION_DIGITS, make_id};
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use wk_base::file::{self, MODE_DEFAULT};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_telemetry::{Damaged, OkOrReport as _};
 
 use crate::limits::{

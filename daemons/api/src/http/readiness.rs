@@ -3,8 +3,8 @@
 use serde::Serialize;
 use tokio::sync::watch;
 use wk_business::node::diagnostics::ClusterProblem;
-use wk_node::dependencies::is_required;
 use wk_rpc::{RowState, Table};
+use wk_topology::dependencies::is_required;
 use wk_types::{Bucket, Daemon, ProcessAddr};
 
 /// State of the daemon for new requests.

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderValue};
 /// Address of the client, set by the forwarding node. A client cannot set it: the header is removed from its requests.
 pub(super) const CLIENT_ADDR_HEADER: HeaderName = HeaderName::from_static("wk-client");
 /// Id of the forwarding node, for the manager's pages.
-pub(crate) const NODE_ID_HEADER: HeaderName = HeaderName::from_static("wk-node");
+pub(crate) const NODE_ID_HEADER: HeaderName = HeaderName::from_static("wk-topology");
 /// `client_msg_no` to use if the message has none. It stays the same when the request is repeated.
 pub(super) const CLIENT_MSG_NO_HEADER: HeaderName = HeaderName::from_static("wk-number");
 /// Marks an answer: the request was not carried out, because this process ends.

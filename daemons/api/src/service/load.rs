@@ -2,9 +2,9 @@
 
 use tokio::time::sleep;
 use wk_admission::ShedStatus;
-use wk_base::clock::{monotonic_ms, until_next_tick};
 use wk_business::node::send_admission::SendAdmission;
 use wk_lifecycle::Context;
+use wk_os::clock::{monotonic_ms, until_next_tick};
 use wk_proto::reasons;
 use wk_telemetry::IntCounter;
 

@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use wk_base::clock::millis_i64;
 use wk_cluster_peer::PeerStatus;
+use wk_os::clock::millis_i64;
 use wk_types::NodeId;
 
 use crate::limits::{CLOCK_SAMPLE_TTL, CLOCK_SKEW_MS_MAX, RETENTION_SKEW_MS_MAX};

@@ -77,7 +77,7 @@ pub const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Like [`NO_WORKERS_TIMEOUT`], for a node that is still starting.
 pub const WORKERS_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The serving node steps down when it has had no api for this time. A node without workers is evicted as late.
-pub const NO_API_TIMEOUT: Duration = NO_WORKERS_TIMEOUT.saturating_add(wk_node::planner::EVICT_AFTER);
+pub const NO_API_TIMEOUT: Duration = NO_WORKERS_TIMEOUT.saturating_add(wk_topology::planner::EVICT_AFTER);
 /// The serving node steps down when another voter has reached more nodes for this time. A node that returns needs less
 /// time to connect to all others.
 pub const FEWER_LINKS_TIMEOUT: Duration = wk_cluster_peer::limits::FIRST_PEER_STATE_TIMEOUT;

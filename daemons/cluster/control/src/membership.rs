@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn old_replica_stays_until_the_new_one_votes() {
         let mut members = Members::distributed_for_test(5, &[1]);
-        let replicas = wk_node::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
+        let replicas = wk_topology::shard_map::MapChange::Replicas(vec![[1, 2, 4].map(NodeId).to_vec()]);
         assert!(members.apply(MemberChange::SetReplicationFactor(3)));
         assert!(members.change_map_for_test(replicas));
         let next = |group, voters, learners, matched| {
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn dead_node_that_should_vote_blocks_no_other_change() {
         let mut members = Members::distributed_for_test(7, &[1]);
-        let down = wk_node::shard_map::MapChange::Down { node: NodeId(5), successors: vec![NodeId(1)] };
+        let down = wk_topology::shard_map::MapChange::Down { node: NodeId(5), successors: vec![NodeId(1)] };
         assert!(members.change_map_for_test(down));
         let followers = [2, 3, 4].map(|id| (id, 1_000));
         let next = |voters, learners| next_step(&status(voters, learners, &followers), &members, NodeId(1));
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn next_owner_becomes_a_voter_while_another_voter_is_away() {
         let mut members = Members::distributed_for_test(6, &[1]);
-        assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Plan(vec![NodeId(6)])));
+        assert!(members.change_map_for_test(wk_topology::shard_map::MapChange::Plan(vec![NodeId(6)])));
         let next = |followers| next_step(&status(&[1, 2, 3, 4, 5], &[6], followers), &members, NodeId(1));
         let voters = [1, 2, 3, 4, 6].map(NodeId).to_vec();
         assert_eq!(next(&[(3, 1_000), (6, 1_000)]), Some(MembershipStep::SetVoters(voters)));

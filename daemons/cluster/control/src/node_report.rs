@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use wk_cluster_peer::fence::has_restarted;
 use wk_cluster_state::cluster::members::{Member, Members};
-use wk_node::planner::{Fitness, NodeReport};
 use wk_proto::peer::v1::State;
+use wk_topology::planner::{Fitness, NodeReport};
 use wk_types::NodeId;
 
 use crate::daemons::{has_working_workers, is_booting, runs_workers};

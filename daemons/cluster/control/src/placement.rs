@@ -9,7 +9,7 @@ use std::time::Instant;
 use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::cluster::members::{Member, MemberChange};
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
-use wk_node::planner::{ClusterView, Delays, NodeReport, Planner, best_mesh};
+use wk_topology::planner::{ClusterView, Delays, NodeReport, Planner, best_mesh};
 use wk_types::NodeId;
 use wk_types::features::LEVEL_DISTRIBUTED;
 

@@ -9,10 +9,10 @@ use wk_cluster_peer::limits::SUSPECT_AFTER;
 use wk_cluster_peer::processes::is_gateway;
 use wk_cluster_peer::{PeerStatus, RemoteProcessId};
 use wk_cluster_state::cluster::members::{Member, Members};
-use wk_node::tunnel_socket;
 use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::node::v1::{Instance, State as InstanceState, Table};
 use wk_proto::peer::v1::State;
+use wk_topology::tunnel_socket;
 use wk_types::{Daemon, Incarnation, InstanceName, NodeId, Pool};
 
 /// Table of processes, with the local sockets that lead to them.
@@ -251,7 +251,7 @@ mod tests {
         let before = build(&members);
         assert_eq!((listed(&before), before.table.applied_epoch), (vec![(2, 2), (3, 2)], 2));
         let successors = [1, 3, 3].map(NodeId).to_vec();
-        assert!(members.change_map_for_test(wk_node::shard_map::MapChange::Down { node: NodeId(2), successors }));
+        assert!(members.change_map_for_test(wk_topology::shard_map::MapChange::Down { node: NodeId(2), successors }));
         let after = build(&members);
         assert_eq!(
             (listed(&after), after.table.applied_epoch, after.table.epoch),

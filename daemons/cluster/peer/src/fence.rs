@@ -21,7 +21,7 @@ pub fn is_fenced(members: &Members, id: NodeId, state: Option<&State>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use wk_node::shard_map::MapChange;
+    use wk_topology::shard_map::MapChange;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
-use wk_base::file::{self, MODE_DEFAULT};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_types::NodeId;
 
 pub const LOCK_FILE: &str = "lock";

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
-use wk_base::clock::unix_ms;
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_config::HostPort;
+use wk_os::clock::unix_ms;
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 use wk_types::{NodeId, features};

@@ -11,7 +11,7 @@ pub(crate) fn process_problems(table: &Table) -> Vec<(String, Reason)> {
         return Vec::new();
     }
     let required =
-        Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_node::dependencies::is_required(*daemon));
+        Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_topology::dependencies::is_required(*daemon));
     let stopped = required
         .filter(|daemon| !is_running(table, *daemon))
         .map(|daemon| (daemon.to_string(), reasons::process_stopped(daemon.to_string())));

@@ -73,7 +73,7 @@ pub(crate) fn missing_states<'a>(
 
 #[cfg(test)]
 mod tests {
-    use wk_node::shard_map::MapChange;
+    use wk_topology::shard_map::MapChange;
 
     use super::*;
 

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use wk_base::clock::{millis, millis_i64};
 use wk_cluster_state::cluster::members::Members;
+use wk_os::clock::{millis, millis_i64};
 use wk_proto::Reason;
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;

@@ -5,7 +5,7 @@
 
 use futures_util::stream::{Stream, StreamExt as _, unfold};
 use tokio::sync::watch;
-use wk_base::clock::until_next_tick;
+use wk_os::clock::until_next_tick;
 
 use crate::append::AppendRequest;
 use crate::limits::COMMIT_NOTICE_INTERVAL;

@@ -17,7 +17,7 @@ use openraft::errors::{InitializeError, LinearizableReadError, RaftError};
 use openraft::{EntryPayload, Instant as _, RaftMetrics, ReadPolicy, ServerState};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use wk_base::error::error_chain;
+use wk_os::error::error_chain;
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
 

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use wk_base::error::error_chain;
+use wk_os::error::error_chain;
 use wk_store::{GroupRows, StagedSnapshot};
 
 use crate::adapter::{Position, new_snapshot};

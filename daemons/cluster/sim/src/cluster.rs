@@ -22,8 +22,8 @@ use wk_cluster_peer::{PeerTracker, ProcessDirectory};
 use wk_cluster_state::cluster::members::MemberChange;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_lifecycle::NodeLease;
-use wk_node::shard_map::MapChange;
 use wk_raft::GroupId;
+use wk_topology::shard_map::MapChange;
 use wk_types::{Incarnation, NodeId};
 
 use crate::raft::{LEASE, Payload};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use wk_cluster_state::cluster::members::{MemberChange, Members};
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
-use wk_node::shard_map::{MapChange, ShardMap};
 use wk_raft::GroupId;
+use wk_topology::shard_map::{MapChange, ShardMap};
 use wk_types::{NodeId, Pool};
 
 use crate::outcome::Violation;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use wk_cluster_state::cluster::members::Members;
 use wk_lifecycle::NodeLease;
-use wk_node::dependencies::dependencies;
 use wk_proto::cluster::v1::{AppliedTablesRequest, ClusterTable};
 use wk_proto::node::v1 as pb;
 use wk_raft::GroupId;
+use wk_topology::dependencies::dependencies;
 use wk_types::features::LEVEL_NEWEST;
 use wk_types::{Daemon, Incarnation, NodeId, Pool};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use wk_cluster_control::limits::VOTER_REPLACEMENT_DELAY;
-use wk_node::planner::{Delays, STABLE_AFTER};
+use wk_topology::planner::{Delays, STABLE_AFTER};
 use wk_types::{Daemon, NodeId};
 
 use crate::node::DAEMONS;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use wk_base::error::error_chain;
+use wk_os::error::error_chain;
 use wk_raft::OnGap;
 use wk_store::{Damage, DataDb, Database, GroupId, LogBackend, OpenError, Options};
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use wk_backup::FileEntry;
-use wk_base::file::{self, MODE_PRIVATE};
+use wk_os::file::{self, MODE_PRIVATE};
 use wk_store::{Damage, DataDb, Database, ZeroFillReader};
 
 use super::{BackupError, file_error};
@@ -70,7 +70,7 @@ impl ExtraFiles {
             files.extend(stat_file("config/wukongim.yaml".to_owned(), path.clone())?);
         }
         // The records of plugins are copied with a check, and get new checksums after a restore.
-        let is_other = |name: &str| !name.starts_with('.') && !wk_files::PLUGIN_HOST.protects(name);
+        let is_other = |name: &str| !name.starts_with('.') && !wk_protected_files::PLUGIN_HOST.protects(name);
         let host_files = list_folder("plugin-host", &self.data_dir.join("plugin-host"))?.into_iter();
         files.extend(host_files.filter(|file| file.entry.name.strip_prefix("plugin-host/").is_some_and(is_other)));
         if with_plugins {
@@ -96,14 +96,14 @@ pub(super) fn copy_protected_files(
 ) -> Result<(Vec<SourceFile>, Vec<String>), BackupError> {
     let mut copies = Vec::new();
     let mut damaged = Vec::new();
-    for folder in wk_files::FOLDERS {
+    for folder in wk_protected_files::FOLDERS {
         let source = data_dir.join(folder.name);
         // If the audit log is rotated in between, its entries appear twice, but none is missing.
         for name in folder.list(&source).map_err(file_error("read", &source))? {
             let path = source.join(&name);
             let name = format!("{}/{name}", folder.name);
-            let file = wk_files::inspect(&path).map_err(file_error("read", &path))?;
-            if let wk_files::State::Damaged(cause) = file.state {
+            let file = wk_protected_files::inspect(&path).map_err(file_error("read", &path))?;
+            if let wk_protected_files::State::Damaged(cause) = file.state {
                 if !rescue {
                     return Err(BackupError::DamagedProtectedFile { path, cause });
                 }
@@ -222,7 +222,7 @@ mod tests {
         for name in
             ["api/erased/a.json", "api/ledger", "api/ledger.1", "api/charts", "api/password", "plugin-host/a.json"]
         {
-            wk_files::replace(&data_dir.join(name), "before").unwrap();
+            wk_protected_files::replace(&data_dir.join(name), "before").unwrap();
         }
         let sources = copy_protected_files(&data_dir, &temp_dir, false).unwrap().0;
         fs::write(data_dir.join("api/erased/a.json"), "after the state").unwrap();

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use wk_base::disk::DiskSpace;
+use wk_os::disk::DiskSpace;
 use wk_proto::cluster::v1 as pb;
 
 /// Minimum size of a part. Unit: bytes.

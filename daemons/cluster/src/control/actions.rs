@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
-use wk_base::clock::until_next_tick;
 use wk_cluster_control::limits::FAILOVER_POLL_INTERVAL;
 use wk_cluster_control::{Action, MembershipStep};
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
 use wk_cluster_state::cluster::members::MemberChange;
 use wk_cluster_state::cluster::shard_map_codec;
 use wk_cluster_state::group::NODE_GROUP;
-use wk_node::shard_map::MapChange;
+use wk_os::clock::until_next_tick;
 use wk_raft::Groups;
+use wk_topology::shard_map::MapChange;
 
 use crate::limits::MEMBER_CHANGE_CONCURRENCY;
 

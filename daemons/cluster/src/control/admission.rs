@@ -9,13 +9,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use parking_lot::Mutex;
-use wk_base::clock::unix_ms;
 use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerLinks;
 use wk_cluster_peer::limits::CLUSTER_NODES_MAX;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
 use wk_cluster_state::cluster::state_machine::ClusterLayout;
 use wk_cluster_state::flush::blocking_flush;
+use wk_os::clock::unix_ms;
 use wk_proto::peer::v1 as pb;
 use wk_store::abort_process;
 use wk_types::{NodeId, features};

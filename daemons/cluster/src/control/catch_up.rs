@@ -125,7 +125,7 @@ fn group_views(reconciler: &Reconciler) -> Vec<GroupView> {
 #[cfg(test)]
 mod tests {
     use wk_cluster_state::cluster::members::{Member, MemberChange};
-    use wk_node::shard_map::MapChange;
+    use wk_topology::shard_map::MapChange;
 
     use super::*;
 

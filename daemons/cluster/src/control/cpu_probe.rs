@@ -1,8 +1,8 @@
 //! Measures how late the timers of the main thread run. See [`wk_cluster_peer::cpu_delay`].
 
 use tokio::time::{Instant, sleep_until};
-use wk_base::clock::{millis, until_next_tick};
 use wk_cluster_peer::limits::{CPU_RECOVERY_DELAY, CPU_SHORTAGE_DELAY, PEER_STATE_INTERVAL};
+use wk_os::clock::{millis, until_next_tick};
 
 use super::reconciler::Reconciler;
 

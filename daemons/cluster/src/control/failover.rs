@@ -11,8 +11,6 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::until_next_tick;
-use wk_base::error::error_chain;
 use wk_cluster_control::lease::ServingProof;
 use wk_cluster_control::limits::{FAILOVER_POLL_INTERVAL, MEMBER_CHANGE_TIMEOUT, RESTART_GRACE};
 use wk_cluster_control::liveness::{is_lost, is_stopping};
@@ -20,6 +18,8 @@ use wk_cluster_control::{FailoverController, HealthMonitor};
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
+use wk_os::clock::until_next_tick;
+use wk_os::error::error_chain;
 use wk_raft::{Group, GroupId};
 use wk_types::NodeId;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use wk_base::clock::{millis, unix_ms};
 use wk_cluster_control::replicas::report_members;
 use wk_cluster_state::cluster::state_machine::ClusterState;
 use wk_cluster_state::group::channel_group_id;
 use wk_cluster_state::messages::rows::len_u32;
+use wk_os::clock::{millis, unix_ms};
 use wk_proto::peer::v1 as pb;
 use wk_proto::reason::v1::NodeReasons;
 use wk_raft::Group;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::millis;
 use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::cluster::locks::encode_command;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::lock_command::Action;
 use wk_raft::Group;

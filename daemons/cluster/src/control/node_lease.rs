@@ -4,13 +4,13 @@
 use std::io;
 
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::{millis, monotonic_ms, until_next_tick};
 use wk_cluster_control::Observation;
 use wk_cluster_control::lease::{ExpiryCause, ExpiryDetector, Renewal, ServingProof, is_gateway_served, renewal};
 use wk_cluster_control::limits::{NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL};
 use wk_cluster_state::cluster::members::removed_message;
 use wk_lifecycle::{Context, NodeLease};
+use wk_os::clock::{millis, monotonic_ms, until_next_tick};
 use wk_telemetry::CounterVec;
 use wk_types::Incarnation;
 

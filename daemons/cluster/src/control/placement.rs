@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use wk_cluster_control::PlacementController;
-use wk_node::planner::Delays;
+use wk_topology::planner::Delays;
 
 use super::actions::{execute, next_round_delay};
 use super::reconciler::Reconciler;

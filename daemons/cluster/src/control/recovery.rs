@@ -2,12 +2,12 @@
 //! from them (`docs/internals/replication.md` §18).
 
 use tokio::task::spawn_blocking;
-use wk_base::clock::unix_ms;
-use wk_base::error::error_chain;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::group::{NODE_GROUP, channel_group_id, shard_of_group};
 use wk_cluster_state::messages::command::encode_record_recovery;
 use wk_cluster_state::messages::newest_id::scan_newest_id;
+use wk_os::clock::unix_ms;
+use wk_os::error::error_chain;
 use wk_proto::peer::v1::{RecoveryReply, RecoveryRequest, ReplicaPosition};
 use wk_types::NodeId;
 use wk_types::message_ids::time_ms;

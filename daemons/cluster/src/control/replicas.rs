@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::until_next_tick;
 use wk_cluster_control::limits::FOLLOWER_LAG_ENTRIES_MAX;
 use wk_cluster_control::replicas::ReplicaView;
 use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::group::channel_group_id;
+use wk_os::clock::until_next_tick;
 use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
@@ -55,7 +55,7 @@ impl Reconciler {
             let states = view.states();
             let changes = states.clone().map(|state| state.message_changes).fold(0, u64::wrapping_add);
             if std::mem::replace(&mut known_changes, changes) != changes {
-                shards.last_change().record_remote(wk_base::clock::unix_ms());
+                shards.last_change().record_remote(wk_os::clock::unix_ms());
             }
             shards.raise_content_epoch(states.map(|state| state.content_epoch).max().unwrap_or(0));
             tokio::time::sleep(until_next_tick(PEER_STATE_INTERVAL)).await;

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use wk_base::clock::unix_ms;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::command::{Edit, StreamEnd, encode_edit, encode_stream_end};
 use wk_cluster_state::messages::message_log::MessageLog;
@@ -10,6 +9,7 @@ use wk_cluster_state::messages::read::{channel_type, read_channel};
 use wk_cluster_state::messages::response::EditResult;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_edit};
 use wk_link::record::{Message, encode_row, encode_with_original_hash, original_payload_hash};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_store::keys::{hash_payload, hash64};

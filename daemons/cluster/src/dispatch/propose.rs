@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use wk_base::clock::unix_ms;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::metadata::command::{
@@ -13,6 +12,7 @@ use wk_cluster_state::metadata::command::{
     is_account_write, is_read_mark,
 };
 use wk_cluster_state::metadata::read::unacked_command_syncs;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_raft::{AppliedProposal, ProposeError};

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use wk_base::clock::micros;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::limits::SEARCH_TIMEOUT;
 use wk_cluster_state::query::TextSearch;
+use wk_os::clock::micros;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_store::DataDb;

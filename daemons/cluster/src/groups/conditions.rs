@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use wk_base::clock::{millis, unix_ms};
 use wk_cluster_control::{ClockHistory, Observation};
+use wk_os::clock::{millis, unix_ms};
 use wk_rpc::ClusterClock;
 
 /// Conditions of the cluster, as the last round of the control loop has seen them.

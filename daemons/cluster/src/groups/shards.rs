@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use wk_base::clock::unix_ms;
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::cluster::state_machine::{ClusterLayout, ClusterState};
 use wk_cluster_state::error::Refusal;
@@ -22,6 +21,7 @@ use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::messages::reclaim::{Reclaimer, stored_bytes};
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
 use wk_cluster_state::metadata::MetadataStateMachine;
+use wk_os::clock::unix_ms;
 use wk_raft::{CommittedMembers, Group, GroupError, Groups, OpenError, StateMachine};
 use wk_store::{DataDb, GroupId, StoreError, abort_process};
 use wk_types::features::LEVEL_CHAT_STATE;
@@ -429,7 +429,7 @@ impl Shards {
                 Err(error) => {
                     tracing::error!(
                         group = channel_group.placement().group.0,
-                        err = wk_base::error::error_chain(&error),
+                        err = wk_os::error::error_chain(&error),
                         "channel group cannot be opened"
                     );
                     channel_group.reset(&Refusal::not_ready("channel group cannot be opened"));

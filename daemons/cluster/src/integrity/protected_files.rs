@@ -1,4 +1,4 @@
-//! Finds the damage that the api and the plugin host have not repaired in their files (`wk-files`).
+//! Finds the damage that the api and the plugin host have not repaired in their files (`wk-protected-files`).
 
 use std::io;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use wk_files::{DamagedFile, FOLDERS, State};
+use wk_protected_files::{DamagedFile, FOLDERS, State};
 
 /// Time that the owner of a file gets for its repair.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,5 +37,5 @@ pub(crate) async fn check(data_dir: &Path) -> io::Result<CheckResult> {
 }
 
 fn is_repaired(file: &DamagedFile) -> bool {
-    wk_files::inspect(&file.path).is_ok_and(|file| !matches!(file.state, State::Damaged(_)))
+    wk_protected_files::inspect(&file.path).is_ok_and(|file| !matches!(file.state, State::Damaged(_)))
 }

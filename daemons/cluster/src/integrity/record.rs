@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use wk_base::file::{self, MODE_DEFAULT};
-use wk_files::DamagedFile;
+use wk_os::file::{self, MODE_DEFAULT};
+use wk_protected_files::DamagedFile;
 use wk_proto::{Reason, reasons};
 use wk_raft::Group;
 use wk_store::{Damage, Database, check_file};

@@ -9,8 +9,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use wk_base::clock::{millis, unix_ms_u64};
-use wk_base::file::{self, MODE_DEFAULT};
+use wk_os::clock::{millis, unix_ms_u64};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_proto::cluster::v1::{DamagedFile, VerifyProgress, VerifyResult};
 use wk_store::{DataDb, RaftDb};
 use wk_telemetry::{Damaged, IntGauge, OkOrReport as _, read_text_or_report};
@@ -151,7 +151,7 @@ impl Scrubber {
         loop {
             let checked = self.check_protected_files().await;
             let checked = checked.inspect_err(|err| tracing::warn!(%err, "files of other daemons cannot be checked"));
-            sleep(checked.map_or(SCRUB_RETRY_DELAY, wk_files::check_interval)).await;
+            sleep(checked.map_or(SCRUB_RETRY_DELAY, wk_protected_files::check_interval)).await;
         }
     }
 

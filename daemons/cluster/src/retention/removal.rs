@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::try_join_all;
-use wk_base::clock::unix_ms;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX;
@@ -19,6 +18,7 @@ use wk_cluster_state::messages::response::decode_removed;
 use wk_cluster_state::metadata::command::{SlotCommand, check_propose, decode_response};
 use wk_cluster_state::query;
 use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_original_hash};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;

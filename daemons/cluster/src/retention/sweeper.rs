@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::reclaim::stored_bytes;
 use wk_cluster_state::metadata::expiry;
+use wk_os::clock::{monotonic_ms, unix_ms};
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_RETENTION};

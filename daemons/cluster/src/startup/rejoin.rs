@@ -7,9 +7,9 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_peer::identity::{LOCK_FILE, io_error};
 use wk_cluster_peer::{DataLock, IdentityError};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_types::NodeId;
 
 /// File with the id under which this node was removed.

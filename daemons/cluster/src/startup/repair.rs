@@ -18,10 +18,10 @@ use std::time::Instant;
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use wk_base::disk::DiskSpace;
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{Identity, PeerLinks, join};
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
+use wk_os::disk::DiskSpace;
 use wk_proto::peer::v1::{JoinReply, JoinRequest};
 use wk_raft::Group;
 use wk_store::{DataDb, Database, GroupId, Options, RaftDb, holds_data, move_database, remove_database, salvage};
@@ -115,12 +115,12 @@ pub(crate) fn discard(config: &Config, options: &Options, record: &DamageRecord)
         let log = RaftDb::open(log_folder, options).map_err(OpenError::Store)?;
         let groups: Vec<GroupId> = all_groups(config.slot_groups).collect();
         wk_raft::record_log_loss(&log, &groups).map_err(OpenError::Read)?;
-        crate::groups::ids::recovery::raise_ceiling(&log, 0, 0, wk_base::clock::unix_ms()).map_err(OpenError::Read)?;
+        crate::groups::ids::recovery::raise_ceiling(&log, 0, 0, wk_os::clock::unix_ms()).map_err(OpenError::Read)?;
         record.clear(Database::Log).map_err(OpenError::Repair)?;
     }
     if is_damaged(Database::State) {
         if let Err(error) = RaftDb::open_read_only(log_folder, options) {
-            let cause = wk_base::error::error_chain(&error);
+            let cause = wk_os::error::error_chain(&error);
             if !matches!(error, wk_store::OpenError::Damaged(_) | wk_store::OpenError::LogLoss { .. }) {
                 return Err(OpenError::Store(error));
             }
@@ -146,7 +146,7 @@ fn set_aside(folder: &Path) -> io::Result<PathBuf> {
     if !old_files.exists() {
         move_database(folder, &incomplete)?;
         fs::rename(incomplete, &old_files)?;
-        wk_base::file::sync_folder(folder)?;
+        wk_os::file::sync_folder(folder)?;
     }
     Ok(old_files)
 }

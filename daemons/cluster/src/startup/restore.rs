@@ -18,7 +18,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use wk_backup::RestoreMarker;
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::locks::LockTable;
 use wk_cluster_state::cluster::state_machine::{ClusterLayout, FEATURE_LEVEL_MAX};
@@ -27,6 +26,7 @@ use wk_cluster_state::messages::cursors::{Cursors, DISPATCH_CONSUMER};
 use wk_cluster_state::messages::restore_gap::{Restore, RestoreHistory};
 use wk_cluster_state::messages::rows::CursorsRow;
 use wk_cluster_state::metadata::spool;
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_raft::RestoredGroup;
 use wk_store::keys::{self, SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use wk_base::error::error_chain;
+use wk_os::error::error_chain;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{ProposeError, ReadError};

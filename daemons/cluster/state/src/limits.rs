@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX, STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
 /// Maximum length of an internal channel id: two uids, the separator and the command suffix. Unit: bytes.

@@ -344,7 +344,7 @@ impl DataDb {
         std::fs::create_dir_all(path)?;
         for table in self.inner.db.live_files()? {
             let [from, to] = [self.path(), path].map(|folder| folder::table_path(folder, &table));
-            wk_base::file::ignore_not_found(std::fs::hard_link(from, to))?;
+            wk_os::file::ignore_not_found(std::fs::hard_link(from, to))?;
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ impl From<rocksdb::Error> for EngineError {
 
 impl From<std::io::Error> for EngineError {
     fn from(error: std::io::Error) -> Self {
-        Self(wk_base::error::error_chain(&error))
+        Self(wk_os::error::error_chain(&error))
     }
 }
 

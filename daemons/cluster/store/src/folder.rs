@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rocksdb::{ErrorKind, LiveFile};
-use wk_base::file::{sync_folder, sync_parents};
+use wk_os::file::{sync_folder, sync_parents};
 
 use crate::damage::{Damage, Database};
 use crate::error::OpenError;

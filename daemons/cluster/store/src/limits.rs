@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 
 /// Maximum size of the values in one synced log batch. Unit: bytes. Source: `docs/internals/storage.md` §2.
 pub const WRITER_BATCH_BYTES_MAX: usize = 4 << 20;

@@ -24,7 +24,7 @@ use thread_priority::{
     RealtimeThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue, ThreadSchedulePolicy,
     set_thread_priority_and_policy, thread_native_id,
 };
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 
 use crate::error::StoreError;
 use crate::limits::{
@@ -75,7 +75,7 @@ impl std::fmt::Debug for WriterOptions {
 /// Logs the failure and aborts the process. A failed sync may have dropped dirty pages, so later writes cannot be
 /// trusted.
 pub fn abort_process(error: &StoreError) {
-    tracing::error!(err = wk_base::error::error_chain(error), "a database cannot be written, aborting");
+    tracing::error!(err = wk_os::error::error_chain(error), "a database cannot be written, aborting");
     std::process::abort();
 }
 

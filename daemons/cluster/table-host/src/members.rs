@@ -3,7 +3,7 @@
 //!
 //! The workers of one kind form a pool, and each has a numbered slot. A pool consists of the configured slots and of
 //! *extra* slots: workers beyond the configured number that have joined and are not leaving. Buckets move step by step
-//! ([`wk_node::assignment`]).
+//! ([`wk_topology::assignment`]).
 //!
 //! An extra slot that is asked to stop reports that it is leaving, and works until its buckets have moved. Then its row
 //! says DRAINING, and the process ends. If another owner in the pool is missing, the buckets cannot move. Then the row
@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use wk_node::activation;
-use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
-use wk_node::dependencies;
-use wk_node::table::TableHeader;
 use wk_proto::node::v1 as pb;
+use wk_topology::activation;
+use wk_topology::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
+use wk_topology::dependencies;
+use wk_topology::table::TableHeader;
 use wk_types::{Daemon, Incarnation, InstanceName};
 
 /// Time in which daemons must join again after a restart of this process. They reconnect at once, but this may take a
@@ -390,9 +390,9 @@ impl LocalMembers {
                 .assignments
                 .next_slots(daemon)
                 .map_or((Vec::new(), false), |(next_slots, draining)| (next_slots.clone(), draining));
-            wk_node::table::PoolAssignment { daemon, slots: slots.clone(), next_slots, draining }
+            wk_topology::table::PoolAssignment { daemon, slots: slots.clone(), next_slots, draining }
         });
-        wk_node::table::build(header, self.members.values().map(Member::to_row), pools)
+        wk_topology::table::build(header, self.members.values().map(Member::to_row), pools)
     }
 
     fn is_extra(&self, name: InstanceName) -> bool {

@@ -1,4 +1,4 @@
-//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor ([`wk_node::probe`]).
+//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor ([`wk_topology::probe`]).
 //! If it does not answer, it is killed, and systemd restarts it. SIGABRT comes first, because it leaves a core file.
 //! SIGKILL follows if necessary.
 
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use wk_node::probe::{ABORT_GRACE, CHECK_TIMEOUT, CpuWatch, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_topology::probe::{ABORT_GRACE, CHECK_TIMEOUT, CpuWatch, MissCounter, Verdict, is_stopped_by_debugger};
 use wk_types::InstanceName;
 
 /// Health component that only answers while the daemon's main executor runs.
@@ -105,9 +105,9 @@ mod tests {
     use std::process::Command;
 
     use tokio::time::advance;
-    use wk_node::probe::{CHECKS_MAX, HOST_LAG_MAX, MISSES_TO_HANG};
     use wk_testkit::debugger::Debugger;
     use wk_testkit::eventually;
+    use wk_topology::probe::{CHECKS_MAX, HOST_LAG_MAX, MISSES_TO_HANG};
 
     use super::*;
 

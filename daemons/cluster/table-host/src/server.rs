@@ -19,15 +19,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_lifecycle::Context;
-use wk_node::EpochFile;
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_rpc::ServeOptions;
 use wk_rpc::serve::ServeError;
 use wk_rpc::table::NODE_SOCKET;
 use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_topology::EpochFile;
 use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
 
 use crate::members::{JoinRefusal, LocalMembers, MemberId};
@@ -133,7 +133,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
 /// Text for `systemctl status`. `missing`: configured instances that are not present.
 fn status_text(missing: &[InstanceName], accepts_clients: bool) -> String {
     // Clients wait only for required daemons.
-    let is_reported = |name: &InstanceName| accepts_clients || wk_node::dependencies::is_required(name.daemon);
+    let is_reported = |name: &InstanceName| accepts_clients || wk_topology::dependencies::is_required(name.daemon);
     let units: Vec<String> = missing.iter().copied().filter(is_reported).map(unit_name).collect();
     let list = units.join(" ");
     match (units.is_empty(), accepts_clients) {

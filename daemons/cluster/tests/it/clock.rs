@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use tokio::sync::watch;
-use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
 use wk_cluster::retention::plan::TrimPlanner;
 use wk_cluster_state::apply_metrics::ApplyMetrics;
@@ -16,6 +15,7 @@ use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::messages::response::ChannelResult;
 use wk_cluster_state::messages::rows::ChannelRow;
 use wk_link::codec::Reader;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;

@@ -10,13 +10,13 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, RetentionSettings};
 use wk_cluster::metrics::Metrics;
 use wk_cluster::startup::engine::{Engine, StartupStage};
 use wk_cluster_control::lease::ServingProof;
 use wk_cluster_peer::{LinkSettings, PeerConfig, PeerLinks};
 use wk_config::{ClusterTokens, HostPort, ListenAddr, PeerNode};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1::{self as node, Instance};
@@ -481,7 +481,7 @@ async fn join_failure_explains_the_fix() {
         node: 1002,
         join_nonce: 1,
         features: features::LEVEL_NEWEST,
-        unix_ms: wk_base::clock::unix_ms() - 60_000,
+        unix_ms: wk_os::clock::unix_ms() - 60_000,
         slot_groups: SLOT_GROUPS.into(),
         ..JoinRequest::default()
     };

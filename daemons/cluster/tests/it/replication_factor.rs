@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use wk_base::clock::unix_ms;
 use wk_cluster::config::Config;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::nodes_client::NodesClient;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, RetentionLimits, RetentionSettings};
 use wk_link::record::{ChannelBatch, Message, StoredMessage, encode_message, encode_row};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Kind;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;

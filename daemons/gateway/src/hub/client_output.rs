@@ -84,7 +84,7 @@ impl Hub {
         session.aes_key = connack.aes_key;
         session.aes_iv = connack.aes_iv;
         session.has_valid_token = connack.has_valid_token;
-        session.login_ms = wk_base::clock::monotonic_ms();
+        session.login_ms = wk_os::clock::monotonic_ms();
         self.scratch.clear();
         responses::append_connack(&mut self.scratch, session, id.as_ref(), connack, &self.settings);
         let frame = self.frame_encoder.copy(&self.scratch);

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_telemetry::LogRateLimiter;
 use wk_types::ConnId;
 

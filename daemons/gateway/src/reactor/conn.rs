@@ -235,7 +235,7 @@ impl Conn {
             ids::check_connect(&connect).err().map(|reason| (reason, CloseReason::Refused))
         };
         if let Some((reason, close_reason)) = refusal {
-            let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
+            let time_diff = wk_os::clock::unix_ms().saturating_sub(connect.client_timestamp);
             self.refuse_login(id.as_ref(), reason, time_diff, cx);
             return Err(CloseRequest::after_flush(close_reason));
         }

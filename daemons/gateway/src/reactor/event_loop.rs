@@ -30,7 +30,7 @@ use super::timer_wheel::TimerWheel;
 use super::ws;
 use crate::limits::{PROCESS_PAUSE_MS_MIN, TLS_HANDSHAKES_PER_ROUND};
 use crate::messages::{CloseReason, Event, Mailbox, Transport};
-use wk_base::clock::{monotonic_ms, monotonic_us};
+use wk_os::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
 /// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of an entry, which is below

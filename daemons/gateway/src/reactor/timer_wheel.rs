@@ -4,7 +4,7 @@
 //! connection checks its real deadline, and inserts the key again if that deadline is later. So activity on a
 //! connection causes no work in the wheel.
 
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 
 use crate::limits::TIMER_TICK;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::sleep;
 use wk_admission::ShedStatus;
-use wk_base::clock::{monotonic_ms, until_next_tick};
+use wk_os::clock::{monotonic_ms, until_next_tick};
 use wk_proto::reasons;
 use wk_rpc::Table;
 

@@ -14,10 +14,10 @@ use std::process::ExitCode;
 
 use prost::Message as _;
 use tokio::time::Instant;
-use wk_base::clock::monotonic_us;
 use wk_lifecycle::{Context, Exit, Failure, OrExit, ReexecCommand, ReexecStep};
 use wk_link::outbox::Window;
 use wk_link::{Peer, sender};
+use wk_os::clock::monotonic_us;
 use wk_proto::gateway::v1 as pb;
 use wk_proto::link::v1::Senders;
 use wk_types::limits::reexec_extra_time;

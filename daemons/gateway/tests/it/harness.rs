@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use wk_base::clock::unix_ms;
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::messages::{CloseReason, ConnLocation, Event, Login, Mailbox, SendEvent, SharedState, Transport};
 use wk_gateway::metrics::Metrics;
 use wk_gateway::reactor::{Command, EventHandler, MailboxMessage, ReactorDeps, Reactors, StartError};
+use wk_os::clock::unix_ms;
 use wk_rpc::{IdAllocator, IdSource};
 use wk_testkit::poll::{Attempt, Poller};
 use wk_types::message_ids::first_id;

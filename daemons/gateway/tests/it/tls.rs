@@ -46,7 +46,7 @@ pub(crate) static TLS_FIXTURE: LazyLock<TlsFixture> = LazyLock::new(|| {
     let (chain, key) = authority.issue().unwrap();
     let file = dir.path().join("both.pem");
     std::fs::write(&file, chain + &key).unwrap();
-    let certificates = Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_base::clock::unix_s());
+    let certificates = Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_os::clock::unix_s());
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
     TlsFixture { tls_configs: TlsConfigs::new(&certificates), roots }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 use crate::limits::{CRASH_LOOP_BACKOFF, CRASH_WINDOW, CRASHES_MAX, HEALTHY_AFTER, RESTART_BACKOFF};
 

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, ClientBuilder, NoProxy, Proxy, StatusCode, Url};
 use ring::digest::{Context, SHA256};
-use wk_base::error::error_chain;
-use wk_base::file::{AtomicFile, MODE_DEFAULT};
+use wk_os::error::error_chain;
+use wk_os::file::{AtomicFile, MODE_DEFAULT};
 
 use super::scanner::{PROGRAM_EXTENSION, host_platform};
 use crate::limits::{INSTALL_CONNECT_TIMEOUT, INSTALL_REDIRECTS_MAX, INSTALL_TIMEOUT, PROGRAM_BYTES_MAX};

@@ -12,7 +12,7 @@ use tokio::fs;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
-use wk_base::file::ignore_not_found;
+use wk_os::file::ignore_not_found;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::reasons;
 

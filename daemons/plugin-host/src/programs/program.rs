@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::Reason;
 use wk_proto::plugin::v1 as pb;
 

@@ -14,8 +14,8 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::unix_ms;
 use wk_config::{ByteSize, Env};
+use wk_os::clock::unix_ms;
 use wk_proto::{Reason, reasons};
 
 use super::backoff::RestartBackoff;

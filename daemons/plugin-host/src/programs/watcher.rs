@@ -11,7 +11,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::{read, retry_on_intr};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_telemetry::LogRateLimiter;
 
 use super::scanner::{ChangeDetector, FileChange, scan};

@@ -96,7 +96,7 @@ pub(crate) async fn close_abandoned_streams(host: &Host) {
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let offline_for = |plugin_no: &str| {
-            host.registry().get(plugin_no).and_then(|plugin| plugin.offline_for(wk_base::clock::unix_ms()))
+            host.registry().get(plugin_no).and_then(|plugin| plugin.offline_for(wk_os::clock::unix_ms()))
         };
         for (stream_no, stream, reason) in host.streams().take_expired(Instant::now(), offline_for) {
             tracing::info!(plugin = stream.plugin_no, stream = stream_no, reason, "a stream was left open");

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 use crate::consumer::{Failure, FailureKind};
 use crate::limits::{RETRY_AFTER_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SLOW_BATCH_THRESHOLD};

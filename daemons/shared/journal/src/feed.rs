@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::{millis, millis_i64};
+use wk_os::clock::{millis, millis_i64};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, LogRateLimiter};
 

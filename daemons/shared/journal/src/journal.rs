@@ -1,6 +1,6 @@
 //! Interface to the journal.
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
 

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 use crate::batch_sizer::requested_delay;
 use crate::consumer::{Failure, FailureKind};

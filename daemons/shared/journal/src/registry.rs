@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_base::clock::millis_i64;
+use wk_os::clock::millis_i64;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
-use wk_base::clock::unix_ms_u64;
 use wk_link::Kind;
 use wk_link::codec::{DecodeError, Reader, put_blob};
+use wk_os::clock::unix_ms_u64;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::{CallError, ClusterDataClient};

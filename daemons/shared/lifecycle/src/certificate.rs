@@ -1,6 +1,6 @@
 //! TLS certificate of a daemon.
 
-use wk_base::clock::unix_s;
+use wk_os::clock::unix_s;
 use wk_proto::{Reason, reasons};
 use wk_tls::{CertFiles, CertProblem, Certificates, Validity};
 

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
-use wk_base::error::error_chain;
+use wk_os::error::error_chain;
 pub use wk_types::Exit;
 
 /// Error that ends a daemon, with its exit code. The `?` operator converts any error into one with [`Exit::Failed`].

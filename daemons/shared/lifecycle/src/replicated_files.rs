@@ -3,7 +3,7 @@
 //! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied
 //! within a second, so the last ones may be lost. Files whose changes are acknowledged to somebody are also stored in
 //! the raft log ([`file_log`]), from which the next serving node corrects its replicas. These *protected* files have
-//! checksums (`wk-files`). A damaged one is neither sent nor stored, but repaired ([`reconcile`]).
+//! checksums (`wk-protected-files`). A damaged one is neither sent nor stored, but repaired ([`reconcile`]).
 
 mod chunks;
 mod file_log;
@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::thread;
 
 use tokio::runtime::Builder;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::link::v1::FileState;
 use wk_proto::link::v1::files_server::FilesServer;
 use wk_rpc::NodeTableWatch;
@@ -50,7 +50,7 @@ pub struct ReplicatedFiles {
     /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
     pub append_only: &'static [&'static str],
     /// The files that have checksums, and are also stored in the raft log.
-    pub protected: wk_files::ProtectedFolder,
+    pub protected: wk_protected_files::ProtectedFolder,
     /// Name of the file with chart data, which changes all the time.
     /// It is copied only every few minutes, so recent data is lost if the serving node dies.
     pub charts_file: &'static str,
@@ -77,7 +77,9 @@ impl ReplicatedFiles {
     fn scrub(&self) -> io::Result<Vec<String>> {
         let mut damaged = Vec::new();
         for name in self.protected.list(&self.folder)? {
-            if let wk_files::State::Damaged(_) = wk_files::extend_checksum(&self.folder.join(&name))? {
+            if let wk_protected_files::State::Damaged(_) =
+                wk_protected_files::extend_checksum(&self.folder.join(&name))?
+            {
                 damaged.push(name);
             }
         }

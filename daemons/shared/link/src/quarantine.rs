@@ -38,7 +38,7 @@ impl Quarantine {
     /// Appends a line and returns when it is on disk. A failure is logged, and the item is refused in any case.
     pub(crate) async fn store(&self, item: PoisonedItem) -> PoisonedItem {
         let this = self.clone();
-        let line = format_line(&item, wk_base::clock::unix_ms());
+        let line = format_line(&item, wk_os::clock::unix_ms());
         let written = tokio::task::spawn_blocking(move || this.append(&line)).await;
         if let Err(err) = written.map_err(io::Error::other).flatten() {
             tracing::error!(%err, path = %self.path.display(), kind = ?item.kind,

@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_base::clock::monotonic_ms;
+use wk_os::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
 use wk_rpc::{NodeTableWatch, RawHandler, Socket, Table, framing};
 use wk_types::{Incarnation, InstanceName, NodeId, ProcessAddr};

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 use wk_rpc::{NodeTableWatch, Table};
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, InstanceName, NodeId, ProcessAddr};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 /// HTTP/2 flow-control window of a stream and of a connection. It is larger than the two batches of 256 KiB in flight.
 /// Unit: bytes.

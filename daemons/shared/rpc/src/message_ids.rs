@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_types::limits::ID_LEASE_RENEW_INTERVAL;
 use wk_types::{IdGenerator, IdLease, Incarnation, MessageId};

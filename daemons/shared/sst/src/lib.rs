@@ -22,4 +22,4 @@ mod table;
 pub use block::read_varint;
 pub use error::TableError;
 pub use table::{check, copy_readable, largest_sequence};
-pub use wk_base::error::is_media_error;
+pub use wk_os::error::is_media_error;

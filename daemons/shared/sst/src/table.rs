@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-use wk_base::error::is_media_error;
+use wk_os::error::is_media_error;
 
 use crate::block::{self, BlockHandle, TRAILER_BYTES};
 use crate::error::TableError;

@@ -55,7 +55,7 @@ mod tests {
         let value = |name: &str| -> f64 {
             page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect("the metric exists")
         };
-        let now_s = std::time::Duration::from_millis(wk_base::clock::unix_ms().unsigned_abs()).as_secs_f64();
+        let now_s = std::time::Duration::from_millis(wk_os::clock::unix_ms().unsigned_abs()).as_secs_f64();
         assert!((now_s - value("process_start_time_seconds")).abs() < 600.0, "{page}");
         assert!(value("process_cpu_seconds_total") < 600.0, "{page}");
         assert!(value("process_threads") >= 1.0, "{page}");

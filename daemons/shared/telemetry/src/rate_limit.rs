@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 
 /// Lets one event through in each period and counts the others. Use it as a `static` beside the log call.
 ///

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use wk_base::clock::monotonic_us;
+use wk_os::clock::monotonic_us;
 use wk_types::{MessageId, Reason};
 
 /// Maximum number of messages with a record.

@@ -61,7 +61,7 @@ impl CertAuthority {
     /// See [`CertAuthority::new`].
     pub fn issue(&self) -> anyhow::Result<(String, String)> {
         let key = KeyPair::generate()?.serialize_pem();
-        let now_s = wk_base::clock::unix_s();
+        let now_s = wk_os::clock::unix_s();
         Ok((self.sign(&key, now_s - 3600, now_s + 90 * 24 * 3600)?, key))
     }
 }

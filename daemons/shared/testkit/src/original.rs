@@ -147,7 +147,7 @@ impl FakeOriginal {
             .map(Vec::len)
             .sum::<usize>();
         let id_offset = i64::try_from(id_offset)? % (1 << 22);
-        let id = first_id(wk_base::clock::unix_ms(), NodeId(0), 0) + id_offset;
+        let id = first_id(wk_os::clock::unix_ms(), NodeId(0), 0) + id_offset;
         let rows = data["messages"].as_object_mut().context("messages")?.entry(key).or_insert_with(|| json!([]));
         let mut message = json!({
             "header": {"no_persist": 0, "red_dot": 1, "sync_once": 0}, "setting": 0, "message_id": id,

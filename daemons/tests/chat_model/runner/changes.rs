@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::poll::Poller;
 use wk_wire::Flags;
 

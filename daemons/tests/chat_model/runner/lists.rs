@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 
 use super::{Runner, array, integer};
 use crate::device::{Device, Element};

@@ -125,7 +125,7 @@ pub(super) fn text(content: &str) -> Value {
 /// Waits until the day in UTC has at least a minute left, because the counts begin anew at midnight.
 async fn avoid_midnight() {
     const DAY_MS: u64 = 24 * 3_600_000;
-    let left_ms = DAY_MS - wk_base::clock::unix_ms_u64() % DAY_MS;
+    let left_ms = DAY_MS - wk_os::clock::unix_ms_u64() % DAY_MS;
     if left_ms < 60_000 {
         tokio::time::sleep(std::time::Duration::from_millis(left_ms)).await;
     }

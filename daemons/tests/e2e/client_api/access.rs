@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac::{HMAC_SHA256, Key};
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::http::Api;
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::json;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::wait_until;

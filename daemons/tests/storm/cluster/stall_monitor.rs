@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 
 /// Interval at which the watching thread runs.
 const TICK: Duration = Duration::from_millis(5);

@@ -4,7 +4,7 @@
 //! save is distributed again. So a quiet worker saves rarely. A busy one saves often, but together with an append,
 //! whose sync and network round trip the entries then share.
 
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 
 use crate::limits::{BUSY_CURSOR_SAVE_INTERVAL, BUSY_RECEIVERS_MIN, CURSOR_SAVE_INTERVAL, IDLE_CURSOR_SAVE_INTERVAL};
 

@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use wk_base::clock::millis;
 use wk_link::SendRefusal;
 use wk_link::item::Sendack;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1::{self as pb, Code};
 use wk_types::limits::{SEND_DEADLINE, SEND_OUTCOME_DEADLINE};
 use wk_types::{MessageId, MessageSeq, Reason};

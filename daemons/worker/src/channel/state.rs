@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use wk_base::clock::millis;
 use wk_link::item::ChannelSend;
 use wk_link::record::Message;
 use wk_link::{Attempt, SendRefusal};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1::Code;
 use wk_telemetry::report_broken_invariant;
 use wk_types::hash::{hash_payload, mix};

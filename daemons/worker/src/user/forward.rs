@@ -3,10 +3,10 @@
 //! This worker does not know whether a message is stored. So it refuses a SEND by itself only if no copy of it can be
 //! stored, or to shed load. Other refusals go through the channel (`docs/internals/delivery.md` §9).
 
-use wk_base::clock::millis;
 use wk_link::item::{self, Body as _};
 use wk_link::record::Message;
 use wk_link::{Attempt, Kind, SendRefusal};
+use wk_os::clock::millis;
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::visitors::can_write;
 use wk_types::{Bucket, Reason};

@@ -1,8 +1,8 @@
 //! Sends the queries of the user pool to the cluster, and handles the responses.
 
-use wk_base::clock::millis;
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::Cause;
 use wk_telemetry::report_broken_invariant;

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use hashbrown::HashMap;
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_link::codec::{DecodeError, Reader, put_text};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_telemetry::{Damaged, LogRateLimiter};
 use wk_types::{ConnId, DeviceFlag};
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use wk_base::clock::{micros, millis};
+use wk_os::clock::{micros, millis};
 
 /// Size of a burst: a user may send the allowance for this much time at once. This is for clients that were offline and
 /// then send their whole queue.

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use wk_base::clock::monotonic_ms;
 use wk_link::item::{Body as _, Connack, Connect, Encoder, FrameOut, Kick, Receipt, Send, Sendack, Session};
 use wk_link::outbox::Window;
 use wk_link::sender::Ticket;
@@ -16,6 +15,7 @@ use wk_link::{
     Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
     RetainUntil,
 };
+use wk_os::clock::monotonic_ms;
 use wk_rpc::NodeTableWatch;
 use wk_testkit::eventually;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};

@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use wk_base::file::sync_folder;
+use wk_os::file::sync_folder;
 use wk_types::Exit;
 
 use crate::failure::Failure;

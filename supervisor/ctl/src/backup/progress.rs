@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 
 use crate::cli::OutputFormat;
 use crate::humanize::{format_bytes, format_duration};

@@ -1,7 +1,7 @@
 //! Formats the nodes as a table, and as JSON.
 
 use serde_json::{Value, json};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, ShardOutage};
 use wk_types::features::LEVEL_DISTRIBUTED;
 

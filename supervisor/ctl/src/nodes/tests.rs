@@ -198,7 +198,7 @@ fn table_mentions_lost_leases_for_an_hour() {
     let reply = |ago_ms: i64| {
         let expiries = wk_proto::cluster::v1::LeaseExpiries {
             count: 21,
-            last_at_ms: wk_base::clock::unix_ms() - ago_ms,
+            last_at_ms: wk_os::clock::unix_ms() - ago_ms,
             last_cause: Some(wk_proto::reasons::lease_no_majority()),
         };
         distributed(vec![node(1), NodeState { lease_expiries: Some(expiries.into()), ..node(2) }])

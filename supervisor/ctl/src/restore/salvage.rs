@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 use wk_backup::{DamagedChannel, LostFile, RESTORE_TEMP_DIR, RestoreMarker, SalvageReport};
-use wk_base::clock::unix_ms_u64;
-use wk_base::disk::DiskSpace;
 use wk_config::Env;
+use wk_os::clock::unix_ms_u64;
+use wk_os::disk::DiskSpace;
 use wk_types::Exit;
 
 use super::running_node;

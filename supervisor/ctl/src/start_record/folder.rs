@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use wk_base::file::{AtomicFile, MODE_PRIVATE, ignore_not_found};
 use wk_config::Env;
+use wk_os::file::{AtomicFile, MODE_PRIVATE, ignore_not_found};
 
 use super::StartRecord;
 use crate::limits::RECORDED_STARTS_MAX;

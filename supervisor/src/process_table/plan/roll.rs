@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 use wk_proto::supervisor::v1::PlanReply;
 use wk_types::{Daemon, InstanceName};
 

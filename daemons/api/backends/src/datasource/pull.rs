@@ -13,7 +13,6 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use wk_base::clock::unix_ms;
 use wk_business::channels::{ChannelTarget, read_list};
 use wk_business::error::GENERIC_FAILURE;
 use wk_business::metrics::LastResponse;
@@ -22,6 +21,7 @@ use wk_config::Pull as PullKind;
 use wk_link::hook_responses::RequestOrigin;
 use wk_link::item::DatasourceOutcome;
 use wk_link::{Delivery, Peer};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1::List;
 use wk_telemetry::{Damaged, LogRateLimiter};
 

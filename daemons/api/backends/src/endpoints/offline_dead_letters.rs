@@ -10,11 +10,11 @@ use wk_config::events::MSG_OFFLINE;
 use wk_journal::dead_letters::DeadLetterStore;
 use wk_link::codec::Reader;
 use wk_link::record::StoredMessage;
+use wk_message_text::Mentions;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelType;
-use wk_words::Mentions;
 
 use crate::webhook::notices::refresh::resolve_channel;
 

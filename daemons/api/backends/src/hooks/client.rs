@@ -7,9 +7,9 @@ use futures_util::future::{BoxFuture, join};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, StatusCode};
 use tokio::time::{Instant, sleep_until, timeout_at};
-use wk_base::clock::unix_ms;
 use wk_business::metrics::LastResponse;
 use wk_link::item::{Body as _, HookRequest};
+use wk_os::clock::unix_ms;
 use wk_telemetry::LogRateLimiter;
 
 use super::PendingCheck;

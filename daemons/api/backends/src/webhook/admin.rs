@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
-use wk_base::clock::{millis, unix_ms_u64};
 use wk_business::config::{self, EndpointAddress};
 use wk_business::infra::text::redact_url;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
 use wk_journal::{Failure, FailureKind, Lag, Registration, Replay, Subscription, TaskScope};
+use wk_os::clock::{millis, unix_ms_u64};
 use wk_proto::Reason;
 use wk_proto::api::v1 as pb;
 use wk_rpc::CallError;

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wk_base::clock::{millis, unix_ms_u64};
 use wk_business::config;
 use wk_business::metrics::ApiMetrics;
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
+use wk_os::clock::{millis, unix_ms_u64};
 use wk_proto::Reason;
 use wk_proto::api::v1::Delivery;
 

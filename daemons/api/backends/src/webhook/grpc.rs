@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::wkhook::webhook_service_client::WebhookServiceClient;
 use wk_proto::wkhook::{EventReq, EventStatus};
 

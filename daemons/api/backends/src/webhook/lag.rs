@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_proto::{Reason, reasons};
 
 /// Time constant of the moving averages.

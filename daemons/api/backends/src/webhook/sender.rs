@@ -11,10 +11,10 @@ use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, ClientBuilder, Response, StatusCode, Url};
 use tokio::time::timeout;
 use tonic::Code;
-use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_business::config::{Endpoint, EndpointAddress};
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
+use wk_os::clock::{unix_ms, unix_ms_u64};
 use wk_proto::{Reason, reasons};
 
 use super::grpc::GrpcSender;

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use wk_base::clock::{millis_i64, unix_ms};
+use wk_os::clock::{millis_i64, unix_ms};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelType;

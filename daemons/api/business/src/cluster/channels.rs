@@ -1,7 +1,7 @@
 //! Lists of channels, and the replicas of a single channel.
 
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::strip_cmd_suffix;

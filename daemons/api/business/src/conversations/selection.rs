@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use wk_base::clock::millis_i64;
+use wk_os::clock::millis_i64;
 use wk_proto::cluster::v1 as pb;
 
 use super::{ReadPermits, ReadPosition, next_sync_batch, read_recent_messages, unread_query};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use wk_base::clock::monotonic_ms;
 use wk_link::item::{Event, EventRefusal};
+use wk_os::clock::monotonic_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{FINISH_EVENT_KEY, MAIN_EVENT_KEY, change_open_streams};
 use wk_telemetry::{LogRateLimiter, OkOrReport as _};

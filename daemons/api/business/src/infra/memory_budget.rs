@@ -195,7 +195,7 @@ pub fn response_bytes_max() -> usize {
 }
 
 fn backend_bytes_max() -> usize {
-    let is_small_node = wk_base::memory::node_bytes().is_some_and(|bytes| bytes < FULL_SYNC_NODE_BYTES_MIN);
+    let is_small_node = wk_os::memory::node_bytes().is_some_and(|bytes| bytes < FULL_SYNC_NODE_BYTES_MIN);
     if is_small_node { SMALL_NODE_SYNC_BYTES_MAX } else { SYNC_BYTES_MAX }
 }
 

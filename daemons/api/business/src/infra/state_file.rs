@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use wk_base::file::{self, MODE_PRIVATE};
+use wk_os::file::{self, MODE_PRIVATE};
 use wk_telemetry::Damaged;
 
 /// Reads the value that the previous process wrote. `None`: there is no file, or it cannot be read.

@@ -8,7 +8,7 @@ use futures_util::future::{OptionFuture, join_all};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
-use wk_base::clock::{monotonic_us, unix_ms};
+use wk_os::clock::{monotonic_us, unix_ms};
 use wk_proto::api::v1::reports_server::{Reports, ReportsServer};
 use wk_proto::api::v1::{NodeReport, ProcessReport, ReportRequest, StateEvents};
 use wk_proto::lifecycle::v1::MetricsRequest;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use wk_admission::Admission;
-use wk_base::clock::monotonic_ms;
+use wk_os::clock::monotonic_ms;
 use wk_telemetry::IntCounter;
 
 use crate::limits::SENDBATCH_CONCURRENCY;

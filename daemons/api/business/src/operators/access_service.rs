@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use wk_node::password;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::access_server::{self, AccessServer};
+use wk_topology::password;
 
 use super::{ADMIN, Authenticator};
 use crate::audit_actions::Action;

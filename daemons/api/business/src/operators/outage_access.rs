@@ -4,7 +4,7 @@
 //! about the outage.
 
 use ring::hmac::{HMAC_SHA256, Key};
-use wk_base::clock::unix_s;
+use wk_os::clock::unix_s;
 
 use super::token::verify;
 use super::{Authenticator, SECRET_FILE, SignInError, SignInOrigin};
@@ -18,7 +18,9 @@ impl<'a> OutageAccess<'a> {
     /// `None`: this node has no replica of the key, so nobody can be identified.
     pub fn open(authenticator: &'a Authenticator) -> Option<Self> {
         if authenticator.jwt_secret.is_empty() && authenticator.signing_key.get().is_none() {
-            let secret = wk_files::read(&authenticator.folder.join(SECRET_FILE)).ok()?.filter(|key| !key.is_empty())?;
+            let secret = wk_protected_files::read(&authenticator.folder.join(SECRET_FILE))
+                .ok()?
+                .filter(|key| !key.is_empty())?;
             authenticator.signing_key.get_or_init(|| Key::new(HMAC_SHA256, &secret));
         }
         Some(Self(authenticator))

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use wk_node::password::hash_password;
+use wk_topology::password::hash_password;
 
 use super::Rights;
 use crate::infra::state_file;
@@ -91,7 +91,7 @@ impl OperatorStore {
     }
 
     fn read(&self) -> io::Result<Vec<StoredOperator>> {
-        let Some(text) = wk_files::read(&self.path)? else { return Ok(Vec::new()) };
+        let Some(text) = wk_protected_files::read(&self.path)? else { return Ok(Vec::new()) };
         let file: OperatorsFile = state_file::parse(&text)?;
         if file.version == VERSION {
             Ok(file.operators)
@@ -110,7 +110,7 @@ impl OperatorStore {
         let output = change(&mut operators)?;
         operators.sort_by(|a, b| a.name.cmp(&b.name));
         let text = serde_json::to_string(&OperatorsFile { version: VERSION, operators }).map_err(io::Error::from)?;
-        wk_files::replace(&self.path, text + "\n")?;
+        wk_protected_files::replace(&self.path, text + "\n")?;
         Ok(output)
     }
 }
@@ -192,7 +192,7 @@ mod tests {
         std::fs::write(data_dir.path().join("api/operators"), include_str!("../../testdata/operators/v1.json"))
             .unwrap();
         let all = OperatorStore::open(data_dir.path()).all();
-        assert!(wk_node::password::verify(&all[0].hash, "password"));
+        assert!(wk_topology::password::verify(&all[0].hash, "password"));
         assert_eq!(all[0].rights().to_string(), "*:r,people:rw,texts:none");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use wk_words::{Payload, Words};
+use wk_message_text::{Payload, Words};
 
 use crate::dto::ExcerptPart;
 

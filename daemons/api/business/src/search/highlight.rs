@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::value::{RawValue, to_raw_value};
-use wk_words::{Words, json_string};
+use wk_message_text::{Words, json_string};
 
 /// Returns the payload with HTML in these fields: matches are in `<mark>`, and everything else is escaped. `None`: the
 /// payload is not a JSON object.

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::Instant;
+use wk_message_text::{QUERY_BYTES_MAX, Words};
 use wk_proto::cluster::v1 as pb;
-use wk_words::{QUERY_BYTES_MAX, Words};
 
 use super::highlight::highlight_payload;
 use super::type_ahead::SearchKey;

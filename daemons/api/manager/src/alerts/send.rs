@@ -10,9 +10,9 @@ use ring::hmac::{self, HMAC_SHA256, Key};
 use serde_json::{Value, json};
 use wk_backends::webhook::sender::{self, SenderError, WebhookRequest};
 use wk_backends::webhook::signature::Signer;
-use wk_base::clock::unix_ms;
 use wk_config::{AlertKind, AlertReceiver, Secret, signing};
 use wk_journal::Failure;
+use wk_os::clock::unix_ms;
 
 use super::message::AlertMessage;
 use crate::limits::ALERT_RESPONSE_BYTES_MAX;

@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use wk_base::clock::{millis, unix_ms};
+use wk_os::clock::{millis, unix_ms};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::alerts_server::{self, AlertsServer};
 

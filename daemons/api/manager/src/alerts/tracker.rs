@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use wk_base::backoff::Backoff;
-use wk_base::clock::millis_i64;
+use wk_os::backoff::Backoff;
+use wk_os::clock::millis_i64;
 
 use super::problems::Problem;
 use crate::limits::{ALERT_RESOLVE_DELAY_MAX, ALERT_RETENTION_MS};

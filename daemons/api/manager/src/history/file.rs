@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use wk_base::file::{AtomicFile, MODE_DEFAULT};
+use wk_os::file::{AtomicFile, MODE_DEFAULT};
 
 use super::ring::Ring;
 

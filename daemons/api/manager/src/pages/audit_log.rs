@@ -9,10 +9,10 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use wk_base::clock::unix_ms;
 use wk_business::audit_actions::Action;
 use wk_business::audit_log::Entry;
 use wk_business::infra::text::rfc3339;
+use wk_os::clock::unix_ms;
 use wk_proto::supervisor::v1::Event;
 
 use super::commands::{self, Author};

@@ -10,9 +10,9 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::routing::get;
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::operators::rights::RESOURCE_NODE;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 
 use super::Pages;

@@ -8,9 +8,9 @@ use axum::http::header::{self, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
-use wk_base::clock::millis;
 use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
 use wk_business::operators::{ADMIN, Authenticator, Operator, SignInError, SignInOrigin};
+use wk_os::clock::millis;
 
 use super::Pages;
 use super::context::{

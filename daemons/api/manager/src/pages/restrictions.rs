@@ -1,9 +1,9 @@
 //! Duration and reason of a ban or mute: reads them from a form (`templates/restriction_fields.html`), and formats them
 //! as a sentence. Used by the pages of users and channels.
 
-use wk_base::clock::unix_ms;
 use wk_business::infra::text::format_minute;
 use wk_business::restrictions::{self, RestrictionKind};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1::RestrictionDetails;
 
 use super::context::PostedForm;

@@ -6,13 +6,13 @@ use axum::Extension;
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
-use wk_base::clock::unix_s;
 use wk_business::client_info::PeerAddr;
 use wk_business::dto::{Login, LoginResponse};
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::diagnostics;
 use wk_business::operators::SignInError;
 use wk_manager::prometheus_charts::{self, ChartField};
+use wk_os::clock::unix_s;
 
 use super::query::{Query, lenient_number};
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};

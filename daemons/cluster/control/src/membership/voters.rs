@@ -106,8 +106,8 @@ mod tests {
     use std::time::Duration;
 
     use wk_cluster_state::cluster::members::Members;
-    use wk_node::shard_map::MapChange;
     use wk_raft::Follower;
+    use wk_topology::shard_map::MapChange;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
-use wk_node::shard_map::MapChange;
 use wk_proto::peer::v1::{Progress, TunnelFault};
+use wk_topology::shard_map::MapChange;
 
 use super::*;
 

@@ -12,7 +12,7 @@
 use std::time::{Duration, Instant};
 
 use wk_cluster_peer::tracker::silence_timeout;
-use wk_node::planner::{Fitness, LINK_FAULT_AFTER, NodeReport, has_any_fault};
+use wk_topology::planner::{Fitness, LINK_FAULT_AFTER, NodeReport, has_any_fault};
 use wk_types::NodeId;
 
 use crate::action::Action;

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
-use wk_base::clock::until_next_tick;
+use wk_os::clock::until_next_tick;
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Frames, GroupId, Network, NetworkError, PeerProgress, Replies, RpcKind};
 use wk_types::NodeId;

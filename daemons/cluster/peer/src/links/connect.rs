@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_proto::reasons;
 use wk_types::NodeId;

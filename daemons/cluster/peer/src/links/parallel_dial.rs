@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::sleep;
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 
 use crate::limits::PARALLEL_DIAL_DELAY;
 

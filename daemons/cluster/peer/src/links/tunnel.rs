@@ -22,7 +22,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use wk_base::clock::until_next_tick;
+use wk_os::clock::until_next_tick;
 use wk_rpc::Socket;
 use wk_types::{InstanceName, NodeId};
 

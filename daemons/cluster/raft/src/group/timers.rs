@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
-use wk_base::clock::until_next_tick;
+use wk_os::clock::until_next_tick;
 
 use super::{Group, Inner};
 use crate::limits::{LONG_HEARTBEAT_INTERVAL_MAX, MANY_GROUPS, SKIPPED_HEARTBEATS_MAX};

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use wk_base::clock::unix_ms;
 use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, TRACK_SENDERS_VERSION};
 use wk_cluster_state::messages::response::ChannelResult;
 use wk_link::codec::Reader;
+use wk_os::clock::unix_ms;
 use wk_raft::{AppliedProposal, Group, ProposeError};
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
 

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use wk_base::clock::millis;
 use wk_cluster_control::limits::OUTAGE_RECOVERY_DELAY;
 use wk_cluster_state::error::Refusal;
+use wk_os::clock::millis;
 use wk_proto::Reason;
 use wk_proto::cluster::v1::Code;
 

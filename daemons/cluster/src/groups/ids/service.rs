@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, oneshot};
-use wk_base::clock::unix_ms;
 use wk_cluster_state::error::Refusal;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Durability, GroupId, LogBackend, LogItem, LogWrite, LogWriter, MetaTag, StoreError};
 use wk_types::{IdLease, MessageId, NodeId};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use wk_base::clock::until_next_tick;
 use wk_cluster_state::error::Refusal;
 use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange, ExpiryRow, end_of_second_ms};
 use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
 use wk_cluster_state::messages::read::channel_type;
 use wk_cluster_state::query::decode_channel;
+use wk_os::clock::until_next_tick;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
 

@@ -7,7 +7,7 @@
 use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
-use wk_base::clock::{boot_id, monotonic_ms, unix_ms};
+use wk_os::clock::{boot_id, monotonic_ms, unix_ms};
 
 use crate::limits::{EXPIRY_CLOCK_GAPS_MAX, EXPIRY_CLOCK_TOLERANCE_MS};
 

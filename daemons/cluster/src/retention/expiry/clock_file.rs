@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use tokio::task::spawn_blocking;
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_state::messages::rows::ChannelRow;
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 

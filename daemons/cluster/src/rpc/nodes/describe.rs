@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use wk_base::clock::millis;
 use wk_cluster_control::latency::{high_latency, slow_sync_time};
 use wk_cluster_control::limits::CLOCK_SKEW_MS_MAX;
 use wk_cluster_peer::PeerStatus;
@@ -13,6 +12,7 @@ use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_peer::processes::is_gateway;
 use wk_cluster_peer::round_trip::round_trip_limit;
 use wk_cluster_state::cluster::members::{Member, Members};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
@@ -262,8 +262,8 @@ fn keep_public_fields(instance: Instance) -> Instance {
 
 #[cfg(test)]
 mod tests {
-    use wk_node::shard_map::MapChange;
     use wk_proto::peer::v1::TunnelFault;
+    use wk_topology::shard_map::MapChange;
 
     use std::collections::HashMap;
     use std::time::Duration;

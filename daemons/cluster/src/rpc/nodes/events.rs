@@ -10,9 +10,9 @@ mod roles;
 use std::time::Instant;
 
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
 use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
 use wk_cluster_state::cluster::event_log::encode_command;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::{Reason, reasons};
 use wk_types::features::LEVEL_CHAT_STATE;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use wk_base::clock::millis;
 use wk_cluster_control::session_loss::session_loss_change;
 use wk_cluster_peer::PeerStatus;
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_types::NodeId;
 

@@ -88,7 +88,7 @@ impl ReplicaStatus<'_> {
 #[cfg(test)]
 mod tests {
     use wk_cluster_state::cluster::members::MemberChange;
-    use wk_node::shard_map::MapChange;
+    use wk_topology::shard_map::MapChange;
 
     use super::*;
 

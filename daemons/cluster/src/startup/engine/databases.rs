@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use wk_base::clock::unix_ms;
 use wk_cluster_peer::{DataLock, Identity};
 use wk_cluster_state::group::NODE_GROUP;
 use wk_cluster_state::messages::newest_id::scan_newest_id;
+use wk_os::clock::unix_ms;
 use wk_store::{DataDb, GroupId, Options, RaftDb, holds_data, move_database, remove_database};
 use wk_types::Bucket;
 

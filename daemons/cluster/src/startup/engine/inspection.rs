@@ -5,10 +5,10 @@
 
 use std::thread;
 
-use wk_base::error::error_chain;
 use wk_cluster_peer::{Identity, IdentityError};
 use wk_cluster_state::cluster::state_machine::FEATURE_LEVEL_MAX;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
+use wk_os::error::error_chain;
 use wk_raft::ReplicaError;
 use wk_store::{Cf, DataDb, Direction, GroupId, Options, RaftDb, StoreError};
 

@@ -1,12 +1,12 @@
 //! Makes the channels of a single node skip sequences after `storage.acceptLogLoss`, because clients may have the lost
 //! messages. A marker file carries this task across a crash, after which the log would look complete.
 
-use wk_base::clock::{millis, unix_ms};
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_state::cluster::Members;
 use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_cluster_state::messages::newest_id::scan_newest_id;
 use wk_cluster_state::messages::restore_gap::{Restore, RestoreHistory};
+use wk_os::clock::{millis, unix_ms};
+use wk_os::file::{self, MODE_DEFAULT};
 use wk_raft::OnGap;
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, RaftDb, StoreError};

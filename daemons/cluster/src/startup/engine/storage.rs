@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use wk_base::backoff::Backoff;
 use wk_cluster_peer::join::{self, JoinError, JoinOutcome};
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
 use wk_cluster_peer::{DataLock, Identity, LinkSettings, PeerLinks};
 use wk_cluster_state::cluster::Members;
-use wk_node::shortage::Shortage;
+use wk_os::backoff::Backoff;
+use wk_topology::shortage::Shortage;
 use wk_types::NodeId;
 
 use super::databases::{self, OpenedStorage};
@@ -104,10 +104,9 @@ pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
         match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, UNASSIGNED) }) {
             Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
             Ok(_) => {}
-            Err(err) => tracing::warn!(
-                err = wk_base::error::error_chain(&err),
-                "cannot ask whether this node is still a member"
-            ),
+            Err(err) => {
+                tracing::warn!(err = wk_os::error::error_chain(&err), "cannot ask whether this node is still a member")
+            }
         }
     }
     std::future::pending().await
@@ -229,7 +228,7 @@ async fn open_when_writable(
         let cluster_id = cluster_id.map(str::to_owned);
         let opened = spawn_blocking(move || databases::open(&owned_config, cluster_id.as_deref())).await;
         let opened = opened.map_err(OpenError::BlockingTask)?;
-        let cause = opened.as_ref().err().map(|error| wk_base::error::error_chain(error)).unwrap_or_default();
+        let cause = opened.as_ref().err().map(|error| wk_os::error::error_chain(error)).unwrap_or_default();
         let Some(shortage) = Shortage::from_error_text(&cause) else { return opened };
         tracing::warn!(cause, "the databases cannot be opened yet");
         let is_in_log = cause.contains(&*config.raft_folder.to_string_lossy());

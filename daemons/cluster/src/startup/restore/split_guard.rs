@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use tokio::time::sleep;
-use wk_base::file::{self, MODE_DEFAULT};
 use wk_cluster_peer::limits::{RECONCILE_INTERVAL, RESTORE_PROBE_TIMEOUT};
 use wk_cluster_peer::{PeerCluster, PeerConfig, PeerLinks};
+use wk_os::file::{self, MODE_DEFAULT};
 
 use super::{RestoreError, io_error};
 use crate::control::foreign_peers::ForeignPeers;

@@ -8,10 +8,10 @@
 
 use std::collections::BTreeSet;
 
-use wk_node::shard_map::{MapChange, Replication, ShardMap};
-use wk_node::zones::Zones;
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, GroupId, StoreError};
+use wk_topology::shard_map::{MapChange, Replication, ShardMap};
+use wk_topology::zones::Zones;
 use wk_types::{NodeId, features};
 
 use crate::group::{NODE_GROUP, channel_group_id, shard_of_group};

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, BytesMut};
 use wk_link::codec::{DecodeError, Reader};
-use wk_node::shard_map::{MapChange, PoolOwners, Replication, ShardMap};
+use wk_topology::shard_map::{MapChange, PoolOwners, Replication, ShardMap};
 use wk_types::{NodeId, Pool};
 
 const KIND_PLAN: u8 = 1;

@@ -6,10 +6,10 @@
 
 use hashbrown::HashMap;
 use wk_link::record::Message;
+use wk_message_text::Mentions;
 use wk_store::keys::{self, IdxKey, hash_uid};
 use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, StoreError};
 use wk_types::Bucket;
-use wk_words::Mentions;
 
 use super::message_log::MessageLog;
 use super::rows::{ChannelRow, seq_u32};

@@ -119,10 +119,7 @@ impl Reclaimer {
         // Flush first, because removals that are only in memory free no space. Index rows are dropped only after their
         // message is gone from the files.
         if let Err(err) = blocking_flush(db).await {
-            tracing::warn!(
-                err = wk_base::error::error_chain(&err),
-                "disk space of removed messages will be freed later"
-            );
+            tracing::warn!(err = wk_os::error::error_chain(&err), "disk space of removed messages will be freed later");
             return;
         }
         let (from, to) = key_bounds(range.first_bucket, range.last_bucket);

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{self, SysKind};
 use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};

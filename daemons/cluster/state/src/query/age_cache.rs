@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, ListKind, StoreError, keys as store_keys};
 use wk_telemetry::OkOrReport as _;

@@ -3,9 +3,9 @@
 use std::ops::RangeInclusive;
 
 use wk_link::record::Message;
+use wk_message_text::{Payload, QueryError, Words, fold_into};
 use wk_proto::cluster::v1 as pb;
 use wk_types::channel::CMD_SUFFIX;
-use wk_words::{Payload, QueryError, Words, fold_into};
 
 use crate::limits::SEARCHED_PAYLOAD_BYTES_MAX;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use wk_base::disk::DiskSpace;
+use wk_os::disk::DiskSpace;
 
 use super::DataDb;
 use crate::error::StoreError;

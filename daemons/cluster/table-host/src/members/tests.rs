@@ -277,13 +277,13 @@ fn crashed_extra_slot_keeps_buckets_until_restart_timeout() {
 fn move_times_out_retries_and_survives_exit_of_leaver() {
     let (mut members, _) = ready_node();
     let id = members.add_extra_worker(1, 50);
-    let deadline = NOW + wk_node::assignment::MOVE_TIMEOUT;
+    let deadline = NOW + wk_topology::assignment::MOVE_TIMEOUT;
     assert_eq!(members.next_deadline(), Some(deadline));
     members.tick(deadline);
     assert_eq!((members.channel_pool(), members.epoch()), ((vec![0], vec![], false), 7));
     members.ack_epoch_except("");
-    assert_eq!(members.next_deadline(), Some(deadline + wk_node::assignment::MOVE_RETRY_DELAY));
-    members.tick(deadline + wk_node::assignment::MOVE_RETRY_DELAY);
+    assert_eq!(members.next_deadline(), Some(deadline + wk_topology::assignment::MOVE_RETRY_DELAY));
+    members.tick(deadline + wk_topology::assignment::MOVE_RETRY_DELAY);
     finish_move(&mut members);
     assert_eq!(members.channel_pool().0, [0, 1]);
     members.report_leaving(id);

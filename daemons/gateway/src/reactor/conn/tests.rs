@@ -1,6 +1,6 @@
 use proptest::prelude::*;
-use wk_base::clock::unix_ms;
 use wk_link::item::{self, Body};
+use wk_os::clock::unix_ms;
 use wk_rpc::{IdAllocator, IdSource};
 use wk_types::message_ids::first_id;
 use wk_types::{ChannelType, ConnId, DeviceFlag, IdLease, NodeId};

@@ -30,7 +30,7 @@ impl Fixture {
         let file = dir.path().join("both.pem");
         std::fs::write(&file, chain + &key).unwrap();
         let certificates =
-            Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_base::clock::unix_s());
+            Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_os::clock::unix_s());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(cert_authority.pem().as_bytes()).unwrap()).unwrap();
         Self { tls_configs: TlsConfigs::new(&certificates), roots, _dir: dir }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_base::memory::ScaledLimit;
+use wk_os::memory::ScaledLimit;
 
 use super::{SIZE_MAX, TIME_MAX, hours, millis, secs};
 use crate::reload::{

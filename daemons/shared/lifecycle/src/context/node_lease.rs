@@ -16,8 +16,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use tokio::time::sleep;
-use wk_base::clock::{monotonic_ms, until_next_tick};
-use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
+use wk_os::clock::{monotonic_ms, until_next_tick};
+use wk_os::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::node::v1::Addresses;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Daemon, unit_status};

@@ -1,7 +1,7 @@
 //! Stores the protected files of the serving node in the raft log, so that neither a failover nor damage loses an
 //! acknowledged change.
 //!
-//! The daemon reads and writes its files through `wk-files`, and calls [`FileLog::commit`] before it answers. A node
+//! The daemon reads and writes its files through `wk-protected-files`, and calls [`FileLog::commit`] before it answers. A node
 //! that begins to serve first makes its files equal to the stored ones. The first commit migrates the existing files,
 //! and stores [`COMPLETE_MARKER`] last. That needs feature level 9, or 10 on a single node.
 //!
@@ -15,9 +15,9 @@ use std::{fs, io};
 
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-use wk_base::clock::until_next_tick;
-use wk_base::error::error_chain;
-use wk_base::file::{self, MODE_PRIVATE};
+use wk_os::clock::until_next_tick;
+use wk_os::error::error_chain;
+use wk_os::file::{self, MODE_PRIVATE};
 use wk_proto::FILE_QUEUE_PREFIX;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::limits::RECONNECT_BACKOFF;
@@ -224,7 +224,7 @@ impl Inner {
                 let files = self.files.clone();
                 // The cluster daemon reads the same files, and reports the error.
                 let damaged = blocking(move || files.scrub()).await.ok();
-                next_scrub = started + wk_files::check_interval(started.elapsed());
+                next_scrub = started + wk_protected_files::check_interval(started.elapsed());
                 let is_outdated =
                     |stored: &mut Stored| damaged.is_some_and(|names| !stored.files.is_known_damage(&names));
                 if self.stored.lock().await.take_if(is_outdated).is_some() {
@@ -279,7 +279,7 @@ impl Inner {
         };
         let files = LoggedFiles::reconcile(self.files.clone(), self.queue.clone(), &contents, role)?;
         if !is_term_recorded {
-            let _lock = wk_files::Lock::acquire(&term_file)?;
+            let _lock = wk_protected_files::Lock::acquire(&term_file)?;
             file::replace(&term_file, MODE_PRIVATE, term.to_string())?;
         }
         Ok(Stored { level, marker, files })

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use wk_files::{Format, Inspection, Lock, State};
+use wk_protected_files::{Format, Inspection, Lock, State};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::link::v1::FileState;
 use wk_telemetry::Damaged;
@@ -148,7 +148,8 @@ impl LoggedFiles {
 
     /// `state` is from before the read, so a concurrent write is found again.
     fn read_replaced(&self, name: &str, state: Option<FileState>, stored_chunks: usize) -> io::Result<Option<Update>> {
-        let Inspection { content, state: State::Verified, .. } = wk_files::inspect(&self.files.folder.join(name))?
+        let Inspection { content, state: State::Verified, .. } =
+            wk_protected_files::inspect(&self.files.folder.join(name))?
         else {
             return Ok(None);
         };

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use wk_base::backoff::Backoff;
-use wk_base::file::{self, AtomicFile, MODE_PRIVATE};
+use wk_os::backoff::Backoff;
+use wk_os::file::{self, AtomicFile, MODE_PRIVATE};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_client::FilesClient;
 use wk_rpc::dial::{DialOptions, dial_with};
@@ -107,7 +107,7 @@ impl FileReceiver {
         let channel = dial_with(socket, options).await.map_err(io::Error::other)?;
         let request = pb::FollowFilesRequest { known_files: self.received.clone() };
         let mut parts = FilesClient::new(channel).follow(request).await.map_err(io::Error::other)?.into_inner();
-        let mut next_scrub = Instant::now() + wk_files::check_interval(Duration::ZERO);
+        let mut next_scrub = Instant::now() + wk_protected_files::check_interval(Duration::ZERO);
         loop {
             // Cancel-safe: the stream keeps an incomplete message.
             if let Ok(part) = timeout_at(next_scrub, parts.message()).await {
@@ -121,7 +121,7 @@ impl FileReceiver {
             if self.partial.is_none() && self.forget_damaged()? {
                 return Ok(());
             }
-            next_scrub = started + wk_files::check_interval(started.elapsed());
+            next_scrub = started + wk_protected_files::check_interval(started.elapsed());
         }
     }
 
@@ -146,7 +146,7 @@ impl FileReceiver {
         }
         // Read it before the rename, so that the checksum cannot cover a later change of the file.
         let content = replacement.as_ref().map(AtomicFile::read).transpose()?;
-        let lock = wk_files::Lock::acquire(&path)?;
+        let lock = wk_protected_files::Lock::acquire(&path)?;
         lock.remove_checksum()?;
         commit_or_remove(&path, replacement)?;
         match (content, lock.inspect()?.into_content()) {

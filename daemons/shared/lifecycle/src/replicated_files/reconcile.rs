@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use wk_files::{Format, Inspection, State};
+use wk_protected_files::{Format, Inspection, State};
 
 /// What the raft log knows about the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ fn unstored_lines<'a>(damaged: &'a [u8], stored: &[u8]) -> &'a [u8] {
 
 #[cfg(test)]
 mod tests {
-    use wk_files::Checksum;
+    use wk_protected_files::Checksum;
 
     use super::Action::{KeepLocal, LeaveDamaged, RemoveLocal};
     use super::LogRole::{Authority, Incomplete, Replica};

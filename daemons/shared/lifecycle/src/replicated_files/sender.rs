@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use wk_files::{Checksum, Inspection, State};
+use wk_protected_files::{Checksum, Inspection, State};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_server;
 
@@ -104,7 +104,7 @@ impl FileSender {
             return Ok(true);
         }
         let path = self.files.folder.join(name);
-        let Inspection { content, checksum, state: verdict } = wk_files::inspect(&path)?;
+        let Inspection { content, checksum, state: verdict } = wk_protected_files::inspect(&path)?;
         // The checksum of an audit log may not cover its last lines, so it can still match after a truncation. The size
         // alone proves nothing, because a deliberate replacement may reuse the inode.
         let has_shrunk = self.peer_files.get(name).zip(state).is_some_and(|(previous, state)| {

@@ -69,7 +69,7 @@ fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
         folder: data.join("api"),
         node,
         append_only: &["ledger"],
-        protected: wk_files::API,
+        protected: wk_protected_files::API,
         charts_file: "past",
         delete_extraneous: false,
     }
@@ -171,7 +171,7 @@ async fn follower_replicates_files_across_failover() {
 async fn truncated_audit_log_is_not_replicated_although_its_checksum_matches() {
     let first = FakeServingNode::start(1001, &[]);
     let path = first.data.path().join("api/ledger");
-    wk_files::replace(&path, "{1}\n").unwrap();
+    wk_protected_files::replace(&path, "{1}\n").unwrap();
     let mut audit_log = OpenOptions::new().append(true).open(&path).unwrap();
     audit_log.write_all(b"{2}\n{3}\n").unwrap();
     let follower_dir = tempfile::tempdir().unwrap();
@@ -185,7 +185,7 @@ async fn truncated_audit_log_is_not_replicated_although_its_checksum_matches() {
     Poller::DEFAULT.assert("the next round", async || !replica("marker").is_empty()).await;
     assert_eq!(replica("ledger"), "{1}\n{2}\n{3}\n");
 
-    wk_files::replace(&path, "{4}\n").unwrap();
+    wk_protected_files::replace(&path, "{4}\n").unwrap();
     Poller::DEFAULT.assert("a deliberate replacement", async || replica("ledger") == "{4}\n").await;
     follower.stop().await;
     first.server.abort();

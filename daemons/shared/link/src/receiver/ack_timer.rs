@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep};
-use wk_base::clock::until_next_tick;
+use wk_os::clock::until_next_tick;
 
 use crate::inbox::AckUrgency;
 

@@ -1,7 +1,7 @@
 //! Takes back messages whose deadline passes while their receiver is away. They are certainly not stored, so their
 //! clients can be told without waiting for the receiver.
 
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_types::limits::SEND_DEADLINE;
 
 use super::LinkSet;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
-use wk_base::clock::{monotonic_ms, until_next_tick};
+use wk_os::clock::{monotonic_ms, until_next_tick};
 use wk_proto::link::v1 as pb;
 use wk_rpc::{InstanceRow, RowState, Table};
 use wk_types::limits::LINK_STALL_TIMEOUT;

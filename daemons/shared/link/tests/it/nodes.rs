@@ -1,7 +1,7 @@
 //! Tests links to processes on other nodes.
 
-use wk_base::clock::monotonic_ms;
 use wk_link::outbox::{Batch, Completion, Outbox};
+use wk_os::clock::monotonic_ms;
 use wk_proto::cluster::v1::{ClusterTable, PoolHomes};
 use wk_proto::link::v1 as link;
 use wk_types::NodeId;

@@ -1,6 +1,6 @@
 //! What the cluster daemon knows about the clocks of the nodes.
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 
 /// A stored time that is further ahead than this was taken from a wrong clock. Unit: ms.
 const AHEAD_MS_MAX: i64 = 600_000;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 use wk_proto::cluster::v1 as pb;
 use wk_types::Incarnation;
 use wk_types::features::from_wire_level;

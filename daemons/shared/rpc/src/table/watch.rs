@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch as tokio_watch;
 use tokio::task::JoinHandle;
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{BacklogRequest, ClusterTable, LinkFailureRequest, TableRequest};
 use wk_proto::node::v1 as pb;

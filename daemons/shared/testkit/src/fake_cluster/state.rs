@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wk_base::clock::unix_ms;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::query::Kind;

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 use wk_types::limits::SEND_DEADLINE;
 
 use crate::load::plan::LoadPlan;

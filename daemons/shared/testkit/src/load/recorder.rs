@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
-use wk_base::clock::micros;
+use wk_os::clock::micros;
 
 use crate::load::plan::LoadPlan;
 use crate::load::records::{AckedMessage, Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::mem::take;
 
-use wk_base::clock::millis;
 use wk_link::SendRefusal;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_telemetry::report_broken_invariant;

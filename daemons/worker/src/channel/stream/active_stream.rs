@@ -5,8 +5,8 @@ mod pending_save;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use wk_base::clock::millis;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, Receivers};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{MAIN_EVENT_KEY, TIMEOUT_EVENT_PREFIX};
 use wk_telemetry::report_broken_invariant;

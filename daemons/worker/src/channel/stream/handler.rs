@@ -2,9 +2,9 @@
 
 use hashbrown::{Equivalent, HashMap};
 use slab::Slab;
-use wk_base::clock::millis;
 use wk_link::Delivery;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
+use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};

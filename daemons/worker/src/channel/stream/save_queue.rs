@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use prost::Message;
 use slab::Slab;
-use wk_base::clock::millis;
 use wk_link::item::EventRefusal;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1::Code;
 use wk_telemetry::report_broken_invariant;
 

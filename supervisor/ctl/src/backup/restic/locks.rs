@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use chrono::DateTime;
 use serde_json::Value;
 use tokio::time::sleep;
-use wk_base::clock::unix_ms_u64;
+use wk_os::clock::unix_ms_u64;
 use wk_types::Exit;
 
 use super::process;

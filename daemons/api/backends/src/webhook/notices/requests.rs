@@ -18,9 +18,9 @@ use wk_journal::spool::RowPosition;
 use wk_link::Kind;
 use wk_link::item::{Body as _, OfflineNotice, OnlineNotice};
 use wk_link::record::StoredMessage;
+use wk_message_text::Mentions;
 use wk_telemetry::Damaged;
 use wk_types::{ChannelType, NodeId};
-use wk_words::Mentions;
 
 use super::UnsettledNotice;
 use super::refresh::RefreshTime;

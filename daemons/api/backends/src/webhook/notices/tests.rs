@@ -97,7 +97,7 @@ impl NoticeStore for MemoryStore {
     }
 
     fn next_position(&self) -> RowPosition {
-        let time_ms = wk_base::clock::unix_ms_u64() - self.age_ms.load(Ordering::Relaxed);
+        let time_ms = wk_os::clock::unix_ms_u64() - self.age_ms.load(Ordering::Relaxed);
         (time_ms, self.next_row_id.fetch_add(1, Ordering::Relaxed))
     }
 

@@ -8,7 +8,7 @@ use futures_util::future::{join, join_all};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
-use wk_base::clock::monotonic_us;
+use wk_os::clock::monotonic_us;
 use wk_proto::api::v1::reports_client::ReportsClient;
 use wk_proto::api::v1::{NodeReport, ReportRequest};
 use wk_proto::gateway::v1::gateway_admin_client::GatewayAdminClient;

@@ -6,7 +6,6 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use prost::Message as _;
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
 use wk_business::conversations::readers;
 use wk_business::dto::Reader;
 use wk_business::events::stream_state::{fill_stream_state, select_stream_messages};
@@ -15,6 +14,7 @@ use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::queries::lookup_all;
 use wk_business::node::{Node, NodeError};
 use wk_business::restrictions::RestrictionKind;
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::OkOrReport as _;
 

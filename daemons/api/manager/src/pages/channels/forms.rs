@@ -2,7 +2,6 @@
 
 use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::response::Response;
-use wk_base::clock::unix_ms;
 use wk_business::audit_actions::{Action, Details, Users};
 use wk_business::channels::{self, ChannelTarget, ListOp};
 use wk_business::dto::{
@@ -12,6 +11,7 @@ use wk_business::error::{ApiError, internal_error};
 use wk_business::restrictions::{RestrictionKind, store};
 use wk_business::retention;
 use wk_business::sending::{self, SendResponse};
+use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_types::channel::has_special_chars;
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};

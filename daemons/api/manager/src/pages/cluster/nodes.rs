@@ -2,12 +2,12 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use wk_base::clock::unix_ms;
 use wk_business::audit_actions::Action;
 use wk_business::cluster::nodes::is_unreachable;
 use wk_business::node::owners::NodeReplies;
 use wk_business::node::report::metric_sum;
 use wk_business::operators::rights::RESOURCE_NODE;
+use wk_os::clock::unix_ms;
 use wk_proto::api::v1::{NodeReport, ReportRequest};
 use wk_proto::cluster::v1::{DrainRequest, NodeState, NodesReply};
 use wk_types::Daemon;

@@ -3,11 +3,11 @@
 use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::Response;
-use wk_base::clock::unix_ms;
 use wk_business::audit_actions::Action;
 use wk_business::dto::{ConfigureResult, Json, PluginBindingRequest};
 use wk_business::limits::{MANAGER_PAGE_DEADLINE, SCAN_PAGE_MEMBERS};
 use wk_business::plugins::{self, bindings};
+use wk_os::clock::unix_ms;
 use wk_proto::Binding;
 use wk_proto::Reason;
 use wk_proto::cluster::v1 as cluster;

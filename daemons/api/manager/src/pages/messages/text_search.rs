@@ -10,8 +10,8 @@ use wk_business::infra::text::format_minute;
 use wk_business::node::NodeError;
 use wk_business::search::{self, decode_cursor, encode_cursor, excerpts};
 use wk_link::record::StoredMessage;
+use wk_message_text::{QUERY_BYTES_MAX, Words};
 use wk_proto::cluster::v1 as pb;
-use wk_words::{QUERY_BYTES_MAX, Words};
 
 use super::MessageQuery;
 use super::channel_names::resolve_channels;

@@ -2,13 +2,13 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use wk_base::clock::millis;
 use wk_business::audit_actions::Action;
 use wk_business::infra::text::fnv1a64;
 use wk_business::operators::manage::{is_valid_name, is_valid_password};
 use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE_USERS};
 use wk_business::operators::stored_operators::OperatorError;
 use wk_business::operators::{Authenticator, Rights, SignInError, SignInOrigin};
+use wk_os::clock::millis;
 
 use super::{Lang, PAGE_PATH, Pages, texts};
 use crate::names::inline_name;

@@ -10,9 +10,9 @@ use serde_json::{Map, Value};
 use tar::{Builder, Header};
 use tokio::time::timeout;
 use tonic::Status;
-use wk_base::clock::unix_ms;
 use wk_business::infra::text::rfc3339;
 use wk_business::operators::Operator;
+use wk_os::clock::unix_ms;
 use wk_proto::supervisor::v1 as pb;
 
 use super::call_supervisor;

@@ -2,9 +2,9 @@
 
 use askama::Template;
 use axum::response::Response;
-use wk_base::clock::unix_ms;
 use wk_business::connections::merge_page;
 use wk_business::limits::{CONNECTIONS_OFFSET_MAX, MANAGER_PAGE_DEADLINE};
+use wk_os::clock::unix_ms;
 use wk_proto::gateway::v1::{Connection, ConnectionsRequest, SortBy};
 
 use super::{Lang, PageContext, Pages, device_name, peer_host, texts, user_url};

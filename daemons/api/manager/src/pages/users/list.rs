@@ -4,8 +4,8 @@ use askama::Template;
 use axum::response::Response;
 use futures_util::future::OptionFuture;
 use tokio::join;
-use wk_base::clock::unix_ms;
 use wk_business::cluster::Services;
+use wk_os::clock::unix_ms;
 use wk_proto::worker::v1::LoginsRequest;
 
 use super::connected::{self, ConnectedUser};

@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use askama::Template;
 use axum::response::Response;
 use tokio::time::{Instant, timeout_at};
-use wk_base::clock::unix_ms;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::node::Node;
+use wk_os::clock::unix_ms;
 use wk_proto::worker::v1::{Cause, LoginsRequest, RefusedLogin};
 use wk_types::{InstanceName, Reason};
 

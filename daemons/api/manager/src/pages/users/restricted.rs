@@ -3,9 +3,9 @@
 use askama::Template;
 use axum::response::Response;
 use tokio::time::timeout;
-use wk_base::clock::unix_ms;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::restrictions::{self, ActiveRestriction, RestrictionKind};
+use wk_os::clock::unix_ms;
 use wk_types::ChannelType;
 
 use super::{Lang, PageContext, Pages, path, texts, user_url};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use wk_base::clock::micros;
 use wk_business::limits::CLIENT_REQUEST_BURST;
+use wk_os::clock::micros;
 
 use crate::limits::{CLIENT_REQUEST_INTERVAL, RATE_LIMIT_COUNTERS};
 

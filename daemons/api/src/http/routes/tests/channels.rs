@@ -123,7 +123,7 @@ async fn long_member_list_is_rejected_early_or_resumed() {
         });
         members.sum::<usize>()
     };
-    for (added_at_ms, skipped) in [(1500, 0), (wk_base::clock::unix_ms(), 2)] {
+    for (added_at_ms, skipped) in [(1500, 0), (wk_os::clock::unix_ms(), 2)] {
         server.node.members_added_ms.store(added_at_ms, Ordering::Relaxed);
         assert_eq!(
             server.post("/channel/subscriber_add", &body(limits::LONG_LIST_THRESHOLD + 1)).await,

@@ -140,7 +140,7 @@ async fn failed_sessions_are_cleaned_up() {
         assert!(fixture.request(Method::POST, "/chatdemo/session", &[]).await.0 >= 400);
     }
     fixture.node.should_fail.store(false, Ordering::Relaxed);
-    fixture.demo.remove_expired(wk_base::clock::unix_ms() / 1000).await;
+    fixture.demo.remove_expired(wk_os::clock::unix_ms() / 1000).await;
     fixture.create_session().await;
 }
 

@@ -76,7 +76,7 @@ impl Monitor for FakeMonitor {
             device_flag: 2,
             reason: 2,
             cause: worker::Cause::WrongToken.into(),
-            last_ms: wk_base::clock::unix_ms(),
+            last_ms: wk_os::clock::unix_ms(),
             count: 28,
             ..Default::default()
         };

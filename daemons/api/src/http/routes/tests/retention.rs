@@ -48,7 +48,7 @@ async fn messages_are_deleted_by_id_and_cleared_by_bound() {
 #[tokio::test]
 async fn malformed_delete_requests_are_rejected() {
     let server = test_server(test_config());
-    let now_s = wk_base::clock::unix_ms() / 1000;
+    let now_s = wk_os::clock::unix_ms() / 1000;
     let future = format!(r#""before_time":{}"#, now_s + 3600);
     let in_millis = format!(r#""before_time":{}"#, (now_s - 3600) * 1000);
     for (path, extra_fields, expected) in [

@@ -63,7 +63,7 @@ async fn ban_and_mute_are_stored_with_expiry() {
         server.node.rows.lock().insert((uid, 1), put.value.clone());
         pb::ChannelInfoRow::decode(&*put.value).unwrap()
     };
-    let before_ms = wk_base::clock::unix_ms();
+    let before_ms = wk_os::clock::unix_ms();
     assert_eq!(
         server.post("/user/ban", r#"{"uid":"u1","seconds":86400,"reason":"spam"}"#).await,
         (200, OK_BODY.into())

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{DecodeError, Reader, put_text};
-use wk_node::zones::Zones;
+use wk_topology::zones::Zones;
 use wk_types::NodeId;
 
 use super::{Member, MemberChange, Members, VERSION};

@@ -2,7 +2,7 @@
 
 #![expect(clippy::missing_panics_doc, clippy::unwrap_used, reason = "only tests call this")]
 
-use wk_node::shard_map::MapChange;
+use wk_topology::shard_map::MapChange;
 use wk_types::NodeId;
 
 use super::{Member, MemberChange, Members};

@@ -6,10 +6,10 @@
 
 use bytes::{Bytes, BytesMut};
 use wk_link::record::{EDIT_INFO_BYTES_MAX, EditInfo, Message, ROW_HEADER_BYTES, decode_row, original_payload_hash};
+use wk_message_text::is_recall_payload;
 use wk_proto::cluster::v1::MessageChange;
 use wk_store::{Cf, ChannelNumber, StoreError, keys};
 use wk_types::Bucket;
-use wk_words::is_recall_payload;
 
 use super::{MessageWriter, check_message, load_channel};
 use crate::error::Refusal;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use wk_link::record::Message;
+use wk_message_text::is_recall_payload;
 use wk_store::StoreError;
 use wk_store::keys::{self, hash_uid};
 use wk_types::Bucket;
-use wk_words::is_recall_payload;
 
 use super::{MessageWriter, load_channel};
 use crate::messages::command::{EraseReactions, React};

@@ -1,6 +1,6 @@
 //! Appends: batches, retries, and messages that are abandoned.
 
-use wk_base::clock::millis;
+use wk_os::clock::millis;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
 use super::*;

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wk_base::clock::millis;
 use wk_journal::limits::BACKLOG_AGE_MIN;
 use wk_journal::spool::{Row, RowPage, RowPosition};
 use wk_link::codec::DecodeError;
+use wk_os::clock::millis;
 use wk_telemetry::Damaged;
 
 use super::{Action, CallState, NoticeQueue, Now};

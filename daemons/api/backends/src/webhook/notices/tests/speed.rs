@@ -82,7 +82,7 @@ async fn deletion_invalidates_a_refreshed_page() {
     let harness = start_offline(100, None, 100);
     (1..=10).for_each(|id| harness.submit_offline(id, ""));
     sleep(Duration::from_millis(50)).await;
-    harness.store.deleted_ms.store(wk_base::clock::unix_ms_u64(), Ordering::Relaxed);
+    harness.store.deleted_ms.store(wk_os::clock::unix_ms_u64(), Ordering::Relaxed);
     sleep(Duration::from_secs(5)).await;
     assert_eq!(harness.pushed(), 1);
     assert_eq!(harness.settled.lock().len(), 10);

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wk_base::backoff::Backoff;
+use wk_os::backoff::Backoff;
 use wk_types::{NodeId, Pool};
 
 use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};

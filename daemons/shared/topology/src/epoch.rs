@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use wk_base::file::{self, MODE_DEFAULT};
+use wk_os::file::{self, MODE_DEFAULT};
 
 /// `<data>/supervisor/epoch`: one number.
 #[derive(Debug, Clone)]

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use wk_base::error::is_media_error;
-use wk_base::file::{self, AtomicFile, MODE_PRIVATE};
+use wk_os::error::is_media_error;
+use wk_os::file::{self, AtomicFile, MODE_PRIVATE};
 
 use crate::checksum::{self, Checksum};
 use crate::format::Format;

@@ -30,7 +30,7 @@ impl PasswordFile {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn read_hash(&self) -> io::Result<Option<String>> {
-        Ok(wk_files::read(&self.path)?.map(|hash| String::from_utf8_lossy(&hash).trim().to_owned()))
+        Ok(wk_protected_files::read(&self.path)?.map(|hash| String::from_utf8_lossy(&hash).trim().to_owned()))
     }
 
     /// Creates the first password and returns it. `None`: there is one already, even if its file needs a repair.
@@ -53,7 +53,7 @@ impl PasswordFile {
     /// # Errors
     /// The data folder cannot be written.
     pub fn set(&self, password: &str) -> io::Result<()> {
-        wk_files::replace(&self.path, hash_password(password)? + "\n")
+        wk_protected_files::replace(&self.path, hash_password(password)? + "\n")
     }
 }
 

@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
-use wk_lifecycle::{Context, Exit, Failure, FileFollower, OrExit};
+use wk_file_replication::FileFollower;
+use wk_lifecycle::{Context, Exit, Failure, OrExit};
 use wk_os::clock::until_next_tick;
 
 use crate::http::auth::AuthConfig;

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
-use wk_lifecycle::{Context, DaemonSpec, Failure, ReplicatedFiles};
+use wk_file_replication::ReplicatedFiles;
+use wk_lifecycle::{Context, DaemonSpec, Failure};
 use wk_manager::alerts::{Alerts, ProblemSource};
 use wk_types::Daemon;
 

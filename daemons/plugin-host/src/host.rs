@@ -78,7 +78,7 @@ pub(crate) struct HostParams {
     /// Records of the known plugins.
     pub(crate) record_store: Arc<RecordStore>,
     /// Stores the records in the cluster.
-    pub(crate) file_log: wk_lifecycle::FileLog,
+    pub(crate) file_log: wk_file_replication::FileLog,
     /// Files and processes of the plugins.
     pub(crate) programs: Arc<dyn Programs>,
     /// HTTP API of this node.
@@ -421,7 +421,7 @@ impl Host {
             None => store.remove(&plugin_no),
         };
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
-        self.inner.params.file_log.commit().await.map_err(|_| io::Error::other(wk_lifecycle::NOT_REPLICATED))
+        self.inner.params.file_log.commit().await.map_err(|_| io::Error::other(wk_file_replication::NOT_REPLICATED))
     }
 
     /// Lists the plugins for operators. If `filter` is not empty, lists only the plugin with this `plugin_no` or file

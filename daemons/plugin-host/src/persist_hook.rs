@@ -433,7 +433,7 @@ mod tests {
             address: SocketAddress::for_path(&root.join("plugin.sock")),
             config: Plugin { warmup: Duration::ZERO, ..Plugin::default() },
             data_root: root.join("data"),
-            file_log: wk_lifecycle::FileLog::default(),
+            file_log: wk_file_replication::FileLog::default(),
             record_store: Arc::new(RecordStore::open(&root.join("records")).unwrap()),
             programs: Arc::new(ProgramManager::new(config)),
             node_api: NodeApi(ApiHttpClient::new(table())),

@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use wk_config::{Config, Env, Plugin as PluginConfig};
-use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, FileLog, InFlight, OrExit as _, ReplicatedFiles};
+use wk_file_replication::{FileLog, ReplicatedFiles};
+use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit as _};
 use wk_rpc::http::ApiHttpClient;
 use wk_types::{Daemon, NodeId};
 

@@ -48,7 +48,7 @@ use wk_business::node::Node;
 use wk_business::node::monitor::Monitor;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
-use wk_lifecycle::FileLog;
+use wk_file_replication::FileLog;
 use wk_rpc::NodeTableWatch;
 
 use crate::history::History;

@@ -120,7 +120,7 @@ pub struct ApiState {
     /// Erasures of users.
     pub(crate) erasures: Erasures,
     /// Stores the files of operators, the audit log and erasures in the cluster.
-    pub(crate) file_log: wk_lifecycle::FileLog,
+    pub(crate) file_log: wk_file_replication::FileLog,
 }
 
 impl From<ApiState> for Api {

@@ -10,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use wk_business::node::report::Reporter;
 use wk_business::operators::access_service::AccessService;
-use wk_lifecycle::{Context, FileLog, NOT_REPLICATED};
+use wk_file_replication::{FileLog, NOT_REPLICATED};
+use wk_lifecycle::Context;
 use wk_proto::cluster::v1::Code;
 use wk_rpc::status::with_code;
 

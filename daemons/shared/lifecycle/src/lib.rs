@@ -26,7 +26,6 @@ mod membership;
 mod notify;
 mod panic;
 mod reexec;
-mod replicated_files;
 mod rpc;
 mod run;
 mod stop_signal;
@@ -44,5 +43,4 @@ pub use launch::{
 pub use log_file::follow_log_rotation;
 pub use panic::{Panicked, catch_panic};
 pub use reexec::{Handover, ReexecCommand, ReexecState, ReexecStep, exec_with_state, respond_to_trial, state_formats};
-pub use replicated_files::{CommitError, FileFollower, FileLog, FilesService, NOT_REPLICATED, ReplicatedFiles};
 pub use run::{DaemonSpec, run};

@@ -8,8 +8,8 @@
 //! - a file and its checksum change together, under a [`Lock`] of their folder;
 //! - a crash between the two looks like damage, so the change, which was not acknowledged, is undone by the repair.
 //!
-//! Absent on purpose: repairs (`wk-lifecycle` makes them from the raft log), and new kinds of files. New state belongs
-//! in ordinary rows. All functions block.
+//! Absent on purpose: repairs (`wk-file-replication` makes them from the raft log), and new kinds of files. New state
+//! belongs in ordinary rows. All functions block.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

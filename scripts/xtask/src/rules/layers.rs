@@ -42,6 +42,7 @@ const CRATES: &[(&str, Layer)] = &[
     ("wk-tls", Layer::Foundation),
     ("wk-rpc", Layer::Foundation),
     ("wk-ctl", Layer::Framework),
+    ("wk-file-replication", Layer::Framework),
     ("wk-journal", Layer::Framework),
     ("wk-lifecycle", Layer::Framework),
     ("wk-link", Layer::Framework),
@@ -122,8 +123,11 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
     match from {
         Layer::Base | Layer::Types | Layer::Xtask => false,
         Layer::Contracts | Layer::Foundation => to < from,
-        // The journal stores items of links.
-        Layer::Framework => to < from || (dependent == "wk-journal" && target == "wk-link"),
+        // The journal stores items of links, and files are replicated during the life of a daemon.
+        Layer::Framework => {
+            to < from
+                || matches!((dependent, target), ("wk-journal", "wk-link") | ("wk-file-replication", "wk-lifecycle"))
+        }
         // Storage uses neither sockets nor the configuration, so a new key does not recompile it.
         Layer::ClusterLib(_) if ["wk-store", "wk-raft", "wk-cluster-state"].contains(&dependent) => {
             to < from && !["wk-config", "wk-lifecycle", "wk-rpc"].contains(&target)

@@ -114,7 +114,7 @@ async fn commit_files(api: &Api, is_required: bool, response: Response) -> Respo
         return response;
     }
     match api.file_log.commit().await {
-        Err(_) if !is_refused => ApiError::Unavailable(wk_lifecycle::NOT_REPLICATED).into_response(),
+        Err(_) if !is_refused => ApiError::Unavailable(wk_file_replication::NOT_REPLICATED).into_response(),
         _ => response,
     }
 }

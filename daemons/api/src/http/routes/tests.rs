@@ -377,7 +377,7 @@ fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer 
         metrics_history: History::default(),
         erasures: Erasures::open(Path::new("/nowhere")),
         member_puller: None,
-        file_log: wk_lifecycle::FileLog::default(),
+        file_log: wk_file_replication::FileLog::default(),
     });
     api.request_gate.open();
     TestServer { node, router: validated_business_router(api.clone()), api }

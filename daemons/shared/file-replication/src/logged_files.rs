@@ -10,9 +10,9 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::link::v1::FileState;
 use wk_telemetry::Damaged;
 
-use super::chunks::{self, CHUNK_BYTES};
-use super::reconcile::{Action, LogRole, decide};
-use super::{Listings, ReplicatedFiles, file_state};
+use crate::chunks::{self, CHUNK_BYTES};
+use crate::reconcile::{Action, LogRole, decide};
+use crate::{Listings, ReplicatedFiles, file_state};
 
 /// Relation of a local file to its copy in the log.
 #[derive(Debug)]
@@ -42,15 +42,15 @@ impl Tracked {
 
 /// Commands that make the log equal to a local file.
 #[derive(Debug)]
-pub(super) struct Update {
+pub(crate) struct Update {
     name: String,
     /// `None`: the file was removed.
     result: Option<Tracked>,
-    pub(super) commands: Vec<pb::Command>,
+    pub(crate) commands: Vec<pb::Command>,
 }
 
 #[derive(Debug)]
-pub(super) struct LoggedFiles {
+pub(crate) struct LoggedFiles {
     files: ReplicatedFiles,
     queue: String,
     tracked: BTreeMap<String, Tracked>,
@@ -59,7 +59,7 @@ pub(super) struct LoggedFiles {
 
 impl LoggedFiles {
     /// Compares the local files with the `stored` ones, and replaces those that are damaged or outdated.
-    pub(super) fn reconcile(
+    pub(crate) fn reconcile(
         files: ReplicatedFiles,
         queue: String,
         stored: &BTreeMap<String, Vec<u8>>,
@@ -112,14 +112,14 @@ impl LoggedFiles {
     }
 
     /// Whether these are exactly the files that could not be repaired.
-    pub(super) fn is_known_damage(&self, sorted_names: &[String]) -> bool {
+    pub(crate) fn is_known_damage(&self, sorted_names: &[String]) -> bool {
         let damaged = self.tracked.iter().filter(|(_, tracked)| matches!(tracked, Tracked::Damaged(_)));
         damaged.map(|(name, _)| name).eq(sorted_names)
     }
 
     /// Changes of the local files, the smallest first, so that passwords and permissions do not wait for large files.
     /// `None`: a change may be damage, so the files must be reconciled again.
-    pub(super) fn find_updates(&mut self) -> io::Result<Option<Vec<Update>>> {
+    pub(crate) fn find_updates(&mut self) -> io::Result<Option<Vec<Update>>> {
         let current = match self.files.list(&mut self.listings) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             current => current?,
@@ -179,7 +179,7 @@ impl LoggedFiles {
     }
 
     /// Records that the log has an update.
-    pub(super) fn confirm(&mut self, update: Update) {
+    pub(crate) fn confirm(&mut self, update: Update) {
         match update.result {
             Some(tracked) => self.tracked.insert(update.name, tracked),
             None => self.tracked.remove(&update.name),

@@ -5,6 +5,8 @@
 //! the raft log ([`file_log`]), from which the next serving node corrects its replicas. These *protected* files have
 //! checksums (`wk-protected-files`). A damaged one is neither sent nor stored, but repaired ([`reconcile`]).
 
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
 mod chunks;
 mod file_log;
 mod logged_files;

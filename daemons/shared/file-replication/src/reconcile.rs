@@ -6,7 +6,7 @@ use wk_protected_files::{Format, Inspection, State};
 
 /// What the raft log knows about the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LogRole {
+pub(crate) enum LogRole {
     /// It lacks files, or has outdated ones.
     Incomplete,
     /// It has all files, but this node may have changed them since.
@@ -16,7 +16,7 @@ pub(super) enum LogRole {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// The local file is right. If it is absent, the stored one is removed.
     KeepLocal,
     /// The local file is replaced with this content.
@@ -26,7 +26,7 @@ pub(super) enum Action {
     LeaveDamaged,
 }
 
-pub(super) fn decide(format: Format, local: &Inspection, stored: Option<&[u8]>, role: LogRole) -> Action {
+pub(crate) fn decide(format: Format, local: &Inspection, stored: Option<&[u8]>, role: LogRole) -> Action {
     // COMPAT: release 0.5 has also stored damaged files.
     let Some(stored) = stored.filter(|stored| role != LogRole::Incomplete && format.accepts(stored)) else {
         let was_removed = stored.is_none() && role == LogRole::Authority;

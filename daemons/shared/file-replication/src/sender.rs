@@ -14,7 +14,7 @@ use wk_protected_files::{Checksum, Inspection, State};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_server;
 
-use super::{Listings, ReplicatedFiles, file_state, spawn_on_thread};
+use crate::{Listings, ReplicatedFiles, file_state, spawn_on_thread};
 
 /// Interval at which the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,7 +25,7 @@ const PART_BYTES: usize = 256 << 10;
 
 /// Service that sends the files.
 #[derive(Debug, Clone)]
-pub struct FilesService(pub(super) ReplicatedFiles);
+pub struct FilesService(pub(crate) ReplicatedFiles);
 
 #[tonic::async_trait]
 impl files_server::Files for FilesService {

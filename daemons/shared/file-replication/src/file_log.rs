@@ -25,10 +25,10 @@ use wk_rpc::{CallError, ClusterDataClient};
 use wk_telemetry::LogRateLimiter;
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_RECOVERY};
 
-use super::logged_files::{LoggedFiles, Update};
-use super::reconcile::LogRole;
-use super::{ReplicatedFiles, chunks};
-use crate::Context;
+use crate::logged_files::{LoggedFiles, Update};
+use crate::reconcile::LogRole;
+use crate::{ReplicatedFiles, chunks};
+use wk_lifecycle::Context;
 
 /// File that exists only in the log. Without it, the log lacks files.
 const COMPLETE_MARKER: &str = ".complete";

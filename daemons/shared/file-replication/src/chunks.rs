@@ -11,7 +11,7 @@ use wk_proto::cluster::v1::command::Change;
 use wk_types::hash::fnv1a64;
 
 /// Size of a full chunk. INVARIANT: it is part of the stored format. Unit: bytes.
-pub(super) const CHUNK_BYTES: usize = 16 << 10;
+pub(crate) const CHUNK_BYTES: usize = 16 << 10;
 /// Set in the time of every row. A restore removes queues whose rows are that recent, so the files of the backup apply:
 /// they were copied before the messages, so their records of erasures are never ahead of those.
 const FUTURE_BIT: u64 = 1 << 63;
@@ -25,12 +25,12 @@ fn command(queue: &str, change: Change) -> pb::Command {
 }
 
 /// Number of chunks of a file of this size.
-pub(super) fn count(bytes: u64) -> usize {
+pub(crate) fn count(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX) / CHUNK_BYTES + 1
 }
 
 /// Stores a file from the chunk `first` on. `tail` is its content from there.
-pub(super) fn put(queue: &str, name: &str, first: usize, tail: &[u8]) -> Vec<pb::Command> {
+pub(crate) fn put(queue: &str, name: &str, first: usize, tail: &[u8]) -> Vec<pb::Command> {
     let mut chunks: Vec<&[u8]> = tail.chunks(CHUNK_BYTES).collect();
     if tail.len().is_multiple_of(CHUNK_BYTES) {
         chunks.push(&[]);
@@ -43,12 +43,12 @@ pub(super) fn put(queue: &str, name: &str, first: usize, tail: &[u8]) -> Vec<pb:
     commands
 }
 
-pub(super) fn remove(queue: &str, name: &str, indexes: std::ops::Range<usize>) -> Vec<pb::Command> {
+pub(crate) fn remove(queue: &str, name: &str, indexes: std::ops::Range<usize>) -> Vec<pb::Command> {
     indexes.map(|index| command(queue, Change::Unspool(key(queue, name, index)))).collect()
 }
 
 /// Adds a row to the contents of the files. The rows must come in the order of their keys.
-pub(super) fn assemble(files: &mut BTreeMap<String, Vec<u8>>, row: &pb::SpoolRow) {
+pub(crate) fn assemble(files: &mut BTreeMap<String, Vec<u8>>, row: &pb::SpoolRow) {
     let mut parts = row.value.splitn(2, |byte| *byte == 0);
     let Some(name) = parts.next() else { return };
     let Some(data) = parts.next() else { return };

@@ -21,7 +21,7 @@ use wk_rpc::{NodeTableWatch, Table};
 use wk_telemetry::LogRateLimiter;
 use wk_types::{Daemon, Incarnation};
 
-use super::{ReplicatedFiles, spawn_on_thread};
+use crate::{ReplicatedFiles, spawn_on_thread};
 
 /// A connection that is silent for this time is replaced.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub struct FileFollower {
 }
 
 impl FileFollower {
-    pub(super) fn start(files: ReplicatedFiles, table: NodeTableWatch) -> io::Result<Self> {
+    pub(crate) fn start(files: ReplicatedFiles, table: NodeTableWatch) -> io::Result<Self> {
         let cancel = CancellationToken::new();
         let (done_tx, done_rx) = oneshot::channel();
         let receiver = FileReceiver::new(files);
@@ -57,7 +57,7 @@ impl FileFollower {
 }
 
 /// Files that came from other nodes.
-pub(super) struct FileReceiver {
+pub(crate) struct FileReceiver {
     files: ReplicatedFiles,
     received: HashMap<String, pb::FileState>,
     /// File that is not complete yet.
@@ -65,7 +65,7 @@ pub(super) struct FileReceiver {
 }
 
 impl FileReceiver {
-    pub(super) fn new(files: ReplicatedFiles) -> Self {
+    pub(crate) fn new(files: ReplicatedFiles) -> Self {
         let local_files = match files.list_folder("") {
             Ok((states, _)) if files.delete_extraneous => states,
             _ => BTreeMap::new(),
@@ -156,7 +156,7 @@ impl FileReceiver {
         }
     }
 
-    pub(super) fn apply(&mut self, part: pb::FilePart) -> io::Result<()> {
+    pub(crate) fn apply(&mut self, part: pb::FilePart) -> io::Result<()> {
         let path = self.path(&part.name)?;
         let Some(state) = part.state else {
             // Files that exist only on this node stay.

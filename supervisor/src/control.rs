@@ -25,7 +25,7 @@ use crate::engine::control_sockets::SocketKind;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::observe::snapshot::Snapshot;
 use crate::os::blocking::run_blocking;
-use crate::process_table::{self, NodeState, OpKind, Refusal, State, severity};
+use crate::process_table::{self, CommandRefusal, NodeState, OpKind, State, severity};
 use crate::roles::Actor;
 use responses::is_selected;
 use state::BoxStream;
@@ -134,15 +134,17 @@ fn is_worker_instance(name: &str) -> bool {
 }
 
 /// Turns a scale request into a general request for an operation.
-fn scale_request(scale: pb::ScaleRequest) -> Result<(OpKind, pb::OpRequest), Refusal> {
-    let daemon =
-        scale.daemon.parse().map_err(|_| Refusal::new(Exit::NotFound, names::not_a_pool_message(&scale.daemon)))?;
+fn scale_request(scale: pb::ScaleRequest) -> Result<(OpKind, pb::OpRequest), CommandRefusal> {
+    let daemon = scale
+        .daemon
+        .parse()
+        .map_err(|_| CommandRefusal::new(Exit::NotFound, names::not_a_pool_message(&scale.daemon)))?;
     let pb::ScaleRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = scale;
     let op = pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, ..Default::default() };
     Ok((OpKind::Scale(daemon, u16::try_from(scale.replicas).unwrap_or(u16::MAX)), op))
 }
 
-fn op_stream(result: Result<mpsc::Receiver<pb::OpEvent>, Refusal>) -> Response<BoxStream<pb::OpEvent>> {
+fn op_stream(result: Result<mpsc::Receiver<pb::OpEvent>, CommandRefusal>) -> Response<BoxStream<pb::OpEvent>> {
     match result {
         Ok(events) => Response::new(Box::pin(ReceiverStream::new(events).map(Ok))),
         Err(refusal) => Response::new(Box::pin(tokio_stream::once(Ok(responses::refusal_event(refusal))))),
@@ -375,7 +377,7 @@ impl Supervisor for ControlService {
         }
         let (refusal_tx, refusal_rx) = oneshot::channel();
         self.0.send_command(move |engine| engine.reexec_as(&actor, refusal_tx))?;
-        let refusal: Refusal = refusal_rx.await.map_err(|_| Status::unavailable("the supervisor is ending"))?;
+        let refusal: CommandRefusal = refusal_rx.await.map_err(|_| Status::unavailable("the supervisor is ending"))?;
         Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }))
     }
 

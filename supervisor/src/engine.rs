@@ -53,7 +53,7 @@ use crate::observe::start_history::StartHistory;
 use crate::os::cgroup::Cgroups;
 use crate::process_table::backoff::Time;
 use crate::process_table::event_cause::EventCause;
-use crate::process_table::{InFlightCounts, ProcessEvent, ProcessTable, Refusal, State};
+use crate::process_table::{CommandRefusal, InFlightCounts, ProcessEvent, ProcessTable, State};
 use crate::systemd::notify::{Notifier, PassedFds};
 use crate::takeover::predecessor::{InheritedState, InitialState};
 use crate::takeover::reexec::ReexecContext;
@@ -93,7 +93,7 @@ enum Msg {
     ProcessEvent(InstanceName, u64, ProcessEvent),
     ProcessExited(InstanceName, u64),
     QuiesceReport(u64, InFlightCounts, bool),
-    TrialFinished(Result<(), Refusal>),
+    TrialFinished(Result<(), CommandRefusal>),
     CallerDisconnected(u64),
     ConfigLoaded(Result<Box<Config>, String>),
 }

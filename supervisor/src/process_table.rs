@@ -76,7 +76,7 @@ pub use instance::{
 pub use measurement::Measurement;
 pub use op::Op;
 pub use op_queue::QueuedRequest;
-pub use request::{OpKind, OpResult, Refusal, Request, StopOutcome};
+pub use request::{CommandRefusal, OpKind, OpResult, Request, StopOutcome};
 pub use saved_state::{DesiredState, UnfinishedOp};
 pub use table::ProcessTable;
 pub use views::{InstanceView, NodeState};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_config::{Env, Mode};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -50,7 +50,7 @@ impl RequestFault {
     }
 
     /// Outcome of a request that fails. `None`: it is carried out.
-    pub fn outcome(&self, op: &Op) -> Option<Result<ReplyResult, Refusal>> {
+    pub fn outcome(&self, op: &Op) -> Option<Result<ReplyResult, RequestRefusal>> {
         let kinds = std::fs::read_to_string(&self.0).ok()?;
         let text = format!("{op:?}");
         kinds.split_whitespace().find(|kind| text.split('(').next() == Some(kind))?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_lifecycle::Context;
 use wk_os::clock::until_next_tick;
 use wk_proto::cluster::v1::{Code, NodesReply};
@@ -31,7 +31,7 @@ struct ComponentHealth {
 pub(crate) async fn report_loop(
     context: Context,
     nodes: NodesService,
-    mut refusal_rx: watch::Receiver<Option<Refusal>>,
+    mut refusal_rx: watch::Receiver<Option<RequestRefusal>>,
     damage: Arc<DamageRecord>,
     metrics: Metrics,
 ) {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, STORAGE_STALL_TIMEOUT};
 use wk_cluster_control::sync_times::SyncTimes;
 use wk_cluster_state::cluster::{ClusterLayout, ClusterState};
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::flush::blocking_flush;
 use wk_cluster_state::group::group_kind_name;
 use wk_os::clock::{millis, until_next_tick};
@@ -110,10 +110,10 @@ impl Maintenance {
         self.update_account_gate(disk_space.as_ref(), shortage.as_ref());
         let (refusal, outage) =
             match disk_space.and_then(|disk_space| self.check_disk_space(disk_space)).or(shortage) {
-                Some(reason) => Some((Refusal::disk_full(reason.to_string()), (reason, Duration::ZERO))),
+                Some(reason) => Some((RequestRefusal::disk_full(reason.to_string()), (reason, Duration::ZERO))),
                 None => self
                     .check_write_stall()
-                    .map(|reason| (Refusal::overloaded(reason.to_string()), (reason, STORAGE_STALL_TIMEOUT))),
+                    .map(|reason| (RequestRefusal::overloaded(reason.to_string()), (reason, STORAGE_STALL_TIMEOUT))),
             }
             .unzip();
         let slow_reason = self.check_slow_log(sync_times);
@@ -138,7 +138,7 @@ impl Maintenance {
     /// Decides whether account writes are accepted while the disk is too full for other writes.
     fn update_account_gate(&self, disk_space: Option<&DiskSpace>, shortage: Option<&Reason>) {
         if let Some(reason) = shortage {
-            return self.write_gate.set_account_refusal(Some(Refusal::disk_full(reason.to_string())));
+            return self.write_gate.set_account_refusal(Some(RequestRefusal::disk_full(reason.to_string())));
         }
         let was_used_up = self.write_gate.is_reserve_used_up();
         let untouched_bytes = self.disk_reserve_bytes / UNTOUCHED_RESERVE_DIVISOR;
@@ -152,8 +152,8 @@ impl Maintenance {
             _ => {}
         }
         self.write_gate.set_account_refusal(match full_disk {
-            Some(disk_space) => Some(Refusal::disk_full(disk_space.full_message(self.disk_reserve_bytes))),
-            None => self.check_write_stall().map(|reason| Refusal::overloaded(reason.to_string())),
+            Some(disk_space) => Some(RequestRefusal::disk_full(disk_space.full_message(self.disk_reserve_bytes))),
+            None => self.check_write_stall().map(|reason| RequestRefusal::overloaded(reason.to_string())),
         });
     }
 

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 
 use crate::limits::READER_QUEUE_MAX;
 
@@ -113,7 +113,7 @@ impl ReadPool {
     ///
     /// # Errors
     /// The queue is full. Nothing was queued.
-    pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), Refusal> {
+    pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestRefusal> {
         let mut job = Some(job);
         self.submit_sliced(move || {
             if let Some(job) = job.take() {
@@ -127,10 +127,10 @@ impl ReadPool {
     ///
     /// # Errors
     /// The queue is full. Nothing was queued.
-    pub fn submit_sliced(&self, job: impl FnMut() -> Poll<()> + Send + 'static) -> Result<(), Refusal> {
+    pub fn submit_sliced(&self, job: impl FnMut() -> Poll<()> + Send + 'static) -> Result<(), RequestRefusal> {
         let mut queue = self.shared.queue.lock();
         if queue.jobs.len() >= READER_QUEUE_MAX || queue.closing {
-            return Err(Refusal::overloaded("too many reads wait"));
+            return Err(RequestRefusal::overloaded("too many reads wait"));
         }
         queue.jobs.push_back(Box::new(job));
         drop(queue);
@@ -147,14 +147,14 @@ impl ReadPool {
     /// Safe, but the read may still run.
     pub async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
+        read: impl FnOnce() -> Result<T, RequestRefusal> + Send + 'static,
+    ) -> Result<T, RequestRefusal> {
         let (result_tx, result_rx) = oneshot::channel();
         self.submit(move || {
             // The error is ignored: the caller may be gone.
             drop(result_tx.send(read()));
         })?;
-        result_rx.await.unwrap_or_else(|_| Err(Refusal::not_ready("reader ended")))
+        result_rx.await.unwrap_or_else(|_| Err(RequestRefusal::not_ready("reader ended")))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::changes::LastChangeTime;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
@@ -54,12 +54,12 @@ impl PendingResponse {
     }
 
     /// Refuses the whole request.
-    pub fn refuse(self, refusal: &Refusal) {
+    pub fn refuse(self, refusal: &RequestRefusal) {
         self.send(Some(refusal.to_proto()), None);
     }
 
     /// Sends a result or a refusal.
-    pub fn finish(self, outcome: Result<ReplyResult, Refusal>) {
+    pub fn finish(self, outcome: Result<ReplyResult, RequestRefusal>) {
         match outcome {
             Ok(result) => self.respond(result),
             Err(refusal) => self.refuse(&refusal),
@@ -94,16 +94,16 @@ impl Drop for PendingResponse {
     fn drop(&mut self) {
         self.in_flight.dec();
         if let Some(permit) = self.permit.take() {
-            let error = Some(Refusal::unknown_outcome("request was dropped").to_proto());
+            let error = Some(RequestRefusal::unknown_outcome("request was dropped").to_proto());
             drop(permit.send(self.build_reply(error, None)));
         }
     }
 }
 
 /// Result or refusal in a reply.
-pub fn into_outcome(reply: pb::Reply) -> Result<ReplyResult, Refusal> {
+pub fn into_outcome(reply: pb::Reply) -> Result<ReplyResult, RequestRefusal> {
     match (reply.error, reply.result) {
         (Some(error), _) => Err(error.into()),
-        (None, result) => result.ok_or_else(|| Refusal::unknown_outcome("reply is empty")),
+        (None, result) => result.ok_or_else(|| RequestRefusal::unknown_outcome("reply is empty")),
     }
 }

@@ -15,7 +15,7 @@ mod sweeper;
 mod temp_channels;
 
 use prost::Message as _;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::read::channel_type;
 use wk_cluster_state::metadata::read as shard_read;
 use wk_cluster_state::query;
@@ -35,8 +35,8 @@ pub fn channel_usage(
     db: &DataDb,
     retention_settings: &RetentionSettings,
     request: &pb::ChannelUsageRequest,
-) -> Result<pb::ChannelUsageReply, Refusal> {
-    let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+) -> Result<pb::ChannelUsageReply, RequestRefusal> {
+    let channel = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
     let key = pb::RowKey {
         table: pb::Table::Retention.into(),
         id: strip_cmd_suffix(&channel.id).to_owned(),

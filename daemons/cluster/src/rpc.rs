@@ -7,10 +7,10 @@ pub mod locks;
 pub mod nodes;
 mod raft_log;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 
 /// Converts a refusal to the status of a unary call.
-fn refusal_status(refusal: Refusal) -> tonic::Status {
+fn refusal_status(refusal: RequestRefusal) -> tonic::Status {
     wk_rpc::status::with_code(refusal.code, refusal.detail.into_owned())
 }
 
@@ -22,6 +22,6 @@ mod tests {
 
     #[test]
     fn status_has_the_code_of_the_refusal() {
-        assert_eq!(wk_rpc::status::code_from_status(&refusal_status(Refusal::fenced("x"))), Some(Code::Fenced));
+        assert_eq!(wk_rpc::status::code_from_status(&refusal_status(RequestRefusal::fenced("x"))), Some(Code::Fenced));
     }
 }

@@ -17,7 +17,7 @@ use crate::observe::snapshot::Snapshot;
 use crate::process_table::backoff::delay;
 use crate::process_table::cause::ProcessExit;
 use crate::process_table::timing::StartTiming;
-use crate::process_table::{InstanceView, LastExit, Refusal, State, severity};
+use crate::process_table::{CommandRefusal, InstanceView, LastExit, State, severity};
 use crate::spec::NodeSpec;
 
 /// Number of future restart delays to show.
@@ -181,7 +181,7 @@ fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
     pb::LastExit { generation: last_exit.generation, code, signal, core, up_ms, ago_ms, text, from_outside }
 }
 
-pub(crate) fn plan_response(planned: Result<pb::PlanReply, Refusal>) -> pb::PlanReply {
+pub(crate) fn plan_response(planned: Result<pb::PlanReply, CommandRefusal>) -> pb::PlanReply {
     planned.unwrap_or_else(|refusal| pb::PlanReply {
         code: refusal.code(),
         message: refusal.message,
@@ -189,12 +189,12 @@ pub(crate) fn plan_response(planned: Result<pb::PlanReply, Refusal>) -> pb::Plan
     })
 }
 
-pub(super) fn command_response(result: Result<String, Refusal>) -> Response<pb::CommandReply> {
+pub(super) fn command_response(result: Result<String, CommandRefusal>) -> Response<pb::CommandReply> {
     let (code, message) = result.map_or_else(|refusal| (refusal.code(), refusal.message), |message| (0, message));
     Response::new(pb::CommandReply { code, message })
 }
 
-pub(super) fn reload_response(result: Result<pb::ReloadReply, Refusal>) -> pb::ReloadReply {
+pub(super) fn reload_response(result: Result<pb::ReloadReply, CommandRefusal>) -> pb::ReloadReply {
     result.unwrap_or_else(|refusal| pb::ReloadReply {
         code: refusal.code(),
         message: refusal.message,
@@ -202,7 +202,7 @@ pub(super) fn reload_response(result: Result<pb::ReloadReply, Refusal>) -> pb::R
     })
 }
 
-pub(super) fn refusal_event(refusal: Refusal) -> pb::OpEvent {
+pub(super) fn refusal_event(refusal: CommandRefusal) -> pb::OpEvent {
     let end = pb::OpEnd { code: refusal.code(), message: refusal.message.clone(), ..Default::default() };
     pb::OpEvent { text: refusal.message, end: Some(pb::op_event::End::Done(end)), ..Default::default() }
 }

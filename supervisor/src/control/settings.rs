@@ -21,7 +21,7 @@ use crate::config_diff::diff;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::observe::events::{EventHub, new_event};
 use crate::observe::snapshot::Snapshot;
-use crate::process_table::Refusal;
+use crate::process_table::CommandRefusal;
 use crate::process_table::event_cause::EventCause;
 use crate::roles::Actor;
 
@@ -130,10 +130,10 @@ pub(super) async fn set_log_level(
     events: &EventHub,
     request: pb::LogLevelRequest,
     actor: &Actor,
-) -> Result<String, Refusal> {
+) -> Result<String, CommandRefusal> {
     let pb::LogLevelRequest { names, level, for_ms } = request;
     let filter = filter_for_level(&level)
-        .ok_or_else(|| Refusal::new(Exit::Usage, "the level must be one of trace, debug, info, warn, error"))?;
+        .ok_or_else(|| CommandRefusal::new(Exit::Usage, "the level must be one of trace, debug, info, warn, error"))?;
     let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
     let for_ms = millis(duration);
     let running: Vec<(InstanceName, u64)> = snapshot
@@ -143,7 +143,7 @@ pub(super) async fn set_log_level(
         .map(|v| (v.name, v.generation))
         .collect();
     if running.is_empty() {
-        return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
+        return Err(CommandRefusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
     }
     let calls = running.iter().map(|(name, generation)| {
         let (health_socket, _) = config.socket_paths(*name, *generation);
@@ -164,7 +164,7 @@ pub(super) async fn set_log_level(
         }
     }
     if succeeded.is_empty() {
-        return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", failed.join(", "))));
+        return Err(CommandRefusal::new(Exit::Temporary, format!("no answer from {}", failed.join(", "))));
     }
     let mut details = pb::EventDetails {
         command: pb::CommandKind::LogLevel.into(),

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
 use crate::observe::snapshot::Snapshot;
-use crate::process_table::{OpKind, Refusal, State};
+use crate::process_table::{CommandRefusal, OpKind, State};
 
 /// Timeout for a program that prints its features.
 const PROGRAM_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub(super) async fn check_data_compat(
     snapshot: &Snapshot,
     op_kind: OpKind,
     patterns: &[String],
-) -> Result<(), Refusal> {
+) -> Result<(), CommandRefusal> {
     let mut running = snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
     let Some(cluster) =
         running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(patterns, i.name))
@@ -47,7 +47,7 @@ pub(super) async fn check_data_compat(
                  from before the upgrade",
                 program.display()
             );
-            Err(Refusal::new(Exit::Usage, text))
+            Err(CommandRefusal::new(Exit::Usage, text))
         }
         _ => Ok(()),
     }

@@ -25,7 +25,7 @@ use crate::os::blocking::run_blocking;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::plan::StartEstimates;
-use crate::process_table::{InstanceView, OpKind, Refusal, Request};
+use crate::process_table::{CommandRefusal, InstanceView, OpKind, Request};
 use crate::roles::Actor;
 
 /// SIGKILL, which no process survives.
@@ -76,13 +76,13 @@ impl Engine {
         &mut self,
         request: Request,
         actor: &Actor,
-    ) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+    ) -> Result<mpsc::Receiver<pb::OpEvent>, CommandRefusal> {
         let cancel_on_disconnect = request.params.cancel_on_disconnect;
         self.begin_op_as(request, Some(actor)).and_then(|id| self.subscribe_op(id, cancel_on_disconnect))
     }
 
     /// Steps that an operation would take.
-    pub(crate) fn plan(&self, request: &Request) -> Result<pb::PlanReply, Refusal> {
+    pub(crate) fn plan(&self, request: &Request) -> Result<pb::PlanReply, CommandRefusal> {
         let plan = self.process_table.plan(request, &StartEstimates::from_history(self.operations.start_timings()))?;
         let disconnects =
             self.process_table.disconnect_reason(request, &parse_values(&self.config.get().json)).unwrap_or_default();
@@ -90,7 +90,7 @@ impl Engine {
     }
 
     /// Cancels an operation. Returns a text that says what happens now.
-    pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
+    pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, CommandRefusal> {
         let result = self.process_table.cancel(self.now(), op, &actor.to_string());
         if let Ok(text) = &result {
             self.reporter.report_cancel(Some(actor), format!("operation {op} cancelled: {text}"), text);
@@ -114,11 +114,11 @@ impl Engine {
         &mut self,
         op: u64,
         cancel_on_disconnect: bool,
-    ) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+    ) -> Result<mpsc::Receiver<pb::OpEvent>, CommandRefusal> {
         let (tx, rx) = self
             .operations
             .subscribe(op)
-            .ok_or_else(|| Refusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
+            .ok_or_else(|| CommandRefusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
         if cancel_on_disconnect {
             self.inbox.spawn(async move {
                 tx.closed().await;
@@ -146,11 +146,11 @@ impl Engine {
         }
     }
 
-    pub(super) fn begin_op(&mut self, request: Request) -> Result<u64, Refusal> {
+    pub(super) fn begin_op(&mut self, request: Request) -> Result<u64, CommandRefusal> {
         self.begin_op_as(request, None)
     }
 
-    fn begin_op_as(&mut self, mut request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
+    fn begin_op_as(&mut self, mut request: Request, actor: Option<&Actor>) -> Result<u64, CommandRefusal> {
         // The new gateway may listen on more addresses than the old one.
         request.params.user_workers_first =
             request.kind == OpKind::Roll && reload::awaits_token_check(self.config.get(), &self.process_table);
@@ -159,13 +159,13 @@ impl Engine {
             return Ok(id);
         }
         if self.shutdown.has_started() && request.kind != OpKind::Stop {
-            return Err(Refusal::new(Exit::Temporary, "the supervisor is ending"));
+            return Err(CommandRefusal::new(Exit::Temporary, "the supervisor is ending"));
         }
         let stops_node = request.kind == OpKind::Stop && request.is_whole_node();
         if let Some(wait) = self.first_start.address_wait()
             && !stops_node
         {
-            return Err(Refusal::new(Exit::Temporary, format!("the start {wait}; `wkctl stop` cancels it")));
+            return Err(CommandRefusal::new(Exit::Temporary, format!("the start {wait}; `wkctl stop` cancels it")));
         }
         if let OpKind::Scale(daemon, slots) = request.kind {
             check_fd_budget(daemon, self.process_table.slots(daemon), slots)?;
@@ -175,7 +175,9 @@ impl Engine {
         }
         if request.kind == OpKind::Start {
             let opened = self.ports.open(&self.config.get().public_addrs, &mut self.notifier);
-            opened.map_err(|e| Refusal::new(Exit::RolledBack, format!("start failed: {e}; nothing was started")))?;
+            opened.map_err(|e| {
+                CommandRefusal::new(Exit::RolledBack, format!("start failed: {e}; nothing was started"))
+            })?;
         }
         let id = self.process_table.begin_op(self.now(), request.clone())?;
         // A first start that waits for an address or for its next attempt has no operation that the stop would cancel.
@@ -195,7 +197,7 @@ impl Engine {
         command: InstanceCommand,
         names: &[String],
         actor: &Actor,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, CommandRefusal> {
         let (affected, verb) = match command {
             InstanceCommand::Hold => (self.process_table.hold(names)?, "held"),
             InstanceCommand::Unhold => (self.process_table.unhold(names)?, "no longer held"),
@@ -227,7 +229,7 @@ impl Engine {
         names: &[String],
         sent_signal: SentSignal,
         restart_delay: Option<Duration>,
-    ) -> Result<Vec<InstanceName>, Refusal> {
+    ) -> Result<Vec<InstanceName>, CommandRefusal> {
         let found = self.process_table.resolve_names(names)?;
         let restart_delay = if sent_signal.signal == SIGKILL { restart_delay } else { None };
         if restart_delay.is_some() {
@@ -236,7 +238,7 @@ impl Engine {
         let mut signalled = Vec::new();
         for name in found {
             let Some(delivered) = self.children.send_raw_signal(name, sent_signal.signal) else { continue };
-            delivered.map_err(|e| Refusal::new(Exit::Bug, format!("{name}: {e}")))?;
+            delivered.map_err(|e| CommandRefusal::new(Exit::Bug, format!("{name}: {e}")))?;
             self.process_table.record_signal(name, sent_signal.clone());
             if let Some(restart_delay) = restart_delay {
                 self.process_table.record_kill(name, restart_delay);
@@ -244,7 +246,7 @@ impl Engine {
             signalled.push(name);
         }
         if signalled.is_empty() {
-            Err(Refusal::new(Exit::NotRunning, "none of them has a process"))
+            Err(CommandRefusal::new(Exit::NotRunning, "none of them has a process"))
         } else {
             Ok(signalled)
         }
@@ -307,12 +309,12 @@ impl Engine {
         apply: bool,
         dry_run: bool,
         actor: Option<&Actor>,
-    ) -> Result<pb::ReloadReply, Refusal> {
+    ) -> Result<pb::ReloadReply, CommandRefusal> {
         if !dry_run && actor.is_some() {
             self.notifier.notify_reloading();
         }
         let mut result = loaded
-            .map_err(|reason| Refusal::new(Exit::BadConfig, reason))
+            .map_err(|reason| CommandRefusal::new(Exit::BadConfig, reason))
             .and_then(|new| self.apply_config(new, apply, dry_run, actor));
         if let Some(refusal) = result.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
             if !dry_run {
@@ -338,13 +340,13 @@ impl Engine {
         apply: bool,
         dry_run: bool,
         actor: Option<&Actor>,
-    ) -> Result<pb::ReloadReply, Refusal> {
+    ) -> Result<pb::ReloadReply, CommandRefusal> {
         let (new, mut report) = self.config.prepare_reload(self.now(), new, &self.process_table, apply || dry_run)?;
         if dry_run {
             return Ok(report.into_dry_run_reply());
         }
         let result = self.ports.reconfigure(&self.config.get().public_addrs, &new.public_addrs, &mut self.notifier);
-        result.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
+        result.map_err(|e| CommandRefusal::new(Exit::BadConfig, e.to_string()))?;
         self.process_table.reconfigure(new.spec.clone(), new.slots.clone());
         self.children.set_liveness(new.spec.liveness());
         self.config.replace(new);
@@ -361,7 +363,7 @@ impl Engine {
     }
 
     /// Starts the reexec of the supervisor for an operator.
-    pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
+    pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<CommandRefusal>) {
         self.reporter.report_reexec(actor);
         self.begin_reexec(ReexecCaller::Operator(refusal_tx));
     }
@@ -379,14 +381,14 @@ impl Engine {
     }
 
     /// Handles the result of the trial: executes the new binary, or reports the refusal.
-    pub(super) fn on_trial_finished(&mut self, outcome: Result<(), Refusal>) {
+    pub(super) fn on_trial_finished(&mut self, outcome: Result<(), CommandRefusal>) {
         let Some(caller) = self.reexec.end_trial() else {
             return report_broken_invariant("a trial is recorded until its result arrives");
         };
         let refusal = match outcome {
             Err(refusal) => refusal,
             Ok(()) if self.process_table.is_busy() => {
-                Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
+                CommandRefusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
             }
             Ok(()) => {
                 self.reporter.console().print_line("starting the reexec of the supervisor");

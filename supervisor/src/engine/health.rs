@@ -15,7 +15,7 @@ use tonic_health::pb::health_client::HealthClient;
 use wk_config::LivenessPolicy;
 use wk_rpc::dial::DialOptions;
 use wk_rpc::serve::INSTANCE_HEADER;
-use wk_topology::probe::{CHECK_TIMEOUT, CpuWatch, HOST_LAG_MAX, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_topology::probe::{CHECK_TIMEOUT, CpuWatch, HOST_LAG_MAX, MissCounter, ProbeOutcome, is_stopped_by_debugger};
 use wk_types::Daemon;
 
 use crate::engine::ProcessEventSender;
@@ -182,8 +182,8 @@ pub(crate) async fn probe(channel: Channel, event_tx: ProcessEventSender, pid: u
         sleep(CHECK_TIMEOUT.saturating_sub(started_at.elapsed())).await;
         match miss_counter.record(started_at.elapsed()) {
             // The supervisor was late itself, so the missing response does not prove a hang.
-            Some(Verdict::Unknown) => return event_tx.send(ProcessEvent::Probed(ProbeResult::Responded)).await,
-            Some(Verdict::Hung) => break,
+            Some(ProbeOutcome::Unknown) => return event_tx.send(ProcessEvent::Probed(ProbeResult::Responded)).await,
+            Some(ProbeOutcome::Hung) => break,
             None => {}
         }
     }

@@ -17,7 +17,7 @@ use crate::limits::FDS_PER_INSTANCE;
 use crate::os::cgroup::Cgroups;
 use crate::os::process::Process;
 use crate::process_table::cause::FailureCause;
-use crate::process_table::{ProcessEvent, Refusal};
+use crate::process_table::{CommandRefusal, ProcessEvent};
 use crate::takeover::adopt::WatchedProcess;
 
 /// Generation to start.
@@ -120,7 +120,7 @@ impl Launcher {
 }
 
 /// Refuses to grow a pool from `current_slots` to `slots` if there are not enough descriptors.
-pub(super) fn check_fd_budget(daemon: Daemon, current_slots: u16, slots: u16) -> Result<(), Refusal> {
+pub(super) fn check_fd_budget(daemon: Daemon, current_slots: u16, slots: u16) -> Result<(), CommandRefusal> {
     let added_slots = usize::from(slots.saturating_sub(current_slots));
     let used = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     let needed = used + added_slots * FDS_PER_INSTANCE;
@@ -130,7 +130,7 @@ pub(super) fn check_fd_budget(daemon: Daemon, current_slots: u16, slots: u16) ->
                 "{slots} workers of {daemon} need {needed} descriptors, the supervisor may have {limit} \
                      (LimitNOFILE=, ulimit -n)"
             );
-            Err(Refusal::new(Exit::Temporary, text))
+            Err(CommandRefusal::new(Exit::Temporary, text))
         }
         _ => Ok(()),
     }

@@ -20,14 +20,14 @@ use super::ports::Ports;
 use super::state_files::StateFiles;
 use crate::config::Config;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
-use crate::process_table::Refusal;
+use crate::process_table::CommandRefusal;
 use crate::takeover::reexec::{Handover, HandoverSources, ReexecContext};
 
 /// Source of a request for a reexec.
 #[derive(Debug)]
 pub(super) enum ReexecCaller {
     /// Receives the reason if the reexec is refused.
-    Operator(oneshot::Sender<Refusal>),
+    Operator(oneshot::Sender<CommandRefusal>),
     Signal,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Reexec {
 }
 
 impl ReexecCaller {
-    pub(super) fn refuse(self, refusal: Refusal) {
+    pub(super) fn refuse(self, refusal: CommandRefusal) {
         tracing::warn!(%refusal, "reexec of the supervisor failed");
         if let Self::Operator(refusal_tx) = self {
             // The error is ignored: it means that the caller has left.
@@ -69,12 +69,12 @@ impl Reexec {
     }
 
     /// Checks that a reexec can begin. `is_busy`: an operation or the first start is in progress.
-    pub(super) fn check_can_begin(&self, is_busy: bool) -> Result<(), Refusal> {
+    pub(super) fn check_can_begin(&self, is_busy: bool) -> Result<(), CommandRefusal> {
         if self.trial.is_some() {
-            return Err(Refusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"));
+            return Err(CommandRefusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"));
         }
         if is_busy {
-            return Err(Refusal::new(Exit::Temporary, "an operation is in progress, try later"));
+            return Err(CommandRefusal::new(Exit::Temporary, "an operation is in progress, try later"));
         }
         Ok(())
     }
@@ -86,12 +86,12 @@ impl Reexec {
         state_files: &StateFiles,
         ports: &Ports,
         children: &Children,
-    ) -> Result<Child, Refusal> {
+    ) -> Result<Child, CommandRefusal> {
         self.write_handover(config, state_files, ports, children, |fd| Ok(fd.as_raw_fd()))
             .and_then(|handover| {
                 Command::from(self.context.invocation.trial_command(handover, config)).kill_on_drop(true).spawn()
             })
-            .map_err(|err| Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")))
+            .map_err(|err| CommandRefusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")))
     }
 
     /// Waits for the trial in the background. Its result comes as [`Msg::TrialFinished`].
@@ -112,7 +112,7 @@ impl Reexec {
         state_files: &StateFiles,
         ports: &Ports,
         children: &Children,
-    ) -> Refusal {
+    ) -> CommandRefusal {
         // Pass copies, because the original descriptors are closed on exec.
         let mut copies = Vec::new();
         let mut dup_fd = |fd: BorrowedFd<'_>| {
@@ -126,7 +126,7 @@ impl Reexec {
             Ok(handover_fd) => self.context.invocation.exec(handover_fd, &config.env),
             Err(error) => error,
         };
-        Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
+        CommandRefusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
     }
 
     /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
@@ -166,11 +166,11 @@ impl Reexec {
 }
 
 /// Result of a trial.
-async fn evaluate_trial(trial: Child) -> Result<(), Refusal> {
+async fn evaluate_trial(trial: Child) -> Result<(), CommandRefusal> {
     let text = match timeout(REEXEC_TRIAL_TIMEOUT, wait_for_trial(trial)).await {
         Ok(Ok((status, _))) if status.success() => return Ok(()),
         Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
-            return Err(Refusal::new(
+            return Err(CommandRefusal::new(
                 Exit::BadConfig,
                 format!("{text}; correct it and try again; the old supervisor keeps running"),
             ));
@@ -179,7 +179,7 @@ async fn evaluate_trial(trial: Child) -> Result<(), Refusal> {
         Ok(Err(err)) => err.to_string(),
         Err(_) => format!("no answer within {} s", REEXEC_TRIAL_TIMEOUT.as_secs()),
     };
-    Err(Refusal::new(
+    Err(CommandRefusal::new(
         Exit::RolledBack,
         format!("the new binary was tried and refused: {text}; the old one keeps running"),
     ))

@@ -13,7 +13,7 @@ use crate::config::{Config, opened_addrs};
 use crate::config_diff::{Change, diff, parse_values};
 use crate::console::Console;
 use crate::process_table::backoff::Time;
-use crate::process_table::{OpKind, ProcessTable, Refusal, Request};
+use crate::process_table::{CommandRefusal, OpKind, ProcessTable, Request};
 use crate::takeover::last_config;
 
 const NO_FILE_WARNING: &str = "this node was started without a configuration file, so none was read. To use one, stop \
@@ -54,17 +54,17 @@ impl ActiveConfig {
         new: Config,
         table: &ProcessTable,
         will_roll: bool,
-    ) -> Result<(Config, ReloadReport), Refusal> {
+    ) -> Result<(Config, ReloadReport), CommandRefusal> {
         let current = self.get();
         let changes = diff(&current.settings, &new.settings);
         let mut new = new
             .for_running_node(&current.json, Some(&current.runtime_dir))
-            .map_err(|e| Refusal::new(Exit::BadConfig, error_chain(&e)))?;
+            .map_err(|e| CommandRefusal::new(Exit::BadConfig, error_chain(&e)))?;
         new.earlier_settings.extend(current.earlier_settings.clone());
         let in_use: Vec<(Daemon, u64)> = fingerprints(table).map(|(name, value)| (name.daemon, value)).collect();
         new.earlier_settings.retain(|key, _| in_use.contains(key));
         self.check_opened_ports(now, &new, table, will_roll)?;
-        new.spec.validate().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
+        new.spec.validate().map_err(|e| CommandRefusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
         if new.source.file.is_none() {
             warnings.push(NO_FILE_WARNING.to_owned());
@@ -84,7 +84,7 @@ impl ActiveConfig {
         new: &Config,
         table: &ProcessTable,
         will_roll: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CommandRefusal> {
         let opened = opened_addrs(&self.0.settings, &new.settings);
         let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway) else { return Ok(()) };
         let is_held =
@@ -94,7 +94,7 @@ impl ActiveConfig {
         }
         let advice = if is_held { "run `wkctl unhold worker.user` first" } else { "use `wkctl reload --apply`" };
         let text = format!("{} = {} must not open before worker.user checks tokens: {advice}", addr.key, addr.addr);
-        Err(Refusal::new(Exit::BadConfig, text))
+        Err(CommandRefusal::new(Exit::BadConfig, text))
     }
 
     pub(super) fn replace(&mut self, new: Config) {

@@ -10,7 +10,7 @@ use wk_telemetry::report_broken_invariant;
 use wk_types::{Daemon, Exit, InstanceName};
 
 use super::op::{Op, Phase};
-use super::{OpKind, Refusal, Request};
+use super::{CommandRefusal, OpKind, Request};
 use crate::limits::OPS_WAITING_MAX;
 
 /// A request that waits for other operations.
@@ -142,13 +142,13 @@ impl OpQueue {
         request: Request,
         locks: BTreeSet<Daemon>,
         conflict: Conflict,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, CommandRefusal> {
         if request.params.no_wait {
-            return Err(Refusal::new(Exit::Temporary, format!("{conflict}, try later")));
+            return Err(CommandRefusal::new(Exit::Temporary, format!("{conflict}, try later")));
         }
         if self.waiting.len() >= OPS_WAITING_MAX {
             let message = format!("{conflict} and {OPS_WAITING_MAX} others wait, try later");
-            return Err(Refusal::new(Exit::Temporary, message));
+            return Err(CommandRefusal::new(Exit::Temporary, message));
         }
         let id = self.take_id();
         self.waiting.push_back(QueuedRequest { id, request, locks });

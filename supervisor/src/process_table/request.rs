@@ -96,13 +96,13 @@ impl Request {
 /// Refusal of a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
+pub struct CommandRefusal {
     /// Exit code for `wkctl`.
     pub exit: wk_types::Exit,
     pub message: String,
 }
 
-impl Refusal {
+impl CommandRefusal {
     pub fn new(exit: wk_types::Exit, message: impl Into<String>) -> Self {
         Self { exit, message: message.into() }
     }

@@ -32,7 +32,7 @@ use super::unready_restart::{self, UnreadyHandler};
 use super::validation::Validator;
 use super::views::Viewer;
 use super::{
-    Action, InactiveState, Instance, InstanceView, NodeState, Op, OpKind, ProcessEvent, QueuedRequest, Refusal,
+    Action, CommandRefusal, InactiveState, Instance, InstanceView, NodeState, Op, OpKind, ProcessEvent, QueuedRequest,
     Request, blockers, reexec,
 };
 use crate::spec::NodeSpec;
@@ -396,7 +396,7 @@ impl ProcessTable {
     ///
     /// # Errors
     /// The first unknown name.
-    pub fn resolve_names(&self, names: &[String]) -> Result<BTreeSet<InstanceName>, Refusal> {
+    pub fn resolve_names(&self, names: &[String]) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
         self.validator().resolve_names(names)
     }
 
@@ -404,12 +404,12 @@ impl ProcessTable {
     ///
     /// # Errors
     /// An instance is on hold, or an operation is changing it (exit code 75).
-    pub fn check_restartable(&self, names: &BTreeSet<InstanceName>) -> Result<(), Refusal> {
+    pub fn check_restartable(&self, names: &BTreeSet<InstanceName>) -> Result<(), CommandRefusal> {
         self.validator().check_restartable(names)
     }
 
     /// Steps that the request would take now.
-    pub fn plan(&self, request: &Request, estimates: &StartEstimates) -> Result<PlanReply, Refusal> {
+    pub fn plan(&self, request: &Request, estimates: &StartEstimates) -> Result<PlanReply, CommandRefusal> {
         let targets = self.validator().validate(request)?;
         let planner =
             Planner { demand: &self.demand, instances: &self.instances, accepts_clients: self.accepts_clients() };

@@ -9,7 +9,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 use super::demand::Demand;
 use super::instances::Instances;
 use super::surge::surge_slots;
-use super::{OpKind, Refusal, Request};
+use super::{CommandRefusal, OpKind, Request};
 use crate::limits::SLOTS_MAX;
 
 pub(super) struct Validator<'a> {
@@ -19,7 +19,7 @@ pub(super) struct Validator<'a> {
 
 impl Validator<'_> {
     /// Checks a request, and returns the instances that it would change.
-    pub(super) fn validate(&self, request: &Request) -> Result<BTreeSet<InstanceName>, Refusal> {
+    pub(super) fn validate(&self, request: &Request) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
         let named = self.resolve_names(&request.params.names)?;
         match request.kind {
             OpKind::Start => Ok(self.start_targets(&named)),
@@ -33,7 +33,7 @@ impl Validator<'_> {
     }
 
     /// Turns names into instances. A name can be a daemon, `worker` for all pools, or an instance. No name means all.
-    pub(super) fn resolve_names(&self, names: &[String]) -> Result<BTreeSet<InstanceName>, Refusal> {
+    pub(super) fn resolve_names(&self, names: &[String]) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
         if names.is_empty() {
             return Ok(self.instances.names().collect());
         }
@@ -43,7 +43,7 @@ impl Validator<'_> {
                 self.instances.names().filter(|i| names::matches_instance(name, &i.to_string())).collect();
             if matching.is_empty() {
                 let message = names::unknown_name_message(name, &names::valid_names(self.instances.names()));
-                return Err(Refusal::new(Exit::NotFound, message));
+                return Err(CommandRefusal::new(Exit::NotFound, message));
             }
             found.extend(matching);
         }
@@ -51,13 +51,13 @@ impl Validator<'_> {
     }
 
     /// Checks that each of these instances would be restarted if it was killed now.
-    pub(super) fn check_restartable(&self, names: &BTreeSet<InstanceName>) -> Result<(), Refusal> {
+    pub(super) fn check_restartable(&self, names: &BTreeSet<InstanceName>) -> Result<(), CommandRefusal> {
         if let Some(name) = names.iter().find(|name| self.demand.marks.is_on_hold(**name)) {
-            return Err(Refusal::new(Exit::Temporary, format!("{name} is held: nothing would start it again")));
+            return Err(CommandRefusal::new(Exit::Temporary, format!("{name} is held: nothing would start it again")));
         }
         for name in names {
             if let Some(op) = self.demand.ops.for_instance(*name).next() {
-                return Err(Refusal::new(Exit::Temporary, format!("operation {} changes {name} now", op.id())));
+                return Err(CommandRefusal::new(Exit::Temporary, format!("operation {} changes {name} now", op.id())));
             }
         }
         Ok(())
@@ -83,7 +83,7 @@ impl Validator<'_> {
         &self,
         request: &Request,
         mut targets: BTreeSet<InstanceName>,
-    ) -> Result<BTreeSet<InstanceName>, Refusal> {
+    ) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
         if request.is_whole_node() {
             return Ok(targets);
         }
@@ -122,7 +122,7 @@ impl Validator<'_> {
         &self,
         request: &Request,
         mut targets: BTreeSet<InstanceName>,
-    ) -> Result<BTreeSet<InstanceName>, Refusal> {
+    ) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
         if !request.is_whole_node()
             && let Some(name) = targets.iter().find(|n| !self.demand.is_wanted(**n))
         {
@@ -144,7 +144,7 @@ impl Validator<'_> {
     }
 
     /// Checks that a roll can add slots to this daemon, so that it has `slots` of them.
-    fn check_surge(&self, params: &pb::OpRequest, daemon: Daemon, slots: u16) -> Result<(), Refusal> {
+    fn check_surge(&self, params: &pb::OpRequest, daemon: Daemon, slots: u16) -> Result<(), CommandRefusal> {
         let pb::OpRequest { max_unavailable, surge, .. } = *params;
         let pool_size = self.demand.pool_sizes.get(daemon);
         if let Some(reason) = singleton_reason(daemon) {
@@ -174,7 +174,7 @@ impl Validator<'_> {
         Ok(())
     }
 
-    fn check_scale(&self, daemon: Daemon, slots: u16) -> Result<(), Refusal> {
+    fn check_scale(&self, daemon: Daemon, slots: u16) -> Result<(), CommandRefusal> {
         if !matches!(daemon, Daemon::Worker(_)) {
             return Err(usage_refusal(names::not_a_pool_message(daemon.name())));
         }
@@ -200,10 +200,10 @@ fn singleton_reason(daemon: Daemon) -> Option<&'static str> {
     }
 }
 
-fn usage_refusal(message: impl Into<String>) -> Refusal {
-    Refusal::new(Exit::Usage, message)
+fn usage_refusal(message: impl Into<String>) -> CommandRefusal {
+    CommandRefusal::new(Exit::Usage, message)
 }
 
-fn held_refusal(name: InstanceName) -> Refusal {
+fn held_refusal(name: InstanceName) -> CommandRefusal {
     usage_refusal(format!("{name} is held; `wkctl unhold {name}` first"))
 }

@@ -23,7 +23,7 @@ use crate::dto::{
 use crate::error::{ApiError, internal_error};
 use crate::infra::text::format_minute;
 use crate::node::Node;
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 
 pub use paging::{Paging, bucket_channels, bucket_rows};
 
@@ -33,7 +33,7 @@ const STATUS_NORMAL: &str = "正常";
 
 #[derive(Clone, Copy)]
 pub struct Services<'a> {
-    pub monitor: &'a dyn Monitor,
+    pub admin: &'a dyn NodeAdmin,
     pub node: &'a dyn Node,
     pub config: &'a Config,
     pub permits: &'a ReadPermits,
@@ -49,8 +49,8 @@ impl std::fmt::Debug for Services<'_> {
 struct RaftGroups(pb::StatusReply);
 
 impl RaftGroups {
-    async fn fetch(monitor: &dyn Monitor) -> Result<Self, ApiError> {
-        monitor.raft_groups().await.map(Self).map_err(|err| internal_error("leader not found", &err))
+    async fn fetch(admin: &dyn NodeAdmin) -> Result<Self, ApiError> {
+        admin.raft_groups().await.map(Self).map_err(|err| internal_error("leader not found", &err))
     }
 
     /// The log of the cluster's configuration.
@@ -75,7 +75,7 @@ fn shown_leader(group: &pb::Group, node_id: u16) -> u64 {
 
 /// `GET /cluster/info`.
 pub async fn info(services: Services<'_>) -> Result<ClusterInfo, ApiError> {
-    let groups = RaftGroups::fetch(services.monitor).await?;
+    let groups = RaftGroups::fetch(services.admin).await?;
     let config_group = groups.config_group();
     let settings = &services.config.monitoring;
     let node_id = services.config.node.0;
@@ -106,13 +106,13 @@ fn describe_slot_info(groups: &RaftGroups, id: u16, node_id: u16) -> ClusterInfo
 pub async fn slots(services: Services<'_>, ids: &str) -> Result<Vec<SlotListEntry>, ApiError> {
     let ids: Vec<_> =
         if ids.is_empty() { Vec::new() } else { ids.split(',').map(parse_slot_id).collect::<Result<_, _>>()? };
-    let groups = RaftGroups::fetch(services.monitor).await?;
+    let groups = RaftGroups::fetch(services.admin).await?;
     Ok(ids.into_iter().map(|id| describe_slot(&groups, id, services.config.node.0)).collect())
 }
 
 /// `GET /cluster/allslot`.
 pub async fn all_slots(services: Services<'_>) -> Result<CountedList<SlotListEntry>, ApiError> {
-    let groups = RaftGroups::fetch(services.monitor).await?;
+    let groups = RaftGroups::fetch(services.admin).await?;
     let data: Vec<_> = (0..BUCKETS).map(|id| describe_slot(&groups, id, services.config.node.0)).collect();
     Ok(CountedList { total: data.len(), data })
 }
@@ -144,7 +144,7 @@ fn parse_slot_id(text: &str) -> Result<u16, ApiError> {
 /// `GET /cluster/slots/{id}/config`.
 pub async fn slot_state(services: Services<'_>, id: &str) -> Result<SlotState, ApiError> {
     let id = parse_slot_id(id)?;
-    let group = RaftGroups::fetch(services.monitor).await?.slot_group(id);
+    let group = RaftGroups::fetch(services.admin).await?.slot_group(id);
     Ok(SlotState {
         id,
         leader_id: shown_leader(&group, services.config.node.0),
@@ -159,7 +159,7 @@ pub async fn slot_state(services: Services<'_>, id: &str) -> Result<SlotState, A
 /// `GET /cluster/slots/{id}/localReplica`.
 pub async fn slot_replica(services: Services<'_>, id: &str) -> Result<SlotReplica, ApiError> {
     let id = parse_slot_id(id)?;
-    let groups = RaftGroups::fetch(services.monitor).await?;
+    let groups = RaftGroups::fetch(services.admin).await?;
     let group = groups.slot_group(id);
     Ok(SlotReplica {
         replica_id: services.config.node.0,
@@ -189,11 +189,11 @@ pub async fn raft_log_page(
     page: pb::LogRequest,
 ) -> Result<RaftLogPage, ApiError> {
     let group = match slot {
-        Some(slot) => RaftGroups::fetch(services.monitor).await?.slot_group(parse_slot_id(slot)?).id,
+        Some(slot) => RaftGroups::fetch(services.admin).await?.slot_group(parse_slot_id(slot)?).id,
         None => 0,
     };
     let reply = services
-        .monitor
+        .admin
         .raft_log(pb::LogRequest { group, ..page })
         .await
         .map_err(|err| internal_error("leader not found", &err))?;

@@ -9,7 +9,7 @@ use crate::dto::{CloseConnectionRequest, ConnectionInfo, ConnectionList, Status}
 use crate::error::{ApiError, internal_error};
 use crate::infra::text::{format_duration, rfc3339};
 use crate::limits::{CONNECTIONS_OFFSET_MAX, CONNECTIONS_PAGE_SIZE, CONNECTIONS_PAGE_SIZE_MAX, OWNER_CALL_DEADLINE};
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 
 /// Parameters of `/connz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct ConnzQuery {
 ///
 /// # Errors
 /// [`ApiError`] when `offset` is too large, the node is unknown, or no gateway responds.
-pub async fn list(monitor: &dyn Monitor, node: NodeId, query: ConnzQuery) -> Result<ConnectionList, ApiError> {
+pub async fn list(admin: &dyn NodeAdmin, node: NodeId, query: ConnzQuery) -> Result<ConnectionList, ApiError> {
     let limit = if query.limit == 0 { CONNECTIONS_PAGE_SIZE } else { query.limit.min(CONNECTIONS_PAGE_SIZE_MAX) };
     let page_end = query.offset.saturating_add(limit);
     let (sort, descending) = parse_sort_key(&query.sort);
@@ -45,7 +45,7 @@ pub async fn list(monitor: &dyn Monitor, node: NodeId, query: ConnzQuery) -> Res
         limit: limit_per_gateway,
         ..pb::ConnectionsRequest::default()
     };
-    let mut replies = monitor.connections(request, OWNER_CALL_DEADLINE).await;
+    let mut replies = admin.connections(request, OWNER_CALL_DEADLINE).await;
     if !replies.select(query.node_id) && query.node_id != u64::from(node.0) {
         return Err(ApiError::bad_request("节点不存在！"));
     }
@@ -146,7 +146,7 @@ fn format_device(flag: u32, level: u32) -> String {
 
 /// `POST /conn/kick`, and `/conn/remove` (`silent`). COMPAT: a missing connection is no error.
 pub async fn close(
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     node: NodeId,
     request: CloseConnectionRequest,
     silent: bool,
@@ -162,7 +162,7 @@ pub async fn close(
     };
     let conn = ConnId::from_backend_id(conn_node, request.conn_id.cast_unsigned()).0;
     let kick = KickRequest { uid: request.uid, conn, silent };
-    monitor.kick(kick).await.map_err(|err| internal_error("关闭连接失败！", &err))?;
+    admin.kick(kick).await.map_err(|err| internal_error("关闭连接失败！", &err))?;
     Ok(Status::OK)
 }
 

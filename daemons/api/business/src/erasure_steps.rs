@@ -67,7 +67,7 @@ pub(crate) async fn disconnect(services: Services<'_>, uid: &str) -> Result<bool
     services.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag: -1 }).await?;
     let online = services.node.online_conns(vec![uid.to_owned()]).await?;
     let user_conns = || online.iter().filter(|conn| conn.uid == uid);
-    kick_all(services.monitor, user_conns()).await?;
+    kick_all(services.admin, user_conns()).await?;
     Ok(user_conns().next().is_some())
 }
 

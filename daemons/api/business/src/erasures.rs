@@ -31,7 +31,7 @@ use crate::error::ApiError;
 use crate::infra::state_file;
 use crate::infra::text::hex;
 use crate::limits::REQUEST_DEADLINE;
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 use crate::node::{Node, NodeError};
 use crate::restrictions::check_uid;
 
@@ -83,7 +83,7 @@ pub struct ErasureRecord {
 #[derive(Clone)]
 pub struct ErasureServices {
     pub node: Arc<dyn Node>,
-    pub monitor: Arc<dyn Monitor>,
+    pub admin: Arc<dyn NodeAdmin>,
     pub config: Arc<Config>,
     pub permits: ReadPermits,
     pub audit_log: AuditLog,
@@ -291,7 +291,7 @@ impl Erasures {
 
     async fn erase(&self, services: &ErasureServices, mut record: ErasureRecord) -> Result<(), NodeError> {
         let context = Services {
-            monitor: &*services.monitor,
+            admin: &*services.admin,
             node: &*services.node,
             config: &services.config,
             permits: &services.permits,
@@ -324,7 +324,7 @@ impl Erasures {
         }
         record.is_restricted = outcome?;
         record.backup_ms =
-            context.monitor.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
+            context.admin.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
         record.done_ms = unix_ms();
         self.save(&record).await;
         let DeletedCounts { messages, lists, devices, conversations, .. } = record.deleted;

@@ -1,10 +1,10 @@
 //! Access to the rest of the node for requests: reads from the cluster, writes through [`owners`], message ids, and
-//! sent messages with their [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and
+//! sent messages with their [`pending_sends`]. [`admin`] shows the processes of the node to operators, and
 //! [`diagnostics`] collects the metrics of all of them. Other nodes get this data as a [`report`].
 
+pub mod admin;
 pub mod diagnostics;
 pub mod live_stream_state;
-pub mod monitor;
 pub mod owners;
 pub mod pending_events;
 pub mod pending_sends;

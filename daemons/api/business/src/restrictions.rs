@@ -15,7 +15,7 @@ use crate::channels::ChannelTarget;
 use crate::dto::{RestrictUserRequest, Status, UserRestriction, UserRestrictionPage};
 use crate::error::{ApiError, account_write_error, internal_error};
 use crate::infra::row_locks::lock_row;
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 use crate::node::{Node, NodeError};
 
 /// Maximum length of a reason. Unit: characters.
@@ -50,7 +50,7 @@ pub struct ActiveRestriction {
 /// [`ApiError`] for an invalid request, or when the change failed.
 pub async fn impose(
     node: &dyn Node,
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     kind: RestrictionKind,
     request: RestrictUserRequest,
     operator: &str,
@@ -58,7 +58,7 @@ pub async fn impose(
     check_uid(&request.uid)?;
     let restriction = new_restriction(request.seconds, &request.reason, operator, unix_ms())
         .map_err(|reason| ApiError::Refused(reason.into()))?;
-    set(node, monitor, kind, &request.uid, Some(restriction))
+    set(node, admin, kind, &request.uid, Some(restriction))
         .await
         .map_err(|err| account_write_error("封禁或禁言失败！", &err))?;
     Ok(Status::OK)
@@ -118,7 +118,7 @@ pub fn new_restriction(
 /// Stores a ban or mute; `None` lifts it. A new ban also disconnects the user.
 pub async fn set(
     node: &dyn Node,
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     kind: RestrictionKind,
     uid: &str,
     restriction: Option<pb::RestrictionDetails>,
@@ -128,7 +128,7 @@ pub async fn set(
     if disconnects {
         // A ban prevents only new logins, so disconnect a user who is online.
         let online = node.online_conns(vec![uid.to_owned()]).await?;
-        kick_all(monitor, online.iter().filter(|conn| conn.uid == uid)).await?;
+        kick_all(admin, online.iter().filter(|conn| conn.uid == uid)).await?;
     }
     Ok(())
 }
@@ -163,9 +163,9 @@ pub async fn store(
 }
 
 /// Closes these connections. Each client is told that the server has signed it out.
-pub async fn kick_all(monitor: &dyn Monitor, conns: impl Iterator<Item = &OnlineConn>) -> Result<(), NodeError> {
+pub async fn kick_all(admin: &dyn NodeAdmin, conns: impl Iterator<Item = &OnlineConn>) -> Result<(), NodeError> {
     let requests = conns.map(|conn| KickRequest { uid: conn.uid.clone(), conn: conn.conn, silent: false });
-    try_join_all(requests.map(|request| monitor.kick(request))).await.map(drop)
+    try_join_all(requests.map(|request| admin.kick(request))).await.map(drop)
 }
 
 /// `GET /user/bans`. `cursor`: `next` of the previous response; 0 starts with the newest.

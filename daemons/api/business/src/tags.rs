@@ -16,7 +16,7 @@ use crate::infra::memory_budget;
 use crate::infra::text::{format_minute, hex, rfc3339};
 use crate::limits::TAGS_MAX;
 use crate::node::Node;
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 use crate::node::queries::{channel_ref, to_channel_key};
 
 const NOT_FOUND: &str = "tag not found";
@@ -47,10 +47,10 @@ pub fn resolve_channel(tag_key: &str, channel_id: &str, channel_type: u8) -> Opt
 }
 
 /// `GET /tag`.
-pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey>) -> Result<TagInfo, ApiError> {
+pub async fn get(admin: &dyn NodeAdmin, node: NodeId, channel: Option<ChannelKey>) -> Result<TagInfo, ApiError> {
     let channel = channel.ok_or(ApiError::bad_request(NOT_FOUND))?;
     let request = pb::TagsRequest { channel: Some(channel_ref(&channel)), limit: 1 };
-    let tag = monitor
+    let tag = admin
         .tags(request)
         .await
         .map_err(|err| internal_error(GENERIC_FAILURE, &err))?
@@ -70,12 +70,12 @@ pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey
 
 /// `GET /tags`: tags of one channel or of all, newest first.
 pub async fn list(
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     config: &Config,
     channel: Option<ChannelKey>,
 ) -> Result<Vec<TagListEntry>, ApiError> {
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
-    let mut tags = monitor.tags(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+    let mut tags = admin.tags(request).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     if tags.len() >= TAGS_MAX as usize {
         memory_budget::mark_truncated();
     }
@@ -112,9 +112,9 @@ fn to_tag_node(node: NodeId, tag: pb::Tag) -> TagNode {
 }
 
 /// `POST /tag/remove`: the receivers are read again for the next message. COMPAT: a missing tag is no error.
-pub async fn remove(monitor: &dyn Monitor, request: &TagRemove) -> Result<Status, ApiError> {
+pub async fn remove(admin: &dyn NodeAdmin, request: &TagRemove) -> Result<Status, ApiError> {
     if let Some(channel) = resolve_channel(&request.tag_key, &request.channel_id, request.channel_type) {
-        monitor.drop_tag(channel_ref(&channel)).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
+        admin.drop_tag(channel_ref(&channel)).await.map_err(|err| internal_error(GENERIC_FAILURE, &err))?;
     }
     Ok(Status::OK)
 }

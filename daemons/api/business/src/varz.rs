@@ -6,7 +6,7 @@ use crate::config::Config;
 use crate::dto::VarzResponse;
 use crate::error::ApiError;
 use crate::infra::text::format_duration;
-use crate::node::monitor::Monitor;
+use crate::node::admin::NodeAdmin;
 use crate::node::owners::NodeReplies;
 use crate::node::report::{metric_sum, metric_values};
 
@@ -48,9 +48,9 @@ fn cores_used(report: &NodeReport) -> f64 {
 }
 
 /// `GET /varz`, without connections. `node_id` 0: all nodes.
-pub async fn fetch(monitor: &dyn Monitor, config: &Config, node_id: u64) -> Result<VarzResponse, ApiError> {
+pub async fn fetch(admin: &dyn NodeAdmin, config: &Config, node_id: u64) -> Result<VarzResponse, ApiError> {
     let request = ReportRequest { metrics: METRIC_PREFIXES.map(String::from).into(), ..ReportRequest::default() };
-    let mut reports = monitor.reports(request).await;
+    let mut reports = admin.reports(request).await;
     if !reports.select(node_id) {
         return Err(ApiError::bad_request("node not found"));
     }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join;
 use parking_lot::Mutex;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_os::clock::{millis_i64, monotonic_ms, unix_ms};
 use wk_os::disk::DiskSpace;
 use wk_proto::api::v1::ReportRequest;
@@ -150,7 +150,7 @@ pub struct Recorder {
     pub history: History,
     /// Folder of the ring's file.
     pub folder: PathBuf,
-    pub monitor: Arc<dyn Monitor>,
+    pub admin: Arc<dyn NodeAdmin>,
     pub node_table: NodeTableWatch,
     /// Folders to which the node writes. The first one is the data folder.
     pub disk_folders: Vec<PathBuf>,
@@ -238,9 +238,9 @@ impl Recorder {
         let gateways = async {
             let is_cluster = self.node_table.get().addrs(Daemon::Gateway).iter().any(|address| !address.is_local());
             let request = ConnectionsRequest { limit: 1, ..ConnectionsRequest::default() };
-            if is_cluster { Some(self.monitor.connections(request, MANAGER_PAGE_DEADLINE).await) } else { None }
+            if is_cluster { Some(self.admin.connections(request, MANAGER_PAGE_DEADLINE).await) } else { None }
         };
-        let (reports, gateways) = join(self.monitor.reports(self.report_request()), gateways).await;
+        let (reports, gateways) = join(self.admin.reports(self.report_request()), gateways).await;
         let table = self.node_table.get();
         let at_s = started.elapsed().as_secs_f64();
         let running_on = |node: NodeId| -> Vec<_> {

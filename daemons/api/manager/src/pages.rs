@@ -45,7 +45,7 @@ use wk_business::conversations::ReadPermits;
 use wk_business::erasures::Erasures;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::Node;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_file_replication::FileLog;
@@ -68,7 +68,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 #[derive(Clone)]
 pub struct Pages {
     pub node: Arc<dyn Node>,
-    pub monitor: Arc<dyn Monitor>,
+    pub admin: Arc<dyn NodeAdmin>,
     pub config: Arc<Config>,
     pub node_table: NodeTableWatch,
     pub metrics: ApiMetrics,
@@ -93,7 +93,7 @@ impl std::fmt::Debug for Pages {
 
 impl Pages {
     pub fn services(&self) -> Services<'_> {
-        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
+        Services { admin: &*self.admin, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
 
     /// Returns the state of the node: the current one for a whole page, and a cached one for an update of its parts.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_business::plugins::PluginHost;
 use wk_rpc::NodeTableWatch;
 
@@ -29,7 +29,7 @@ use crate::supervisor_client::SupervisorConnection;
 /// Parts of the api from which the state of the node is read.
 #[derive(Clone)]
 pub struct Sources {
-    pub monitor: Arc<dyn Monitor>,
+    pub admin: Arc<dyn NodeAdmin>,
     pub config: Arc<Config>,
     pub node_table: NodeTableWatch,
     pub metrics: ApiMetrics,

@@ -49,7 +49,7 @@ use wk_business::error::{ApiError, json_response};
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::Node;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_business::operators::Authenticator;
 use wk_business::plugins::PluginHost;
 use wk_business::reactions::ReactionNotifier;
@@ -80,7 +80,7 @@ pub struct ApiState {
     /// Access to the other daemons.
     pub node: Arc<dyn Node>,
     /// Processes and connections, for operators.
-    pub monitor: Arc<dyn Monitor>,
+    pub admin: Arc<dyn NodeAdmin>,
     /// Settings.
     pub config: Arc<Config>,
     /// Tells whether requests are accepted.
@@ -151,7 +151,7 @@ impl Api {
     fn pages(&self, runtime_dir: &Path) -> Pages {
         let ApiState {
             node,
-            monitor,
+            admin,
             config,
             node_table,
             metrics,
@@ -167,7 +167,7 @@ impl Api {
         let sources = self.problem_sources(runtime_dir);
         Pages {
             node,
-            monitor,
+            admin,
             config,
             node_table,
             metrics,
@@ -186,16 +186,16 @@ impl Api {
 
     /// Returns the parts from which problems are detected.
     pub(crate) fn problem_sources(&self, runtime_dir: &Path) -> Sources {
-        let ApiState { monitor, config, node_table, metrics, plugins, metrics_history: history, .. } =
+        let ApiState { admin, config, node_table, metrics, plugins, metrics_history: history, .. } =
             ApiState::clone(self);
         let supervisor = SupervisorConnection::new(runtime_dir);
-        Sources { monitor, config, node_table, metrics, plugins, history, supervisor }
+        Sources { admin, config, node_table, metrics, plugins, history, supervisor }
     }
 
     /// Returns the parts that erasures use.
     pub(crate) fn erasure_services(&self) -> ErasureServices {
-        let ApiState { node, monitor, config, read_permits, authenticator, .. } = ApiState::clone(self);
-        ErasureServices { node, monitor, config, permits: read_permits, audit_log: authenticator.audit_log.clone() }
+        let ApiState { node, admin, config, read_permits, authenticator, .. } = ApiState::clone(self);
+        ErasureServices { node, admin, config, permits: read_permits, audit_log: authenticator.audit_log.clone() }
     }
 }
 

@@ -16,7 +16,7 @@ use wk_business::conversations::ReadPermits;
 use wk_business::erasures::Erasures;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::monitor::LiveMonitor;
+use wk_business::node::admin::LiveNodeAdmin;
 use wk_business::node::owners::Owners;
 use wk_business::node::pending_events::PendingEvents;
 use wk_business::node::pending_sends::PendingSends;
@@ -119,7 +119,7 @@ impl Components {
         register_in_flight_source(context, links.clone(), link_server.clone(), request_limits.clone(), &metrics);
         let owners = Owners::new(node_table.clone(), metrics.owner_retries.clone());
         let id_allocator = start_id_allocator(context, &cluster, &tasks, &background_stop);
-        let monitor = Arc::new(live_monitor(context, &config, &owners, &metrics));
+        let admin = Arc::new(live_admin(context, &config, &owners, &metrics));
         let node: Arc<dyn Node> = Arc::new(LiveNode {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
@@ -134,7 +134,7 @@ impl Components {
         let api = Api::from(ApiState {
             member_puller: pull_worker.as_ref().map(|pull_worker| pull_worker.on_read_puller(Arc::clone(&node))),
             node,
-            monitor,
+            admin,
             config: Arc::clone(&config),
             request_gate: request_gate.clone(),
             node_table,
@@ -188,8 +188,8 @@ impl Components {
     }
 }
 
-fn live_monitor(context: &Context, config: &Arc<Config>, owners: &Owners, metrics: &ApiMetrics) -> LiveMonitor {
-    LiveMonitor {
+fn live_admin(context: &Context, config: &Arc<Config>, owners: &Owners, metrics: &ApiMetrics) -> LiveNodeAdmin {
+    LiveNodeAdmin {
         owners: owners.clone(),
         reporter: Reporter::new(Arc::clone(config), context.node_table(), context.runtime_dir()),
         local_name: context.instance(),
@@ -239,8 +239,8 @@ fn start_admission(
     background_stop: &CancellationToken,
 ) -> SendAdmission {
     let admission = SendAdmission::new(context.config().limits.shed_load, metrics.sends_shed.clone());
-    let monitor = super::load::monitor(context.clone(), admission.clone(), metrics.sends_shed.clone());
-    tasks.spawn(background_stop.clone().run_until_cancelled_owned(monitor));
+    let load_watch = super::load::watch_load(context.clone(), admission.clone(), metrics.sends_shed.clone());
+    tasks.spawn(background_stop.clone().run_until_cancelled_owned(load_watch));
     admission
 }
 

@@ -12,7 +12,7 @@ use super::LOAD_COMPONENT;
 use crate::limits::LOAD_CHECK_INTERVAL;
 
 /// Never returns.
-pub(super) async fn monitor(context: Context, admission: SendAdmission, shed_total: IntCounter) {
+pub(super) async fn watch_load(context: Context, admission: SendAdmission, shed_total: IntCounter) {
     let mut table = context.node_table();
     let mut status = ShedStatus::default();
     context.set_problem(LOAD_COMPONENT, None);

@@ -100,10 +100,10 @@ pub(super) async fn start(
         )?);
     }
     if components.manager_listener.is_some() || components.alerts.is_enabled() {
-        let ApiState { metrics_history: history, monitor, node_table, .. } = ApiState::clone(&components.api);
+        let ApiState { metrics_history: history, admin, node_table, .. } = ApiState::clone(&components.api);
         let folder = context.config().data_path().join("api");
         let disk_folders = components.config.monitoring.data_dirs.clone();
-        let recorder = Recorder { history, folder, monitor, node_table, disk_folders };
+        let recorder = Recorder { history, folder, admin, node_table, disk_folders };
         let background_stop = components.background_stop.clone();
         components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::limits::CONSUMER_NAME_BYTES_MAX;
 use wk_cluster_state::messages::activity_cache::ActivityCache;
@@ -82,7 +82,7 @@ impl Dispatcher {
     ) -> Option<PendingWork> {
         let responder = self.new_responder(request.id, request.op.as_ref(), permit);
         let Some(op) = request.op else {
-            responder.refuse(&Refusal::rejected("request is empty"));
+            responder.refuse(&RequestRefusal::rejected("request is empty"));
             return None;
         };
         self.metrics.count_request(&op);
@@ -246,7 +246,7 @@ impl Dispatcher {
         &self,
         responder: PendingResponse,
         is_backlogged: bool,
-        compare: impl Fn(&DataDb, &ActivityCache, u32) -> Result<ReplyResult, Refusal> + Send + 'static,
+        compare: impl Fn(&DataDb, &ActivityCache, u32) -> Result<ReplyResult, RequestRefusal> + Send + 'static,
     ) {
         if !is_backlogged
             && let Ok(reply) = compare(&self.shards.db().memory_only(), &self.activity_cache, INLINE_ROWS_MAX)
@@ -269,7 +269,7 @@ impl Dispatcher {
         &self,
         pool: &ReadPool,
         responder: PendingResponse,
-        read: impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> + Send + 'static,
+        read: impl FnOnce(&DataDb) -> Result<ReplyResult, RequestRefusal> + Send + 'static,
     ) {
         self.submit(pool, responder, move |db, responder| responder.finish(read(db)));
     }
@@ -320,11 +320,11 @@ impl Dispatcher {
         responder.finish(outcome.map(ReplyResult::Journal));
     }
 
-    async fn wait_for_journal_rows(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, Refusal> {
+    async fn wait_for_journal_rows(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, RequestRefusal> {
         let channel_group =
-            self.shards.channel_group_at(request.group).ok_or_else(|| Refusal::rejected("no such group"))?;
+            self.shards.channel_group_at(request.group).ok_or_else(|| RequestRefusal::rejected("no such group"))?;
         if !request.after_each.is_empty() && request.after_each.len() != request.buckets.len() {
-            return Err(Refusal::rejected("after_each must have one index for each bucket"));
+            return Err(RequestRefusal::rejected("after_each must have one index for each bucket"));
         }
         let after_each = request.after_each.iter().copied().chain(std::iter::repeat(0));
         let buckets = request
@@ -377,18 +377,24 @@ impl Dispatcher {
 
     /// Saves cursors in all groups in parallel. With an owner, the commands go through the queues of the groups, after
     /// all appends that were accepted before. So once the cursors are saved, no append of an earlier owner is pending.
-    async fn propose_cursors(&self, cursors: &[pb::Cursor], owner: Option<&pb::Owner>) -> Result<Vec<u64>, Refusal> {
+    async fn propose_cursors(
+        &self,
+        cursors: &[pb::Cursor],
+        owner: Option<&pb::Owner>,
+    ) -> Result<Vec<u64>, RequestRefusal> {
         if cursors.len() > CURSORS_PER_SAVE_MAX {
-            return Err(Refusal::too_large("too many cursors"));
+            return Err(RequestRefusal::too_large("too many cursors"));
         }
         let mut by_group: std::collections::BTreeMap<u32, Vec<CursorChange<'_>>> = std::collections::BTreeMap::new();
         for cursor in cursors {
             if cursor.consumer.is_empty() || cursor.consumer.len() > CONSUMER_NAME_BYTES_MAX {
-                return Err(Refusal::rejected("consumer name is empty or too long"));
+                return Err(RequestRefusal::rejected("consumer name is empty or too long"));
             }
-            let bucket = u16::try_from(cursor.bucket).map_err(|_| Refusal::rejected("bucket is out of range"))?;
+            let bucket =
+                u16::try_from(cursor.bucket).map_err(|_| RequestRefusal::rejected("bucket is out of range"))?;
             if let Some(owner) = owner {
-                let bucket = Bucket::from_index(bucket).ok_or_else(|| Refusal::rejected("bucket is out of range"))?;
+                let bucket =
+                    Bucket::from_index(bucket).ok_or_else(|| RequestRefusal::rejected("bucket is out of range"))?;
                 self.appender.claim_bucket(bucket, owner)?;
             }
             let change =
@@ -398,9 +404,9 @@ impl Dispatcher {
         let mut proposals = FuturesUnordered::new();
         for (shard, changes) in by_group {
             let channel_group =
-                self.shards.channel_group_at(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
+                self.shards.channel_group_at(shard).ok_or_else(|| RequestRefusal::rejected("no such group"))?;
             if channel_group.raft_group().is_none() && self.shards.cluster_state().members().replication().is_some() {
-                return Err(Refusal::no_leader());
+                return Err(RequestRefusal::no_leader());
             }
             // A group without data has no appends of an older owner, and a bucket gets its cursor with its first
             // message. So there is nothing to save, and the group need not be opened.
@@ -434,7 +440,7 @@ impl Dispatcher {
                 }
                 match ChannelResult::read(&mut wk_link::codec::Reader::new(&proposed.response)) {
                     Ok(ChannelResult::Refused(refusal)) => Err(refusal),
-                    _ => Err(Refusal::unknown_outcome("answer of the state machine is broken")),
+                    _ => Err(RequestRefusal::unknown_outcome("answer of the state machine is broken")),
                 }
             });
         }

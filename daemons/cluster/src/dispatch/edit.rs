@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::{Edit, StreamEnd, encode_edit, encode_stream_end};
 use wk_cluster_state::messages::message_log::MessageLog;
 use wk_cluster_state::messages::read::{channel_type, read_channel};
@@ -25,9 +25,9 @@ impl Dispatcher {
     }
 
     /// Proposes the new row of a message. The state machine decides whether the message still has the expected version.
-    async fn propose_edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, Refusal> {
+    async fn propose_edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, RequestRefusal> {
         if self.shards.feature_level() < LEVEL_EDITS {
-            return Err(Refusal::not_ready(level_required("edits", LEVEL_EDITS)));
+            return Err(RequestRefusal::not_ready(level_required("edits", LEVEL_EDITS)));
         }
         self.appender.write_gate().check()?;
         let change = if self.shards.feature_level() < LEVEL_MESSAGE_CHANGES {
@@ -35,7 +35,7 @@ impl Dispatcher {
         } else {
             request.change()
         };
-        let Some(channel) = &request.channel else { return Err(Refusal::rejected("request has no channel")) };
+        let Some(channel) = &request.channel else { return Err(RequestRefusal::rejected("request has no channel")) };
         let type_code = channel_type(channel)?;
         let id = &*channel.id;
         let seq = request.message_seq.into();
@@ -70,8 +70,8 @@ impl Dispatcher {
 
 /// Creates the new row of a message, with the new payload and the hash of the payload that was first sent. The state
 /// machine appends the version. `None`: there is no such message.
-fn build_edited_row(db: &DataDb, request: &pb::EditRequest) -> Result<Option<Vec<u8>>, Refusal> {
-    let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+fn build_edited_row(db: &DataDb, request: &pb::EditRequest) -> Result<Option<Vec<u8>>, RequestRefusal> {
+    let channel_ref = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(None) };
     let Some((_, stored)) = (MessageLog { db, bucket, row }).get(request.message_seq.into())? else { return Ok(None) };
     let malformed = |_| StoreError::Malformed { what: "message row" };

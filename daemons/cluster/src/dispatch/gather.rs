@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::time::sleep;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::channel_group_id;
 use wk_cluster_state::metadata::conversation_sync::SyncCandidates;
 use wk_cluster_state::query::{self, SearchMode};
@@ -33,7 +33,7 @@ use crate::response::into_outcome;
 use crate::routing::split::{self, Part};
 use crate::routing::{Barrier, ReadSet, Route, Sharding};
 
-type Outcome = Result<ReplyResult, Refusal>;
+type Outcome = Result<ReplyResult, RequestRefusal>;
 
 impl Dispatcher {
     /// Carries out a read on the nodes that have its messages.
@@ -71,7 +71,7 @@ impl Dispatcher {
         let shards = match Route::of(&op, Sharding::new(shard_count)) {
             Route::Read(read_set) => split::shards_to_read(&op, shard_count, read_set.messages),
             Route::Journal(shard) => vec![shard],
-            _ => return Err(Refusal::rejected("request is not a read")),
+            _ => return Err(RequestRefusal::rejected("request is not a read")),
         };
         self.read_shards(&op, &shards, deadline).await
     }
@@ -102,7 +102,7 @@ impl Dispatcher {
                     None => into_outcome(Arc::clone(self).read_here(op.clone(), shards.to_vec()).await),
                 };
                 let is_stopped = || shards.iter().any(|shard| self.shards.conditions().is_stopped(*shard));
-                let is_transient = outcome.as_ref().is_err_and(Refusal::is_no_leader) && !is_stopped();
+                let is_transient = outcome.as_ref().is_err_and(RequestRefusal::is_no_leader) && !is_stopped();
                 if !may_retry || !is_transient || Instant::now() >= deadline {
                     return outcome;
                 }
@@ -141,7 +141,7 @@ impl Dispatcher {
         };
         match self.read_everywhere(Op::Changed(candidates.to_request()), deadline).await? {
             ReplyResult::Changed(changed) => candidates.to_reply(changed).map(ReplyResult::ConversationSync),
-            _ => Err(Refusal::mismatched_reply()),
+            _ => Err(RequestRefusal::mismatched_reply()),
         }
     }
 
@@ -150,7 +150,7 @@ impl Dispatcher {
         self: &Arc<Self>,
         mut request: pb::SearchRequest,
         deadline: Instant,
-    ) -> Result<pb::SearchReply, Refusal> {
+    ) -> Result<pb::SearchReply, RequestRefusal> {
         match (SearchMode::of(&request), request.cursor.clone()) {
             (SearchMode::Id, _) if request.channel.is_none() => {
                 // The slow second pass must not run on any node if another one has found the message.
@@ -172,7 +172,7 @@ impl Dispatcher {
                 let found = self.search_everywhere(lookup, deadline).await?.sort_keys.pop();
                 request.start = Some(found.unwrap_or_else(|| query::estimate_search_key(&from)));
             }
-            (SearchMode::Locate, _) => return Err(Refusal::rejected("limit is out of range")),
+            (SearchMode::Locate, _) => return Err(RequestRefusal::rejected("limit is out of range")),
             _ => request.cursor = None,
         }
         self.search_everywhere(request, deadline).await
@@ -182,10 +182,10 @@ impl Dispatcher {
         self: &Arc<Self>,
         request: pb::SearchRequest,
         deadline: Instant,
-    ) -> Result<pb::SearchReply, Refusal> {
+    ) -> Result<pb::SearchReply, RequestRefusal> {
         match self.read_everywhere(Op::Search(request), deadline).await? {
             ReplyResult::Search(reply) => Ok(reply),
-            _ => Err(Refusal::mismatched_reply()),
+            _ => Err(RequestRefusal::mismatched_reply()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::{Import, encode_import};
 use wk_cluster_state::messages::read::channel_type;
 use wk_cluster_state::messages::response::decode_imported;
@@ -21,11 +21,11 @@ impl Dispatcher {
     }
 
     /// Proposes an import as an entry of its own, after everything that is already queued for the group.
-    async fn propose_import(&self, request: &pb::ImportRequest) -> Result<pb::ImportReply, Refusal> {
+    async fn propose_import(&self, request: &pb::ImportRequest) -> Result<pb::ImportReply, RequestRefusal> {
         if self.shards.feature_level() < LEVEL_IMPORT {
-            return Err(Refusal::not_ready(level_required("imports", LEVEL_IMPORT)));
+            return Err(RequestRefusal::not_ready(level_required("imports", LEVEL_IMPORT)));
         }
-        let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("import has no channel"))?;
+        let channel = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("import has no channel"))?;
         let import = Import {
             channel_type: channel_type(channel)?,
             channel_id: &channel.id,
@@ -36,7 +36,7 @@ impl Dispatcher {
         };
         let message_count = check_import(&import)?.len();
         if message_count > ENTRY_MESSAGES_TARGET || message_count > 1 && request.records.len() > ENTRY_BYTES_TARGET {
-            return Err(Refusal::too_large("too many messages for one request"));
+            return Err(RequestRefusal::too_large("too many messages for one request"));
         }
         // A claim can be released even when a disk is full.
         if message_count > 0 || request.more {

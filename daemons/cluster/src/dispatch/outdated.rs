@@ -1,6 +1,6 @@
 //! Refuses reads of a stalled group whose rows may lack acknowledged changes. In a cluster the read barrier does that.
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::shard_of_group;
 use wk_proto::cluster::v1::request::Op;
 
@@ -22,7 +22,7 @@ impl Dispatcher {
         let outdated: Vec<_> = groups.filter(|group| self.damage.is_outdated(group)).collect();
         let Some(stall) = outdated.first().and_then(|group| group.stall()) else { return Some((op, responder)) };
         let shards = outdated.iter().filter_map(|group| shard_of_group(group.id())).collect();
-        self.refuse_shards(op, shards, Refusal::damaged(&stall.damage), responder);
+        self.refuse_shards(op, shards, RequestRefusal::damaged(&stall.damage), responder);
         None
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::metadata::command::{
     SlotCommand, check_feature_level, check_propose, decode_response, downgrade_to_level, frees_disk_space,
@@ -33,13 +33,13 @@ struct PendingRequest {
 struct State {
     remaining: usize,
     /// Log index of the entry with the first command, or the first refusal.
-    outcome: Result<u64, Refusal>,
+    outcome: Result<u64, RequestRefusal>,
     responder: Option<PendingResponse>,
 }
 
 impl PendingRequest {
     /// Records the result of one group. `is_first`: whether this group has the first command of the request.
-    fn on_group_done(&self, is_first: bool, outcome: Result<u64, Refusal>) {
+    fn on_group_done(&self, is_first: bool, outcome: Result<u64, RequestRefusal>) {
         let mut state = self.state.lock();
         match outcome {
             Ok(index) if is_first => state.outcome = state.outcome.clone().map(|_| index),
@@ -100,7 +100,7 @@ impl Dispatcher {
             PushOutcome::Queued => {}
             PushOutcome::Full((_, responder)) => {
                 self.metrics.count_refusal(RefusalReason::QueueFull);
-                responder.refuse(&Refusal::overloaded("too many read marks wait"));
+                responder.refuse(&RequestRefusal::overloaded("too many read marks wait"));
             }
         }
     }
@@ -125,10 +125,10 @@ impl Dispatcher {
         self: &Arc<Self>,
         shard: u16,
         commands: Vec<pb::Command>,
-        on_done: impl FnOnce(Result<u64, Refusal>) + Send + 'static,
+        on_done: impl FnOnce(Result<u64, RequestRefusal>) + Send + 'static,
     ) {
         let Some(group) = self.shards.shard_group(slot_group_id(shard)) else {
-            return on_done(Err(Refusal::not_ready("slot group is not open")));
+            return on_done(Err(RequestRefusal::not_ready("slot group is not open")));
         };
         let command = SlotCommand { now_ms: unix_ms(), request: pb::ProposeRequest { commands } }.encode();
         let this = Arc::clone(self);
@@ -137,7 +137,7 @@ impl Dispatcher {
             this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
             on_done(match outcome {
                 Ok(proposal) => decode_response(&proposal.response).map(|_| proposal.index),
-                Err(error) => Err(Refusal::from(error)),
+                Err(error) => Err(RequestRefusal::from(error)),
             });
         });
         group.propose_with(command, callback);
@@ -156,7 +156,10 @@ impl Dispatcher {
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
-    pub(super) fn split_by_shard(&self, mut request: pb::ProposeRequest) -> Result<(u16, CommandsByShard), Refusal> {
+    pub(super) fn split_by_shard(
+        &self,
+        mut request: pb::ProposeRequest,
+    ) -> Result<(u16, CommandsByShard), RequestRefusal> {
         let buckets = check_propose(&request)?;
         check_feature_level(&request, &buckets, self.shards.feature_level())?;
         downgrade_to_level(&mut request, self.shards.feature_level());

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::{EraseReactions, React, encode_erase_reactions, encode_react};
 use wk_cluster_state::messages::read::channel_type;
 use wk_cluster_state::messages::response::{decode_reacted, decode_removed};
@@ -31,9 +31,9 @@ impl Dispatcher {
         responder.finish(self.remove_reactions(request).await.map(ReplyResult::EraseReactions));
     }
 
-    async fn store_reaction(&self, request: pb::ReactRequest) -> Result<pb::ReactReply, Refusal> {
+    async fn store_reaction(&self, request: pb::ReactRequest) -> Result<pb::ReactReply, RequestRefusal> {
         let pb::ReactRequest { channel: Some(channel), reaction: Some(reaction) } = request else {
-            return Err(Refusal::rejected("request has no channel, or no reaction"));
+            return Err(RequestRefusal::rejected("request has no channel, or no reaction"));
         };
         self.appender.write_gate().check()?;
         let command = encode_react(&React {
@@ -49,8 +49,8 @@ impl Dispatcher {
         Ok(pb::ReactReply { reaction: stored.map(|row| row.into_proto(reaction.message_seq)) })
     }
 
-    async fn remove_reactions(&self, request: pb::EraseReactionsRequest) -> Result<pb::RemovedReply, Refusal> {
-        let channel = request.channel.ok_or_else(|| Refusal::rejected("request has no channel"))?;
+    async fn remove_reactions(&self, request: pb::EraseReactionsRequest) -> Result<pb::RemovedReply, RequestRefusal> {
+        let channel = request.channel.ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
         let uid_hash = hash_uid(&request.uid);
         let mut first_seq = 0;
         loop {
@@ -70,9 +70,13 @@ impl Dispatcher {
         }
     }
 
-    async fn propose_reaction_command(&self, channel: &pb::ChannelRef, command: Bytes) -> Result<Bytes, Refusal> {
+    async fn propose_reaction_command(
+        &self,
+        channel: &pb::ChannelRef,
+        command: Bytes,
+    ) -> Result<Bytes, RequestRefusal> {
         if self.shards.feature_level() < LEVEL_CHAT_STATE {
-            return Err(Refusal::not_ready(level_required("reactions", LEVEL_CHAT_STATE)));
+            return Err(RequestRefusal::not_ready(level_required("reactions", LEVEL_CHAT_STATE)));
         }
         let group = self.shards.channel_group(check_channel_id(&channel.id)?);
         Ok(self.shards.wait_until_open(group).await?.propose(command).await?.response)

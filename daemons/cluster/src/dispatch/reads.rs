@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::limits::QUERIES_PER_LOOKUP_MAX;
 use wk_cluster_state::messages::stored_query::query_stored;
 use wk_cluster_state::messages::{channel_heads, read as channel_read};
@@ -20,9 +20,9 @@ use crate::limits::SEARCH_QUEUE_TIMEOUT;
 ///
 /// # Errors
 /// There are too many queries.
-pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::LookupReply, Refusal> {
+pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::LookupReply, RequestRefusal> {
     if request.queries.len() > QUERIES_PER_LOOKUP_MAX {
-        return Err(Refusal::too_large("too many queries"));
+        return Err(RequestRefusal::too_large("too many queries"));
     }
     let mut results = Vec::with_capacity(request.queries.len());
     for query in &request.queries {
@@ -46,33 +46,42 @@ pub(super) fn is_list(op: &Op) -> bool {
 }
 
 /// Answers a request that reads many rows. Messages never wait for it.
-pub(super) fn slow_read(db: &DataDb, op: &Op) -> Result<ReplyResult, Refusal> {
-    requests::run_query(db, op).unwrap_or_else(|| Err(Refusal::rejected("request is not a read")))
+pub(super) fn slow_read(db: &DataDb, op: &Op) -> Result<ReplyResult, RequestRefusal> {
+    requests::run_query(db, op).unwrap_or_else(|| Err(RequestRefusal::rejected("request is not a read")))
 }
 
 /// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.
-pub(super) fn spool(db: &DataDb, request: &pb::SpoolRequest, clocks_differ: bool) -> Result<ReplyResult, Refusal> {
+pub(super) fn spool(
+    db: &DataDb,
+    request: &pb::SpoolRequest,
+    clocks_differ: bool,
+) -> Result<ReplyResult, RequestRefusal> {
     spool::read_oldest(db, request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
 }
 
 /// Runs a search, or lists the newest entries, unless the request has waited for too long. `received_at`: time of the
 /// request.
-pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: Instant) -> Result<ReplyResult, Refusal> {
+pub(super) fn search(
+    db: &DataDb,
+    age_cache: &AgeCache,
+    op: &Op,
+    received_at: Instant,
+) -> Result<ReplyResult, RequestRefusal> {
     if received_at.elapsed() > SEARCH_QUEUE_TIMEOUT {
-        return Err(Refusal::overloaded("too many searches wait"));
+        return Err(RequestRefusal::overloaded("too many searches wait"));
     }
     match op {
         Op::Search(request) => query::search_messages(db, request).map(ReplyResult::Search),
         Op::Find(request) => query::find_messages(db, request).map(ReplyResult::Find),
         Op::Channels(request) => query::list_by_activity(db, age_cache, request).map(ReplyResult::Channels),
         Op::Newest(request) => age_cache.list_newest(db, request).map(ReplyResult::Newest),
-        _ => Err(Refusal::rejected("request is not a search")),
+        _ => Err(RequestRefusal::rejected("request is not a search")),
     }
 }
 
-fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, Refusal> {
+fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::QueryResult, RequestRefusal> {
     use pb::query::Kind;
-    match query.kind.as_ref().ok_or_else(|| Refusal::rejected("query is empty"))? {
+    match query.kind.as_ref().ok_or_else(|| RequestRefusal::rejected("query is empty"))? {
         Kind::Row(key) => {
             Ok(pb::QueryResult { value: shard_read::row(db, key)?.map(Into::into), ..pb::QueryResult::default() })
         }

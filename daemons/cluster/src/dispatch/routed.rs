@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use wk_cluster_peer::ForwardHandler;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::{channel_group_id, slot_group_id};
 use wk_cluster_state::metadata::conversation_sync::is_reused_uid;
 use wk_os::clock::unix_ms;
@@ -93,7 +93,7 @@ impl Dispatcher {
         barrier: &Barrier,
         request: &pb::ConversationSyncRequest,
         messages: Vec<u16>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let shard_count = self.shards.shard_count();
         barrier.pass(&ReadSet::with_user(shard_count, &request.uid, messages), BARRIER_TIMEOUT).await?;
         if is_reused_uid(self.shards.db(), request)? {
@@ -145,10 +145,10 @@ impl Dispatcher {
                         LocalRead { op, groups: barrier.unleased_groups(&read_set), scope, is_backlogged: false };
                     match self.can_read(&read_set.messages) {
                         true => self.read_after_barrier(barrier, read, responder).await,
-                        false => responder.refuse(&Refusal::no_leader()),
+                        false => responder.refuse(&RequestRefusal::no_leader()),
                     }
                 }
-                _ => responder.refuse(&Refusal::no_leader()),
+                _ => responder.refuse(&RequestRefusal::no_leader()),
             }
         }
         reply_rx.recv().await.unwrap_or_default()
@@ -165,12 +165,12 @@ impl Dispatcher {
                 None => self.execute_to_end(op, responder, is_backlogged).await,
             },
             // Older data are never returned instead, because a client would then miss messages for good.
-            op => self.refuse_shards(op, failed_shards, Refusal::no_leader(), responder),
+            op => self.refuse_shards(op, failed_shards, RequestRefusal::no_leader(), responder),
         }
     }
 
     /// Refuses a read that needs these shards. Of a partial lookup, only their queries are refused.
-    pub(super) fn refuse_shards(&self, op: Op, shards: Vec<u16>, refusal: Refusal, responder: PendingResponse) {
+    pub(super) fn refuse_shards(&self, op: Op, shards: Vec<u16>, refusal: RequestRefusal, responder: PendingResponse) {
         let Op::Lookup(request @ pb::LookupRequest { partial: true, .. }) = op else {
             return responder.refuse(&refusal);
         };
@@ -203,14 +203,14 @@ impl Dispatcher {
         responder.finish(outcome);
     }
 
-    async fn run_on_leader(self: &Arc<Self>, group: GroupId, op: Op) -> Result<ReplyResult, Refusal> {
+    async fn run_on_leader(self: &Arc<Self>, group: GroupId, op: Op) -> Result<ReplyResult, RequestRefusal> {
         let run_locally = || Arc::clone(self).run_as_leader(op.clone()).map(into_outcome);
         self.forwarder.run_on_leader(group, &op, run_locally).await
     }
 
     /// Splits a request by shard, and carries out the parts on their leaders. The reply is that of the first part, or
     /// the first refusal.
-    async fn run_parts(self: &Arc<Self>, barrier: &Barrier, op: Op) -> Result<ReplyResult, Refusal> {
+    async fn run_parts(self: &Arc<Self>, barrier: &Barrier, op: Op) -> Result<ReplyResult, RequestRefusal> {
         let (parts, empty_reply) = match op {
             Op::Propose(request) => {
                 let empty_reply = ReplyResult::Propose(pb::ProposeReply::default());
@@ -227,7 +227,7 @@ impl Dispatcher {
             Op::SaveCursors(request) => {
                 (self.split_cursors(request.cursors)?, ReplyResult::SaveCursors(pb::SaveCursorsReply::default()))
             }
-            _ => return Err(Refusal::rejected("request cannot be split")),
+            _ => return Err(RequestRefusal::rejected("request cannot be split")),
         };
         let outcomes = join_all(parts.into_iter().map(|(group, op)| self.run_on_leader(group, op))).await;
         let replies: Vec<ReplyResult> = outcomes.into_iter().collect::<Result<_, _>>()?;
@@ -235,20 +235,24 @@ impl Dispatcher {
     }
 
     /// Splits the commands by shard, keeping their order. The part with the first command comes first.
-    fn split_proposal(&self, request: pb::ProposeRequest) -> Result<Vec<(GroupId, pb::ProposeRequest)>, Refusal> {
+    fn split_proposal(
+        &self,
+        request: pb::ProposeRequest,
+    ) -> Result<Vec<(GroupId, pb::ProposeRequest)>, RequestRefusal> {
         let (first_shard, by_shard) = self.split_by_shard(request)?;
         let mut parts: Vec<(u16, Vec<pb::Command>)> = by_shard.into_iter().collect();
         parts.sort_by_key(|(shard, _)| *shard != first_shard);
         Ok(parts.into_iter().map(|(shard, commands)| (slot_group_id(shard), pb::ProposeRequest { commands })).collect())
     }
 
-    fn split_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<Vec<(GroupId, Op)>, Refusal> {
+    fn split_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<Vec<(GroupId, Op)>, RequestRefusal> {
         if cursors.len() > CURSORS_PER_SAVE_MAX {
-            return Err(Refusal::too_large("too many cursors"));
+            return Err(RequestRefusal::too_large("too many cursors"));
         }
         let mut by_group: BTreeMap<GroupId, Vec<pb::Cursor>> = BTreeMap::new();
         for cursor in cursors {
-            let group = self.shards.channel_group_at(cursor.group).ok_or_else(|| Refusal::rejected("no such group"))?;
+            let group =
+                self.shards.channel_group_at(cursor.group).ok_or_else(|| RequestRefusal::rejected("no such group"))?;
             by_group.entry(group.placement().group).or_default().push(cursor);
         }
         let mut ops = Vec::with_capacity(by_group.len());
@@ -284,7 +288,7 @@ impl Dispatcher {
             {
                 self.execute_to_end(op, responder, false).await;
             } else {
-                responder.refuse(&Refusal::no_leader());
+                responder.refuse(&RequestRefusal::no_leader());
             }
         }
         reply_rx.recv().await.unwrap_or_default()
@@ -297,7 +301,7 @@ impl ForwardHandler for Dispatcher {
         {
             Some(op) => self.run_as_leader(op).boxed(),
             None => {
-                let error = Some(Refusal::rejected("request cannot be forwarded").to_proto());
+                let error = Some(RequestRefusal::rejected("request cannot be forwarded").to_proto());
                 std::future::ready(pb::Reply { error, ..pb::Reply::default() }).boxed()
             }
         }

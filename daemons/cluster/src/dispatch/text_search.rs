@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::limits::SEARCH_TIMEOUT;
 use wk_cluster_state::query::TextSearch;
 use wk_os::clock::micros;
@@ -72,7 +72,7 @@ impl TextSearchPool {
 }
 
 impl SlicedSearch {
-    fn new(db: &DataDb, request: pb::TextSearchRequest) -> Result<Self, Refusal> {
+    fn new(db: &DataDb, request: pb::TextSearchRequest) -> Result<Self, RequestRefusal> {
         let time_limit = match Duration::from_millis(request.timeout_ms.into()) {
             Duration::ZERO => TEXT_SEARCH_TIME_LIMIT,
             requested => requested.min(TEXT_SEARCH_TIME_LIMIT),
@@ -86,7 +86,7 @@ impl SlicedSearch {
         &mut self,
         pause_permits: &Arc<Semaphore>,
         metrics: &TextSearchMetrics,
-    ) -> Poll<Result<ReplyResult, Refusal>> {
+    ) -> Poll<Result<ReplyResult, RequestRefusal>> {
         let started = Instant::now();
         if self.busy.is_zero() && started > self.queued_at + SEARCH_QUEUE_TIMEOUT {
             return Poll::Ready(Err(overloaded()));
@@ -103,11 +103,11 @@ impl SlicedSearch {
     }
 
     /// `Ready`: the page is complete, or the time is up. At least one batch is read, so that each page advances.
-    fn run_steps(&mut self, slice_end: Instant) -> Poll<Result<(), Refusal>> {
+    fn run_steps(&mut self, slice_end: Instant) -> Poll<Result<(), RequestRefusal>> {
         while self.search.is_opening() {
             if self.queued_at.elapsed() > SEARCH_TIMEOUT {
                 let too_large =
-                    Refusal::too_large("there are too many channels to search through all of them: name one");
+                    RequestRefusal::too_large("there are too many channels to search through all of them: name one");
                 return Poll::Ready(Err(if self.busy > SEARCH_TIMEOUT / 2 { too_large } else { overloaded() }));
             }
             self.search.step()?;
@@ -167,6 +167,6 @@ impl Dispatcher {
     }
 }
 
-fn overloaded() -> Refusal {
-    Refusal::overloaded("too many searches wait")
+fn overloaded() -> RequestRefusal {
+    RequestRefusal::overloaded("too many searches wait")
 }

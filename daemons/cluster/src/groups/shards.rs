@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use wk_cluster_state::cluster::members::Members;
 use wk_cluster_state::cluster::state_machine::{ClusterLayout, ClusterState};
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::{GroupPlacement, channel_group_id, shard_of_group, slot_group_id};
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::changes::LastChangeTime;
@@ -357,7 +357,7 @@ impl Shards {
         for (bucket, bytes) in sizes {
             self.reclaimer().add_garbage(bucket, bytes);
         }
-        channel_group.reset(&Refusal::no_leader());
+        channel_group.reset(&RequestRefusal::no_leader());
     }
 
     /// Voters of a group, as its local replica knows them. `None`: there is no such replica.
@@ -384,10 +384,10 @@ impl Shards {
     ///
     /// # Errors
     /// The group is not open yet.
-    pub fn slot_group(&self, bucket: Bucket) -> Result<&Group, Refusal> {
+    pub fn slot_group(&self, bucket: Bucket) -> Result<&Group, RequestRefusal> {
         let shard = self.inner.layout.shard_of(bucket.index());
         let group = self.inner.slot_groups.get(usize::from(shard)).and_then(OnceLock::get);
-        group.ok_or_else(|| Refusal::not_ready("slot group is not open"))
+        group.ok_or_else(|| RequestRefusal::not_ready("slot group is not open"))
     }
 
     /// Channel group of a bucket. It may not be open yet.
@@ -432,7 +432,7 @@ impl Shards {
                         err = wk_os::error::error_chain(&error),
                         "channel group cannot be opened"
                     );
-                    channel_group.reset(&Refusal::not_ready("channel group cannot be opened"));
+                    channel_group.reset(&RequestRefusal::not_ready("channel group cannot be opened"));
                 }
             }
         });
@@ -450,14 +450,14 @@ impl Shards {
     ///
     /// # Cancel safety
     /// Safe.
-    pub async fn wait_until_open(&self, channel_group: &Arc<ChannelGroup>) -> Result<Group, Refusal> {
+    pub async fn wait_until_open(&self, channel_group: &Arc<ChannelGroup>) -> Result<Group, RequestRefusal> {
         if !self.keeps(channel_group) {
-            return channel_group.raft_group().ok_or_else(Refusal::no_leader);
+            return channel_group.raft_group().ok_or_else(RequestRefusal::no_leader);
         }
         self.start_opening(channel_group);
         match tokio::time::timeout(STARTUP_ELECTION_TIMEOUT, channel_group.wait_open()).await {
             Ok(group) => Ok(group),
-            Err(_) => Err(Refusal::not_ready("channel group is not open")),
+            Err(_) => Err(RequestRefusal::not_ready("channel group is not open")),
         }
     }
 }

@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::encode_expiry_index_change;
 use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange};
 use wk_os::clock::{unix_ms, until_next_tick};
@@ -145,7 +145,7 @@ impl Expirer {
         group: &Arc<ChannelGroup>,
         bucket: Bucket,
         clock: &Mutex<ExpiryClock>,
-    ) -> Result<Option<Duration>, Refusal> {
+    ) -> Result<Option<Duration>, RequestRefusal> {
         let _pin = self.remover.shards.pin_replicas();
         let schedule = self.remover.shards.expiry_schedule();
         let clock = Arc::new(self.read_clock(clock));
@@ -176,7 +176,7 @@ impl Expirer {
         group: &Arc<ChannelGroup>,
         bucket: Bucket,
         channels: Vec<DueMessages>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let deletions = stream::iter(channels).map(|due| self.delete_in_channel(group, due));
         let mut outcomes = deletions.buffer_unordered(EXPIRY_CONCURRENCY);
         let mut change = ExpiryIndexChange { bucket: bucket.index(), ..ExpiryIndexChange::default() };
@@ -193,7 +193,11 @@ impl Expirer {
         result
     }
 
-    async fn delete_in_channel(&self, group: &ChannelGroup, due: DueMessages) -> Result<Vec<ExpiryEntry>, Refusal> {
+    async fn delete_in_channel(
+        &self,
+        group: &ChannelGroup,
+        due: DueMessages,
+    ) -> Result<Vec<ExpiryEntry>, RequestRefusal> {
         if due.has_stream
             && let Some(barrier) = &self.barrier
         {
@@ -207,18 +211,18 @@ impl Expirer {
         Ok(due.entries)
     }
 
-    async fn change_index(&self, group: &Arc<ChannelGroup>, change: &ExpiryIndexChange) -> Result<(), Refusal> {
+    async fn change_index(&self, group: &Arc<ChannelGroup>, change: &ExpiryIndexChange) -> Result<(), RequestRefusal> {
         self.remover.propose(group, encode_expiry_index_change(change), RemovalReason::Expire).await.map(drop)
     }
 }
 
-fn warn_of_failure(err: &Refusal) {
+fn warn_of_failure(err: &RequestRefusal) {
     if let Some(suppressed) = FAILURE_WARNINGS.check() {
         tracing::warn!(%err, suppressed, "cannot delete expired messages, will retry");
     }
 }
 
-async fn pause_after_failure(err: &Refusal) {
+async fn pause_after_failure(err: &RequestRefusal) {
     warn_of_failure(err);
     sleep(EXPIRY_RETRY_DELAY).await;
 }

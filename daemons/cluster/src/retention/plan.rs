@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::limits::INDEX_ROW_BYTES;
 use wk_cluster_state::messages::command::Trim;
 use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
@@ -41,7 +41,7 @@ pub struct PlannedTrim {
 
 impl PlannedTrim {
     /// Encodes the removal for the raft log.
-    pub(super) fn to_command(&self) -> Result<Trim<'_>, Refusal> {
+    pub(super) fn to_command(&self) -> Result<Trim<'_>, RequestRefusal> {
         Ok(Trim {
             channel_type: channel_type(&self.channel)?,
             channel_id: &self.channel.id,

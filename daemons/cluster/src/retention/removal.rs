@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::try_join_all;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::slot_group_id;
 use wk_cluster_state::limits::COMMANDS_PER_REQUEST_MAX;
 use wk_cluster_state::messages::command::{
@@ -79,17 +79,17 @@ impl Remover {
     /// its message.
     ///
     /// # Errors
-    /// [`Refusal`]. Some of the messages may be removed.
+    /// [`RequestRefusal`]. Some of the messages may be removed.
     pub(super) async fn trim(
         &self,
         group: &Arc<ChannelGroup>,
         planned: &[PlannedTrim],
         reason: RemovalReason,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, RequestRefusal> {
         let mut removed = 0;
         for chunk in planned.chunks(TRIMS_PER_ENTRY_MAX) {
             self.remove_stream_events(chunk.iter().flat_map(|trim| &trim.stream_cleanups)).await?;
-            let trims = chunk.iter().map(PlannedTrim::to_command).collect::<Result<Vec<_>, Refusal>>()?;
+            let trims = chunk.iter().map(PlannedTrim::to_command).collect::<Result<Vec<_>, RequestRefusal>>()?;
             removed += self.propose(group, self.shards.upgrade_command(encode_trims(&trims)), reason).await?;
         }
         Ok(removed)
@@ -98,13 +98,13 @@ impl Remover {
     /// Removes a temporary channel, unless it is in use again: first its members, then its messages.
     ///
     /// # Errors
-    /// [`Refusal`]. The next sweep continues.
+    /// [`RequestRefusal`]. The next sweep continues.
     pub(super) async fn expire_temp_channel(
         &self,
         group: &Arc<ChannelGroup>,
         unused: UnusedChannel,
         since_s: i64,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, RequestRefusal> {
         let expire = pb::ExpireChannel { channel: Some(unused.channel.clone()), since_ms: since_s * 1000 };
         let change = pb::command::Change::ExpireChannel(expire);
         self.propose_metadata(vec![pb::Command { routing_id: unused.channel.id.clone(), change: Some(change) }])
@@ -130,7 +130,7 @@ impl Remover {
         group: &Arc<ChannelGroup>,
         command: bytes::Bytes,
         reason: RemovalReason,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, RequestRefusal> {
         let proposed = self.shards.wait_until_open(group).await?.propose(command).await?;
         let removed = decode_removed(&proposed.response)?;
         self.removed_counter.at(reason as usize).inc_by(removed);
@@ -138,13 +138,13 @@ impl Remover {
     }
 
     /// Removes the events of streams whose messages are about to be removed.
-    async fn remove_stream_events(&self, cleanups: impl Iterator<Item = &StreamCleanup>) -> Result<(), Refusal> {
+    async fn remove_stream_events(&self, cleanups: impl Iterator<Item = &StreamCleanup>) -> Result<(), RequestRefusal> {
         let can_mark_deleted = self.shards.feature_level() >= LEVEL_MESSAGE_CHANGES;
         self.propose_metadata(cleanups.flat_map(|cleanup| cleanup.commands(can_mark_deleted)).collect()).await
     }
 
     /// Changes metadata of any shards.
-    pub(super) async fn propose_metadata(&self, commands: Vec<pb::Command>) -> Result<(), Refusal> {
+    pub(super) async fn propose_metadata(&self, commands: Vec<pb::Command>) -> Result<(), RequestRefusal> {
         for chunk in commands.chunks(COMMANDS_PER_REQUEST_MAX) {
             let mut by_shard: BTreeMap<u16, (wk_types::Bucket, Vec<pb::Command>)> = BTreeMap::new();
             let buckets = check_propose(&pb::ProposeRequest { commands: chunk.to_vec() })?;
@@ -169,21 +169,21 @@ impl Remover {
     /// Runs a read on a reader thread.
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, Refusal> {
+        read: impl FnOnce(&DataDb) -> Result<T, RequestRefusal> + Send + 'static,
+    ) -> Result<T, RequestRefusal> {
         let db = self.shards.db().clone();
         self.read_pool.read(move || read(&db)).await
     }
 
-    fn check_feature_level(&self) -> Result<(), Refusal> {
+    fn check_feature_level(&self) -> Result<(), RequestRefusal> {
         if self.shards.feature_level() < LEVEL_RETENTION {
-            return Err(Refusal::not_ready(level_required("deletions", LEVEL_RETENTION)));
+            return Err(RequestRefusal::not_ready(level_required("deletions", LEVEL_RETENTION)));
         }
         Ok(())
     }
 
     /// Removes the oldest messages of a channel on request of a backend.
-    pub async fn clear(&self, request: pb::ClearRequest) -> Result<pb::RemovedReply, Refusal> {
+    pub async fn clear(&self, request: pb::ClearRequest) -> Result<pb::RemovedReply, RequestRefusal> {
         self.check_feature_level()?;
         let db = self.shards.db().clone();
         let now_s = unix_ms() / 1000;
@@ -197,8 +197,8 @@ impl Remover {
     /// Removes single messages of a channel on request of a backend.
     ///
     /// # Errors
-    /// [`Refusal`]. Some of the messages may be removed.
-    pub async fn delete(&self, request: pb::FindRequest) -> Result<pb::RemovedReply, Refusal> {
+    /// [`RequestRefusal`]. Some of the messages may be removed.
+    pub async fn delete(&self, request: pb::FindRequest) -> Result<pb::RemovedReply, RequestRefusal> {
         self.check_feature_level()?;
         self.delete_messages(request, RemovalReason::Request).await
     }
@@ -207,7 +207,7 @@ impl Remover {
         &self,
         mut request: pb::FindRequest,
         reason: RemovalReason,
-    ) -> Result<pb::RemovedReply, Refusal> {
+    ) -> Result<pb::RemovedReply, RequestRefusal> {
         let mut removed = 0;
         loop {
             let db = self.shards.db().clone();
@@ -241,9 +241,9 @@ impl Remover {
 }
 
 /// Finds the messages that a request removes.
-fn plan_clear(db: &DataDb, request: pb::ClearRequest, now_s: i64) -> Result<Option<PlannedTrim>, Refusal> {
+fn plan_clear(db: &DataDb, request: pb::ClearRequest, now_s: i64) -> Result<Option<PlannedTrim>, RequestRefusal> {
     use pb::clear_request::Before;
-    let channel_ref = request.channel.ok_or_else(|| Refusal::rejected("request has no channel"))?;
+    let channel_ref = request.channel.ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, &channel_ref)? else { return Ok(None) };
     let message_log = MessageLog { db, bucket, row };
     let first_seq = match request.before {
@@ -268,7 +268,7 @@ struct Deletion {
 }
 
 impl Deletion {
-    fn plan(db: &DataDb, request: &pb::FindRequest, now_ms: i64) -> Result<Self, Refusal> {
+    fn plan(db: &DataDb, request: &pb::FindRequest, now_ms: i64) -> Result<Self, RequestRefusal> {
         let reply = query::find_messages(db, request)?;
         let mut rows =
             StoredMessage::read_all(&reply.records).map_err(|_| StoreError::Malformed { what: "message row" })?;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::limits::ROWS_PER_READ_MAX;
 use wk_cluster_state::messages::message_log::{MessageLog, id_time_s};
 use wk_cluster_state::metadata::{keys, read, stream_events};
@@ -95,7 +95,7 @@ pub(super) fn cleanups_for_trim(
 }
 
 /// Returns the `client_msg_no`s of the open streams of all channels. The youngest of them have no stored events yet.
-pub(super) fn list_open_streams(db: &DataDb) -> Result<Vec<String>, Refusal> {
+pub(super) fn list_open_streams(db: &DataDb) -> Result<Vec<String>, RequestRefusal> {
     let mut client_msg_nos: Vec<String> = Vec::new();
     loop {
         let after = client_msg_nos.last().cloned().unwrap_or_default();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::reclaim::stored_bytes;
 use wk_cluster_state::metadata::expiry;
 use wk_os::clock::{monotonic_ms, unix_ms};
@@ -122,7 +122,7 @@ impl Sweeper {
         }
     }
 
-    async fn sweep(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
+    async fn sweep(&mut self, stop: &CancellationToken) -> Result<(), RequestRefusal> {
         if self.remover.shards.feature_level() < LEVEL_RETENTION {
             return Ok(());
         }
@@ -201,7 +201,7 @@ impl Sweeper {
 
     /// Removes changes of members that no delivery needs any more, and old conversations of non-members. All messages
     /// from before `cutoff_s` are delivered.
-    async fn expire_metadata(&self, bucket: Bucket, now_s: i64, cutoff_s: i64) -> Result<(), Refusal> {
+    async fn expire_metadata(&self, bucket: Bucket, now_s: i64, cutoff_s: i64) -> Result<(), RequestRefusal> {
         if self.remover.shards.feature_level() < LEVEL_CHAT_STATE {
             return Ok(());
         }
@@ -222,13 +222,13 @@ impl Sweeper {
     }
 
     /// Waits for the local replicas. The limits of a channel and its streams are in groups that other nodes may lead.
-    async fn catch_up(&self, shard: u16) -> Result<(), Refusal> {
+    async fn catch_up(&self, shard: u16) -> Result<(), RequestRefusal> {
         let Some(barrier) = &self.barrier else { return Ok(()) };
         barrier.pass(&ReadSet::with_all_metadata(self.remover.shards.shard_count(), vec![shard]), BARRIER_TIMEOUT).await
     }
 
     /// Finds the disk space that the previous process still had to free.
-    async fn load_reclaim_backlog(&mut self, stop: &CancellationToken) -> Result<(), Refusal> {
+    async fn load_reclaim_backlog(&mut self, stop: &CancellationToken) -> Result<(), RequestRefusal> {
         for bucket in Bucket::all() {
             for trimmed in self.remover.read(move |db| Ok(plan::trimmed_channels(db, bucket)?)).await? {
                 self.remover.shards.db().record_trim(trimmed.bucket, trimmed.channel, trimmed.first_seq);
@@ -246,7 +246,7 @@ impl Sweeper {
 
     /// Compares the total size of the messages with its limit. `None`: they fit. A node that keeps only some shards
     /// compares them with their share of the limit.
-    async fn measure_excess(&self) -> Result<Option<Excess>, Refusal> {
+    async fn measure_excess(&self) -> Result<Option<Excess>, RequestRefusal> {
         let shards = &self.remover.shards;
         let kept_groups = shards.channel_groups().iter().filter(|group| shards.keeps(group));
         let buckets: BTreeSet<Bucket> = kept_groups.flat_map(|group| group.placement().buckets()).collect();
@@ -262,7 +262,7 @@ impl Sweeper {
 
     /// Binary search for a time such that the older messages make up the excess. Messages that must be kept for now
     /// count too, so that no newer ones are removed in their place. Unit: s since 1970.
-    async fn find_size_cutoff(&self, excess: &Excess) -> Result<i64, Refusal> {
+    async fn find_size_cutoff(&self, excess: &Excess) -> Result<i64, RequestRefusal> {
         let mut low_s = 0;
         let mut high_s = unix_ms() / 1000;
         while low_s < high_s {
@@ -304,7 +304,7 @@ impl Sweeper {
     }
 
     /// Whether messages may be removed that were found to be too old at `now_s`.
-    async fn is_clock_trusted(&mut self, now_s: i64) -> Result<bool, Refusal> {
+    async fn is_clock_trusted(&mut self, now_s: i64) -> Result<bool, RequestRefusal> {
         // A wrong clock may have been corrected since.
         if self.check_clock_skew() || unix_ms() + CLOCK_JUMP_MIN_MS < now_s * 1000 {
             return Ok(false);
@@ -332,7 +332,7 @@ fn find_excess(
     buckets: BTreeSet<Bucket>,
     garbage_bytes: u64,
     limit_bytes: u64,
-) -> Result<Option<Excess>, Refusal> {
+) -> Result<Option<Excess>, RequestRefusal> {
     // The files may still have the rows of deleted replicas.
     let file_bytes: u64 = match buckets.len() == usize::from(BUCKETS) {
         true => [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum(),

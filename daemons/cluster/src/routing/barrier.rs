@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
 use wk_cluster_peer::PeerCalls;
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::shard_of_group;
 use wk_proto::peer::v1::BarrierReply;
 use wk_raft::Group;
@@ -59,9 +59,13 @@ impl Barrier {
     ///
     /// # Errors
     /// NO_LEADER after `limit`.
-    pub async fn pass(&self, read_set: &ReadSet, limit: Duration) -> Result<(), Refusal> {
+    pub async fn pass(&self, read_set: &ReadSet, limit: Duration) -> Result<(), RequestRefusal> {
         let groups = self.unleased_groups(read_set);
-        if groups.is_empty() || self.wait(groups, limit).await.is_empty() { Ok(()) } else { Err(Refusal::no_leader()) }
+        if groups.is_empty() || self.wait(groups, limit).await.is_empty() {
+            Ok(())
+        } else {
+            Err(RequestRefusal::no_leader())
+        }
     }
 
     /// Waits until the local replicas of these groups have everything that was acknowledged before the call. Returns

@@ -5,7 +5,7 @@ use std::time::Instant;
 use tokio::time::{sleep, timeout_at};
 use wk_cluster_peer::PeerCalls;
 use wk_cluster_peer::limits::SUSPECT_AFTER;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
@@ -38,16 +38,16 @@ impl Forwarder {
     /// group has no leader, the write is retried for [`FORWARD_RETRY_TIMEOUT`], unless its shard has no quorum.
     ///
     /// # Errors
-    /// [`Refusal`]. A write with an unknown outcome is not retried.
+    /// [`RequestRefusal`]. A write with an unknown outcome is not retried.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the write may still be applied.
-    pub async fn run_on_leader<F: Future<Output = Result<ReplyResult, Refusal>>>(
+    pub async fn run_on_leader<F: Future<Output = Result<ReplyResult, RequestRefusal>>>(
         &self,
         group: GroupId,
         op: &Op,
         run_locally: impl Fn() -> F,
-    ) -> Result<ReplyResult, Refusal> {
+    ) -> Result<ReplyResult, RequestRefusal> {
         let Some(peers) = &self.peers else { return run_locally().await };
         let deadline = Instant::now() + FORWARD_RETRY_TIMEOUT;
         while !self.shards.is_stopped(group) {
@@ -56,14 +56,14 @@ impl Forwarder {
                 _ if self.shards.shard_group(group).is_some_and(|group| group.is_leader()) => run_locally().await,
                 // A write to a node that has died would have an unknown outcome.
                 Some(node) if is_alive(peers, node) => self.forward(peers, node, op).await,
-                _ => Err(Refusal::no_leader()),
+                _ => Err(RequestRefusal::no_leader()),
             };
-            if !outcome.as_ref().is_err_and(Refusal::is_no_leader) || Instant::now() >= deadline {
+            if !outcome.as_ref().is_err_and(RequestRefusal::is_no_leader) || Instant::now() >= deadline {
                 return outcome;
             }
             sleep(LEADER_POLL_INTERVAL).await;
         }
-        Err(Refusal::no_leader())
+        Err(RequestRefusal::no_leader())
     }
 
     /// Leader of a group. Without a replica this node cannot know it, and assumes that it is the preferred one.
@@ -80,20 +80,20 @@ impl Forwarder {
     /// Carries out a read on another node. Lists and searches cover only `shards`.
     ///
     /// # Errors
-    /// [`Refusal`]. NO_LEADER if the node has not responded by `deadline`, or is not available.
+    /// [`RequestRefusal`]. NO_LEADER if the node has not responded by `deadline`, or is not available.
     pub async fn read_on(
         &self,
         node: NodeId,
         op: &Op,
         shards: &[u16],
         deadline: Instant,
-    ) -> Result<ReplyResult, Refusal> {
-        let peers = self.peers.as_ref().filter(|peers| is_alive(peers, node)).ok_or_else(Refusal::no_leader)?;
+    ) -> Result<ReplyResult, RequestRefusal> {
+        let peers = self.peers.as_ref().filter(|peers| is_alive(peers, node)).ok_or_else(RequestRefusal::no_leader)?;
         let request = Some(pb::Request { id: 0, op: Some(op.clone()) });
         let read = RemoteRead { request, shards: shards.iter().copied().map(u32::from).collect() };
         match self.call(node, deadline, peers.read(node, &read)).await {
             Some(Ok(reply)) => into_outcome(reply),
-            _ => Err(Refusal::no_leader()),
+            _ => Err(RequestRefusal::no_leader()),
         }
     }
 
@@ -109,12 +109,14 @@ impl Forwarder {
         }
     }
 
-    async fn forward(&self, peers: &PeerCalls, node: NodeId, op: &Op) -> Result<ReplyResult, Refusal> {
+    async fn forward(&self, peers: &PeerCalls, node: NodeId, op: &Op) -> Result<ReplyResult, RequestRefusal> {
         let request = pb::Request { id: 0, op: Some(op.clone()) };
         match self.call(node, Instant::now() + BARRIER_TIMEOUT, peers.forward(node, &request)).await {
             Some(Ok(reply)) => into_outcome(reply),
-            Some(Err(NetworkError::Unreachable | NetworkError::Refused)) => Err(Refusal::no_leader()),
-            Some(Err(NetworkError::Lost)) | None => Err(Refusal::unknown_outcome("the leader has not responded")),
+            Some(Err(NetworkError::Unreachable | NetworkError::Refused)) => Err(RequestRefusal::no_leader()),
+            Some(Err(NetworkError::Lost)) | None => {
+                Err(RequestRefusal::unknown_outcome("the leader has not responded"))
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A merged reply has the form of a reply of one node, so a part can be split again when its node fails.
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::limits::RESPONSE_BYTES_MAX;
 use wk_cluster_state::metadata::conversation_sync::{decode_changes, encode_changes};
 use wk_cluster_state::metadata::unread_totals;
@@ -17,7 +17,7 @@ use wk_rpc::requests::{Sharding, sorted};
 pub struct Part {
     /// In ascending order.
     pub shards: Vec<u16>,
-    pub outcome: Result<ReplyResult, Refusal>,
+    pub outcome: Result<ReplyResult, RequestRefusal>,
 }
 
 /// Shard of each item, for a request that has a list of independent items.
@@ -70,9 +70,9 @@ macro_rules! replies {
             .into_iter()
             .map(|part| match part.outcome? {
                 ReplyResult::$kind(reply) => Ok((part.shards, reply)),
-                _ => Err(Refusal::mismatched_reply()),
+                _ => Err(RequestRefusal::mismatched_reply()),
             })
-            .collect::<Result<Vec<_>, Refusal>>()?
+            .collect::<Result<Vec<_>, RequestRefusal>>()?
             .into_iter()
     };
 }
@@ -81,7 +81,7 @@ macro_rules! replies {
 ///
 /// # Errors
 /// The refusal of a part.
-pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult, Refusal> {
+pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult, RequestRefusal> {
     let item_shards = item_shards(op, shard_count).unwrap_or_default();
     Ok(match op {
         Op::Lookup(request) => {
@@ -134,7 +134,7 @@ pub fn merge(op: &Op, shard_count: u16, parts: Vec<Part>) -> Result<ReplyResult,
         Op::Newest(request) => {
             ReplyResult::Newest(query::merge_newest(request, replies!(parts, Newest).map(|(_, reply)| reply).collect()))
         }
-        _ => return Err(Refusal::rejected("request cannot be split")),
+        _ => return Err(RequestRefusal::rejected("request cannot be split")),
     })
 }
 
@@ -193,12 +193,13 @@ mod tests {
             let reply = ReplyResult::Lookup(pb::LookupReply { results: vec![found.clone()] });
             let parts = vec![
                 Part { shards: vec![second], outcome: Ok(reply) },
-                Part { shards: vec![first], outcome: Err(Refusal::no_leader()) },
+                Part { shards: vec![first], outcome: Err(RequestRefusal::no_leader()) },
             ];
             merge(&Op::Lookup(pb::LookupRequest { queries: queries.clone(), partial }), 1024, parts)
         };
-        let refused = pb::QueryResult { error: Some(Refusal::no_leader().to_proto()), ..pb::QueryResult::default() };
+        let refused =
+            pb::QueryResult { error: Some(RequestRefusal::no_leader().to_proto()), ..pb::QueryResult::default() };
         assert_eq!(merged(true), Ok(ReplyResult::Lookup(pb::LookupReply { results: vec![refused, found.clone()] })));
-        assert_eq!(merged(false), Err(Refusal::no_leader()));
+        assert_eq!(merged(false), Err(RequestRefusal::no_leader()));
     }
 }

@@ -29,7 +29,7 @@ use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_peer::{PeerConfig, PeerLinks, PeerStatus, TunnelFailure, TunnelStage};
 use wk_cluster_state::cluster::ClusterLayout;
 use wk_cluster_state::cluster::members::{Member, MemberChange, Members, removed_message};
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::{all_groups, channel_group_id};
 use wk_os::clock::until_next_tick;
 use wk_proto::cluster::v1::nodes_server::Nodes;
@@ -280,7 +280,7 @@ impl NodesService {
                 let text = "the leader does not respond, or an election is in progress: try again";
                 response.map(|response| response == b"1"[..]).ok_or_else(|| tonic::Status::unavailable(text))
             }
-            Err(error) => Err(refusal_status(Refusal::from(error))),
+            Err(error) => Err(refusal_status(RequestRefusal::from(error))),
         }
     }
 }

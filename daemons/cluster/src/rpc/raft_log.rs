@@ -2,7 +2,7 @@
 //! they include tokens.
 
 use wk_cluster_state::cluster::describe_command;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::group_kind_name;
 use wk_cluster_state::metadata::command::SlotCommand;
 use wk_proto::cluster::v1 as pb;
@@ -12,9 +12,9 @@ use wk_raft::Group;
 use crate::limits::{LOG_PAGE_ENTRIES_MAX, SHOWN_CHANGES_MAX};
 
 /// Page of a log, the newest entry first.
-pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::LogReply, Refusal> {
+pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::LogReply, RequestRefusal> {
     if request.limit == 0 || request.limit > LOG_PAGE_ENTRIES_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let status = group.status();
     let limit = u64::from(request.limit);
@@ -29,7 +29,9 @@ pub(super) fn read_page(group: &Group, request: &pb::LogRequest) -> Result<pb::L
     let mut entries = Vec::new();
     // Entries are read one at a time, because each may be large.
     for index in (first..end).rev() {
-        let Some(log_entry) = group.log_entry(index).map_err(|err| Refusal::rejected(err.to_string()))? else { break };
+        let Some(log_entry) = group.log_entry(index).map_err(|err| RequestRefusal::rejected(err.to_string()))? else {
+            break;
+        };
         let (at_ms, name, text) = match &log_entry.command {
             None => (0, "members", log_entry.members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
             Some(command) if is_slot_group => describe_slot_command(command),

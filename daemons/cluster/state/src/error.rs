@@ -18,7 +18,7 @@ const RETRY_NO_LEADER_MS: u64 = 250;
 /// A request was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code:?}: {detail}")]
-pub struct Refusal {
+pub struct RequestRefusal {
     /// Decides whether the caller retries. Closed set.
     pub code: Code,
     /// Text for the caller's log.
@@ -27,7 +27,7 @@ pub struct Refusal {
     pub retry_after_ms: u64,
 }
 
-impl Refusal {
+impl RequestRefusal {
     /// The request is invalid, so a retry does not help.
     pub fn rejected(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Rejected, detail: detail.into(), retry_after_ms: 0 }
@@ -103,19 +103,19 @@ impl Refusal {
     }
 }
 
-impl From<pb::Error> for Refusal {
+impl From<pb::Error> for RequestRefusal {
     fn from(error: pb::Error) -> Self {
         Self { code: error.code(), detail: error.detail.into(), retry_after_ms: error.retry_after_ms }
     }
 }
 
-impl From<OutOfRange> for Refusal {
+impl From<OutOfRange> for RequestRefusal {
     fn from(error: OutOfRange) -> Self {
         Self::rejected(error.to_string())
     }
 }
 
-impl From<ProposeError> for Refusal {
+impl From<ProposeError> for RequestRefusal {
     fn from(error: ProposeError) -> Self {
         let detail = Cow::Owned(error.to_string());
         match error {
@@ -128,7 +128,7 @@ impl From<ProposeError> for Refusal {
     }
 }
 
-impl From<ReadError> for Refusal {
+impl From<ReadError> for RequestRefusal {
     fn from(error: ReadError) -> Self {
         let detail = Cow::Owned(error.to_string());
         match error {
@@ -139,7 +139,7 @@ impl From<ReadError> for Refusal {
     }
 }
 
-impl From<StoreError> for Refusal {
+impl From<StoreError> for RequestRefusal {
     fn from(error: StoreError) -> Self {
         let detail = match &error {
             // It was logged and counted when it was found.
@@ -163,8 +163,8 @@ mod tests {
     #[test]
     fn uncertain_proposals_map_to_unknown_outcome() {
         for error in [ProposeError::Fatal, ProposeError::UnknownOutcome] {
-            assert_eq!(Refusal::from(error).code, Code::UnknownOutcome);
+            assert_eq!(RequestRefusal::from(error).code, Code::UnknownOutcome);
         }
-        assert!(Refusal::from(ProposeError::Overloaded).retry_after_ms > 0);
+        assert!(RequestRefusal::from(ProposeError::Overloaded).retry_after_ms > 0);
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use wk_topology::probe::{ABORT_GRACE, CHECK_TIMEOUT, CpuWatch, MissCounter, Verdict, is_stopped_by_debugger};
+use wk_topology::probe::{ABORT_GRACE, CHECK_TIMEOUT, CpuWatch, MissCounter, ProbeOutcome, is_stopped_by_debugger};
 use wk_types::InstanceName;
 
 /// Health component that only answers while the daemon's main executor runs.
@@ -35,16 +35,16 @@ pub(crate) async fn run(target: ProbeTarget) {
     let cpu = CpuWatch::start(pid);
     match retry_check(|| check_health(&health_socket)).await {
         ProbeResult::Responded => return tracing::info!(%name, "answers, not killed"),
-        ProbeResult::NoResponse(Verdict::Unknown) => {
+        ProbeResult::NoResponse(ProbeOutcome::Unknown) => {
             return tracing::warn!(%name, "no answer to a probe, but the prober was late too: not killed");
         }
-        ProbeResult::NoResponse(Verdict::Hung) if is_stopped_by_debugger(pid) => {
+        ProbeResult::NoResponse(ProbeOutcome::Hung) if is_stopped_by_debugger(pid) => {
             return tracing::warn!(%name, pid, "no answer to a probe: a debugger holds it, not killed");
         }
-        ProbeResult::NoResponse(Verdict::Hung) if cpu.is_starved() => {
+        ProbeResult::NoResponse(ProbeOutcome::Hung) if cpu.is_starved() => {
             return tracing::warn!(%name, pid, "no answer to a probe: it is short of CPU, not killed");
         }
-        ProbeResult::NoResponse(Verdict::Hung) => {}
+        ProbeResult::NoResponse(ProbeOutcome::Hung) => {}
     }
     let Some(pidfd) = pidfd else { return };
     // Wait for the end of the process on a blocking thread. This takes up to a second and is rare.
@@ -56,7 +56,7 @@ pub(crate) async fn run(target: ProbeTarget) {
 #[derive(Debug, PartialEq, Eq)]
 enum ProbeResult {
     Responded,
-    NoResponse(Verdict),
+    NoResponse(ProbeOutcome),
 }
 
 /// Repeats a check until it is answered, or has failed too often. `check` returns whether it was answered.
@@ -132,18 +132,18 @@ mod tests {
     async fn one_response_ends_the_probe() {
         assert_eq!(run_checks(0, 0).await, (ProbeResult::Responded, 1));
         assert_eq!(run_checks(0, 1).await, (ProbeResult::Responded, 2));
-        assert_eq!(run_checks(0, u8::MAX).await, (ProbeResult::NoResponse(Verdict::Hung), MISSES_TO_HANG));
+        assert_eq!(run_checks(0, u8::MAX).await, (ProbeResult::NoResponse(ProbeOutcome::Hung), MISSES_TO_HANG));
     }
 
     #[tokio::test(start_paused = true)]
     async fn fault_14_checks_delayed_by_the_host_do_not_count() {
         assert_eq!(
             run_checks(3, u8::MAX).await,
-            (ProbeResult::NoResponse(Verdict::Hung), 3 + MISSES_TO_HANG),
+            (ProbeResult::NoResponse(ProbeOutcome::Hung), 3 + MISSES_TO_HANG),
             "the host is on time, the daemon is silent"
         );
         assert_eq!(run_checks(3, 4).await, (ProbeResult::Responded, 5));
-        assert_eq!(run_checks(u8::MAX, u8::MAX).await, (ProbeResult::NoResponse(Verdict::Unknown), CHECKS_MAX));
+        assert_eq!(run_checks(u8::MAX, u8::MAX).await, (ProbeResult::NoResponse(ProbeOutcome::Unknown), CHECKS_MAX));
     }
 
     /// A process needs a CPU to stop. Until then it looks starved to a probe, which takes no time on a paused clock.

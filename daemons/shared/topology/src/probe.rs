@@ -24,7 +24,7 @@ const _: () = assert!(CHECKS_MAX > MISSES_TO_HANG);
 
 /// Result of a probe without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProbeOutcome {
     /// The host itself was delayed during too many checks, so there is no result. The daemon is not killed.
     Unknown,
     /// The daemon does not respond.
@@ -44,14 +44,14 @@ impl MissCounter {
     /// A check that took much longer than its timeout is not counted: the host itself was delayed. Otherwise a pause of
     /// the whole machine would kill healthy daemons. After too many such checks, the decision is left to the
     /// supervisor's liveness checks or to the systemd watchdog.
-    pub fn record(&mut self, elapsed: Duration) -> Option<Verdict> {
+    pub fn record(&mut self, elapsed: Duration) -> Option<ProbeOutcome> {
         self.checks += 1;
         self.misses += u8::from(elapsed <= CHECK_TIMEOUT + HOST_LAG_MAX);
         if self.misses >= MISSES_TO_HANG {
-            return Some(Verdict::Hung);
+            return Some(ProbeOutcome::Hung);
         }
         if self.checks >= CHECKS_MAX {
-            return Some(Verdict::Unknown);
+            return Some(ProbeOutcome::Unknown);
         }
         None
     }
@@ -147,15 +147,15 @@ mod tests {
             let mut miss_counter = MissCounter::default();
             rounds.iter().map(|elapsed| miss_counter.record(*elapsed)).collect::<Vec<_>>()
         };
-        assert_eq!(verdict(&[on_time, on_time]), [None, Some(Verdict::Hung)]);
+        assert_eq!(verdict(&[on_time, on_time]), [None, Some(ProbeOutcome::Hung)]);
         assert_eq!(
             verdict(&[CHECK_TIMEOUT + HOST_LAG_MAX; 2]),
-            [None, Some(Verdict::Hung)],
+            [None, Some(ProbeOutcome::Hung)],
             "a little late is every host"
         );
-        assert_eq!(verdict(&[late, on_time, late, on_time]), [None, None, None, Some(Verdict::Hung)]);
+        assert_eq!(verdict(&[late, on_time, late, on_time]), [None, None, None, Some(ProbeOutcome::Hung)]);
         let mut rounds = vec![None; usize::from(CHECKS_MAX)];
-        rounds[usize::from(CHECKS_MAX) - 1] = Some(Verdict::Unknown);
+        rounds[usize::from(CHECKS_MAX) - 1] = Some(ProbeOutcome::Unknown);
         assert_eq!(verdict(&vec![late; usize::from(CHECKS_MAX)]), rounds);
     }
 }

@@ -9,7 +9,7 @@ use super::ProcessTable;
 use crate::process_table::backoff::Time;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::termination::Terminator;
-use crate::process_table::{LiveProcess, Refusal, TerminationStep};
+use crate::process_table::{CommandRefusal, LiveProcess, TerminationStep};
 use crate::spec::NodeSpec;
 
 impl ProcessTable {
@@ -18,7 +18,7 @@ impl ProcessTable {
     ///
     /// # Errors
     /// Unknown names (exit code 4).
-    pub fn hold(&mut self, names: &[String]) -> Result<Vec<InstanceName>, Refusal> {
+    pub fn hold(&mut self, names: &[String]) -> Result<Vec<InstanceName>, CommandRefusal> {
         let found = self.resolve_names(names)?;
         self.demand.marks.hold(found.iter().copied());
         Ok(found.into_iter().collect())
@@ -28,7 +28,7 @@ impl ProcessTable {
     ///
     /// # Errors
     /// Unknown names (exit code 4).
-    pub fn unhold(&mut self, names: &[String]) -> Result<Vec<InstanceName>, Refusal> {
+    pub fn unhold(&mut self, names: &[String]) -> Result<Vec<InstanceName>, CommandRefusal> {
         let found = self.resolve_names(names)?;
         Ok(found.into_iter().filter(|name| self.demand.marks.unhold(*name)).collect())
     }
@@ -37,7 +37,7 @@ impl ProcessTable {
     ///
     /// # Errors
     /// Unknown names (exit code 4).
-    pub fn reset(&mut self, names: &[String]) -> Result<Vec<InstanceName>, Refusal> {
+    pub fn reset(&mut self, names: &[String]) -> Result<Vec<InstanceName>, CommandRefusal> {
         let found = self.resolve_names(names)?;
         let mut changed = Vec::new();
         for instance in self.instances.iter_mut().filter(|i| found.contains(&i.name)) {

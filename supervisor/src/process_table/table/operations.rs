@@ -18,14 +18,16 @@ use crate::process_table::roll::{Roll, RollHandler};
 use crate::process_table::rollback::RollbackHandler;
 use crate::process_table::start::{Start, StartProgress};
 use crate::process_table::stop::{Stop, StopHandler};
-use crate::process_table::{Action, InFlightCounts, Op, OpKind, OpResult, QueuedRequest, Refusal, Request, scale};
+use crate::process_table::{
+    Action, CommandRefusal, InFlightCounts, Op, OpKind, OpResult, QueuedRequest, Request, scale,
+};
 
 impl ProcessTable {
     /// Starts an operation, queues it behind conflicting ones, or joins an identical one. Returns its number.
     ///
     /// # Errors
     /// Unknown names (exit code 4), misuse (64), a conflicting operation (75).
-    pub fn begin_op(&mut self, now: Time, request: Request) -> Result<u64, Refusal> {
+    pub fn begin_op(&mut self, now: Time, request: Request) -> Result<u64, CommandRefusal> {
         if request.kind == OpKind::Stop {
             self.drop_superseded(&request);
         }
@@ -53,14 +55,14 @@ impl ProcessTable {
     ///
     /// # Errors
     /// The operation does not exist (exit code 4) or cannot be cancelled any more (64).
-    pub fn cancel(&mut self, now: Time, id: u64, actor: &str) -> Result<Reason, Refusal> {
+    pub fn cancel(&mut self, now: Time, id: u64, actor: &str) -> Result<Reason, CommandRefusal> {
         let message = format!("cancelled by {actor}");
         if !self.demand.ops.remove_waiting(|w| w.id == id).is_empty() {
             self.end_unstarted_op(id, Exit::Cancelled, message);
             return Ok(reasons::cancelled_unstarted());
         }
         let Some(op) = self.demand.ops.get(id).cloned() else {
-            return Err(Refusal::new(Exit::NotFound, format!("operation {id} is not in progress")));
+            return Err(CommandRefusal::new(Exit::NotFound, format!("operation {id} is not in progress")));
         };
         let (mut op, phase) = op.into_parts();
         let (step, reason) = match phase {
@@ -79,11 +81,11 @@ impl ProcessTable {
                 (Step::End(Exit::Cancelled, message), reasons::cancelled_after_step())
             }
             Phase::Rollback(_) => {
-                return Err(Refusal::new(Exit::Usage, format!("operation {id} is being rolled back already")));
+                return Err(CommandRefusal::new(Exit::Usage, format!("operation {id} is being rolled back already")));
             }
             Phase::Stop(_) => {
                 let message = format!("operation {id} is already stopping processes; `wkctl start` brings them back");
-                return Err(Refusal::new(Exit::Usage, message));
+                return Err(CommandRefusal::new(Exit::Usage, message));
             }
         };
         self.apply_step(op, step);

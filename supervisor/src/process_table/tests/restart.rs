@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn restart(sim: &mut Simulation, names: &[&str], flags: Flags) -> Result<u64, Refusal> {
+fn restart(sim: &mut Simulation, names: &[&str], flags: Flags) -> Result<u64, CommandRefusal> {
     sim.stopped.clear();
     sim.activated.clear();
     sim.begin(OpKind::Restart, names, flags)

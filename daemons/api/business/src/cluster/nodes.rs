@@ -13,10 +13,9 @@ use crate::varz::{START_TIME_METRIC, uptime};
 
 /// `GET /cluster/nodes`. This node is first.
 pub async fn list(services: Services<'_>) -> Result<Vec<NodeListEntry>, ApiError> {
-    let Services { monitor, config, .. } = services;
+    let Services { admin, config, .. } = services;
     let request = ReportRequest { metrics: vec![START_TIME_METRIC.into()], ..ReportRequest::default() };
-    let (groups, members, reports) =
-        tokio::join!(RaftGroups::fetch(monitor), monitor.nodes(), monitor.reports(request));
+    let (groups, members, reports) = tokio::join!(RaftGroups::fetch(admin), admin.nodes(), admin.reports(request));
     let group = groups?.config_group();
     let members = members.map_err(|err| internal_error("leader not found", &err))?;
     let mut entries = if members.nodes.len() > 1 {

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use wk_business::node::monitor::ProcessMetrics;
+use wk_business::node::admin::ProcessMetrics;
 use wk_proto::api::v1::NodeReport;
 use wk_proto::gateway::v1::{ConnectionsReply, Traffic};
 use wk_proto::supervisor::v1::Snapshot;

@@ -147,13 +147,13 @@ impl ClusterPage<'_> {
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let t = ctx.t;
-    let monitor = &pages.monitor;
+    let admin = &pages.admin;
     let events_limit = if ctx.query_param("events") == "all" { 0 } else { RECENT_EVENTS_MAX };
     let (history, groups, nodes, reports) = tokio::join!(
-        timeout(MANAGER_PAGE_DEADLINE, monitor.cluster_events(events_limit)),
-        timeout(MANAGER_PAGE_DEADLINE, monitor.raft_groups()),
-        timeout(MANAGER_PAGE_DEADLINE, monitor.nodes()),
-        monitor.reports(nodes::report_request())
+        timeout(MANAGER_PAGE_DEADLINE, admin.cluster_events(events_limit)),
+        timeout(MANAGER_PAGE_DEADLINE, admin.raft_groups()),
+        timeout(MANAGER_PAGE_DEADLINE, admin.nodes()),
+        admin.reports(nodes::report_request())
     );
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
     let history = history.ok().and_then(Result::ok).unwrap_or_default();

@@ -227,9 +227,8 @@ async fn show(
     let search_text = search_text.trim();
     let requested_id = RequestedId::parse_number(search_text).filter(|id| id.literal > 0);
     let id = requested_id.map(|id| id.literal);
-    let monitor = &*pages.monitor;
-    let traces =
-        async { if let Some(id) = id { Recorded::for_message(monitor, id).await } else { Recorded::default() } };
+    let admin = &*pages.admin;
+    let traces = async { if let Some(id) = id { Recorded::for_message(admin, id).await } else { Recorded::default() } };
     let (found, mut traces) =
         tokio::join!(timeout(MANAGER_PAGE_DEADLINE, find_message(&pages, search_text, requested_id, &params)), traces);
     let found = found.unwrap_or(SearchResult::Unavailable);
@@ -243,7 +242,7 @@ async fn show(
             return redirect(&message.url());
         }
         if Some(message.id) != id {
-            traces = Recorded::for_message(monitor, message.id).await;
+            traces = Recorded::for_message(admin, message.id).await;
         }
     }
     let Recorded { entries, refused, is_tracing, is_partial, missing_nodes } = traces;
@@ -259,7 +258,7 @@ async fn show(
         && !matches!(found, SearchResult::Message(_) | SearchResult::Ambiguous(_))
     {
         // The search text may be the `client_msg_no` of a refused message.
-        let all_refused = Recorded::refusals(monitor).await.refused;
+        let all_refused = Recorded::refusals(admin).await.refused;
         if let Some(other) = all_refused.iter().rfind(|candidate| candidate.client_msg_no == search_text) {
             return redirect(&path(&["messages", &other.message_id.to_string()]));
         }

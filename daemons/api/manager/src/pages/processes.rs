@@ -61,7 +61,7 @@ fn can_kill(pages: &Pages, name: &str) -> bool {
 
 /// Reads the current counters of the gateways.
 async fn read_client_counters(pages: &Pages, status: &Snapshot) -> ClientCounters {
-    let metrics = timeout(MANAGER_PAGE_DEADLINE, pages.monitor.metrics()).await.unwrap_or_default();
+    let metrics = timeout(MANAGER_PAGE_DEADLINE, pages.admin.metrics()).await.unwrap_or_default();
     ClientCounters::from_metrics(&metrics, status)
 }
 
@@ -257,7 +257,7 @@ async fn fetch_reports(pages: &Pages, ctx: &PageContext, node: Option<u16>, name
     if let Some(node) = node {
         request.explain.insert(node.into(), name.to_owned());
     }
-    pages.monitor.reports(request).await
+    pages.admin.reports(request).await
 }
 
 fn other_nodes(

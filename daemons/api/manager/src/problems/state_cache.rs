@@ -232,7 +232,7 @@ impl StateCache {
         let fetched_at = Instant::now();
         let (status, nodes) = join(
             call_with_timeout(supervisor.status(StatusRequest::default())),
-            timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.nodes()),
+            timeout(OPTIONAL_CALL_TIMEOUT, sources.admin.nodes()),
         )
         .await;
         if let Ok(Ok(nodes)) = nodes {
@@ -339,7 +339,7 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         status: true,
         ..ReportRequest::default()
     };
-    let replies = timeout(REPORTS_TIMEOUT, sources.monitor.reports(request)).await.ok()?.replies;
+    let replies = timeout(REPORTS_TIMEOUT, sources.admin.reports(request)).await.ok()?.replies;
     let reports = replies.into_iter().map(|(node, report)| NodeHealth {
         node: node.0.into(),
         // The gauge is 0 until the daemon has measured it.
@@ -351,12 +351,12 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
 }
 
 async fn fetch_cluster_events(sources: &Sources) -> Option<Arc<[ClusterEvent]>> {
-    timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.cluster_events(0)).await.ok()?.ok().map(|reply| reply.events.into())
+    timeout(OPTIONAL_CALL_TIMEOUT, sources.admin.cluster_events(0)).await.ok()?.ok().map(|reply| reply.events.into())
 }
 
 /// Returns the time of the last backup.
 async fn last_backup_ms(sources: &Sources) -> Option<u64> {
-    timeout(OPTIONAL_CALL_TIMEOUT, sources.monitor.raft_groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
+    timeout(OPTIONAL_CALL_TIMEOUT, sources.admin.raft_groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
 }
 
 /// Collects the data that is available in this process, without calling others.

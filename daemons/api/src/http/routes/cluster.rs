@@ -41,7 +41,7 @@ struct ListQuery {
 
 impl Api {
     pub(crate) fn services(&self) -> Services<'_> {
-        Services { monitor: &*self.monitor, node: &*self.node, config: &self.config, permits: &self.read_permits }
+        Services { admin: &*self.admin, node: &*self.node, config: &self.config, permits: &self.read_permits }
     }
 
     fn paging(&self, query: &Query) -> Result<Paging, ApiError> {

@@ -52,7 +52,7 @@ impl<S: Sync> FromRequestParts<S> for ConnzParams {
     responses((status = 200, body = ConnectionList), (status = 400, body = Problem)))]
 pub(super) async fn connz(State(api): State<Api>, query: ConnzParams) -> HandlerResult {
     let ConnzParams { uid, sort, offset, limit, node_id } = query;
-    ok(&connections::list(&*api.monitor, api.config.node, ConnzQuery { uid, sort, offset, limit, node_id }).await?)
+    ok(&connections::list(&*api.admin, api.config.node, ConnzQuery { uid, sort, offset, limit, node_id }).await?)
 }
 
 /// Tells a client that it is kicked and closes its connection after 2 s.
@@ -71,7 +71,7 @@ pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> 
 
 async fn close(api: &Api, request: CloseConnectionRequest, silent: bool) -> HandlerResult {
     api.check_node_id(request.op_node_id)?;
-    ok(&connections::close(&*api.monitor, api.config.node, request, silent).await?)
+    ok(&connections::close(&*api.admin, api.config.node, request, silent).await?)
 }
 
 /// Query of `/varz`.
@@ -105,10 +105,10 @@ impl<S: Sync> FromRequestParts<S> for VarzParams {
     responses((status = 200, body = VarzResponse), (status = 400, body = Problem)))]
 pub(super) async fn varz(State(api): State<Api>, query: VarzParams) -> HandlerResult {
     let VarzParams { show, conn_limit: limit, node_id } = query;
-    let mut stats = wk_business::varz::fetch(&*api.monitor, &api.config, node_id).await?;
+    let mut stats = wk_business::varz::fetch(&*api.admin, &api.config, node_id).await?;
     if show == "conn" {
         let filter = ConnzQuery { sort: "inMsgDesc".to_owned(), limit, node_id, ..ConnzQuery::default() };
-        stats.conns = connections::list(&*api.monitor, api.config.node, filter).await?.connections;
+        stats.conns = connections::list(&*api.admin, api.config.node, filter).await?.connections;
     }
     ok(&stats)
 }

@@ -15,7 +15,7 @@ use super::{Api, HandlerResult, ok};
     responses((status = 200, body = LockGranted), (status = 400, body = Problem),
         (status = 409, description = "The lock has another holder", body = LockConflict)))]
 pub(super) async fn acquire(State(api): State<Api>, EnglishJson(request): EnglishJson<AcquireLock>) -> HandlerResult {
-    match locks::acquire(api.monitor.locks(), request).await? {
+    match locks::acquire(api.admin.locks(), request).await? {
         Acquisition::Granted(granted) => ok(&granted),
         Acquisition::Conflict(conflict) => Ok(json_response(StatusCode::CONFLICT, &conflict)),
     }
@@ -25,7 +25,7 @@ pub(super) async fn acquire(State(api): State<Api>, EnglishJson(request): Englis
 #[utoipa::path(post, path = "/lock/release", operation_id = "release_lock", tag = "locks", request_body = ReleaseLock,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn release(State(api): State<Api>, EnglishJson(request): EnglishJson<ReleaseLock>) -> HandlerResult {
-    locks::release(api.monitor.locks(), request).await?;
+    locks::release(api.admin.locks(), request).await?;
     ok(&Status::OK)
 }
 
@@ -33,5 +33,5 @@ pub(super) async fn release(State(api): State<Api>, EnglishJson(request): Englis
 #[utoipa::path(get, path = "/locks", operation_id = "list_locks", tag = "locks",
     responses((status = 200, body = LockList), (status = 400, body = Problem)))]
 pub(super) async fn list(State(api): State<Api>) -> HandlerResult {
-    ok(&locks::list(api.monitor.locks()).await?)
+    ok(&locks::list(api.admin.locks()).await?)
 }

@@ -71,7 +71,7 @@ pub(super) async fn login(
 
 /// Returns the metrics of all processes of this node, in the Prometheus text format.
 pub(super) async fn metrics(State(api): State<Api>) -> Response {
-    diagnostics::metrics_response(api.monitor.metrics(), &api.runtime_dir, &api.metrics).await
+    diagnostics::metrics_response(api.admin.metrics(), &api.runtime_dir, &api.metrics).await
 }
 
 /// Chart of clients and their frames.

@@ -54,10 +54,9 @@ pub(super) async fn remove(
     if request.address.is_empty() {
         return Err(ApiError::bad_request("address is required"));
     }
-    match api.monitor.remove_node(request.address).await {
+    match api.admin.remove_node(request.address).await {
         Ok(()) => {
-            let reply =
-                api.monitor.nodes().await.map_err(|_| ApiError::Unavailable("the members are not known yet"))?;
+            let reply = api.admin.nodes().await.map_err(|_| ApiError::Unavailable("the members are not known yet"))?;
             ok(&NodeAbsent::from(reply))
         }
         Err(status) if status.code() == Code::InvalidArgument => {

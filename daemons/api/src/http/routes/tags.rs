@@ -26,7 +26,7 @@ fn requested_channel(query: &Query) -> Option<wk_types::ChannelKey> {
     ),
     responses((status = 200, body = TagInfo), (status = 400, body = Problem)))]
 pub(super) async fn tag(State(api): State<Api>, query: Query) -> HandlerResult {
-    ok(&tags::get(&*api.monitor, api.config.node, requested_channel(&query)).await?)
+    ok(&tags::get(&*api.admin, api.config.node, requested_channel(&query)).await?)
 }
 
 /// Cached receivers of one channel, or of up to 1,000 channels.
@@ -44,7 +44,7 @@ pub(super) async fn list(State(api): State<Api>, query: Query) -> HandlerResult 
     if channel.is_none() && !query.first("tag_key").is_empty() {
         return ok(&Vec::<TagListEntry>::new());
     }
-    ok(&tags::list(&*api.monitor, &api.config, channel).await?)
+    ok(&tags::list(&*api.admin, &api.config, channel).await?)
 }
 
 /// Drops the cached receivers of a channel. They are loaded again for its next message.
@@ -53,5 +53,5 @@ pub(super) async fn list(State(api): State<Api>, query: Query) -> HandlerResult 
 pub(super) async fn remove(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: TagRemove = parse_body(&body).await?;
     api.check_node_id(request.node_id)?;
-    ok(&tags::remove(&*api.monitor, &request).await?)
+    ok(&tags::remove(&*api.admin, &request).await?)
 }

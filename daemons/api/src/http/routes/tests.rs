@@ -29,6 +29,7 @@ use wk_types::{Bucket, Reason};
 
 use super::*;
 
+mod admin;
 mod channels;
 mod clients;
 mod cluster;
@@ -44,7 +45,6 @@ mod load_balancer;
 mod locks;
 mod message_pages;
 mod messages;
-mod monitor;
 mod openapi;
 mod plugins;
 mod requests;
@@ -357,7 +357,7 @@ fn test_server_with_pool(config: Config, thread_pool: ThreadPool) -> TestServer 
     let registry = Metrics::new();
     let api = Api::from(ApiState {
         node: Arc::clone(&node) as Arc<dyn Node>,
-        monitor: Arc::new(monitor::FakeMonitor::default()),
+        admin: Arc::new(admin::FakeNodeAdmin::default()),
         config: Arc::new(config),
         request_gate: RequestGate::default(),
         node_table: NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1),

@@ -98,7 +98,7 @@ pub(super) async fn ban(
     caller: Option<Extension<OperatorName>>,
     StrictJson(request): StrictJson<RestrictUserRequest>,
 ) -> HandlerResult {
-    ok(&restrictions::impose(&*api.node, &*api.monitor, RestrictionKind::Ban, request, operator_name(caller.as_ref()))
+    ok(&restrictions::impose(&*api.node, &*api.admin, RestrictionKind::Ban, request, operator_name(caller.as_ref()))
         .await?)
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn mute(
     caller: Option<Extension<OperatorName>>,
     StrictJson(request): StrictJson<RestrictUserRequest>,
 ) -> HandlerResult {
-    ok(&restrictions::impose(&*api.node, &*api.monitor, RestrictionKind::Mute, request, operator_name(caller.as_ref()))
+    ok(&restrictions::impose(&*api.node, &*api.admin, RestrictionKind::Mute, request, operator_name(caller.as_ref()))
         .await?)
 }
 

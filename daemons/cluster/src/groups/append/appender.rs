@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::HEADER_BYTES;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_messages};
 use wk_link::codec::Reader;
@@ -34,7 +34,7 @@ pub struct Appender {
 /// Frame of one channel in a request, with the result of its check.
 struct CheckedFrame {
     frame: Bytes,
-    check_result: Result<(Bucket, usize), Refusal>,
+    check_result: Result<(Bucket, usize), RequestRefusal>,
 }
 
 impl Appender {
@@ -85,19 +85,19 @@ impl Appender {
     ///
     /// # Errors
     /// A newer owner is known.
-    pub fn claim_bucket(&self, bucket: Bucket, owner: &pb::Owner) -> Result<(), Refusal> {
+    pub fn claim_bucket(&self, bucket: Bucket, owner: &pb::Owner) -> Result<(), RequestRefusal> {
         if self.fences.try_claim(bucket, owner) {
             return Ok(());
         }
         self.metrics.count_refusal(RefusalReason::Fenced);
-        Err(Refusal::fenced("a newer owner of the bucket was seen"))
+        Err(RequestRefusal::fenced("a newer owner of the bucket was seen"))
     }
 
     fn check_owner(
         &self,
-        check_result: Result<(Bucket, usize), Refusal>,
+        check_result: Result<(Bucket, usize), RequestRefusal>,
         owner: Option<&pb::Owner>,
-    ) -> Result<(Bucket, usize), Refusal> {
+    ) -> Result<(Bucket, usize), RequestRefusal> {
         let (bucket, message_count) =
             check_result.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
         owner.map_or(Ok(()), |owner| self.claim_bucket(bucket, owner))?;
@@ -106,13 +106,13 @@ impl Appender {
 }
 
 /// Splits a request into the frames of its channels, and checks each.
-fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, Refusal> {
-    let malformed = || Refusal::rejected("frames are broken");
+fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, RequestRefusal> {
+    let malformed = || RequestRefusal::rejected("frames are broken");
     let mut frames = Vec::new();
     let mut reader = Reader::new(&request.batches);
     while !reader.is_empty() {
         if frames.len() == APPEND_CHANNELS_MAX {
-            return Err(Refusal::too_large("too many channels"));
+            return Err(RequestRefusal::too_large("too many channels"));
         }
         let unread = reader.rest();
         let batch = ChannelBatch::read(&mut reader).map_err(|_| malformed())?;
@@ -123,14 +123,14 @@ fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, Refusa
         });
     }
     if frames.is_empty() || frames.len() != usize::try_from(request.channels).unwrap_or(usize::MAX) {
-        return Err(Refusal::rejected("number of channels does not fit the frames"));
+        return Err(RequestRefusal::rejected("number of channels does not fit the frames"));
     }
     Ok(frames)
 }
 
-fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<(Bucket, usize), Refusal> {
+fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<(Bucket, usize), RequestRefusal> {
     if HEADER_BYTES + frame_bytes > ENTRY_BYTES_MAX {
-        return Err(Refusal::too_large("batch of the channel is larger than an entry"));
+        return Err(RequestRefusal::too_large("batch of the channel is larger than an entry"));
     }
     let bucket = check_channel_id(batch.channel_id)?;
     Ok((bucket, check_messages(batch)?.len()))

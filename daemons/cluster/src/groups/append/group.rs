@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use wk_cluster_state::cluster::ClusterState;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, TRACK_SENDERS_VERSION};
 use wk_cluster_state::messages::response::ChannelResult;
@@ -157,10 +157,14 @@ impl ChannelGroup {
     ///
     /// # Cancel safety
     /// If the call is cancelled, the command may still be applied.
-    pub async fn propose_in_order(&self, command: Bytes, message_count: usize) -> Result<AppliedProposal, Refusal> {
+    pub async fn propose_in_order(
+        &self,
+        command: Bytes,
+        message_count: usize,
+    ) -> Result<AppliedProposal, RequestRefusal> {
         let (result_tx, result_rx) = oneshot::channel();
         self.push(Item { frame: command, message_count, reply_to: ReplyTo::Command(result_tx) });
-        result_rx.await.unwrap_or_else(|_| Err(Refusal::unknown_outcome("the group ended before the command")))
+        result_rx.await.unwrap_or_else(|_| Err(RequestRefusal::unknown_outcome("the group ended before the command")))
     }
 
     /// Adds an item to the queue, or refuses it.
@@ -169,11 +173,11 @@ impl ChannelGroup {
         let mut state = self.state.lock();
         if state.closed {
             drop(state);
-            return refuse_item(item, &Refusal::not_ready("cluster daemon is stopping"));
+            return refuse_item(item, &RequestRefusal::not_ready("cluster daemon is stopping"));
         }
         if !state.started {
             drop(state);
-            return refuse_item(item, &Refusal::no_leader());
+            return refuse_item(item, &RequestRefusal::no_leader());
         }
         match state.queue.push(item) {
             Ok(()) => {
@@ -184,7 +188,7 @@ impl ChannelGroup {
             Err(item) => {
                 drop(state);
                 self.metrics.count_refusal(RefusalReason::QueueFull);
-                refuse_item(item, &Refusal::overloaded("queue of the channel group is full"));
+                refuse_item(item, &RequestRefusal::overloaded("queue of the channel group is full"));
             }
         }
     }
@@ -216,7 +220,7 @@ impl ChannelGroup {
     }
 
     /// Refuses all queued work, because the group is not open. It can be opened again afterwards.
-    pub fn reset(&self, refusal: &Refusal) {
+    pub fn reset(&self, refusal: &RequestRefusal) {
         let items: Vec<Item> = {
             let mut state = self.state.lock();
             state.started = false;
@@ -260,7 +264,7 @@ impl ChannelGroup {
         let applied_proposal = match outcome {
             Ok(applied_proposal) => applied_proposal,
             Err(error) => {
-                let refusal = Refusal::from(error);
+                let refusal = RequestRefusal::from(error);
                 items.into_iter().for_each(|item| refuse_item(item, &refusal));
                 return;
             }
@@ -278,7 +282,7 @@ impl ChannelGroup {
             // If a result is missing, the state machine could not read this part of the entry, and stored neither this
             // nor the following parts.
             let result = ChannelResult::read(&mut reader)
-                .unwrap_or_else(|_| ChannelResult::Refused(Refusal::rejected("frame has no result")));
+                .unwrap_or_else(|_| ChannelResult::Refused(RequestRefusal::rejected("frame has no result")));
             self.complete_channel(&pending, channel_index, result, applied_proposal.index);
         }
     }
@@ -294,7 +298,7 @@ impl ChannelGroup {
     }
 }
 
-fn refuse_item(item: Item, refusal: &Refusal) {
+fn refuse_item(item: Item, refusal: &RequestRefusal) {
     match item.reply_to {
         ReplyTo::Append(pending, channel_index) => pending.refuse(channel_index, refusal),
         // The error is ignored: the caller may have given up.

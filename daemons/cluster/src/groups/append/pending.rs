@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::trace::{self, Step};
@@ -39,7 +39,7 @@ impl PendingAppend {
     }
 
     /// Refuses the channel at index `index`.
-    pub(super) fn refuse(&self, index: usize, refusal: &Refusal) {
+    pub(super) fn refuse(&self, index: usize, refusal: &RequestRefusal) {
         self.complete(index, refused_result(refusal));
     }
 }
@@ -50,14 +50,16 @@ impl Drop for PendingAppend {
         let results = std::mem::take(&mut self.results).into_iter();
         let channels = results
             .map(|result| {
-                result.into_inner().unwrap_or_else(|| refused_result(&Refusal::unknown_outcome("channel was dropped")))
+                result
+                    .into_inner()
+                    .unwrap_or_else(|| refused_result(&RequestRefusal::unknown_outcome("channel was dropped")))
             })
             .collect();
         response.respond(ReplyResult::Append(pb::AppendReply { channels }));
     }
 }
 
-fn refused_result(refusal: &Refusal) -> pb::ChannelAppended {
+fn refused_result(refusal: &RequestRefusal) -> pb::ChannelAppended {
     pb::ChannelAppended { error: Some(refusal.to_proto()), ..pb::ChannelAppended::default() }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::{HEADER_BYTES, begin_append};
 use wk_raft::AppliedProposal;
 
@@ -26,7 +26,7 @@ pub(super) enum ReplyTo {
     /// An append request, and the index of the channel in it.
     Append(Arc<PendingAppend>, usize),
     /// The caller of a command. The frame of a command is a whole raft entry.
-    Command(oneshot::Sender<Result<AppliedProposal, Refusal>>),
+    Command(oneshot::Sender<Result<AppliedProposal, RequestRefusal>>),
 }
 
 impl Item {

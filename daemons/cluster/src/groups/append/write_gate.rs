@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use wk_cluster_control::limits::OUTAGE_RECOVERY_DELAY;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_os::clock::millis;
 use wk_proto::Reason;
 use wk_proto::cluster::v1::Code;
@@ -16,8 +16,8 @@ use wk_proto::cluster::v1::Code;
 /// or the log is slow. Cheap to check.
 #[derive(Debug)]
 pub struct WriteGate {
-    refusal: watch::Sender<Option<Refusal>>,
-    account_refusal: Mutex<Option<Refusal>>,
+    refusal: watch::Sender<Option<RequestRefusal>>,
+    account_refusal: Mutex<Option<RequestRefusal>>,
     disk_low: AtomicBool,
     spare_bytes: AtomicU64,
     log_slow: AtomicBool,
@@ -70,12 +70,12 @@ impl WriteGate {
     ///
     /// # Errors
     /// The current refusal.
-    pub fn check(&self) -> Result<(), Refusal> {
+    pub fn check(&self) -> Result<(), RequestRefusal> {
         self.refusal.borrow().clone().map_or(Ok(()), Err)
     }
 
     /// Sets the refusal that writers get. `None`: writes are accepted. Returns whether the kind of refusal has changed.
-    pub fn set_refusal(&self, refusal: Option<Refusal>) -> bool {
+    pub fn set_refusal(&self, refusal: Option<RequestRefusal>) -> bool {
         let previous = self.refusal.borrow().as_ref().map(|refusal| refusal.code);
         let changed = previous != refusal.as_ref().map(|refusal| refusal.code);
         if changed || refusal.is_some() {
@@ -93,11 +93,11 @@ impl WriteGate {
     ///
     /// # Errors
     /// The current refusal of such writes.
-    pub fn check_account_write(&self) -> Result<(), Refusal> {
+    pub fn check_account_write(&self) -> Result<(), RequestRefusal> {
         self.account_refusal.lock().clone().map_or(Ok(()), Err)
     }
 
-    pub fn set_account_refusal(&self, refusal: Option<Refusal>) {
+    pub fn set_account_refusal(&self, refusal: Option<RequestRefusal>) {
         *self.account_refusal.lock() = refusal;
     }
 
@@ -165,7 +165,7 @@ impl WriteGate {
 
     /// Returns a receiver that is notified when the refusal changes.
     #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<Option<Refusal>> {
+    pub fn subscribe(&self) -> watch::Receiver<Option<RequestRefusal>> {
         self.refusal.subscribe()
     }
 }
@@ -178,11 +178,11 @@ mod tests {
     fn check_returns_the_refusal_until_it_is_cleared() {
         let gate = WriteGate::default();
         assert_eq!(gate.check(), Ok(()));
-        assert!(gate.set_refusal(Some(Refusal::disk_full("full"))));
+        assert!(gate.set_refusal(Some(RequestRefusal::disk_full("full"))));
         assert!(gate.is_disk_full());
-        assert!(!gate.set_refusal(Some(Refusal::disk_full("fuller"))));
-        assert_eq!(gate.check(), Err(Refusal::disk_full("fuller")));
-        assert!(gate.set_refusal(Some(Refusal::overloaded("behind"))));
+        assert!(!gate.set_refusal(Some(RequestRefusal::disk_full("fuller"))));
+        assert_eq!(gate.check(), Err(RequestRefusal::disk_full("fuller")));
+        assert!(gate.set_refusal(Some(RequestRefusal::overloaded("behind"))));
         assert!(!gate.is_disk_full());
         assert!(gate.set_refusal(None));
         assert!(!gate.set_refusal(None));

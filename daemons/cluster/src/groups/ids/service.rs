@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, oneshot};
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Durability, GroupId, LogBackend, LogItem, LogWrite, LogWriter, MetaTag, StoreError};
@@ -49,13 +49,13 @@ impl IdService {
     /// Gives a lease to a process.
     ///
     /// # Errors
-    /// [`Refusal`]: the request has no owner, or the log writer has stopped.
+    /// [`RequestRefusal`]: the request has no owner, or the log writer has stopped.
     ///
     /// # Cancel safety
     /// Cancelling may waste a lease, but never gives its ids to another process.
-    pub async fn alloc(&self, request: &pb::AllocIdsRequest) -> Result<pb::AllocIdsReply, Refusal> {
+    pub async fn alloc(&self, request: &pb::AllocIdsRequest) -> Result<pb::AllocIdsReply, RequestRefusal> {
         if request.owner == 0 {
-            return Err(Refusal::rejected("the lease has no owner"));
+            return Err(RequestRefusal::rejected("the lease has no owner"));
         }
         let mut lanes = self.lanes.lock().await;
         let lease_request =
@@ -66,7 +66,7 @@ impl IdService {
     }
 
     /// Stores the table, and returns when it is synced to disk.
-    async fn store(&self, lanes: &LaneTable) -> Result<(), Refusal> {
+    async fn store(&self, lanes: &LaneTable) -> Result<(), RequestRefusal> {
         let (result_tx, result_rx) = oneshot::channel();
         let mut write = LogWrite::new(GroupId(0), Durability::Synced);
         write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&lanes.ceiling_ms().to_be_bytes())));
@@ -78,10 +78,10 @@ impl IdService {
         self.log_writer
             .submit(LogItem { write, done: Some(on_done) })
             .await
-            .map_err(|_| Refusal::not_ready("log writer is stopped"))?;
+            .map_err(|_| RequestRefusal::not_ready("log writer is stopped"))?;
         match result_rx.await {
             Ok(true) => Ok(()),
-            _ => Err(Refusal::not_ready("log writer is stopped")),
+            _ => Err(RequestRefusal::not_ready("log writer is stopped")),
         }
     }
 }

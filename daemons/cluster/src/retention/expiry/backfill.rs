@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::sleep;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange, ExpiryRow, end_of_second_ms};
 use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
 use wk_cluster_state::messages::read::channel_type;
@@ -41,7 +41,7 @@ impl Expirer {
         }
     }
 
-    async fn backfill_group(&self, group: &Arc<ChannelGroup>) -> Result<(), Refusal> {
+    async fn backfill_group(&self, group: &Arc<ChannelGroup>) -> Result<(), RequestRefusal> {
         let buckets: Vec<Bucket> = group.placement().buckets().collect();
         let all = buckets.clone();
         let done: Vec<bool> =
@@ -58,12 +58,12 @@ impl Expirer {
         Ok(())
     }
 
-    async fn backfill_bucket(&self, group: &Arc<ChannelGroup>, bucket: Bucket) -> Result<(), Refusal> {
+    async fn backfill_bucket(&self, group: &Arc<ChannelGroup>, bucket: Bucket) -> Result<(), RequestRefusal> {
         let mut cursor = Some(Cursor { channel_key: bucket.index().to_be_bytes().to_vec(), seq: 0 });
         while let Some(from) = cursor {
             let _pin = self.remover.shards.pin_replicas();
             if !self.is_leader(group) {
-                return Err(Refusal::no_leader());
+                return Err(RequestRefusal::no_leader());
             }
             let (added, next) = self.remover.read(move |db| read_page(&db.without_cache_fill(), bucket, from)).await?;
             let change = ExpiryIndexChange {
@@ -81,13 +81,17 @@ impl Expirer {
     }
 }
 
-fn is_backfilled(db: &DataDb, bucket: Bucket) -> Result<bool, Refusal> {
+fn is_backfilled(db: &DataDb, bucket: Bucket) -> Result<bool, RequestRefusal> {
     Ok(db.get(Cf::Idx, keys::idx_expiry_backfilled(bucket))?.is_some())
 }
 
 /// Reads a part of the bucket's messages. Returns the entries of those that expire, and the start of the next part.
 /// Messages that are already indexed get a second, slightly later entry, which does no harm.
-fn read_page(db: &DataDb, bucket: Bucket, mut cursor: Cursor) -> Result<(Vec<ExpiryEntry>, Option<Cursor>), Refusal> {
+fn read_page(
+    db: &DataDb,
+    bucket: Bucket,
+    mut cursor: Cursor,
+) -> Result<(Vec<ExpiryEntry>, Option<Cursor>), RequestRefusal> {
     let end = keys::prefix_end(&bucket.index().to_be_bytes());
     let mut entries = Vec::new();
     let mut bytes = 0;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::expiry_index::{self, ExpiryEntry};
 use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
 use wk_cluster_state::messages::read::read_channel;
@@ -35,7 +35,12 @@ pub(super) struct DueMessages {
 }
 
 /// Reads one page of the index, from the key `from` on.
-pub(super) fn find_due(db: &DataDb, bucket: Bucket, from: &[u8], clock: &ExpiryClock) -> Result<DuePage, Refusal> {
+pub(super) fn find_due(
+    db: &DataDb,
+    bucket: Bucket,
+    from: &[u8],
+    clock: &ExpiryClock,
+) -> Result<DuePage, RequestRefusal> {
     let mut page = DuePage::default();
     let mut by_channel: BTreeMap<u64, Vec<ExpiryEntry>> = BTreeMap::new();
     let mut row_count = 0;

@@ -9,7 +9,7 @@ use super::message_log::{MessageLog, decode_message, id_time_ms};
 use super::read::{SeqRange, read_channel, read_newest, row_key};
 use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
 use super::{mentions, tombstones, unread};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// The part of a channel's state by which a list of chats is selected and sorted.
@@ -67,8 +67,8 @@ fn unread_floor(row: &ChannelRow, after_seq: u32, last_sent_seq: u32, marked_seq
 }
 
 /// State of a channel's log, as a user sees it.
-pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, Refusal> {
-    let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+pub fn read_head(db: &DataDb, query: &pb::HeadQuery) -> Result<pb::Head, RequestRefusal> {
+    let channel_ref = query.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::Head::default()) };
     Ok(build_head(db, bucket, &row, query)?)
 }
@@ -123,12 +123,12 @@ pub(crate) fn last_seq_of_sender(
 
 /// States of several channels, with their newest messages. If the response gets too large, it omits the remaining
 /// channels, but always contains the first one.
-pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, Refusal> {
+pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, RequestRefusal> {
     if request.channels.is_empty()
         || len_u32(request.channels.len()) > ROWS_PER_READ_MAX
         || request.limit > ROWS_PER_READ_MAX
     {
-        return Err(Refusal::rejected("number of channels or limit is out of range"));
+        return Err(RequestRefusal::rejected("number of channels or limit is out of range"));
     }
     let mut reply = pb::RecentReply::default();
     let mut bytes = 0;
@@ -145,10 +145,10 @@ pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::Recen
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::RecentRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::RecentRequest {
     type Reply = pb::RecentReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         read_recent(db, self)
     }
 }
@@ -157,10 +157,13 @@ impl DatabaseQuery<DataDb, Refusal> for pb::RecentRequest {
 pub(crate) const READ_BATCH_ROWS: usize = 256;
 
 /// Bucket and row of each channel. `None`: the channel has no messages.
-fn read_channel_rows(db: &DataDb, queries: &[pb::HeadQuery]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
+fn read_channel_rows(
+    db: &DataDb,
+    queries: &[pb::HeadQuery],
+) -> Result<Vec<Option<(Bucket, ChannelRow)>>, RequestRefusal> {
     let mut locations = Vec::with_capacity(queries.len());
     for query in queries {
-        let channel = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+        let channel = query.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("query has no channel"))?;
         locations.push(row_key(channel)?);
     }
     let keys: Vec<&[u8]> = locations.iter().map(|(_, key)| &key[..]).collect();
@@ -180,7 +183,7 @@ pub(crate) fn recent_for_channel(
     query: &pb::HeadQuery,
     channel_row: Option<(Bucket, ChannelRow)>,
     limit: u32,
-) -> Result<pb::RecentMessages, Refusal> {
+) -> Result<pb::RecentMessages, RequestRefusal> {
     let Some((bucket, row)) = channel_row else {
         return Ok(pb::RecentMessages { head: Some(pb::Head::default()), ..pb::RecentMessages::default() });
     };

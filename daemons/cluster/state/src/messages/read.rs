@@ -11,14 +11,14 @@ use super::changes::ChangeRow;
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, len_u32};
 use super::writer::check_channel_id;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// Bucket and row of a channel. `None`: the channel has no messages.
 ///
 /// # Errors
-/// [`Refusal`]: the id is invalid, or a read has failed.
-pub fn read_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<(Bucket, Option<ChannelRow>), Refusal> {
+/// [`RequestRefusal`]: the id is invalid, or a read has failed.
+pub fn read_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<(Bucket, Option<ChannelRow>), RequestRefusal> {
     let (bucket, key) = row_key(channel)?;
     let row = db.get(Cf::Chan, key)?.map(|value| ChannelRow::decode(&value)).transpose()?;
     Ok((bucket, row))
@@ -27,8 +27,8 @@ pub fn read_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<(Bucket, Op
 /// Bucket of a channel, and the key of its row.
 ///
 /// # Errors
-/// [`Refusal`]: the id or the type is invalid.
-pub(crate) fn row_key(channel: &pb::ChannelRef) -> Result<(Bucket, Vec<u8>), Refusal> {
+/// [`RequestRefusal`]: the id or the type is invalid.
+pub(crate) fn row_key(channel: &pb::ChannelRef) -> Result<(Bucket, Vec<u8>), RequestRefusal> {
     let bucket = check_channel_id(&channel.id)?;
     Ok((bucket, keys::chan(bucket, channel_type(channel)?, channel.id.as_bytes())))
 }
@@ -37,15 +37,15 @@ pub(crate) fn row_key(channel: &pb::ChannelRef) -> Result<(Bucket, Vec<u8>), Ref
 ///
 /// # Errors
 /// The type is above 255.
-pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, Refusal> {
-    u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))
+pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, RequestRefusal> {
+    u8::try_from(channel.r#type).map_err(|_| RequestRefusal::rejected("channel type is out of range"))
 }
 
 /// Messages of a channel, in ascending order. Ends early when the response gets too large.
-pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadReply, Refusal> {
-    let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("read has no channel"))?;
+pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadReply, RequestRefusal> {
+    let channel_ref = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("read has no channel"))?;
     if request.limit == 0 || request.limit > ROWS_PER_READ_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::ReadReply::default()) };
     let first = request.first.max(row.first_seq);
@@ -183,9 +183,9 @@ pub fn read_journal(
     db: &DataDb,
     query: &JournalQuery,
     applied_index: u64,
-) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
+) -> Result<(Vec<pb::JournalEntry>, u64), RequestRefusal> {
     if query.limit == 0 || query.limit > JOURNAL_ENTRIES_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let from = keys::jrnl(query.group, query.after.saturating_add(1));
     let to = keys::jrnl(query.group, u64::MAX);
@@ -262,7 +262,7 @@ fn build_entries(
     parts: Vec<(u64, JournalPart)>,
     omit_messages: bool,
     upto: u64,
-) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
+) -> Result<(Vec<pb::JournalEntry>, u64), RequestRefusal> {
     let mut entries: Vec<pb::JournalEntry> = Vec::with_capacity(parts.len());
     let mut bytes = 0;
     for (index, part) in parts {
@@ -314,7 +314,12 @@ fn entry_with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb:
 }
 
 /// Journal entry about a change. An edited message is read now, so the entry is empty if the message was deleted since.
-fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> Result<pb::JournalEntry, Refusal> {
+fn change_entry(
+    db: &DataDb,
+    index: u64,
+    value: &[u8],
+    omit_messages: bool,
+) -> Result<pb::JournalEntry, RequestRefusal> {
     let row = ChangeRow::decode(value)?.ok_or(StoreError::Malformed { what: "journal row" })?;
     let (count, records) = if row.change == pb::MessageChange::Delete {
         let deleted_records = StoredMessage::read_all(row.deleted_records)
@@ -351,7 +356,12 @@ fn filter_to_remaining(item: &JournalItem, records: &[u8]) -> Result<(Vec<u64>, 
 }
 
 /// Saved positions of a consumer in a group.
-pub fn read_cursors(db: &DataDb, group: GroupId, shard: u16, consumer: &str) -> Result<Vec<pb::Cursor>, Refusal> {
+pub fn read_cursors(
+    db: &DataDb,
+    group: GroupId,
+    shard: u16,
+    consumer: &str,
+) -> Result<Vec<pb::Cursor>, RequestRefusal> {
     let Some(value) = db.get(Cf::Sys, keys::sys(SysKind::Cursors, group))? else { return Ok(Vec::new()) };
     let row = CursorsRow::decode(&value)?;
     let mut cursors = Vec::new();

@@ -8,7 +8,7 @@ use wk_proto::cluster::v1::{ChannelAppended, Code, ImportReply};
 
 use super::reactions::ReactionRow;
 use super::rows::{ChannelRow, seq_u32};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 
 /// Encodes the response of a command that removes messages: the number of removed messages.
 pub fn removed_response(messages: u64) -> Bytes {
@@ -19,7 +19,7 @@ pub fn removed_response(messages: u64) -> Bytes {
 }
 
 /// Decodes the response of [`removed_response`].
-pub fn decode_removed(response: &[u8]) -> Result<u64, Refusal> {
+pub fn decode_removed(response: &[u8]) -> Result<u64, RequestRefusal> {
     decode_response(response, |reader| reader.u64("messages"))
 }
 
@@ -34,7 +34,7 @@ pub fn imported_response(is_applied: bool, row: &ChannelRow) -> Bytes {
 }
 
 /// Decodes the response of [`imported_response`].
-pub fn decode_imported(response: &[u8]) -> Result<ImportReply, Refusal> {
+pub fn decode_imported(response: &[u8]) -> Result<ImportReply, RequestRefusal> {
     decode_response(response, |reader| {
         Ok(ImportReply {
             done: reader.u8("done")? != 0,
@@ -53,7 +53,7 @@ pub fn reacted_response(reaction: Option<&ReactionRow>) -> Bytes {
 }
 
 /// Decodes the response of [`reacted_response`].
-pub fn decode_reacted(response: &[u8]) -> Result<Option<ReactionRow>, Refusal> {
+pub fn decode_reacted(response: &[u8]) -> Result<Option<ReactionRow>, RequestRefusal> {
     decode_response(response, |reader| {
         if reader.is_empty() {
             return Ok(None);
@@ -95,7 +95,7 @@ impl EditResult {
     }
 
     /// Decodes the response of [`Self::encode`].
-    pub fn decode(response: &[u8]) -> Result<Self, Refusal> {
+    pub fn decode(response: &[u8]) -> Result<Self, RequestRefusal> {
         decode_response(response, |reader| match (reader.u8("kind")?, reader.u32("version")?, reader.i64("time")?) {
             (0, version, time_ms) => Ok(Self::Done { version, time_ms }),
             (1, version, _) => Ok(Self::Conflict(version)),
@@ -109,19 +109,19 @@ impl EditResult {
 fn decode_response<'a, T>(
     response: &'a [u8],
     read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
-) -> Result<T, Refusal> {
+) -> Result<T, RequestRefusal> {
     let mut reader = Reader::new(response);
     match i32::from_le_bytes(reader.array("code").unwrap_or([0xff; 4])) {
-        0 => read_fields(&mut reader).map_err(|_| Refusal::malformed_response()),
+        0 => read_fields(&mut reader).map_err(|_| RequestRefusal::malformed_response()),
         _ => match ChannelResult::read(&mut Reader::new(response)) {
             Ok(ChannelResult::Refused(refusal)) => Err(refusal),
-            _ => Err(Refusal::malformed_response()),
+            _ => Err(RequestRefusal::malformed_response()),
         },
     }
 }
 
 /// Encodes the response of a command that was refused as a whole.
-pub fn refusal_response(refusal: Refusal) -> Bytes {
+pub fn refusal_response(refusal: RequestRefusal) -> Bytes {
     let mut out = BytesMut::new();
     ChannelResult::Refused(refusal).encode(&mut out);
     out.freeze()
@@ -152,7 +152,7 @@ pub enum ChannelResult {
         messages: Vec<StoredAt>,
     },
     /// No message of the frame is stored.
-    Refused(Refusal),
+    Refused(RequestRefusal),
 }
 
 impl ChannelResult {
@@ -198,7 +198,7 @@ impl ChannelResult {
         }
         let code = Code::try_from(code).map_err(|_| DecodeError::OutOfRange("code"))?;
         let detail = reader.text("detail")?.to_owned().into();
-        Ok(Self::Refused(Refusal { code, detail, retry_after_ms: 0 }))
+        Ok(Self::Refused(RequestRefusal { code, detail, retry_after_ms: 0 }))
     }
 }
 
@@ -209,7 +209,10 @@ mod tests {
     #[test]
     fn removal_results_round_trip() {
         assert_eq!(decode_removed(&removed_response(5)), Ok(5));
-        assert_eq!(decode_removed(&refusal_response(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
+        assert_eq!(
+            decode_removed(&refusal_response(RequestRefusal::rejected("no"))),
+            Err(RequestRefusal::rejected("no"))
+        );
         assert!(decode_removed(&[]).is_err());
     }
 
@@ -220,7 +223,7 @@ mod tests {
             decode_imported(&imported_response(true, &row)),
             Ok(ImportReply { done: true, last_seq: 7, last_id: 70 })
         );
-        assert_eq!(decode_imported(&refusal_response(Refusal::importing())), Err(Refusal::importing()));
+        assert_eq!(decode_imported(&refusal_response(RequestRefusal::importing())), Err(RequestRefusal::importing()));
     }
 
     #[test]
@@ -228,7 +231,10 @@ mod tests {
         for result in [EditResult::Done { version: 2, time_ms: 8 }, EditResult::Conflict(3), EditResult::Missing] {
             assert_eq!(EditResult::decode(&result.encode()), Ok(result));
         }
-        assert_eq!(EditResult::decode(&refusal_response(Refusal::rejected("no"))), Err(Refusal::rejected("no")));
+        assert_eq!(
+            EditResult::decode(&refusal_response(RequestRefusal::rejected("no"))),
+            Err(RequestRefusal::rejected("no"))
+        );
     }
 
     #[test]
@@ -238,7 +244,7 @@ mod tests {
                 timestamp_s: 4,
                 messages: vec![StoredAt { message_id: 8, seq: 2, duplicate: true }],
             },
-            ChannelResult::Refused(Refusal::rejected("no")),
+            ChannelResult::Refused(RequestRefusal::rejected("no")),
         ];
         let mut out = BytesMut::new();
         results.iter().for_each(|result| result.encode(&mut out));

@@ -23,7 +23,7 @@ use super::rows::{decode_number, encode_journal, encode_number};
 use super::writer::{BatchOverlay, MessageWriter};
 pub use super::writer::{check_channel_id, check_edit, check_import, check_messages};
 use crate::apply_metrics::ApplyMetrics;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::group::GroupPlacement;
 use crate::limits::CONSUMER_NAME_BYTES_MAX;
 use crate::snapshot::GroupKind;
@@ -161,7 +161,7 @@ impl ChannelStateMachine {
                 }
                 Err(CommandError::Malformed) => {
                     Damaged::Row.report("entry of the raft log", "malformed command");
-                    refusal_response(Refusal::rejected("command is broken"))
+                    refusal_response(RequestRefusal::rejected("command is broken"))
                 }
                 Err(CommandError::UnsupportedVersion(_)) => {
                     return Err(MachineError {
@@ -293,7 +293,7 @@ impl ChannelStateMachine {
         }
         if !is_complete {
             // Frames after a broken one have no result: the response ends here.
-            ChannelResult::Refused(Refusal::rejected("frame is broken")).encode(&mut response);
+            ChannelResult::Refused(RequestRefusal::rejected("frame is broken")).encode(&mut response);
         }
         if state.refused_id_max > previous_refused_id {
             let key = keys::sys(SysKind::RefusedIdMax, self.placement.group);
@@ -348,7 +348,7 @@ impl ChannelStateMachine {
 
     fn change_expiry_index(&mut self, change: &ExpiryIndexChange) -> Bytes {
         let Some(bucket) = self.placement.buckets().find(|bucket| bucket.index() == change.bucket) else {
-            return refusal_response(Refusal::rejected("bucket belongs to another shard"));
+            return refusal_response(RequestRefusal::rejected("bucket belongs to another shard"));
         };
         self.overlay.expiry.apply(&mut self.batch, bucket, change);
         removed_response(0)
@@ -358,7 +358,7 @@ impl ChannelStateMachine {
         let has_valid_name =
             |change: &CursorChange<'_>| !change.consumer.is_empty() && change.consumer.len() <= CONSUMER_NAME_BYTES_MAX;
         if !changes.iter().all(has_valid_name) {
-            return refusal_response(Refusal::rejected("consumer name is empty or too long"));
+            return refusal_response(RequestRefusal::rejected("consumer name is empty or too long"));
         }
         // If there is no space for one new cursor, the other changes are still applied.
         let is_full = changes.iter().filter(|change| !state.cursors.apply_change(change, index)).count() > 0;
@@ -366,7 +366,7 @@ impl ChannelStateMachine {
             let group = self.placement.group;
             self.batch.delete_range(Cf::Jrnl, keys::jrnl(group, from), keys::jrnl(group, to + 1));
         }
-        if is_full { refusal_response(Refusal::rejected("group has too many cursors")) } else { Bytes::new() }
+        if is_full { refusal_response(RequestRefusal::rejected("group has too many cursors")) } else { Bytes::new() }
     }
 
     /// Adds the changed `sys` rows and the applied record to the batch.

@@ -10,18 +10,18 @@ use super::channel_heads::last_seq_of_sender;
 use super::read::read_channel;
 use super::rows::{decode_location, decode_seq};
 use super::tombstones::deleted_message_id;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::SAME_MSG_NO_ROWS_MAX;
 
 /// Answers the query `stored`.
-pub fn query_stored(db: &DataDb, query: &pb::StoredKey) -> Result<pb::QueryResult, Refusal> {
+pub fn query_stored(db: &DataDb, query: &pb::StoredKey) -> Result<pb::QueryResult, RequestRefusal> {
     let (message_id, seq) = find_stored(db, query)?;
     let overtaken = query.check_order && seq == 0 && is_overtaken(db, query)?;
     Ok(pb::QueryResult { number: seq, message_id, overtaken, ..pb::QueryResult::default() })
 }
 
 /// Whether the sender's newest message has a later id of the same process. Other ids say nothing about the order.
-fn is_overtaken(db: &DataDb, query: &pb::StoredKey) -> Result<bool, Refusal> {
+fn is_overtaken(db: &DataDb, query: &pb::StoredKey) -> Result<bool, RequestRefusal> {
     let Some(channel) = &query.channel else { return Ok(false) };
     let (bucket, Some(row)) = read_channel(db, channel)? else { return Ok(false) };
     let seq = last_seq_of_sender(db, bucket, &row, keys::hash_uid(&query.from_uid))?;
@@ -35,8 +35,8 @@ fn is_overtaken(db: &DataDb, query: &pb::StoredKey) -> Result<bool, Refusal> {
 /// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a
 /// `client_msg_no` searches by message id. A query with a `client_msg_no` and a payload ignores the id, because the
 /// message may be stored under the id of an earlier attempt.
-fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal> {
-    let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), RequestRefusal> {
+    let channel_ref = query.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok((0, 0)) };
     if query.client_msg_no.is_empty() {
         let location = db

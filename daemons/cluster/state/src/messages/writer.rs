@@ -29,7 +29,7 @@ use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_se
 use super::senders::LastSent;
 use super::tombstones::{count_missing_in_newest, deleted_message_id, overlap};
 use super::unread;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{CHANNEL_ID_BYTES_MAX, MESSAGE_BYTES_MAX, MESSAGE_SEQ_MAX};
 
 pub use edit::check_edit;
@@ -159,7 +159,7 @@ pub(crate) type DecodedMessage<'f> = (Message<'f>, &'f [u8]);
 /// recognized.
 pub(super) struct CheckedFrame<'f> {
     frame: ChannelBatch<'f>,
-    messages: Result<(Bucket, Vec<DecodedMessage<'f>>), Refusal>,
+    messages: Result<(Bucket, Vec<DecodedMessage<'f>>), RequestRefusal>,
     hashes: Vec<Option<ClientMsgHash>>,
 }
 
@@ -267,15 +267,15 @@ impl MessageWriter<'_> {
     }
 
     /// Checks a frame without reading stored rows.
-    fn check_frame<'f>(&self, frame: &ChannelBatch<'f>) -> Result<(Bucket, Vec<DecodedMessage<'f>>), Refusal> {
+    fn check_frame<'f>(&self, frame: &ChannelBatch<'f>) -> Result<(Bucket, Vec<DecodedMessage<'f>>), RequestRefusal> {
         Ok((self.check_bucket(frame.channel_id)?, check_messages(frame)?))
     }
 
     /// Bucket of a channel, if it belongs to this group.
-    fn check_bucket(&self, id: &str) -> Result<Bucket, Refusal> {
+    fn check_bucket(&self, id: &str) -> Result<Bucket, RequestRefusal> {
         let bucket = check_channel_id(id)?;
         if bucket.index() % self.shard_and_count.1 != self.shard_and_count.0 {
-            return Err(Refusal::rejected("channel belongs to another shard"));
+            return Err(RequestRefusal::rejected("channel belongs to another shard"));
         }
         Ok(bucket)
     }
@@ -293,7 +293,7 @@ impl MessageWriter<'_> {
             old.last_seq = self.removed_seq_max;
         }
         if old.last_seq + messages.len() as u64 > MESSAGE_SEQ_MAX {
-            return Ok((ChannelResult::Refused(Refusal::rejected("channel has no sequences left")), None));
+            return Ok((ChannelResult::Refused(RequestRefusal::rejected("channel has no sequences left")), None));
         }
         let mut row = old;
         // Always use the time of the entry, even if an earlier message has a later time because the clock was ahead.
@@ -341,7 +341,7 @@ impl MessageWriter<'_> {
             sender_conns.push(conn.0);
         }
         if row.claimed_by_import && stored.iter().all(|message| message.seq == 0 && !message.duplicate) {
-            return Ok((ChannelResult::Refused(Refusal::importing()), None));
+            return Ok((ChannelResult::Refused(RequestRefusal::importing()), None));
         }
         let result = ChannelResult::Stored { timestamp_s, messages: stored };
         let count = row.last_seq - old.last_seq;
@@ -571,12 +571,12 @@ fn match_duplicate(bytes: &[u8], seq: u64, candidate: &DecodedMessage<'_>) -> Re
 ///
 /// # Errors
 /// The id is empty or too long.
-pub fn check_channel_id(id: &str) -> Result<Bucket, Refusal> {
+pub fn check_channel_id(id: &str) -> Result<Bucket, RequestRefusal> {
     if id.is_empty() {
-        return Err(Refusal::rejected("channel id is empty"));
+        return Err(RequestRefusal::rejected("channel id is empty"));
     }
     if id.len() > CHANNEL_ID_BYTES_MAX {
-        return Err(Refusal::too_large("channel id is too long"));
+        return Err(RequestRefusal::too_large("channel id is too long"));
     }
     Ok(Bucket::for_key(wk_types::channel::strip_cmd_suffix(id)))
 }
@@ -585,35 +585,37 @@ pub fn check_channel_id(id: &str) -> Result<Bucket, Refusal> {
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check_messages<'f>(frame: &ChannelBatch<'f>) -> Result<Vec<DecodedMessage<'f>>, Refusal> {
+pub fn check_messages<'f>(frame: &ChannelBatch<'f>) -> Result<Vec<DecodedMessage<'f>>, RequestRefusal> {
     if frame.count == 0 {
-        return Err(Refusal::rejected("batch has no message"));
+        return Err(RequestRefusal::rejected("batch has no message"));
     }
     let mut messages = Vec::with_capacity(usize::from(frame.count));
     for bytes in frame.messages() {
-        messages.push(check_message_or_refusal(bytes.map_err(|_| Refusal::rejected("batch ends inside a message"))?)?);
+        messages.push(check_message_or_refusal(
+            bytes.map_err(|_| RequestRefusal::rejected("batch ends inside a message"))?,
+        )?);
     }
     Ok(messages)
 }
 
-fn check_message(bytes: &[u8]) -> Result<DecodedMessage<'_>, Refusal> {
+fn check_message(bytes: &[u8]) -> Result<DecodedMessage<'_>, RequestRefusal> {
     let (message, _) = check_message_or_refusal(bytes)?;
     if is_refusal(&message, bytes) {
-        Err(Refusal::rejected("message has trailing bytes"))
+        Err(RequestRefusal::rejected("message has trailing bytes"))
     } else {
         Ok((message, bytes))
     }
 }
 
-fn check_message_or_refusal(bytes: &[u8]) -> Result<DecodedMessage<'_>, Refusal> {
+fn check_message_or_refusal(bytes: &[u8]) -> Result<DecodedMessage<'_>, RequestRefusal> {
     if bytes.len() > MESSAGE_BYTES_MAX {
-        return Err(Refusal::too_large("message is too large"));
+        return Err(RequestRefusal::too_large("message is too large"));
     }
     let mut reader = Reader::new(bytes);
-    let message = Message::read(&mut reader).map_err(|_| Refusal::rejected("message is broken"))?;
+    let message = Message::read(&mut reader).map_err(|_| RequestRefusal::rejected("message is broken"))?;
     let has_known_trailer = matches!(reader.rest().len(), 0 | ORIGINAL_HASH_BYTES) || is_refusal(&message, bytes);
     if message.message_id <= 0 || !has_known_trailer {
-        return Err(Refusal::rejected("message has no id, or has trailing bytes"));
+        return Err(RequestRefusal::rejected("message has no id, or has trailing bytes"));
     }
     Ok((message, bytes))
 }

@@ -10,7 +10,7 @@ use wk_types::limits::STREAM_KEYS_MAX;
 use wk_types::{Bucket, ChannelType, DeviceFlag};
 
 use super::{dead_letters, expiry, keys, member_changes, spool, stream_events};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{
     COMMAND_SYNC_CHANNELS_MAX, COMMANDS_PER_REQUEST_MAX, LEGACY_COMMANDS_MAX, MEMBERS_PER_REQUEST_MAX, ROW_BYTES_MAX,
 };
@@ -64,12 +64,12 @@ impl SlotCommand {
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusal> {
+pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, RequestRefusal> {
     if request.commands.is_empty() {
-        return Err(Refusal::rejected("no command"));
+        return Err(RequestRefusal::rejected("no command"));
     }
     if request.commands.len() > COMMANDS_PER_REQUEST_MAX {
-        return Err(Refusal::too_large("too many commands"));
+        return Err(RequestRefusal::too_large("too many commands"));
     }
     let mut buckets = Vec::with_capacity(request.commands.len());
     let mut member_count = 0;
@@ -85,7 +85,7 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
         buckets.push(bucket);
     }
     if member_count.max(pending_uid_count) > MEMBERS_PER_REQUEST_MAX {
-        Err(Refusal::too_large("too many members"))
+        Err(RequestRefusal::too_large("too many members"))
     } else {
         Ok(buckets)
     }
@@ -97,18 +97,18 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
 ///
 /// # Errors
 /// The request needs a newer feature.
-pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], level: u32) -> Result<(), Refusal> {
+pub fn check_feature_level(request: &pb::ProposeRequest, buckets: &[Bucket], level: u32) -> Result<(), RequestRefusal> {
     if level < LEVEL_MESSAGE_CHANGES && request.commands.iter().any(needs_message_changes_level) {
-        return Err(Refusal::not_ready(level_required("this change", LEVEL_MESSAGE_CHANGES)));
+        return Err(RequestRefusal::not_ready(level_required("this change", LEVEL_MESSAGE_CHANGES)));
     }
     if level < LEVEL_CHAT_STATE && request.commands.iter().any(needs_chat_state_level) {
-        return Err(Refusal::not_ready(level_required("this change", LEVEL_CHAT_STATE)));
+        return Err(RequestRefusal::not_ready(level_required("this change", LEVEL_CHAT_STATE)));
     }
     match level {
         ..=LEVEL_INITIAL => check_initial_level(request, buckets),
         LEVEL_RETENTION.. => Ok(()),
         _ => match request.commands.iter().find_map(retention_level_feature) {
-            Some(feature) => Err(Refusal::not_ready(level_required(feature, LEVEL_RETENTION))),
+            Some(feature) => Err(RequestRefusal::not_ready(level_required(feature, LEVEL_RETENTION))),
             None => Ok(()),
         },
     }
@@ -180,15 +180,15 @@ fn retention_level_feature(command: &pb::Command) -> Option<&'static str> {
     }
 }
 
-fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), Refusal> {
+fn check_initial_level(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), RequestRefusal> {
     if request.commands.len() > LEGACY_COMMANDS_MAX {
-        return Err(Refusal::too_large("too many commands"));
+        return Err(RequestRefusal::too_large("too many commands"));
     }
     if buckets.windows(2).any(|pair| pair.first() != pair.last()) {
-        return Err(Refusal::rejected("commands of several routing ids, which the features do not allow yet"));
+        return Err(RequestRefusal::rejected("commands of several routing ids, which the features do not allow yet"));
     }
     let all_supported = request.commands.iter().all(is_initial_level_command);
-    if all_supported { Ok(()) } else { Err(Refusal::rejected("a change that the features do not allow yet")) }
+    if all_supported { Ok(()) } else { Err(RequestRefusal::rejected("a change that the features do not allow yet")) }
 }
 
 fn is_initial_level_command(command: &pb::Command) -> bool {
@@ -252,24 +252,24 @@ fn changes_account(command: &pb::Command) -> bool {
 }
 
 /// Checks a command, and returns the number of members in it.
-fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal> {
+fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, RequestRefusal> {
     use pb::command::Change;
     let check_bucket = |id: &str| {
         if keys::bucket(id) == bucket {
             Ok(())
         } else {
-            Err(Refusal::rejected("row does not belong to the routing id"))
+            Err(RequestRefusal::rejected("row does not belong to the routing id"))
         }
     };
-    match command.change.as_ref().ok_or_else(|| Refusal::rejected("command has no change"))? {
+    match command.change.as_ref().ok_or_else(|| RequestRefusal::rejected("command has no change"))? {
         Change::Put(put) => {
-            let key = put.key.as_ref().ok_or_else(|| Refusal::rejected("row has no key"))?;
+            let key = put.key.as_ref().ok_or_else(|| RequestRefusal::rejected("row has no key"))?;
             keys::row(key)?;
             if matches!(key.table(), pb::Table::ChannelInfo | pb::Table::Retention) {
                 ChannelType::try_from(key.sub)?;
             }
             check_bucket(&key.id)?;
-            if put.value.len() > ROW_BYTES_MAX { Err(Refusal::too_large("row is too large")) } else { Ok(0) }
+            if put.value.len() > ROW_BYTES_MAX { Err(RequestRefusal::too_large("row is too large")) } else { Ok(0) }
         }
         Change::Delete(key) => keys::row(key).and_then(|_| check_bucket(&key.id)).map(|()| 0),
         Change::Add(change) | Change::Remove(change) => {
@@ -281,12 +281,12 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::Conversation(change) => {
             check_bucket(&change.uid)?;
             keys::conversation(&change.uid, require_channel(change.channel.as_ref())?)?;
-            pb::Kinds::try_from(change.kinds).map_err(|_| Refusal::rejected("`kinds` is out of range"))?;
+            pb::Kinds::try_from(change.kinds).map_err(|_| RequestRefusal::rejected("`kinds` is out of range"))?;
             let needs_kinds = change.merge_mode() != pb::MergeMode::Leave && !keeps_kinds(change.merge_mode());
             if change.merge_mode() == pb::MergeMode::Unspecified
                 || needs_kinds && change.kinds() == pb::Kinds::Unspecified
             {
-                return Err(Refusal::rejected("conversation change has no `merge_mode` or no `kinds`"));
+                return Err(RequestRefusal::rejected("conversation change has no `merge_mode` or no `kinds`"));
             }
             Ok(0)
         }
@@ -301,7 +301,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             if is_supported {
                 Ok(update.uids.len())
             } else {
-                Err(Refusal::rejected("this `merge_mode` is not allowed in a pending conversation change"))
+                Err(RequestRefusal::rejected("this `merge_mode` is not allowed in a pending conversation change"))
             }
         }
         Change::ClearPendingUpdates(key) => {
@@ -311,7 +311,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
         Change::RecordCommandSync(sync) => check_command_sync(sync).and_then(|()| check_bucket(&sync.uid)).map(|()| 0),
         Change::Events(change) => match stream_events::check_save(change)? {
             stream_bucket if stream_bucket == bucket => Ok(0),
-            _ => Err(Refusal::rejected("stream does not belong to the routing id")),
+            _ => Err(RequestRefusal::rejected("stream does not belong to the routing id")),
         },
         Change::AckCommandSync(ack) => {
             keys::unacked_command_syncs(&ack.uid).and_then(|_| check_bucket(&ack.uid)).map(|()| 0)
@@ -324,11 +324,11 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             let is_temporary = channel.r#type == u32::from(ChannelType::TEMP.0);
             check_bucket(&channel.id)?;
             keys::pending_update(channel, 0)?;
-            if is_temporary { Ok(0) } else { Err(Refusal::rejected("only temporary channels expire")) }
+            if is_temporary { Ok(0) } else { Err(RequestRefusal::rejected("only temporary channels expire")) }
         }
         Change::RemoveEvents(stream_ref) => match stream_events::StreamKeys::new(Some(stream_ref))?.bucket() {
             stream_bucket if stream_bucket == bucket => Ok(0),
-            _ => Err(Refusal::rejected("stream does not belong to the routing id")),
+            _ => Err(RequestRefusal::rejected("stream does not belong to the routing id")),
         },
         Change::RecordMemberChange(change) => {
             member_changes::key(change, 0)?;
@@ -339,13 +339,13 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
     }
 }
 
-fn check_list(key: Option<&pb::ListKey>, bucket: Bucket) -> Result<keys::ListKeys, Refusal> {
-    let key = key.ok_or_else(|| Refusal::rejected("change has no list"))?;
+fn check_list(key: Option<&pb::ListKey>, bucket: Bucket) -> Result<keys::ListKeys, RequestRefusal> {
+    let key = key.ok_or_else(|| RequestRefusal::rejected("change has no list"))?;
     let list_keys = keys::ListKeys::new(key)?;
     if list_keys.bucket() == bucket {
         Ok(list_keys)
     } else {
-        Err(Refusal::rejected("list does not belong to the routing id"))
+        Err(RequestRefusal::rejected("list does not belong to the routing id"))
     }
 }
 
@@ -355,13 +355,13 @@ fn keeps_kinds(mode: pb::MergeMode) -> bool {
     matches!(mode, IfPresent | AckCommands | MarkUnread | Settings)
 }
 
-fn require_channel(channel: Option<&pb::ChannelRef>) -> Result<&pb::ChannelRef, Refusal> {
-    channel.ok_or_else(|| Refusal::rejected("change has no channel"))
+fn require_channel(channel: Option<&pb::ChannelRef>) -> Result<&pb::ChannelRef, RequestRefusal> {
+    channel.ok_or_else(|| RequestRefusal::rejected("change has no channel"))
 }
 
-fn check_command_sync(sync: &pb::RecordCommandSync) -> Result<(), Refusal> {
+fn check_command_sync(sync: &pb::RecordCommandSync) -> Result<(), RequestRefusal> {
     if sync.channels.is_empty() || sync.channels.len() > COMMAND_SYNC_CHANNELS_MAX {
-        return Err(Refusal::rejected("an offer has 1 to 1000 channels"));
+        return Err(RequestRefusal::rejected("an offer has 1 to 1000 channels"));
     }
     sync.channels
         .iter()
@@ -377,7 +377,7 @@ pub fn encode_success(body: &[u8]) -> Bytes {
 }
 
 /// Encodes the answer of a refused change.
-pub fn encode_refusal(refusal: &Refusal) -> Bytes {
+pub fn encode_refusal(refusal: &RequestRefusal) -> Bytes {
     let mut out = BytesMut::new();
     out.put_i32_le(refusal.code.into());
     put_text(&mut out, &refusal.detail);
@@ -388,15 +388,15 @@ pub fn encode_refusal(refusal: &Refusal) -> Bytes {
 ///
 /// # Errors
 /// The refusal.
-pub fn decode_response(response: &Bytes) -> Result<Bytes, Refusal> {
+pub fn decode_response(response: &Bytes) -> Result<Bytes, RequestRefusal> {
     let mut r = Reader::new(response);
-    let code = i32::from_le_bytes(r.array("code").map_err(|_| Refusal::malformed_response())?);
+    let code = i32::from_le_bytes(r.array("code").map_err(|_| RequestRefusal::malformed_response())?);
     if code == 0 {
         return Ok(response.slice_ref(r.rest()));
     }
-    let code = pb::Code::try_from(code).map_err(|_| Refusal::malformed_response())?;
-    let detail = r.text("detail").map_err(|_| Refusal::malformed_response())?.to_owned().into();
-    Err(Refusal { code, detail, retry_after_ms: 0 })
+    let code = pb::Code::try_from(code).map_err(|_| RequestRefusal::malformed_response())?;
+    let detail = r.text("detail").map_err(|_| RequestRefusal::malformed_response())?.to_owned().into();
+    Err(RequestRefusal { code, detail, retry_after_ms: 0 })
 }
 
 #[cfg(test)]
@@ -436,11 +436,11 @@ mod tests {
         }
     }
 
-    fn check(commands: Vec<pb::Command>) -> Result<Vec<Bucket>, Refusal> {
+    fn check(commands: Vec<pb::Command>) -> Result<Vec<Bucket>, RequestRefusal> {
         check_propose(&pb::ProposeRequest { commands })
     }
 
-    fn check_at_initial_level(commands: Vec<pb::Command>) -> Result<(), Refusal> {
+    fn check_at_initial_level(commands: Vec<pb::Command>) -> Result<(), RequestRefusal> {
         let request = pb::ProposeRequest { commands };
         check_initial_level(&request, &check_propose(&request)?)
     }
@@ -452,7 +452,10 @@ mod tests {
         assert_eq!(SlotCommand::decode(&[2]), Err(CommandError::UnsupportedVersion(2)));
         assert_eq!(SlotCommand::decode(&[1, 99]), Err(CommandError::Malformed));
         assert_eq!(decode_response(&encode_success(b"x")), Ok(Bytes::from_static(b"x")));
-        assert_eq!(decode_response(&encode_refusal(&Refusal::rejected("no"))), Err(Refusal::rejected("no")));
+        assert_eq!(
+            decode_response(&encode_refusal(&RequestRefusal::rejected("no"))),
+            Err(RequestRefusal::rejected("no"))
+        );
     }
 
     fn sync_command(uid: &str, channels: Vec<pb::Position>) -> pb::Command {

@@ -20,7 +20,7 @@ use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::conversation::ConversationRow;
 use super::{history_start, keys, read};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{ChannelActivity, READ_BATCH_ROWS, recent_for_channel};
@@ -57,13 +57,13 @@ struct SyncQuery<'a> {
 /// Handles a `ConversationSyncRequest`. `rows_max`: maximum number of channels, and of messages, that are read.
 ///
 /// # Errors
-/// [`Refusal`]: the request is invalid, it needs more than `rows_max`, or a read has failed.
+/// [`RequestRefusal`]: the request is invalid, it needs more than `rows_max`, or a read has failed.
 pub fn sync_conversations(
     db: &DataDb,
     activity_cache: &ActivityCache,
     request: &pb::ConversationSyncRequest,
     rows_max: u32,
-) -> Result<pb::ConversationSyncReply, Refusal> {
+) -> Result<pb::ConversationSyncReply, RequestRefusal> {
     let query = SyncQuery::new(db, Some(activity_cache), request, rows_max)?;
     let is_chat = request.kinds() != Kinds::Commands;
     if !is_chat || !request.channels.is_empty() {
@@ -98,7 +98,7 @@ pub fn sync_conversations(
 ///
 /// # Errors
 /// The read has failed.
-pub fn is_reused_uid(db: &DataDb, request: &pb::ConversationSyncRequest) -> Result<bool, Refusal> {
+pub fn is_reused_uid(db: &DataDb, request: &pb::ConversationSyncRequest) -> Result<bool, RequestRefusal> {
     Ok(request.kinds() != Kinds::Commands && history_start::is_reused(db, &request.uid)?)
 }
 
@@ -108,13 +108,13 @@ impl<'a> SyncQuery<'a> {
         activity_cache: Option<&'a ActivityCache>,
         request: &'a pb::ConversationSyncRequest,
         rows_max: u32,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, RequestRefusal> {
         let largest_count = request.message_limit.max(len_u32(request.channels.len()));
         if largest_count > ROWS_PER_READ_MAX {
-            return Err(Refusal::rejected("number of channels or messages is out of range"));
+            return Err(RequestRefusal::rejected("number of channels or messages is out of range"));
         }
         if largest_count > rows_max {
-            return Err(Refusal::too_large("too many channels or messages"));
+            return Err(RequestRefusal::too_large("too many channels or messages"));
         }
         Ok(Self {
             db,
@@ -127,7 +127,7 @@ impl<'a> SyncQuery<'a> {
     }
 
     /// Reads conversations, and leaves out those that the cache of last sequences excludes from the selection.
-    fn find_candidates(&self, selection: Selection) -> Result<CandidatePage, Refusal> {
+    fn find_candidates(&self, selection: Selection) -> Result<CandidatePage, RequestRefusal> {
         let mut page = CandidatePage::default();
         if self.request.channels.is_empty() {
             self.scan_conversations(selection, &mut page)?;
@@ -140,19 +140,19 @@ impl<'a> SyncQuery<'a> {
             }
         }
         if self.activity_cache.is_some() && len_u32(page.candidates.len()) > self.rows_max {
-            return Err(Refusal::too_large("too many conversations"));
+            return Err(RequestRefusal::too_large("too many conversations"));
         }
         Ok(page)
     }
 
     /// Reads up to [`ROWS_PER_READ_MAX`] conversations in key order.
-    fn scan_conversations(&self, selection: Selection, page: &mut CandidatePage) -> Result<(), Refusal> {
+    fn scan_conversations(&self, selection: Selection, page: &mut CandidatePage) -> Result<(), RequestRefusal> {
         let mut row_count = 0;
         read::scan_conversations(self.db, &self.request.uid, self.request.after.as_ref(), |channel_type, id, row| {
             self.add_candidate(page, selection, channel_type, id, row)?;
             row_count += 1;
             if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_CHANNEL_READ) {
-                return Err(Refusal::too_large("too many conversations"));
+                return Err(RequestRefusal::too_large("too many conversations"));
             }
             page.next = if row_count == ROWS_PER_READ_MAX {
                 Some(pb::ChannelRef { id: id.to_owned(), r#type: channel_type.into() })
@@ -170,7 +170,7 @@ impl<'a> SyncQuery<'a> {
         channel_type: u8,
         id: &str,
         mut row: ConversationRow,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let kind = ChannelType(channel_type);
         let visible_id = user_facing_id(&self.request.uid, id, kind);
         let since_ms = self.request.since_ms;
@@ -214,7 +214,7 @@ impl<'a> SyncQuery<'a> {
     }
 
     /// Reads the channels of the candidates, and returns those that belong to the selection.
-    fn read_channels(&self, candidates: &[Candidate]) -> Result<Vec<(pb::SyncEntry, MessageLog<'a>)>, Refusal> {
+    fn read_channels(&self, candidates: &[Candidate]) -> Result<Vec<(pb::SyncEntry, MessageLog<'a>)>, RequestRefusal> {
         let keys: Vec<&[u8]> = candidates.iter().map(|candidate| &candidate.channel_key[..]).collect();
         let mut selected = Vec::with_capacity(candidates.len());
         for (candidate, (log, activity)) in candidates.iter().zip(read_logs(self.db, self.activity_cache, &keys)?) {
@@ -224,7 +224,7 @@ impl<'a> SyncQuery<'a> {
     }
 
     /// Reads channels only until one belongs to the selection.
-    fn is_any_selected(&self, candidates: &[Candidate]) -> Result<bool, Refusal> {
+    fn is_any_selected(&self, candidates: &[Candidate]) -> Result<bool, RequestRefusal> {
         for chunk in candidates.chunks(READ_BATCH_ROWS) {
             if !self.read_channels(chunk)?.is_empty() {
                 return Ok(true);
@@ -238,7 +238,7 @@ impl<'a> SyncQuery<'a> {
         selected: Vec<(pb::SyncEntry, MessageLog<'_>)>,
         mut with_messages: bool,
         next: Option<pb::ChannelRef>,
-    ) -> Result<pb::ConversationSyncReply, Refusal> {
+    ) -> Result<pb::ConversationSyncReply, RequestRefusal> {
         let mut entries = Vec::with_capacity(selected.len());
         let mut head_query = pb::HeadQuery {
             uid: self.request.uid.clone(),
@@ -260,7 +260,7 @@ impl<'a> SyncQuery<'a> {
                     recent_for_channel(self.db, &head_query, Some((log.bucket, log.row)), self.request.message_limit)?;
                 message_count += newest.count;
                 if message_count > self.rows_max {
-                    return Err(Refusal::too_large("too many messages"));
+                    return Err(RequestRefusal::too_large("too many messages"));
                 }
                 bytes += newest.records.len();
                 with_messages = bytes <= RESPONSE_BYTES_MAX;
@@ -277,7 +277,7 @@ pub(super) fn read_logs<'a>(
     db: &'a DataDb,
     cache: Option<&ActivityCache>,
     keys: &[&[u8]],
-) -> Result<Vec<(MessageLog<'a>, ChannelActivity)>, Refusal> {
+) -> Result<Vec<(MessageLog<'a>, ChannelActivity)>, RequestRefusal> {
     let mut logs = Vec::with_capacity(keys.len());
     for keys in keys.chunks(READ_BATCH_ROWS) {
         let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();

@@ -13,7 +13,7 @@ use wk_store::{Cf, DataDb, Direction, StoreError};
 use super::keys::{TABLE_COUNTS, bucket};
 use super::overlay::Overlay;
 use super::state_machine::ApplyError;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{
     CONSUMER_NAME_BYTES_MAX, DEAD_LETTER_BYTES_MAX, DEAD_LETTERS_MAX, RESPONSE_BYTES_MAX, SPOOL_ROW_BYTES_MAX,
 };
@@ -70,7 +70,7 @@ fn byte_len(value: &[u8]) -> u64 {
 ///
 /// # Errors
 /// The name of the endpoint is empty or too long.
-pub fn key(key: &pb::DeadLetterKey) -> Result<Vec<u8>, Refusal> {
+pub fn key(key: &pb::DeadLetterKey) -> Result<Vec<u8>, RequestRefusal> {
     let mut out = endpoint_prefix(&key.endpoint)?;
     out.extend_from_slice(&key.time_ms.to_be_bytes());
     out.extend_from_slice(&key.number.to_be_bytes());
@@ -78,10 +78,10 @@ pub fn key(key: &pb::DeadLetterKey) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Prefix of the keys of an endpoint's rows.
-fn endpoint_prefix(endpoint: &str) -> Result<Vec<u8>, Refusal> {
+fn endpoint_prefix(endpoint: &str) -> Result<Vec<u8>, RequestRefusal> {
     let len =
         u8::try_from(endpoint.len()).ok().filter(|len| (1..=CONSUMER_NAME_BYTES_MAX).contains(&usize::from(*len)));
-    let len = len.ok_or_else(|| Refusal::rejected("endpoint must have 1 to 64 bytes"))?;
+    let len = len.ok_or_else(|| RequestRefusal::rejected("endpoint must have 1 to 64 bytes"))?;
     Ok(meta(bucket(endpoint), TABLE, &[&[len], endpoint.as_bytes()].concat()))
 }
 
@@ -110,14 +110,14 @@ fn malformed() -> StoreError {
 }
 
 /// Checks a dead letter, and returns its endpoint.
-pub fn check(dead_letter: &pb::DeadLetter) -> Result<&str, Refusal> {
-    let dead_key = dead_letter.key.as_ref().ok_or_else(|| Refusal::rejected("letter has no key"))?;
+pub fn check(dead_letter: &pb::DeadLetter) -> Result<&str, RequestRefusal> {
+    let dead_key = dead_letter.key.as_ref().ok_or_else(|| RequestRefusal::rejected("letter has no key"))?;
     key(dead_key)?;
     if dead_letter.content.is_none() {
-        return Err(Refusal::rejected("letter has no content"));
+        return Err(RequestRefusal::rejected("letter has no content"));
     }
     if dead_letter.encoded_len() > SPOOL_ROW_BYTES_MAX {
-        Err(Refusal::too_large("letter is too large"))
+        Err(RequestRefusal::too_large("letter is too large"))
     } else {
         Ok(&dead_key.endpoint)
     }
@@ -162,9 +162,9 @@ pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, dead_key: &pb::DeadLett
 }
 
 /// Dead letters of an endpoint, the oldest first. Ends early when the answer gets too large.
-pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLettersReply, Refusal> {
+pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLettersReply, RequestRefusal> {
     if request.limit > ROWS_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let endpoint = &request.endpoint;
     let prefix = endpoint_prefix(&request.endpoint)?;
@@ -195,10 +195,10 @@ pub fn read(db: &DataDb, request: &pb::DeadLettersRequest) -> Result<pb::DeadLet
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::DeadLettersRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::DeadLettersRequest {
     type Reply = pb::DeadLettersReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         read(db, self)
     }
 }

@@ -11,11 +11,11 @@ use wk_types::{Bucket, ChannelType};
 use super::conversation::ConversationRow;
 use super::keys::{TABLE_CONVERSATIONS, TABLE_MEMBER_CHANGES};
 use super::{member_changes, read};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::EXPIRED_ROWS_MAX;
 
 /// Commands that remove the changes of members from before `before_ms`.
-pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, Refusal> {
+pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, RequestRefusal> {
     scan(db, bucket, TABLE_MEMBER_CHANGES, |key, value| {
         let (time_ms, change) = member_changes::decode(value)?;
         if time_ms >= before_ms {
@@ -27,7 +27,7 @@ pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec
 
 /// Commands that remove the conversations of non-members that last changed before `before_ms`: tombstones, and rows
 /// that earlier releases have left behind. Rows that have only an ended mute are removed too.
-pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, Refusal> {
+pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, RequestRefusal> {
     scan(db, bucket, TABLE_CONVERSATIONS, |key, value| {
         let row = ConversationRow::decode(value)?;
         if row.updated_at_ms >= before_ms || matches!(row.membership, Membership::Member | Membership::Denied) {
@@ -43,15 +43,15 @@ pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<
 }
 
 /// Checks that a command names a row of this bucket that can expire.
-pub(super) fn check(expire: &pb::ExpireRow, bucket: Bucket) -> Result<(), Refusal> {
+pub(super) fn check(expire: &pb::ExpireRow, bucket: Bucket) -> Result<(), RequestRefusal> {
     match meta_decode(&expire.key) {
         Some((row_bucket, TABLE_CONVERSATIONS | TABLE_MEMBER_CHANGES, _)) if row_bucket == bucket => Ok(()),
-        _ => Err(Refusal::rejected("row cannot expire, or does not belong to the routing id")),
+        _ => Err(RequestRefusal::rejected("row cannot expire, or does not belong to the routing id")),
     }
 }
 
 /// Whether only members may have a conversation with the channel, and the user is none.
-fn is_stranger(db: &DataDb, uid: &str, kind: ChannelType, id: &str) -> Result<bool, Refusal> {
+fn is_stranger(db: &DataDb, uid: &str, kind: ChannelType, id: &str) -> Result<bool, RequestRefusal> {
     let recipients = recipients(kind, id);
     if kind.has_optional_members() || recipients.names(uid) || matches!(recipients, Recipients::Fixed(_)) {
         return Ok(false);
@@ -77,8 +77,8 @@ fn scan(
     db: &DataDb,
     bucket: Bucket,
     table: u8,
-    to_command: impl Fn(&[u8], &[u8]) -> Result<Option<pb::Command>, Refusal>,
-) -> Result<Vec<pb::Command>, Refusal> {
+    to_command: impl Fn(&[u8], &[u8]) -> Result<Option<pb::Command>, RequestRefusal>,
+) -> Result<Vec<pb::Command>, RequestRefusal> {
     let prefix = meta(bucket, table, &[]);
     let mut commands = Vec::new();
     db.without_cache_fill().scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, value| {

@@ -8,7 +8,7 @@ use wk_types::Bucket;
 use wk_types::channel::strip_cmd_suffix;
 use wk_types::limits::ID_BYTES_MAX;
 
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::CHANNEL_ID_BYTES_MAX;
 use crate::messages::read::channel_type;
 
@@ -35,10 +35,10 @@ pub fn bucket(routing_id: &str) -> Bucket {
 ///
 /// # Errors
 /// The table is unknown, or the id is empty or too long.
-pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, Refusal> {
+pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, RequestRefusal> {
     let table = match key.table() {
-        pb::Table::Unspecified | pb::Table::Restricted => return Err(Refusal::rejected("unknown table")),
-        table => u8::try_from(i32::from(table)).map_err(|_| Refusal::rejected("unknown table"))?,
+        pb::Table::Unspecified | pb::Table::Restricted => return Err(RequestRefusal::rejected("unknown table")),
+        table => u8::try_from(i32::from(table)).map_err(|_| RequestRefusal::rejected("unknown table"))?,
     };
     let mut primary_key = Vec::with_capacity(6 + key.id.len());
     put_id(&mut primary_key, &key.id)?;
@@ -102,12 +102,12 @@ impl ListKeys {
     ///
     /// # Errors
     /// The list is unknown, or the channel is invalid.
-    pub fn new(key: &pb::ListKey) -> Result<Self, Refusal> {
+    pub fn new(key: &pb::ListKey) -> Result<Self, RequestRefusal> {
         let list = match key.list() {
-            pb::List::Unspecified => return Err(Refusal::rejected("unknown list")),
-            list => u8::try_from(i32::from(list)).map_err(|_| Refusal::rejected("unknown list"))?,
+            pb::List::Unspecified => return Err(RequestRefusal::rejected("unknown list")),
+            list => u8::try_from(i32::from(list)).map_err(|_| RequestRefusal::rejected("unknown list"))?,
         };
-        let channel = key.channel.as_ref().ok_or_else(|| Refusal::rejected("list has no channel"))?;
+        let channel = key.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("list has no channel"))?;
         let mut bytes = Vec::with_capacity(3 + channel.id.len());
         bytes.push(channel_type(channel)?);
         if key.list() == pb::List::SystemUids && channel.id.is_empty() {
@@ -131,7 +131,7 @@ impl ListKeys {
     ///
     /// # Errors
     /// The uid is empty or too long.
-    pub fn member_key(&self, uid: &str) -> Result<Vec<u8>, Refusal> {
+    pub fn member_key(&self, uid: &str) -> Result<Vec<u8>, RequestRefusal> {
         let mut key = self.members_prefix();
         key.extend_from_slice(check_uid(uid)?.as_bytes());
         Ok(key)
@@ -149,7 +149,7 @@ impl ListKeys {
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, Refusal> {
+pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, RequestRefusal> {
     uid_key(TABLE_CONVERSATIONS, uid)
 }
 
@@ -157,7 +157,7 @@ pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, Refusal> {
 ///
 /// # Errors
 /// The uid or the channel is invalid.
-pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refusal> {
+pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, RequestRefusal> {
     let mut key = conversations_prefix(uid)?;
     key.push(channel_type(channel)?);
     key.extend_from_slice(check_id(strip_cmd_suffix(&channel.id))?.as_bytes());
@@ -168,7 +168,7 @@ pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refu
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn unacked_command_syncs(uid: &str) -> Result<Vec<u8>, Refusal> {
+pub fn unacked_command_syncs(uid: &str) -> Result<Vec<u8>, RequestRefusal> {
     uid_key(TABLE_COMMAND_SYNCS, uid)
 }
 
@@ -181,12 +181,12 @@ pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
 ///
 /// # Errors
 /// The channel is invalid.
-pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, Refusal> {
+pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, RequestRefusal> {
     channel_key(TABLE_PENDING_UPDATES, channel, &[index])
 }
 
 /// Key that consists of a base channel and numbers.
-pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) -> Result<Vec<u8>, Refusal> {
+pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) -> Result<Vec<u8>, RequestRefusal> {
     let id = strip_cmd_suffix(&channel.id);
     let mut primary_key = vec![channel_type(channel)?];
     put_id(&mut primary_key, id)?;
@@ -194,7 +194,7 @@ pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) 
     Ok(meta(bucket(id), table, &primary_key))
 }
 
-fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {
+fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, RequestRefusal> {
     check_uid(uid)?;
     let mut primary_key = Vec::with_capacity(2 + uid.len());
     put_id(&mut primary_key, uid)?;
@@ -205,23 +205,23 @@ fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, Refusal> {
 ///
 /// # Errors
 /// The uid is empty or too long.
-pub fn check_uid(uid: &str) -> Result<&str, Refusal> {
+pub fn check_uid(uid: &str) -> Result<&str, RequestRefusal> {
     if uid.is_empty() {
-        return Err(Refusal::rejected("uid is empty"));
+        return Err(RequestRefusal::rejected("uid is empty"));
     }
-    if uid.len() > ID_BYTES_MAX { Err(Refusal::too_large("uid is too long")) } else { Ok(uid) }
+    if uid.len() > ID_BYTES_MAX { Err(RequestRefusal::too_large("uid is too long")) } else { Ok(uid) }
 }
 
-pub(super) fn put_id(out: &mut Vec<u8>, id: &str) -> Result<(), Refusal> {
-    let len = u16::try_from(check_id(id)?.len()).map_err(|_| Refusal::too_large("id is too long"))?;
+pub(super) fn put_id(out: &mut Vec<u8>, id: &str) -> Result<(), RequestRefusal> {
+    let len = u16::try_from(check_id(id)?.len()).map_err(|_| RequestRefusal::too_large("id is too long"))?;
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(id.as_bytes());
     Ok(())
 }
 
-fn check_id(id: &str) -> Result<&str, Refusal> {
+fn check_id(id: &str) -> Result<&str, RequestRefusal> {
     if id.is_empty() {
-        return Err(Refusal::rejected("id is empty"));
+        return Err(RequestRefusal::rejected("id is empty"));
     }
-    if id.len() > CHANNEL_ID_BYTES_MAX { Err(Refusal::too_large("id is too long")) } else { Ok(id) }
+    if id.len() > CHANNEL_ID_BYTES_MAX { Err(RequestRefusal::too_large("id is too long")) } else { Ok(id) }
 }

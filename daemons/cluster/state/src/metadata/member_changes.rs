@@ -8,14 +8,14 @@ use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_types::channel::CMD_SUFFIX;
 
 use super::keys::{TABLE_MEMBER_CHANGES, channel_key};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::MEMBER_CHANGES_BYTES_MAX;
 
 const VERSION: u8 = 1;
 
 /// Key of the change in the log entry `index`. The sequence numbers come first, because a restore begins a new log.
-pub(super) fn key(change: &pb::MemberChange, index: u64) -> Result<Vec<u8>, Refusal> {
-    let channel = change.channel.as_ref().ok_or_else(|| Refusal::rejected("change has no channel"))?;
+pub(super) fn key(change: &pb::MemberChange, index: u64) -> Result<Vec<u8>, RequestRefusal> {
+    let channel = change.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("change has no channel"))?;
     let position = u64::from(change.last_seq) + u64::from(change.last_command_seq);
     channel_key(TABLE_MEMBER_CHANGES, channel, &[position, index])
 }
@@ -33,8 +33,8 @@ pub(super) fn decode(value: &[u8]) -> Result<(i64, pb::MemberChange), StoreError
 }
 
 /// The changes after a message was stored, oldest first.
-pub(super) fn read_after(db: &DataDb, message: &pb::Position) -> Result<Vec<pb::MemberChange>, Refusal> {
-    let channel = message.channel.as_ref().ok_or_else(|| Refusal::rejected("position has no channel"))?;
+pub(super) fn read_after(db: &DataDb, message: &pb::Position) -> Result<Vec<pb::MemberChange>, RequestRefusal> {
+    let channel = message.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("position has no channel"))?;
     let is_command = channel.id.ends_with(CMD_SUFFIX);
     let from = channel_key(TABLE_MEMBER_CHANGES, channel, &[message.seq.into()])?;
     let to = prefix_end(&channel_key(TABLE_MEMBER_CHANGES, channel, &[])?);

@@ -12,28 +12,28 @@ use super::conversation::ConversationRow;
 use super::keys::{self, ListKeys};
 use super::member_changes;
 use super::rows::{MemberRow, decode_pending_updates};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::messages::rows::decode_number;
 
-pub fn row(db: &DataDb, key: &pb::RowKey) -> Result<Option<Bytes>, Refusal> {
+pub fn row(db: &DataDb, key: &pb::RowKey) -> Result<Option<Bytes>, RequestRefusal> {
     Ok(db.get(Cf::Meta, keys::row(key)?)?)
 }
 
-pub fn is_member(db: &DataDb, key: &pb::MemberKey) -> Result<bool, Refusal> {
-    let list = key.list.as_ref().ok_or_else(|| Refusal::rejected("query has no list"))?;
+pub fn is_member(db: &DataDb, key: &pb::MemberKey) -> Result<bool, RequestRefusal> {
+    let list = key.list.as_ref().ok_or_else(|| RequestRefusal::rejected("query has no list"))?;
     Ok(db.get(Cf::Meta, ListKeys::new(list)?.member_key(&key.member)?)?.is_some())
 }
 
 /// Exact number of members in a list.
-pub fn member_count(db: &DataDb, list: &pb::ListKey) -> Result<u64, Refusal> {
+pub fn member_count(db: &DataDb, list: &pb::ListKey) -> Result<u64, RequestRefusal> {
     let row = db.get(Cf::Meta, ListKeys::new(list)?.count_key())?;
     Ok(row.map_or(Ok(0), |value| decode_number(&value))?)
 }
 
 /// Members of a list, sorted by key.
-pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanReply, Refusal> {
-    let list = request.list.as_ref().ok_or_else(|| Refusal::rejected("scan has no list"))?;
+pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanReply, RequestRefusal> {
+    let list = request.list.as_ref().ok_or_else(|| RequestRefusal::rejected("scan has no list"))?;
     let limit = check_limit(request.limit)?;
     let list_keys = ListKeys::new(list)?;
     let prefix = list_keys.members_prefix();
@@ -67,15 +67,18 @@ fn decode_member(uid: &[u8], value: &[u8]) -> Result<pb::Member, StoreError> {
     Ok(pb::Member { uid: uid.to_owned(), created_at_ms: row.created_at_ms, updated_at_ms: row.updated_at_ms })
 }
 
-pub fn conversation(db: &DataDb, key: &pb::ConversationKey) -> Result<Option<pb::Conversation>, Refusal> {
-    let channel = key.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
+pub fn conversation(db: &DataDb, key: &pb::ConversationKey) -> Result<Option<pb::Conversation>, RequestRefusal> {
+    let channel = key.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("query has no channel"))?;
     let Some(value) = db.get(Cf::Meta, keys::conversation(&key.uid, channel)?)? else { return Ok(None) };
     let base_channel = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
     Ok(Some(ConversationRow::decode(&value)?.to_proto(base_channel)))
 }
 
 /// Conversations of a user, sorted by key.
-pub fn conversations(db: &DataDb, request: &pb::ConversationsRequest) -> Result<pb::ConversationsReply, Refusal> {
+pub fn conversations(
+    db: &DataDb,
+    request: &pb::ConversationsRequest,
+) -> Result<pb::ConversationsReply, RequestRefusal> {
     let limit = check_limit(request.limit)?;
     let mut conversations = Vec::new();
     let mut row_count = 0;
@@ -90,10 +93,10 @@ pub fn conversations(db: &DataDb, request: &pb::ConversationsRequest) -> Result<
     Ok(pb::ConversationsReply { conversations, more: row_count > limit })
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::ConversationsRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::ConversationsRequest {
     type Reply = pb::ConversationsReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         conversations(db, self)
     }
 }
@@ -104,8 +107,8 @@ pub(super) fn scan_conversations(
     db: &DataDb,
     uid: &str,
     after: Option<&pb::ChannelRef>,
-    mut visit: impl FnMut(u8, &str, ConversationRow) -> Result<bool, Refusal>,
-) -> Result<(), Refusal> {
+    mut visit: impl FnMut(u8, &str, ConversationRow) -> Result<bool, RequestRefusal>,
+) -> Result<(), RequestRefusal> {
     let prefix = keys::conversations_prefix(uid)?;
     let from = after.map(|channel| keys::conversation(uid, channel).map(key_after)).transpose()?;
     let mut decode_and_visit = |key: &[u8], value: &[u8]| {
@@ -129,19 +132,23 @@ pub(super) fn decode_channel(key_suffix: &[u8]) -> Result<(u8, &str), StoreError
 }
 
 /// Syncs of offline commands that a user has not acknowledged.
-pub fn unacked_command_syncs(db: &DataDb, uid: &str) -> Result<UnackedCommandSyncs, Refusal> {
+pub fn unacked_command_syncs(db: &DataDb, uid: &str) -> Result<UnackedCommandSyncs, RequestRefusal> {
     let row = db.get(Cf::Meta, keys::unacked_command_syncs(uid)?)?;
     Ok(row.map_or(Ok(UnackedCommandSyncs::default()), |value| UnackedCommandSyncs::decode(&value))?)
 }
 
 /// Pending conversation changes of the channels in some buckets.
-pub fn pending_updates(db: &DataDb, request: &pb::PendingUpdatesRequest) -> Result<pb::PendingUpdatesReply, Refusal> {
+pub fn pending_updates(
+    db: &DataDb,
+    request: &pb::PendingUpdatesRequest,
+) -> Result<pb::PendingUpdatesReply, RequestRefusal> {
     let mut reply = pb::PendingUpdatesReply::default();
     let mut bytes = 0;
     let mut outcome = Ok(());
     for bucket in &request.buckets {
         let bucket = u16::try_from(*bucket).ok().and_then(Bucket::from_index);
-        let prefix = keys::pending_updates_prefix(bucket.ok_or_else(|| Refusal::rejected("bucket is out of range"))?);
+        let prefix =
+            keys::pending_updates_prefix(bucket.ok_or_else(|| RequestRefusal::rejected("bucket is out of range"))?);
         db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
             bytes += value.len();
             reply.more = !reply.updates.is_empty() && bytes > RESPONSE_BYTES_MAX;
@@ -168,18 +175,18 @@ pub fn pending_updates(db: &DataDb, request: &pb::PendingUpdatesRequest) -> Resu
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::PendingUpdatesRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::PendingUpdatesRequest {
     type Reply = pb::PendingUpdatesReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         pending_updates(db, self)
     }
 }
 
 /// Checks the maximum number of rows in an answer.
-fn check_limit(limit: u32) -> Result<usize, Refusal> {
+fn check_limit(limit: u32) -> Result<usize, RequestRefusal> {
     if limit == 0 || limit > ROWS_PER_READ_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     Ok(usize::try_from(limit).unwrap_or(usize::MAX))
 }

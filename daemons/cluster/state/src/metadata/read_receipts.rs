@@ -19,7 +19,7 @@ use wk_types::{Bucket, ChannelType};
 use super::conversation::ConversationRow;
 use super::keys;
 use super::read::scan_members;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{
     READ_COUNT_MESSAGES_MAX, READ_POSITIONS_CHANNELS_MAX, READ_POSITIONS_MEMBERS_MAX, READ_POSITIONS_MEMBERS_MIN,
     READ_POSITIONS_TTL_FACTOR, READ_POSITIONS_TTL_RANGE, ROWS_PER_READ_MAX,
@@ -58,17 +58,17 @@ impl ReadPositionCache {
     /// Counts the readers of messages. Messages that are not stored are left out.
     ///
     /// # Errors
-    /// [`Refusal`]: too many messages, an invalid channel, or a read has failed.
+    /// [`RequestRefusal`]: too many messages, an invalid channel, or a read has failed.
     pub fn count_readers(
         &self,
         db: &DataDb,
         request: &pb::ReadersRequest,
         now: Instant,
-    ) -> Result<pb::ReadersReply, Refusal> {
+    ) -> Result<pb::ReadersReply, RequestRefusal> {
         if request.message_seqs.len() > READ_COUNT_MESSAGES_MAX {
-            return Err(Refusal::too_large("too many messages"));
+            return Err(RequestRefusal::too_large("too many messages"));
         }
-        let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+        let channel = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
         let (bucket, Some(channel_row)) = read_channel_row(db, channel)? else {
             return Ok(pb::ReadersReply::default());
         };
@@ -105,7 +105,7 @@ impl ReadPositionCache {
         bucket: Bucket,
         channel_row: &ChannelRow,
         now: Instant,
-    ) -> Result<Arc<[MemberPosition]>, Refusal> {
+    ) -> Result<Arc<[MemberPosition]>, RequestRefusal> {
         if let Some(entry) = self.0.lock().iter().find(|entry| entry.channel == *channel && now < entry.expires_at) {
             return Ok(Arc::clone(&entry.members));
         }
@@ -139,7 +139,7 @@ fn load_members(
     channel: &pb::ChannelRef,
     bucket: Bucket,
     channel_row: &ChannelRow,
-) -> Result<Vec<MemberPosition>, Refusal> {
+) -> Result<Vec<MemberPosition>, RequestRefusal> {
     let mut members = Vec::new();
     let implicit_members: Vec<&str> = match recipients(ChannelType(channel_type(channel)?), &channel.id) {
         Recipients::Fixed(uids) => uids,
@@ -179,9 +179,9 @@ fn add_members_with_chat(
     channel: &pb::ChannelRef,
     page: &[pb::Member],
     members: &mut Vec<MemberPosition>,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let lookups = page.iter().map(|member| Ok((keys::conversation(&member.uid, channel)?, member)));
-    let mut lookups = lookups.collect::<Result<Vec<_>, Refusal>>()?;
+    let mut lookups = lookups.collect::<Result<Vec<_>, RequestRefusal>>()?;
     // Reading the keys in sorted order takes 25% less time.
     lookups.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
     let keys: Vec<&[u8]> = lookups.iter().map(|(key, _)| &key[..]).collect();

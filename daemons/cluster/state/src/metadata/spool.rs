@@ -9,7 +9,7 @@ use wk_types::{Bucket, NodeId};
 use super::keys::{TABLE_COUNTS, bucket};
 use super::overlay::Overlay;
 use super::state_machine::ApplyError;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, SPOOL_NAME_BYTES_MAX, SPOOL_ROW_BYTES_MAX};
 use crate::messages::rows::{decode_number, encode_number};
 
@@ -21,7 +21,7 @@ const ROWS_MAX: u32 = 1_000;
 ///
 /// # Errors
 /// The name of the queue is empty or too long.
-pub fn key(key: &pb::SpoolKey) -> Result<Vec<u8>, Refusal> {
+pub fn key(key: &pb::SpoolKey) -> Result<Vec<u8>, RequestRefusal> {
     let mut out = queue_prefix(&key.queue)?;
     out.extend_from_slice(&key.time_ms.to_be_bytes());
     out.extend_from_slice(&key.number.to_be_bytes());
@@ -29,9 +29,9 @@ pub fn key(key: &pb::SpoolKey) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Prefix of the keys of a queue's rows.
-fn queue_prefix(name: &str) -> Result<Vec<u8>, Refusal> {
+fn queue_prefix(name: &str) -> Result<Vec<u8>, RequestRefusal> {
     let len = u8::try_from(name.len()).ok().filter(|len| (1..=SPOOL_NAME_BYTES_MAX).contains(&usize::from(*len)));
-    let len = len.ok_or_else(|| Refusal::rejected("line must have 1 to 128 bytes"))?;
+    let len = len.ok_or_else(|| RequestRefusal::rejected("line must have 1 to 128 bytes"))?;
     Ok(meta(bucket(name), TABLE, &[&[len], name.as_bytes()].concat()))
 }
 
@@ -40,11 +40,11 @@ fn counter_key(name: &str) -> Vec<u8> {
 }
 
 /// Checks a row, and returns its queue.
-pub fn check(row: &pb::SpoolRow) -> Result<&str, Refusal> {
-    let spool_key = row.key.as_ref().ok_or_else(|| Refusal::rejected("row has no key"))?;
+pub fn check(row: &pb::SpoolRow) -> Result<&str, RequestRefusal> {
+    let spool_key = row.key.as_ref().ok_or_else(|| RequestRefusal::rejected("row has no key"))?;
     key(spool_key)?;
     if row.value.len() > SPOOL_ROW_BYTES_MAX {
-        Err(Refusal::too_large("row is too large"))
+        Err(RequestRefusal::too_large("row is too large"))
     } else {
         Ok(&spool_key.queue)
     }
@@ -106,9 +106,9 @@ pub fn remove_recent_queues(db: &DataDb, batch: &mut Batch, since_ms: u64) -> Re
 }
 
 /// Oldest rows of a queue, or those after a row. Ends early when the answer gets too large.
-pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolReply, Refusal> {
+pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolReply, RequestRefusal> {
     if request.limit == 0 || request.limit > ROWS_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let limit = request.limit as usize;
     let mut reply = pb::SpoolReply::default();
@@ -134,7 +134,7 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
 
 /// Names and sizes of the requested queues that have rows. All possible node ids are tried, because a queue may belong
 /// to a node that was removed, or to the cluster from which a backup was made.
-fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
+fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, RequestRefusal> {
     queue_prefix(&request.queue)?;
     let mut names: Vec<String> = match request.queue.rsplit_once('/') {
         Some((base_name, _)) if request.all_nodes => NodeId::all().map(|node| format!("{base_name}/{node}")).collect(),
@@ -154,7 +154,7 @@ fn read_queue(
     after: Option<&pb::SpoolKey>,
     limit: usize,
     rows: &mut Vec<pb::SpoolRow>,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     let prefix = queue_prefix(name)?;
     let from = match after {
         Some(after) => [prefix.as_slice(), &after.time_ms.to_be_bytes(), &after.number.to_be_bytes(), &[0]].concat(),

@@ -16,7 +16,7 @@ use super::overlay::Overlay;
 use super::rows::{MemberRow, append_pending_update};
 use super::{dead_letters, member_changes, spool, stream_events};
 use crate::apply_metrics::ApplyMetrics;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::group::GroupPlacement;
 use crate::messages::command::CommandError;
 use crate::messages::rows::{decode_number, encode_number};
@@ -34,13 +34,13 @@ pub struct MetadataStateMachine {
 /// Reason why a command has no effect.
 pub(super) enum ApplyError {
     /// The command is invalid or refused.
-    Refused(Refusal),
+    Refused(RequestRefusal),
     /// The database has failed.
     Store(StoreError),
 }
 
-impl From<Refusal> for ApplyError {
-    fn from(refusal: Refusal) -> Self {
+impl From<RequestRefusal> for ApplyError {
+    fn from(refusal: RequestRefusal) -> Self {
         Self::Refused(refusal)
     }
 }
@@ -65,7 +65,7 @@ impl MetadataStateMachine {
                 Ok(command) => self.apply_command(entry.index, command),
                 Err(CommandError::Malformed) => {
                     Damaged::Row.report("entry of the raft log", "malformed command");
-                    Err(Refusal::rejected("command is broken").into())
+                    Err(RequestRefusal::rejected("command is broken").into())
                 }
                 Err(CommandError::UnsupportedVersion(_)) => {
                     return Err(MachineError {
@@ -109,9 +109,9 @@ impl MetadataStateMachine {
         Ok(())
     }
 
-    fn check_shard(&self, bucket: u16) -> Result<(), Refusal> {
+    fn check_shard(&self, bucket: u16) -> Result<(), RequestRefusal> {
         let is_local = bucket % self.placement.shard_count == self.placement.shard;
-        if is_local { Ok(()) } else { Err(Refusal::rejected("routing id belongs to another shard")) }
+        if is_local { Ok(()) } else { Err(RequestRefusal::rejected("routing id belongs to another shard")) }
     }
 
     fn apply_change(&mut self, change: pb::command::Change, index: u64, now_ms: i64) -> Result<(), ApplyError> {

@@ -18,7 +18,7 @@ use wk_types::limits::ID_BYTES_MAX;
 
 use super::keys;
 use super::overlay::Overlay;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_KEYS_MAX};
 
 const TABLE: u8 = 0x21;
@@ -41,11 +41,11 @@ impl StreamKeys {
     ///
     /// # Errors
     /// The channel or the `client_msg_no` is invalid.
-    pub fn new(stream_ref: Option<&pb::StreamRef>) -> Result<Self, Refusal> {
-        let stream_ref = stream_ref.ok_or_else(|| Refusal::rejected("events of no stream"))?;
-        let channel = stream_ref.channel.as_ref().ok_or_else(|| Refusal::rejected("stream has no channel"))?;
+    pub fn new(stream_ref: Option<&pb::StreamRef>) -> Result<Self, RequestRefusal> {
+        let stream_ref = stream_ref.ok_or_else(|| RequestRefusal::rejected("events of no stream"))?;
+        let channel = stream_ref.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("stream has no channel"))?;
         let mut encoded_name =
-            vec![u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))?];
+            vec![u8::try_from(channel.r#type).map_err(|_| RequestRefusal::rejected("channel type is out of range"))?];
         keys::put_id(&mut encoded_name, &channel.id)?;
         put_text(&mut encoded_name, &stream_ref.client_msg_no)?;
         Ok(Self { bucket: keys::bucket(&channel.id), encoded_name })
@@ -81,7 +81,7 @@ impl StreamKeys {
     ///
     /// # Errors
     /// The name of the event key is empty or too long.
-    pub fn piece_key(&self, name: &str, number: u32) -> Result<Vec<u8>, Refusal> {
+    pub fn piece_key(&self, name: &str, number: u32) -> Result<Vec<u8>, RequestRefusal> {
         let mut key = self.kind_prefix(KIND_PIECE);
         put_text(&mut key, name)?;
         key.extend_from_slice(&number.to_be_bytes());
@@ -89,13 +89,13 @@ impl StreamKeys {
     }
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
+fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), RequestRefusal> {
     if text.is_empty() {
-        return Err(Refusal::rejected("name of a stream or of its key is empty"));
+        return Err(RequestRefusal::rejected("name of a stream or of its key is empty"));
     }
     let len = match u16::try_from(text.len()) {
         Ok(len) if text.len() <= ID_BYTES_MAX => len,
-        _ => return Err(Refusal::too_large("name of a stream or of its key is too long")),
+        _ => return Err(RequestRefusal::too_large("name of a stream or of its key is too long")),
     };
     out.extend_from_slice(&len.to_be_bytes());
     out.extend_from_slice(text.as_bytes());
@@ -106,17 +106,17 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check_save(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
+pub fn check_save(change: &pb::EventsChange) -> Result<Bucket, RequestRefusal> {
     let stream_keys = StreamKeys::new(change.stream.as_ref())?;
-    let events = change.events.as_ref().ok_or_else(|| Refusal::rejected("save of no events"))?;
+    let events = change.events.as_ref().ok_or_else(|| RequestRefusal::rejected("save of no events"))?;
     if events.revision == 0 || events.writer == 0 {
-        return Err(Refusal::rejected("save without revision or writer"));
+        return Err(RequestRefusal::rejected("save without revision or writer"));
     }
     if events.keys.len() > STREAM_SAVE_KEYS_MAX || change.pieces.len() > STREAM_SAVE_KEYS_MAX {
-        return Err(Refusal::too_large("too many event keys"));
+        return Err(RequestRefusal::too_large("too many event keys"));
     }
     if change.encoded_len() > STREAM_SAVE_BYTES_MAX {
-        return Err(Refusal::too_large("events are too large"));
+        return Err(RequestRefusal::too_large("events are too large"));
     }
     for name in events.keys.iter().map(|key| &key.key).chain(change.pieces.iter().map(|piece| &piece.key)) {
         stream_keys.piece_key(name, 0)?;
@@ -132,11 +132,11 @@ pub(super) fn check_revision(
     overlay: &Overlay,
     db: &DataDb,
     change: &pb::EventsChange,
-) -> Result<Result<bool, Refusal>, StoreError> {
+) -> Result<Result<bool, RequestRefusal>, StoreError> {
     let Ok(stream_keys) = StreamKeys::new(change.stream.as_ref()) else {
-        return Ok(Err(Refusal::rejected("save of no events")));
+        return Ok(Err(RequestRefusal::rejected("save of no events")));
     };
-    let Some(new) = &change.events else { return Ok(Err(Refusal::rejected("save of no events"))) };
+    let Some(new) = &change.events else { return Ok(Err(RequestRefusal::rejected("save of no events"))) };
     let old = overlay
         .get(db, &stream_keys.head_key())?
         .map(|value| decode::<pb::Events>(&value))
@@ -147,12 +147,12 @@ pub(super) fn check_revision(
     } else if old.revision == new.revision && old.writer == new.writer {
         Ok(false)
     } else {
-        Err(Refusal::fenced("another owner has saved the events"))
+        Err(RequestRefusal::fenced("another owner has saved the events"))
     })
 }
 
 /// Applies a save that [`check_revision`] has accepted.
-pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<(), Refusal> {
+pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<(), RequestRefusal> {
     let stream_keys = StreamKeys::new(change.stream.as_ref())?;
     let mut head = change.events.unwrap_or_default();
     for mut row in std::mem::take(&mut head.keys) {
@@ -171,9 +171,9 @@ pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<()
 }
 
 /// Stored state of several streams, in the order of the request. Ends early when the answer gets too large.
-pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsReply, Refusal> {
+pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsReply, RequestRefusal> {
     if request.streams.is_empty() || request.streams.len() > usize::try_from(ROWS_PER_READ_MAX).unwrap_or(usize::MAX) {
-        return Err(Refusal::rejected("number of streams is out of range"));
+        return Err(RequestRefusal::rejected("number of streams is out of range"));
     }
     let mut reply = pb::EventsReply::default();
     let mut bytes = 0;

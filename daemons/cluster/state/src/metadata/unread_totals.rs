@@ -13,7 +13,7 @@ use wk_types::{Bucket, ChannelType, SYSTEM_UID};
 
 use super::conversation_sync::read_logs;
 use super::{history_start, keys, read};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::ROWS_PER_READ_MAX;
 use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{READ_BATCH_ROWS, UnreadQuery, count_unread};
@@ -46,15 +46,15 @@ impl Chat {
 /// Handles an `UnreadTotalsRequest` for the channels that `db` covers.
 ///
 /// # Errors
-/// [`Refusal`]: the request is invalid, or a read has failed.
+/// [`RequestRefusal`]: the request is invalid, or a read has failed.
 pub fn count(
     db: &DataDb,
     cache: &ActivityCache,
     request: &pb::UnreadTotalsRequest,
     now_ms: i64,
-) -> Result<pb::UnreadTotalsReply, Refusal> {
+) -> Result<pb::UnreadTotalsReply, RequestRefusal> {
     if request.uids.len() > UNREAD_TOTALS_MAX {
-        return Err(Refusal::too_large("too many users"));
+        return Err(RequestRefusal::too_large("too many users"));
     }
     let mut totals = vec![pb::UnreadTotal::default(); request.uids.len()];
     let mut uncached = Vec::new();
@@ -85,11 +85,11 @@ pub fn count(
 pub fn merge(
     request: &pb::UnreadTotalsRequest,
     replies: impl Iterator<Item = pb::UnreadTotalsReply>,
-) -> Result<pb::UnreadTotalsReply, Refusal> {
+) -> Result<pb::UnreadTotalsReply, RequestRefusal> {
     let mut totals = vec![pb::UnreadTotal::default(); request.uids.len()];
     for reply in replies {
         if reply.totals.len() != totals.len() {
-            return Err(Refusal::mismatched_reply());
+            return Err(RequestRefusal::mismatched_reply());
         }
         for (total, part) in totals.iter_mut().zip(reply.totals) {
             total.unread = total.unread.saturating_add(part.unread);
@@ -106,7 +106,7 @@ fn list_chats(
     request: &pb::UnreadTotalsRequest,
     user_index: usize,
     now_ms: i64,
-) -> Result<(Vec<Chat>, bool), Refusal> {
+) -> Result<(Vec<Chat>, bool), RequestRefusal> {
     let uid = &request.uids[user_index];
     let is_reused_uid = history_start::is_reused(db, uid)?;
     let uid_hash = hash_uid(uid);
@@ -145,7 +145,7 @@ fn count_uncached(
     cache: &ActivityCache,
     chats: &mut [Chat],
     totals: &mut [pb::UnreadTotal],
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     chats.sort_unstable_by_key(|chat| chat.bucket.index());
     for batch in chats.chunks(READ_BATCH_ROWS) {
         let channel_keys: Vec<&[u8]> = batch.iter().map(|chat| &chat.channel_key[..]).collect();

@@ -21,7 +21,7 @@ use wk_types::hash::list_sort_key;
 use wk_types::{BUCKETS, Bucket};
 
 use super::list::{ROW_KIND_LOG, row_kind_prefix};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{AGE_CACHE_BYTES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, SEARCH_TIMEOUT};
 use crate::messages::rows::ChannelRow;
 use crate::metadata::keys;
@@ -58,7 +58,7 @@ pub(super) struct BucketEntries {
 }
 
 impl BucketEntries {
-    fn load(db: &DataDb, list_kind: ListKind, bucket: Bucket) -> Result<Self, Refusal> {
+    fn load(db: &DataDb, list_kind: ListKind, bucket: Bucket) -> Result<Self, RequestRefusal> {
         let mut cached = Self { list_version: Some(db.list_version(list_kind, bucket)), ..Self::default() };
         let mut result = Ok(());
         let (cf, prefix) = match keys::table_of_list(list_kind) {
@@ -233,15 +233,15 @@ impl AgeCache {
     /// Returns a page of a list.
     ///
     /// # Errors
-    /// [`Refusal`], also when there are too many entries, or when the table has no times.
-    pub fn list_newest(&self, db: &DataDb, request: &pb::NewestRequest) -> Result<pb::NewestReply, Refusal> {
+    /// [`RequestRefusal`], also when there are too many entries, or when the table has no times.
+    pub fn list_newest(&self, db: &DataDb, request: &pb::NewestRequest) -> Result<pb::NewestReply, RequestRefusal> {
         let list_kind = match request.table() {
             pb::Table::Unspecified => ListKind::ChannelLogs,
             pb::Table::User => ListKind::Users,
             pb::Table::Device => ListKind::Devices,
             pb::Table::ChannelInfo => ListKind::ChannelSettings,
             pb::Table::Restricted => ListKind::Restricted,
-            _ => return Err(Refusal::rejected("rows of this table have no age")),
+            _ => return Err(RequestRefusal::rejected("rows of this table have no age")),
         };
         let table = keys::table_of_list(list_kind);
         let KeyPage { keys: page_keys, mut sort_keys, total, has_more } = self.select_page(db, list_kind, request)?;
@@ -258,7 +258,7 @@ impl AgeCache {
             None => vec![Some(Bytes::new()); row_keys.len()],
         };
         if stored.iter().flatten().map(Bytes::len).sum::<usize>() > RESPONSE_BYTES_MAX {
-            return Err(Refusal::too_large("the rows of the page are too large"));
+            return Err(RequestRefusal::too_large("the rows of the page are too large"));
         }
         let mut rows = Vec::new();
         for (key, value) in row_keys.into_iter().zip(stored) {
@@ -277,28 +277,33 @@ impl AgeCache {
     /// Passes the cached channels with messages, and those with settings, to `read_lists`.
     ///
     /// # Errors
-    /// [`Refusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case,
+    /// [`RequestRefusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case,
     /// the next request continues the update.
     pub(super) fn with_channel_lists<T>(
         &self,
         db: &DataDb,
         timeout: Duration,
         read_lists: impl FnOnce((&[BucketEntries], &[BucketEntries])) -> T,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, RequestRefusal> {
         let mut lists = self.lists.lock();
         let deadline = Instant::now() + timeout;
         refresh(&mut lists, db, ListKind::ChannelLogs, deadline)?;
         refresh(&mut lists, db, ListKind::ChannelSettings, deadline)?;
         match (lists.get(&ListKind::ChannelLogs), lists.get(&ListKind::ChannelSettings)) {
             (Some(with_messages), Some(with_settings)) => Ok(read_lists((with_messages, with_settings))),
-            _ => Err(Refusal::too_large("there are too many channels to keep their list in memory")),
+            _ => Err(RequestRefusal::too_large("there are too many channels to keep their list in memory")),
         }
     }
 
-    fn select_page(&self, db: &DataDb, list_kind: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
+    fn select_page(
+        &self,
+        db: &DataDb,
+        list_kind: ListKind,
+        request: &pb::NewestRequest,
+    ) -> Result<KeyPage, RequestRefusal> {
         let limit = match usize::try_from(request.limit) {
             Ok(limit) if (1..=ROWS_PER_READ_MAX).contains(&request.limit) => limit,
-            _ => return Err(Refusal::rejected("limit is out of range")),
+            _ => return Err(RequestRefusal::rejected("limit is out of range")),
         };
         let page = request.page.unwrap_or_default();
         let mut lists = self.lists.lock();
@@ -356,7 +361,7 @@ fn refresh(
     db: &DataDb,
     list_kind: ListKind,
     deadline: Instant,
-) -> Result<usize, Refusal> {
+) -> Result<usize, RequestRefusal> {
     let buckets = cached_lists.entry(list_kind).or_default();
     let mut reloaded = 0;
     buckets.resize_with(usize::from(BUCKETS), BucketEntries::default);
@@ -366,7 +371,7 @@ fn refresh(
             continue;
         }
         if Instant::now() > deadline {
-            return Err(Refusal::too_large("the list took too long: repeat the request to continue"));
+            return Err(RequestRefusal::too_large("the list took too long: repeat the request to continue"));
         }
         bytes -= cached.memory_bytes();
         *cached = BucketEntries::load(db, list_kind, bucket)?;
@@ -374,7 +379,7 @@ fn refresh(
         reloaded += 1;
         if bytes > AGE_CACHE_BYTES_MAX.get() {
             cached_lists.clear();
-            return Err(Refusal::too_large("there are too many entries to sort them by time"));
+            return Err(RequestRefusal::too_large("there are too many entries to sort them by time"));
         }
     }
     // The memory limit also applies to all lists together. If it is exceeded, the other lists are dropped.

@@ -18,7 +18,7 @@ use super::age_cache::{AgeCache, BucketEntries};
 use super::list::{ROW_KIND_LOG, ROW_KIND_SETTINGS, check_bucket_and_limit, malformed_channel_key, row_kind_prefix};
 use super::merge::Page;
 use super::sorted_scan::{BucketRange, KeyLayout, SUB_ID_BYTES};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{ACTIVITY_SORT_CHANNELS_MAX, LIST_PAGE_TIMEOUT};
 use crate::messages::rows::ChannelRow;
 use crate::metadata::keys;
@@ -30,12 +30,12 @@ type SortKey = (Reverse<i64>, String, u32);
 /// of the page.
 ///
 /// # Errors
-/// [`Refusal`], also when more than [`ACTIVITY_SORT_CHANNELS_MAX`] channels have this prefix.
+/// [`RequestRefusal`], also when more than [`ACTIVITY_SORT_CHANNELS_MAX`] channels have this prefix.
 pub fn list_by_activity(
     db: &DataDb,
     age_cache: &AgeCache,
     request: &pb::ChannelsRequest,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
     let buckets = BucketRange::new(bucket, request.last_bucket)?;
     if request.prefix.is_empty() {
@@ -73,7 +73,7 @@ impl PageBuilder {
         id: &str,
         channel_type: u32,
         is_unique: impl Fn() -> Result<bool, StoreError>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestRefusal> {
         let sort_key = (Reverse(time_ms), id, channel_type);
         if self.after.as_ref().is_some_and(|after| sort_key <= borrowed(after)) {
             return Ok(());
@@ -131,8 +131,8 @@ fn scan_channel_rows(
     db: &DataDb,
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
-    mut on_channel: impl FnMut(i64, &str, u32) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    mut on_channel: impl FnMut(i64, &str, u32) -> Result<(), RequestRefusal>,
+) -> Result<(), RequestRefusal> {
     let layout = KeyLayout {
         cf: Cf::Chan,
         bucket_prefix: &|bucket| row_kind_prefix(bucket, ROW_KIND_LOG).1,
@@ -163,13 +163,13 @@ fn list_with_prefix(
     buckets: &BucketRange,
     limit: usize,
     scan_limit: usize,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let mut page = PageBuilder::new(request, limit);
     let mut scanned = 0;
     let mut count_scanned = || {
         scanned += 1;
         if scanned > scan_limit {
-            Err(Refusal::too_large("there are too many channels to sort them by time: ask for them by id"))
+            Err(RequestRefusal::too_large("there are too many channels to sort them by time: ask for them by id"))
         } else {
             Ok(())
         }
@@ -207,7 +207,7 @@ fn list_all(
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
     limit: usize,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let mut page = PageBuilder::new(request, limit);
     let mut demo_count = 0;
     let matches_type = |channel_type: u8| [0, u32::from(channel_type)].contains(&request.r#type);

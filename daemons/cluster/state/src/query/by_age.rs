@@ -10,21 +10,21 @@ use wk_types::hash::list_sort_key;
 
 use super::list::{ROW_KIND_LOG, row_kind_prefix};
 use super::sorted_scan::{BucketRange, KeyLayout};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
 use crate::messages::rows::ChannelRow;
 
 /// One page, and the total number of channels.
 ///
 /// # Errors
-/// [`Refusal`], also when there are too many channels to read in [`LIST_PAGE_TIMEOUT`].
+/// [`RequestRefusal`], also when there are too many channels to read in [`LIST_PAGE_TIMEOUT`].
 pub(super) fn list_channels(
     db: &DataDb,
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
     page: pb::AgePage,
     limit: usize,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let mut selected = BTreeMap::new();
     let mut total = 0;
     let mut has_more = false;

@@ -15,7 +15,7 @@ use super::list::{
 };
 use super::merge::Page;
 use super::sorted_scan::{BucketRange, IdKey, KeyLayout, PageCollector, SUB_ID_BYTES};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
 use crate::metadata::keys;
 
@@ -31,7 +31,7 @@ pub(super) fn list_channels(
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
     limit: usize,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     list_with_timeout(db, request, buckets, limit, LIST_PAGE_TIMEOUT)
 }
 
@@ -41,7 +41,7 @@ fn list_with_timeout(
     all_buckets: &BucketRange,
     limit: usize,
     timeout: Duration,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let (BucketRange(mut bucket_range), after) = decode_cursor(&request.after, all_buckets)?;
     let mut page = PageCollector::new(limit, after.clone(), &request.prefix);
     let started = Instant::now();
@@ -65,7 +65,7 @@ fn build_reply(
     BucketRange(searched): &BucketRange,
     BucketRange(all_buckets): &BucketRange,
     with_keys: bool,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let partial = searched != all_buckets;
     let next = match &page.end {
         Some(sort_key) if partial => encode_range_cursor(*searched.start(), *searched.end(), &encode_cursor(sort_key)?),
@@ -88,7 +88,7 @@ fn build_reply(
 pub(super) fn merge(
     request: &pb::ChannelsRequest,
     replies: Vec<pb::ChannelsReply>,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let all_buckets = BucketRange::new(parse_bucket(request.bucket)?, request.last_bucket)?;
     let (BucketRange(requested), _) = decode_cursor(&request.after, &all_buckets)?;
     let mut pages = Vec::new();
@@ -119,7 +119,7 @@ fn scan_buckets(
     request: &pb::ChannelsRequest,
     buckets: &BucketRange,
     page: &mut PageCollector<String>,
-) -> Result<(), Refusal> {
+) -> Result<(), RequestRefusal> {
     for row_kind in 0..ROW_KINDS {
         // A channel that has only a command log is sorted by the key of that log.
         let (header_bytes, suffix_bytes) = [(1, 0), (3, 0), (2, SUB_ID_BYTES)][usize::from(row_kind)];
@@ -152,12 +152,12 @@ fn scan_buckets(
 }
 
 /// Decodes a page cursor: the buckets to search, and the name after which the page begins.
-fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRange, Option<IdKey>), Refusal> {
+fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRange, Option<IdKey>), RequestRefusal> {
     let Some(range_bytes) = cursor.strip_prefix(&[RANGE_CURSOR_TAG]) else {
         return Ok((BucketRange(all_buckets.0.clone()), decode_key(cursor)));
     };
     let (&[a, b, c, d], after) =
-        range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("the cursor is malformed"))?;
+        range_bytes.split_first_chunk().ok_or_else(|| RequestRefusal::rejected("the cursor is malformed"))?;
     let first = parse_bucket(u16::from_be_bytes([a, b]).into())?;
     let last = parse_bucket(u16::from_be_bytes([c, d]).into())?;
     Ok((BucketRange(first.index()..=last.index()), decode_key(after)))

@@ -6,17 +6,17 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::keys::{IdxKey, idx_decode, idx_edited};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError};
 
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::messages::message_log::MessageLog;
 use crate::messages::read::read_channel;
 use crate::messages::rows::decode_seq;
 
 /// Messages that were edited after a time, in the order of their last edits.
-pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::EditedReply, Refusal> {
-    let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::EditedReply, RequestRefusal> {
+    let channel_ref = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
     if request.limit > ROWS_PER_READ_MAX || request.after_ms < 0 {
-        return Err(Refusal::rejected("limit or time is out of range"));
+        return Err(RequestRefusal::rejected("limit or time is out of range"));
     }
     let mut reply = pb::EditedReply { last_ms: request.after_ms, ..pb::EditedReply::default() };
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(reply) };

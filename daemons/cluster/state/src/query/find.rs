@@ -6,7 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, Direction};
 
 use super::msg_no_lookup::find_by_client_msg_nos;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{
     EXACT_SIZE_ROWS_MAX, LOOKUP_ROWS_MAX, QUICK_LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX,
 };
@@ -15,18 +15,18 @@ use crate::messages::read::read_channel;
 use crate::messages::rows::len_u32;
 
 /// Finds single messages.
-pub fn find_messages(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, Refusal> {
+pub fn find_messages(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, RequestRefusal> {
     Ok(find_with_limit(db, request, LOOKUP_ROWS_MAX)?.unwrap_or_default())
 }
 
 /// Like [`find_messages()`], but compares fewer than [`QUICK_LOOKUP_ROWS_MAX`] messages. Returns `None` if that is not
 /// enough. Then [`find_messages()`] must be used.
-pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, Refusal> {
+pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, RequestRefusal> {
     find_with_limit(db, request, QUICK_LOOKUP_ROWS_MAX)
 }
 
 /// Size of a channel's messages. Unit: bytes.
-pub fn channel_size_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, Refusal> {
+pub fn channel_size_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, RequestRefusal> {
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(0) };
     let log = MessageLog { db, bucket, row };
     let end = row.last_seq + 1;
@@ -45,12 +45,12 @@ fn find_with_limit(
     db: &DataDb,
     request: &pb::FindRequest,
     scan_limit: usize,
-) -> Result<Option<pb::FindReply>, Refusal> {
-    let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
+) -> Result<Option<pb::FindReply>, RequestRefusal> {
+    let channel_ref = request.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("request has no channel"))?;
     let pb::FindRequest { seqs, message_ids, client_msg_nos, ranges, .. } = request;
     let key_count = len_u32(seqs.len() + message_ids.len() + client_msg_nos.len() + ranges.len());
     if key_count == 0 || key_count > ROWS_PER_READ_MAX {
-        return Err(Refusal::rejected("request names no message or too many"));
+        return Err(RequestRefusal::rejected("request names no message or too many"));
     }
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else {
         return Ok(Some(pb::FindReply { done: key_count, ..pb::FindReply::default() }));
@@ -95,7 +95,7 @@ struct ReplyBuilder {
 impl ReplyBuilder {
     /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns
     /// true if the response is full.
-    fn add(&mut self, log: &MessageLog<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, Refusal> {
+    fn add(&mut self, log: &MessageLog<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, RequestRefusal> {
         for seq in seqs {
             if let Some((seq, row)) = seq.map(|seq| log.get(seq)).transpose()?.flatten() {
                 StoredMessage::encode_from_row(&mut self.records, seq, &row);

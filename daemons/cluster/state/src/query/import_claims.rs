@@ -8,7 +8,7 @@ use wk_store::{Cf, DataDb, Direction};
 use wk_types::Bucket;
 
 use super::message_filter::decode_channel;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
 
 /// Lists the claimed channels of `bucket` and all later buckets. Ends early after [`LIST_PAGE_TIMEOUT`].
@@ -17,7 +17,7 @@ pub(super) fn list_claimed_by_import(
     request: &pb::ChannelsRequest,
     bucket: Bucket,
     limit: usize,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     let bucket_prefix = bucket.index().to_be_bytes();
     let from = if request.after.is_empty() { bucket_prefix.to_vec() } else { [&request.after[..], &[0]].concat() };
     let mut reply = pb::ChannelsReply::default();

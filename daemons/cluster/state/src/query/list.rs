@@ -8,7 +8,7 @@ use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
 
 use super::sorted_scan::{self, BucketRange};
 use super::{by_age, by_id, import_claims};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 use crate::metadata::keys::{self, ListKeys};
 
@@ -23,7 +23,7 @@ pub(super) const ROW_KIND_SETTINGS: u8 = 2;
 pub(super) type TypeAndId = (u8, String);
 
 /// Channels of a bucket, without duplicates. [`super::list_by_activity`] lists them by their newest message.
-pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::ChannelsReply, Refusal> {
+pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::ChannelsReply, RequestRefusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
     if request.claimed {
         return import_claims::list_claimed_by_import(db, request, bucket, limit);
@@ -84,7 +84,7 @@ pub(super) fn decode_unique_channel(
     bucket: Bucket,
     row_kind: u8,
     key: &[u8],
-) -> Result<Option<TypeAndId>, Refusal> {
+) -> Result<Option<TypeAndId>, RequestRefusal> {
     let found = match row_kind {
         ROW_KIND_LOG => key.split_first().map(|(channel_type, id)| (*channel_type, id)),
         ROW_KIND_SUBSCRIBER_COUNT => {
@@ -116,17 +116,17 @@ pub(super) fn malformed_channel_key() -> StoreError {
     StoreError::Malformed { what: "key of a channel" }
 }
 
-fn has_subscribers(db: &DataDb, channel_type: u8, id: &str) -> Result<bool, Refusal> {
+fn has_subscribers(db: &DataDb, channel_type: u8, id: &str) -> Result<bool, RequestRefusal> {
     let channel = Some(pb::ChannelRef { id: id.to_owned(), r#type: u32::from(channel_type) });
     let list = ListKeys::new(&pb::ListKey { list: pb::List::Subscribers.into(), channel })?;
     Ok(db.get(Cf::Meta, list.count_key())?.is_some())
 }
 
 /// Rows of a table in one bucket.
-pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply, Refusal> {
+pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply, RequestRefusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
     if matches!(request.table(), pb::Table::Unspecified | pb::Table::Restricted) {
-        return Err(Refusal::rejected("unknown table"));
+        return Err(RequestRefusal::rejected("unknown table"));
     }
     if request.last_bucket.is_some() || !request.prefix.is_empty() {
         return sorted_scan::list_rows(db, request, &BucketRange::new(bucket, request.last_bucket)?, limit);
@@ -158,22 +158,25 @@ pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::RowsRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::RowsRequest {
     type Reply = pb::RowsReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         list_rows(db, self)
     }
 }
 
-pub(super) fn parse_bucket(index: u32) -> Result<Bucket, Refusal> {
-    u16::try_from(index).ok().and_then(Bucket::from_index).ok_or_else(|| Refusal::rejected("bucket is out of range"))
+pub(super) fn parse_bucket(index: u32) -> Result<Bucket, RequestRefusal> {
+    u16::try_from(index)
+        .ok()
+        .and_then(Bucket::from_index)
+        .ok_or_else(|| RequestRefusal::rejected("bucket is out of range"))
 }
 
-pub(super) fn check_bucket_and_limit(bucket: u32, limit: u32) -> Result<(Bucket, usize), Refusal> {
+pub(super) fn check_bucket_and_limit(bucket: u32, limit: u32) -> Result<(Bucket, usize), RequestRefusal> {
     let bucket = parse_bucket(bucket)?;
     if limit == 0 || limit > ROWS_PER_READ_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     Ok((bucket, usize::try_from(limit).unwrap_or(usize::MAX)))
 }

@@ -7,7 +7,7 @@ use wk_proto::cluster::v1 as pb;
 
 use super::message_filter::SearchMode;
 use super::{by_activity, by_id};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::messages::read::row_key;
 use crate::messages::rows::seq_u32;
@@ -74,7 +74,7 @@ pub fn merge_newest(request: &pb::NewestRequest, replies: Vec<pb::NewestReply>) 
 pub fn merge_channels(
     request: &pb::ChannelsRequest,
     replies: Vec<pb::ChannelsReply>,
-) -> Result<pb::ChannelsReply, Refusal> {
+) -> Result<pb::ChannelsReply, RequestRefusal> {
     if request.newest && request.last_bucket.is_some() {
         return Ok(by_activity::merge(request, replies));
     }
@@ -88,7 +88,7 @@ pub fn merge_channels(
     let mut pages = Vec::new();
     for reply in replies {
         let keys = reply.sort_keys.into_iter().map(|key| key.try_into().map(i64::from_be_bytes));
-        let keys: Vec<i64> = keys.collect::<Result<_, _>>().map_err(|_| Refusal::mismatched_reply())?;
+        let keys: Vec<i64> = keys.collect::<Result<_, _>>().map_err(|_| RequestRefusal::mismatched_reply())?;
         pages.push((keys.into_iter().zip(reply.channels).collect(), !reply.next.is_empty()));
     }
     let (entries, has_more) = merge_by_age(pages, age_page.newer, request.limit);
@@ -97,10 +97,10 @@ pub fn merge_channels(
     Ok(pb::ChannelsReply { channels, next, sorted: true, total, sort_keys, ..pb::ChannelsReply::default() })
 }
 
-fn claimed_page(reply: pb::ChannelsReply) -> Result<Page<Vec<u8>, pb::ChannelRef>, Refusal> {
+fn claimed_page(reply: pb::ChannelsReply) -> Result<Page<Vec<u8>, pb::ChannelRef>, RequestRefusal> {
     let entries = reply.channels.into_iter().map(|channel| Ok((row_key(&channel)?.1, channel)));
     Ok(Page {
-        entries: entries.collect::<Result<_, Refusal>>()?,
+        entries: entries.collect::<Result<_, RequestRefusal>>()?,
         end: Some(reply.next).filter(|next| !next.is_empty()),
     })
 }
@@ -110,7 +110,7 @@ fn claimed_page(reply: pb::ChannelsReply) -> Result<Page<Vec<u8>, pb::ChannelRef
 pub fn merge_search(
     request: &pb::SearchRequest,
     mut replies: Vec<pb::SearchReply>,
-) -> Result<pb::SearchReply, Refusal> {
+) -> Result<pb::SearchReply, RequestRefusal> {
     let mode = SearchMode::of(request);
     if mode == SearchMode::Locate {
         return Ok(replies.into_iter().find(|reply| !reply.sort_keys.is_empty()).unwrap_or_default());
@@ -135,11 +135,11 @@ pub fn merge_search(
         bytes > RESPONSE_BYTES_MAX
     });
     if mode == SearchMode::ClientMsgNo && last_that_fits.is_some_and(|index| index > 0) {
-        return Err(Refusal::too_large("the results do not fit in one answer: name a channel"));
+        return Err(RequestRefusal::too_large("the results do not fit in one answer: name a channel"));
     }
     page.truncate(last_that_fits.map_or(usize::MAX, |index| index + 1));
     if let Some((_, (key, hit))) = page.entries.last() {
-        let stored = StoredMessage::read_all(&hit.record).map_err(|_| Refusal::mismatched_reply())?;
+        let stored = StoredMessage::read_all(&hit.record).map_err(|_| RequestRefusal::mismatched_reply())?;
         let message_id = stored.first().map_or(0, |stored| stored.message.message_id);
         cursors.push((*key, pb::SearchCursor { message_id, seq: seq_u32(key.seq), channel: hit.channel.clone() }));
     }
@@ -157,7 +157,7 @@ pub fn merge_search(
 fn align_id_search(
     request: &pb::SearchRequest,
     replies: &mut [pb::SearchReply],
-) -> Result<Option<pb::SearchCursor>, Refusal> {
+) -> Result<Option<pb::SearchCursor>, RequestRefusal> {
     let is_single_id = request.ids.is_none_or(|ids| ids.first == ids.last);
     if is_single_id && replies.iter().any(|reply| !reply.messages.is_empty()) {
         return Ok(None);
@@ -166,7 +166,7 @@ fn align_id_search(
         .iter()
         .filter_map(|reply| reply.next.clone())
         .map(|next| Ok((channel_key(next.channel.as_ref())?, next)));
-    let ends = ends.collect::<Result<Vec<_>, Refusal>>()?;
+    let ends = ends.collect::<Result<Vec<_>, RequestRefusal>>()?;
     let Some((end_key, end)) = ends.into_iter().min_by(|(a, _), (b, _)| a.cmp(b)) else { return Ok(None) };
     for reply in replies {
         let hits = std::mem::take(&mut reply.sort_keys).into_iter().zip(std::mem::take(&mut reply.messages));
@@ -176,7 +176,7 @@ fn align_id_search(
     Ok(Some(end))
 }
 
-fn channel_key(channel: Option<&pb::ChannelRef>) -> Result<Vec<u8>, Refusal> {
+fn channel_key(channel: Option<&pb::ChannelRef>) -> Result<Vec<u8>, RequestRefusal> {
     row_key(&channel.cloned().unwrap_or_default()).map(|(_, key)| key)
 }
 
@@ -211,6 +211,6 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(merge_channels(&request, vec![reply(8)]).unwrap().channels.len(), 1);
-        assert_eq!(merge_channels(&request, vec![reply(7)]), Err(Refusal::mismatched_reply()));
+        assert_eq!(merge_channels(&request, vec![reply(7)]), Err(RequestRefusal::mismatched_reply()));
     }
 }

@@ -18,7 +18,7 @@ use wk_types::Bucket;
 use super::list::malformed_channel_key;
 use super::msg_no_lookup::find_by_client_msg_nos;
 use super::text_filter::is_unset_or_equal;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{LOOKUP_ROWS_MAX, RESPONSE_BYTES_MAX, SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, SEARCH_TIMEOUT};
 use crate::messages::message_log::{MessageLog, SeqRow, decode_message, id_time_s};
 use crate::messages::read::{read_channel, row_key as channel_row_key};
@@ -99,10 +99,10 @@ struct MergeSource<'a> {
 /// Runs a search.
 ///
 /// # Errors
-/// [`Refusal`], also when there are too many channels to read in [`SEARCH_TIMEOUT`].
-pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::SearchReply, Refusal> {
+/// [`RequestRefusal`], also when there are too many channels to read in [`SEARCH_TIMEOUT`].
+pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::SearchReply, RequestRefusal> {
     if (request.limit == 0 && !db.has_scope()) || request.limit > SEARCH_LIMIT_MAX {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let search = Search { db, request, deadline: Instant::now() + search_timeout(request) };
     let mut reply = match (SearchMode::of(request), request.assume_synced_clocks) {
@@ -131,11 +131,11 @@ impl<'a> Search<'a> {
     /// Passes every channel that may have results to `on_channel`.
     fn for_each_channel(
         &self,
-        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), RequestRefusal>,
+    ) -> Result<(), RequestRefusal> {
         let resume_after = self.for_each_channel_after(None, |log, channel| on_channel(log, channel).map(|()| true))?;
         resume_after.map_or(Ok(()), |_| {
-            Err(Refusal::too_large("there are too many channels to search through all of them: name one"))
+            Err(RequestRefusal::too_large("there are too many channels to search through all of them: name one"))
         })
     }
 
@@ -144,8 +144,8 @@ impl<'a> Search<'a> {
     fn for_each_channel_after(
         &self,
         after: Option<&pb::ChannelRef>,
-        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<bool, Refusal>,
-    ) -> Result<Option<pb::ChannelRef>, Refusal> {
+        mut on_channel: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<bool, RequestRefusal>,
+    ) -> Result<Option<pb::ChannelRef>, RequestRefusal> {
         let db = self.db;
         if let Some(channel_ref) = &self.request.channel {
             let (bucket, row) = read_channel(db, channel_ref)?;
@@ -164,7 +164,7 @@ impl<'a> Search<'a> {
                 return false;
             }
             let should_continue =
-                decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
+                decode_channel(key, value).map_err(RequestRefusal::from).and_then(|(bucket, row, channel)| {
                     if !db.covers(bucket) {
                         return Ok(true);
                     }
@@ -180,7 +180,7 @@ impl<'a> Search<'a> {
     }
 
     /// Finds messages by id, in one channel, or in all channels within the time limit.
-    fn by_id(&self) -> Result<pb::SearchReply, Refusal> {
+    fn by_id(&self) -> Result<pb::SearchReply, RequestRefusal> {
         let reply = self.by_id_once(true)?;
         if self.request.channel.is_some() || !reply.messages.is_empty() || reply.next.is_some() {
             return Ok(reply);
@@ -191,7 +191,7 @@ impl<'a> Search<'a> {
     }
 
     /// Searches once. `assume_synced_clocks`: a search in all channels assumes that the clocks of all nodes agreed.
-    fn by_id_once(&self, assume_synced_clocks: bool) -> Result<pb::SearchReply, Refusal> {
+    fn by_id_once(&self, assume_synced_clocks: bool) -> Result<pb::SearchReply, RequestRefusal> {
         let id_range =
             self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
         let is_single_id = id_range.first == id_range.last;
@@ -222,7 +222,7 @@ impl<'a> Search<'a> {
     }
 
     /// Finds messages by `client_msg_no`, at most one in each channel.
-    fn by_client_msg_no(&self) -> Result<pb::SearchReply, Refusal> {
+    fn by_client_msg_no(&self) -> Result<pb::SearchReply, RequestRefusal> {
         let mut found = BTreeMap::new();
         let mut bytes = 0;
         self.for_each_channel(|log, channel| {
@@ -241,7 +241,7 @@ impl<'a> Search<'a> {
             if let Some(row) = row.filter(|(_, row)| self.matches_filter(row)) {
                 bytes += row.1.len();
                 if bytes > RESPONSE_BYTES_MAX && !found.is_empty() {
-                    return Err(Refusal::too_large("the results do not fit in one answer: name a channel"));
+                    return Err(RequestRefusal::too_large("the results do not fit in one answer: name a channel"));
                 }
                 found.insert(sort_key(&log, &row)?, (channel, row));
             }
@@ -251,7 +251,7 @@ impl<'a> Search<'a> {
     }
 
     /// Reads the messages in their sort order.
-    fn merge_channels(&self) -> Result<pb::SearchReply, Refusal> {
+    fn merge_channels(&self) -> Result<pb::SearchReply, RequestRefusal> {
         let newer = self.request.newer;
         let (mut sources, is_truncated) = self.open_sources()?;
         let mut reply = pb::SearchReply::default();
@@ -290,7 +290,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the logs sorted by their next message, and whether some were left out because of the limit.
-    fn open_sources(&self) -> Result<(BTreeMap<SortKey, MergeSource<'a>>, bool), Refusal> {
+    fn open_sources(&self) -> Result<(BTreeMap<SortKey, MergeSource<'a>>, bool), RequestRefusal> {
         let from = self.start_key()?;
         let newer = self.request.newer;
         let mut sources = BTreeMap::new();
@@ -327,7 +327,7 @@ impl<'a> Search<'a> {
     }
 
     /// Position after which the search begins. `None`: it begins with the newest message.
-    fn start_key(&self) -> Result<Option<SortKey>, Refusal> {
+    fn start_key(&self) -> Result<Option<SortKey>, RequestRefusal> {
         if let Some(start) = self.request.start {
             return Ok(Some(SortKey::from(start)));
         }
@@ -336,7 +336,7 @@ impl<'a> Search<'a> {
     }
 
     /// Position of the message that the request names in `from`. `None`: it was removed, or is on another node.
-    fn locate_cursor(&self) -> Result<Option<SortKey>, Refusal> {
+    fn locate_cursor(&self) -> Result<Option<SortKey>, RequestRefusal> {
         let Some(cursor) = &self.request.cursor else { return Ok(None) };
         let mut found = None;
         match &cursor.channel {

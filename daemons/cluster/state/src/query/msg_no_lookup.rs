@@ -12,7 +12,7 @@ use wk_store::{Direction, StoreError};
 use wk_types::channel::{SYSTEM_UID, split_person_id, strip_cmd_suffix};
 
 use super::id_lookup::Lookup;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::LOOKUP_ROWS_MAX;
 use crate::messages::message_log::{MessageLog, decode_message};
 use crate::messages::rows::len_u32;
@@ -31,7 +31,7 @@ pub(super) fn find_by_client_msg_nos<'a>(
     channel: &pb::ChannelRef,
     client_msg_nos: &'a [String],
     scan_limit: usize,
-) -> Result<Lookup<&'a str>, Refusal> {
+) -> Result<Lookup<&'a str>, RequestRefusal> {
     let mut lookup = Lookup { keys_searched: client_msg_nos.len(), ..Lookup::default() };
     let mut unresolved: HashSet<&str> = client_msg_nos.iter().map(String::as_str).collect();
     let participants = split_person_id(&channel.id);
@@ -60,7 +60,11 @@ pub(super) fn find_by_client_msg_nos<'a>(
     Ok(lookup)
 }
 
-fn list_member_uids(log: &MessageLog<'_>, channel: &pb::ChannelRef, count_max: usize) -> Result<Vec<String>, Refusal> {
+fn list_member_uids(
+    log: &MessageLog<'_>,
+    channel: &pb::ChannelRef,
+    count_max: usize,
+) -> Result<Vec<String>, RequestRefusal> {
     let base = pb::ChannelRef { id: strip_cmd_suffix(&channel.id).to_owned(), r#type: channel.r#type };
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(base) });
     let limit = len_u32(count_max.clamp(1, TRIED_SENDERS_MAX));

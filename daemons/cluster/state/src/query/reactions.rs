@@ -6,16 +6,19 @@ use wk_store::keys::{IdxKey, idx_decode, idx_reaction_change};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError};
 use wk_types::Bucket;
 
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::ROWS_PER_READ_MAX;
 use crate::messages::reactions::{ReactionKey, ReactionRow};
 use crate::messages::read::read_channel;
 use crate::messages::rows::{ChannelRow, decode_location, len_u32};
 
 /// Reactions that were changed after a position, in the order of their last changes.
-pub fn list_changes(db: &DataDb, request: &pb::ReactionChangesRequest) -> Result<pb::ReactionChangesReply, Refusal> {
+pub fn list_changes(
+    db: &DataDb,
+    request: &pb::ReactionChangesRequest,
+) -> Result<pb::ReactionChangesReply, RequestRefusal> {
     if !(1..=ROWS_PER_READ_MAX).contains(&request.limit) {
-        return Err(Refusal::rejected("limit is out of range"));
+        return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let mut reply = pb::ReactionChangesReply::default();
     let (bucket, row) = read_row(db, request.channel.as_ref())?;
@@ -51,10 +54,10 @@ pub fn list_changes(db: &DataDb, request: &pb::ReactionChangesRequest) -> Result
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::ReactionChangesRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::ReactionChangesRequest {
     type Reply = pb::ReactionChangesReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         list_changes(db, self)
     }
 }
@@ -63,7 +66,7 @@ impl DatabaseQuery<DataDb, Refusal> for pb::ReactionChangesRequest {
 pub fn list_for_messages(
     db: &DataDb,
     request: &pb::MessageReactionsRequest,
-) -> Result<pb::MessageReactionsReply, Refusal> {
+) -> Result<pb::MessageReactionsReply, RequestRefusal> {
     let (bucket, row) = read_row(db, request.channel.as_ref())?;
     let from = ReactionKey::new(bucket, &row, request.first_message_seq.max(row.first_seq), 0);
     let to = ReactionKey::new(bucket, &row, request.last_message_seq, 0).next_message();
@@ -86,17 +89,22 @@ pub fn list_for_messages(
     Ok(reply)
 }
 
-impl DatabaseQuery<DataDb, Refusal> for pb::MessageReactionsRequest {
+impl DatabaseQuery<DataDb, RequestRefusal> for pb::MessageReactionsRequest {
     type Reply = pb::MessageReactionsReply;
 
-    fn run(&self, db: &DataDb) -> Result<Self::Reply, Refusal> {
+    fn run(&self, db: &DataDb) -> Result<Self::Reply, RequestRefusal> {
         list_for_messages(db, self)
     }
 }
 
 /// Sequences of up to [`ROWS_PER_READ_MAX`] messages, from `first_seq` on, that have a row of this user. Trimmed
 /// messages are included.
-pub fn find_by_user(db: &DataDb, channel: &pb::ChannelRef, uid_hash: u64, first_seq: u64) -> Result<Vec<u64>, Refusal> {
+pub fn find_by_user(
+    db: &DataDb,
+    channel: &pb::ChannelRef,
+    uid_hash: u64,
+    first_seq: u64,
+) -> Result<Vec<u64>, RequestRefusal> {
     let (bucket, row) = read_row(db, Some(channel))?;
     let [from, to] = [first_seq, u64::MAX].map(|seq| ReactionKey::new(bucket, &row, seq, 0));
     let mut message_seqs = Vec::new();
@@ -110,8 +118,8 @@ pub fn find_by_user(db: &DataDb, channel: &pb::ChannelRef, uid_hash: u64, first_
 }
 
 /// Bucket and row of a channel. An unknown channel has the number 0, under which nothing is stored.
-fn read_row(db: &DataDb, channel: Option<&pb::ChannelRef>) -> Result<(Bucket, ChannelRow), Refusal> {
-    let (bucket, row) = read_channel(db, channel.ok_or_else(|| Refusal::rejected("request has no channel"))?)?;
+fn read_row(db: &DataDb, channel: Option<&pb::ChannelRef>) -> Result<(Bucket, ChannelRow), RequestRefusal> {
+    let (bucket, row) = read_channel(db, channel.ok_or_else(|| RequestRefusal::rejected("request has no channel"))?)?;
     Ok((bucket, row.unwrap_or_default()))
 }
 

@@ -7,7 +7,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
 use wk_types::channel::CMD_SUFFIX;
 
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{QUERIES_PER_LOOKUP_MAX, RESPONSE_BYTES_MAX};
 use crate::messages::channel_heads::last_seq_of_sender;
 use crate::messages::message_log::malformed_row;
@@ -16,7 +16,7 @@ use crate::messages::rows::ChannelRow;
 use crate::metadata::conversation::ConversationRow;
 
 /// Returns the state of each message. Ends early when the response gets too large.
-pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest, now_ms: i64) -> Result<pb::CurrentReply, Refusal> {
+pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest, now_ms: i64) -> Result<pb::CurrentReply, RequestRefusal> {
     let mut reply = pb::CurrentReply::default();
     let mut bytes = 0;
     for message in request.messages.iter().take(QUERIES_PER_LOOKUP_MAX) {

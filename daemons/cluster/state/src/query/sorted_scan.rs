@@ -13,7 +13,7 @@ use wk_store::{Cf, DataDb, ScanStep, StoreError, keys as store_keys};
 use wk_types::Bucket;
 
 use super::list::parse_bucket;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{LIST_PAGE_TIMEOUT, RESPONSE_BYTES_MAX};
 use crate::metadata::keys;
 
@@ -26,7 +26,7 @@ pub(super) type IdKey = (String, u32);
 pub(super) struct BucketRange(pub(super) RangeInclusive<u16>);
 
 impl BucketRange {
-    pub(super) fn new(first: Bucket, through: Option<u32>) -> Result<Self, Refusal> {
+    pub(super) fn new(first: Bucket, through: Option<u32>) -> Result<Self, RequestRefusal> {
         let last = through.map_or(Ok(first), parse_bucket)?;
         Ok(Self(first.index()..=last.index()))
     }
@@ -37,7 +37,7 @@ pub(super) fn list_rows(
     request: &pb::RowsRequest,
     buckets: &BucketRange,
     limit: usize,
-) -> Result<pb::RowsReply, Refusal> {
+) -> Result<pb::RowsReply, RequestRefusal> {
     let after = request.after.as_ref().map(|key| (key.id.clone(), key.sub));
     let mut page = PageCollector::new(limit, after, &request.prefix);
     let layout = KeyLayout {
@@ -83,8 +83,8 @@ impl<T> PageCollector<T> {
         id: &str,
         sub_id: u32,
         bytes: usize,
-        entry: impl FnOnce() -> Result<Option<T>, Refusal>,
-    ) -> Result<bool, Refusal> {
+        entry: impl FnOnce() -> Result<Option<T>, RequestRefusal>,
+    ) -> Result<bool, RequestRefusal> {
         let is_at_or_after = |id_key: &IdKey| (id, sub_id) >= (id_key.0.as_str(), id_key.1);
         if self.first_excluded.as_ref().is_some_and(is_at_or_after) {
             return Ok(false);
@@ -122,8 +122,8 @@ impl KeyLayout<'_> {
         buckets: &BucketRange,
         prefix: &str,
         start: &str,
-        mut on_row: impl FnMut(Bucket, &[u8], &[u8]) -> Result<bool, Refusal>,
-    ) -> Result<(), Refusal> {
+        mut on_row: impl FnMut(Bucket, &[u8], &[u8]) -> Result<bool, RequestRefusal>,
+    ) -> Result<(), RequestRefusal> {
         let deadline = Instant::now() + self.timeout;
         let mut result = Ok(());
         let mut index = *buckets.0.start();
@@ -138,7 +138,7 @@ impl KeyLayout<'_> {
         db.scan_with_seek(self.cf, &first_key(&current.1), &store_keys::prefix_end(&last_prefix), |key, value| {
             let Some(rest) = key.strip_prefix(&current.1[..]) else {
                 if Instant::now() > deadline {
-                    result = Err(Refusal::too_large("the list took too long: use a longer id prefix"));
+                    result = Err(RequestRefusal::too_large("the list took too long: use a longer id prefix"));
                     return ScanStep::Stop;
                 }
                 index += 1;

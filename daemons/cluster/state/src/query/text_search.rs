@@ -15,7 +15,7 @@ use wk_types::Bucket;
 
 use super::message_filter::{SortKey, decode_channel, first_key_after, to_search_hit};
 use super::text_filter::TextFilter;
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::{SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, TEXT_SEARCH_REPLY_BYTES_MAX};
 use crate::messages::message_log::{MessageLog, TIME_REGRESSION_MAX_S, decode_message};
 use crate::messages::read::{read_channel, row_key};
@@ -60,12 +60,12 @@ pub struct TextSearch {
 impl TextSearch {
     /// # Errors
     /// The request is past a limit.
-    pub fn new(db: DataDb, mut request: pb::TextSearchRequest) -> Result<Self, Refusal> {
+    pub fn new(db: DataDb, mut request: pb::TextSearchRequest) -> Result<Self, RequestRefusal> {
         if !(1..=SEARCH_LIMIT_MAX).contains(&request.limit) {
-            return Err(Refusal::rejected("limit is out of range"));
+            return Err(RequestRefusal::rejected("limit is out of range"));
         }
         let filter = request.filter.take().and_then(|filter| TextFilter::new(filter).ok());
-        let filter = filter.ok_or_else(|| Refusal::rejected("filter is missing or too long"))?;
+        let filter = filter.ok_or_else(|| RequestRefusal::rejected("filter is missing or too long"))?;
         let sources = BTreeMap::new();
         let hits = BTreeMap::new();
         let next_channel_key = request.all_channels.then(Vec::new);
@@ -80,8 +80,8 @@ impl TextSearch {
     /// Opens a batch of channels, or reads a batch of messages. Returns false if the page is complete.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub fn step(&mut self) -> Result<bool, Refusal> {
+    /// [`RequestRefusal`].
+    pub fn step(&mut self) -> Result<bool, RequestRefusal> {
         let db = self.db.clone();
         let cutoff = self.cutoff();
         if let Some(key) = self.next_channel_key.take() {
@@ -123,7 +123,7 @@ impl TextSearch {
         Ok(())
     }
 
-    fn open_named_channels(&mut self, db: &DataDb) -> Result<(), Refusal> {
+    fn open_named_channels(&mut self, db: &DataDb) -> Result<(), RequestRefusal> {
         let remaining = self.request.channels.len().saturating_sub(OPEN_BATCH_CHANNELS);
         for searched in self.request.channels.split_off(remaining) {
             // A channel with an invalid id has no messages.

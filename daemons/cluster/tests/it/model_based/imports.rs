@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use wk_cluster::config::{RetentionLimits, RetentionSettings};
 use wk_cluster::retention::plan::TrimPlanner;
-use wk_cluster_state::error::Refusal;
+use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::channel_heads::read_recent;
 use wk_cluster_state::messages::command::{
     Delete, Import, TRACK_SENDERS_VERSION, Trim, begin_append, encode_delete, encode_import, encode_trims,
@@ -167,7 +167,7 @@ impl Scenario<'_> {
         let model = &mut self.channels[sent.channel];
         let duplicate = previous_index.is_some() && sent.seq >= model.first_seq;
         if model.claimed && !duplicate {
-            self.expected.push((index, ExpectedResponse::Append(ChannelResult::Refused(Refusal::importing()))));
+            self.expected.push((index, ExpectedResponse::Append(ChannelResult::Refused(RequestRefusal::importing()))));
             return;
         }
         let seq = if duplicate { sent.seq } else { model.last.0 + model.restores * RESTORE_SEQ_GAP + 1 };

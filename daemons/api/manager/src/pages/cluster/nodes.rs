@@ -137,7 +137,7 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
     // The action is recorded first, because a node that has stopped serving can no longer store its audit log.
     form.audit(&action, t.action_requested());
     pages.file_log.commit_audit_log().await;
-    match pages.monitor.drain_node(DrainRequest { node, drained }).await {
+    match pages.admin.drain_node(DrainRequest { node, drained }).await {
         Ok(()) => form.redirect_back(&flash),
         Err(status) => form.audit_and_redirect(&action, &t.flash_failed(status.message())),
     }

@@ -186,7 +186,7 @@ pub(super) async fn show(
         kind,
         before_ms,
     };
-    let Recorded { refused, missing_nodes, .. } = Recorded::refusals(&*pages.monitor).await;
+    let Recorded { refused, missing_nodes, .. } = Recorded::refusals(&*pages.admin).await;
     let (stored, next) = match search_stored(&pages, &filter, &params).await {
         Ok(found) => found,
         Err(err) if result_from_error(&err) == SearchResult::NeedsChannel => {

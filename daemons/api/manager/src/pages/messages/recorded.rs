@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_proto::api::v1::ReportRequest;
 use wk_proto::lifecycle::v1::{RefusedMessage, TraceRequest};
 use wk_types::{Daemon, MessageId};
@@ -22,19 +22,19 @@ pub(super) struct Recorded {
 }
 
 impl Recorded {
-    pub(super) async fn for_message(monitor: &dyn Monitor, message_id: MessageId) -> Self {
-        Self::fetch(monitor, &[], message_id).await
+    pub(super) async fn for_message(admin: &dyn NodeAdmin, message_id: MessageId) -> Self {
+        Self::fetch(admin, &[], message_id).await
     }
 
     /// Reads all refused messages that are still remembered.
-    pub(super) async fn refusals(monitor: &dyn Monitor) -> Self {
-        Self::fetch(monitor, &[Daemon::Gateway, Daemon::PluginHost, Daemon::Api], 0).await
+    pub(super) async fn refusals(admin: &dyn NodeAdmin) -> Self {
+        Self::fetch(admin, &[Daemon::Gateway, Daemon::PluginHost, Daemon::Api], 0).await
     }
 
-    async fn fetch(monitor: &dyn Monitor, daemons: &[Daemon], message_id: MessageId) -> Self {
+    async fn fetch(admin: &dyn NodeAdmin, daemons: &[Daemon], message_id: MessageId) -> Self {
         let daemons = daemons.iter().map(Daemon::to_string).collect();
         let request = ReportRequest { daemons, trace: Some(TraceRequest { message_id }), ..ReportRequest::default() };
-        let reports = monitor.reports(request).await;
+        let reports = admin.reports(request).await;
         let missing_nodes = reports.missing();
         let is_cluster = reports.replies.len() > 1 || missing_nodes.iter().any(|node| reports.get(*node).is_none());
         let mut all = Self { is_partial: !missing_nodes.is_empty(), missing_nodes, ..Self::default() };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
-use wk_business::node::monitor::ProcessMetrics;
+use wk_business::node::admin::ProcessMetrics;
 use wk_proto::supervisor::v1::{OpEvent, OpId, OpSummary, Snapshot, op_event};
 
 use crate::history::DROPPED_CONN_METRICS;

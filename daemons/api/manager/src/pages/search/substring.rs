@@ -7,7 +7,7 @@ use tokio::join;
 use tokio::time::{Instant, timeout_at};
 use wk_business::cluster::Services;
 use wk_business::node::Node;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_proto::cluster::v1::{ChannelRef, ChannelsRequest, RowsRequest, Table};
 use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_types::BUCKETS;
@@ -33,7 +33,7 @@ pub(super) async fn find_substring(services: Services<'_>, text: &str, limit: us
     let ((mut users, users_truncated), (channels, channels_truncated), online) = join!(
         scan_users(services.node, &lowercase, limit, deadline),
         scan_channels(services.node, &lowercase, limit, deadline),
-        find_online_users(services.monitor, text, &lowercase, limit, deadline)
+        find_online_users(services.admin, text, &lowercase, limit, deadline)
     );
     users.extend(online);
     SubstringHits { users, channels, is_partial: users_truncated || channels_truncated }
@@ -83,7 +83,7 @@ async fn scan_channels(node: &dyn Node, lowercase: &str, limit: usize, deadline:
 
 /// Finds connected users. Gateways distinguish upper and lower case, so this tries the usual spellings.
 async fn find_online_users(
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     text: &str,
     lowercase: &str,
     users_max: usize,
@@ -95,7 +95,7 @@ async fn find_online_users(
     for uid in BTreeSet::from([text, lowercase, &capitalized]) {
         let limit = u32::try_from(users_max).unwrap_or(u32::MAX);
         let request = ConnectionsRequest { uid: uid.to_owned(), limit, ..ConnectionsRequest::default() };
-        let replies = monitor.connections(request, deadline.saturating_duration_since(Instant::now())).await;
+        let replies = admin.connections(request, deadline.saturating_duration_since(Instant::now())).await;
         let conns = replies.into_values().into_iter().flat_map(|reply| reply.connections);
         found.extend(conns.map(|conn| conn.uid).filter(|uid| contains_lowercase(uid, lowercase)));
     }

@@ -1,7 +1,7 @@
 //! Connected users, read from the gateways and sorted by uid.
 
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
-use wk_business::node::monitor::Monitor;
+use wk_business::node::admin::NodeAdmin;
 use wk_proto::gateway::v1::{Connection, ConnectionsRequest, SortBy};
 
 /// Maximum number of connections that are read for a page of users, or for one user.
@@ -18,7 +18,7 @@ pub struct ConnectedUser {
 /// Returns the first users after `after` whose uid begins with `prefix`, and whether there are more. `None`: a gateway
 /// does not answer.
 pub(super) async fn list_users(
-    monitor: &dyn Monitor,
+    admin: &dyn NodeAdmin,
     prefix: &str,
     after: &str,
     users_max: usize,
@@ -28,7 +28,7 @@ pub(super) async fn list_users(
     let prefix = prefix.to_owned();
     let after = after.to_owned();
     let request = ConnectionsRequest { sort, limit, prefix, after, ..ConnectionsRequest::default() };
-    let replies = monitor.connections(request, MANAGER_PAGE_DEADLINE).await;
+    let replies = admin.connections(request, MANAGER_PAGE_DEADLINE).await;
     if !replies.unresponsive.is_empty() {
         return None;
     }
@@ -37,9 +37,9 @@ pub(super) async fn list_users(
 }
 
 /// Returns the connections of one user. `None`: a gateway does not answer.
-pub(super) async fn user_connections(monitor: &dyn Monitor, uid: &str) -> Option<Vec<Connection>> {
+pub(super) async fn user_connections(admin: &dyn NodeAdmin, uid: &str) -> Option<Vec<Connection>> {
     // Of all uids with this prefix, the uid itself is sorted first.
-    let (users, _) = list_users(monitor, uid, "", 1).await?;
+    let (users, _) = list_users(admin, uid, "", 1).await?;
     Some(users.into_iter().find(|user| user.uid == uid).map(|user| user.conns).unwrap_or_default())
 }
 

@@ -104,7 +104,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let offset: u32 = ctx.query_param("from").parse().unwrap_or(0).min(CONNECTIONS_OFFSET_MAX - PAGE_ROWS);
     let limit = if ctx.should_render("list") { offset + PAGE_ROWS + 1 } else { 0 };
     let request = ConnectionsRequest { sort: sort.into(), descending, limit, ..ConnectionsRequest::default() };
-    let replies = pages.monitor.connections(request, MANAGER_PAGE_DEADLINE).await;
+    let replies = pages.admin.connections(request, MANAGER_PAGE_DEADLINE).await;
     let missing = replies.missing();
     let replies = replies.into_values();
     let total = if missing.is_empty() || !replies.is_empty() {

@@ -189,7 +189,7 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, NodeError>>) -> Op
 /// Returns the connections of a user, and whether they come from a gateway. A gateway of an earlier release cannot list
 /// them. In that case they come from the user's worker, without details.
 async fn load_connections(pages: &Pages, uid: &str) -> (Option<Vec<Connection>>, bool) {
-    let from_gateway = connected::user_connections(&*pages.monitor, uid).await;
+    let from_gateway = connected::user_connections(&*pages.admin, uid).await;
     if from_gateway.is_some() {
         return (from_gateway, true);
     }
@@ -207,7 +207,7 @@ fn connection_from_worker(conn: OnlineConn) -> Connection {
 }
 
 async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserData {
-    let refused = pages.monitor.login_reports(LoginsRequest { uid: uid.to_owned(), limit: REFUSED_LOGINS_MAX });
+    let refused = pages.admin.login_reports(LoginsRequest { uid: uid.to_owned(), limit: REFUSED_LOGINS_MAX });
     let conns = timeout(MANAGER_PAGE_DEADLINE, load_connections(pages, uid));
     let conversations = async {
         if with_conversations {

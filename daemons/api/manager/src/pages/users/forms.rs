@@ -222,7 +222,7 @@ async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<Strin
         let sign_out = |device_flag| pages.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag });
         try_join_all(flags.into_iter().map(sign_out)).await?;
     } else {
-        kick_all(&*pages.monitor, selected.iter()).await?;
+        kick_all(&*pages.admin, selected.iter()).await?;
     }
     Ok(match selected.first() {
         None if conn_id.is_empty() && form.field("tokens") == "on" => t.kick_all_done(inline_name(uid)),
@@ -262,7 +262,7 @@ pub(super) async fn ban(
     audit_outcome(
         &form,
         &action,
-        restrictions::set(&*pages.node, &*pages.monitor, kind, &uid, restriction).await.map(|()| message),
+        restrictions::set(&*pages.node, &*pages.admin, kind, &uid, restriction).await.map(|()| message),
     )
 }
 

@@ -92,7 +92,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     // Only needed for the number of online users.
     let needs_login_stats = !include_offline && ctx.should_render("top");
     let login_stats =
-        OptionFuture::from(needs_login_stats.then(|| services.monitor.login_reports(LoginsRequest::default())));
+        OptionFuture::from(needs_login_stats.then(|| services.admin.login_reports(LoginsRequest::default())));
     let (found, login_stats) = join!(found, login_stats);
     let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();
     let mut warnings = Vec::new();
@@ -136,7 +136,7 @@ async fn read_users(services: Services<'_>, include_offline: bool, search: &str,
     if include_offline {
         return find_by_prefix(services, search, after, PAGE_ROWS).await;
     }
-    let found = connected::list_users(services.monitor, search, after, PAGE_ROWS).await;
+    let found = connected::list_users(services.admin, search, after, PAGE_ROWS).await;
     let gateway_down = found.is_none();
     let (users, has_more) = found.unwrap_or_default();
     FoundUsers { users, has_more, gateway_down, cluster_down: false }

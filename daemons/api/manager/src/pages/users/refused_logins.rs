@@ -161,7 +161,7 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let t = ctx.t;
     let deadline = Instant::now() + MANAGER_PAGE_DEADLINE;
     let (replies, unresponsive) =
-        pages.monitor.login_reports(LoginsRequest { uid: String::new(), limit: u32::MAX }).await;
+        pages.admin.login_reports(LoginsRequest { uid: String::new(), limit: u32::MAX }).await;
     let refusals = newest_first(replies.into_iter().flat_map(|reply| reply.refused).collect());
     let offset: usize = ctx.query_param("from").parse().unwrap_or(0);
     let end = offset.saturating_add(PAGE_ROWS);

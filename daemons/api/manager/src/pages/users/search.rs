@@ -27,7 +27,7 @@ pub struct FoundUsers {
 /// Returns the first users after `after` whose uid begins with `prefix`.
 pub async fn find_by_prefix(services: Services<'_>, prefix: &str, after: &str, limit: usize) -> FoundUsers {
     let (connected, stored) = join!(
-        connected::list_users(services.monitor, prefix, after, limit),
+        connected::list_users(services.admin, prefix, after, limit),
         stored_users(services.node, prefix, after, limit)
     );
     let gateway_down = connected.is_none();

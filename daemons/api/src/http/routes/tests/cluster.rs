@@ -3,8 +3,8 @@
 
 use wk_types::hash::list_sort_key;
 
+use super::admin::server_with_admin;
 use super::messages::LARGE_IDS;
-use super::monitor::server_with_monitor;
 use super::*;
 
 /// One log of the cluster, and two logs that the slots share.
@@ -163,7 +163,7 @@ fn column(list: &serde_json::Value, name: &str) -> Vec<String> {
 #[tokio::test]
 async fn lists_are_paged_newest_first() {
     for refuses_to_sort in [false, true] {
-        let (server, _) = server_with_monitor("");
+        let (server, _) = server_with_admin("");
         server.node.refuses_to_sort.store(refuses_to_sort, Ordering::Relaxed);
         assert_user_paging(&server).await;
     }
@@ -187,7 +187,7 @@ async fn assert_user_paging(server: &TestServer) {
 
 #[tokio::test]
 async fn channels_are_filtered() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     assert_eq!(column(&get_json(&server, "/cluster/channels").await, "channel_id"), ["g3", "g2", "g1"]);
     let banned = get_json(&server, "/cluster/channels?ban=1").await;
     assert_eq!(
@@ -210,7 +210,7 @@ async fn channels_are_filtered() {
 
 #[tokio::test]
 async fn devices_are_filtered_and_hide_their_tokens() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     assert_eq!(column(&get_json(&server, "/cluster/devices?uid=u1").await, "token"), ["******"]);
     assert_eq!(column(&get_json(&server, "/cluster/devices?device_flag=1").await, "device_flag_format"), ["WEB"; 3]);
     assert_eq!(server.get("/cluster/devices?uid=u1&device_flag=0").await, refusal("not found"));
@@ -218,7 +218,7 @@ async fn devices_are_filtered_and_hide_their_tokens() {
 
 #[tokio::test]
 async fn message_search_merges_several_replies() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     assert_eq!(column(&get_json(&server, "/cluster/messages?payload=aGk=").await, "message_id"), ["2", "1"]);
     assert_eq!(column(&get_json(&server, "/cluster/messages?limit=1").await, "payload"), ["aGk="]);
     assert_eq!(
@@ -236,7 +236,7 @@ async fn message_search_merges_several_replies() {
 /// ignored.
 #[tokio::test]
 async fn message_search_accepts_rounded_ids() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     let third_id = LARGE_IDS[2].to_string();
     for id in [
         format!("{}", LARGE_IDS[2] as f64),
@@ -279,7 +279,7 @@ async fn message_search_accepts_rounded_ids() {
 
 #[tokio::test]
 async fn nodes_and_slots_are_described() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     let node = get_json(&server, "/cluster/node").await;
     assert_eq!((&node["id"], &node["term"], &node["config_version"]), (&23.into(), &4.into(), &9.into()));
     let slots = get_json(&server, "/cluster/slots?ids=2,%203").await;
@@ -294,7 +294,7 @@ async fn nodes_and_slots_are_described() {
 
 #[tokio::test]
 async fn single_node_cluster_rejects_migrations() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     let forbidden = (400, problem_json("没有权限", 403));
     for path in [
         "/cluster/slots/1/migrate",
@@ -304,7 +304,7 @@ async fn single_node_cluster_rejects_migrations() {
     ] {
         assert_eq!(server.post(path, "{}").await, forbidden, "{path}");
     }
-    let (server, _) = server_with_monitor("boss");
+    let (server, _) = server_with_admin("boss");
     let post = |path: &'static str, body: &'static str| {
         let request =
             Request::builder().method("POST").uri(path).header("token", "boss").body(Body::from(body)).unwrap();
@@ -325,7 +325,7 @@ async fn single_node_cluster_rejects_migrations() {
 
 #[tokio::test]
 async fn page_past_the_end_is_empty() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     for path in ["/cluster/conversations?current_page=99999", "/cluster/conversations?uid=u1&current_page=99999"] {
         assert_eq!(server.get(path).await, (200, r#"{"total":0,"data":[]}"#.into()), "{path}");
     }
@@ -333,7 +333,7 @@ async fn page_past_the_end_is_empty() {
 
 #[tokio::test]
 async fn lists_and_searches_share_one_permit() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     let permit = server.api.read_permits.acquire_for_scan().await;
     for path in ["/cluster/messages", "/cluster/users", "/cluster/channels", "/cluster/conversations"] {
         let result = tokio::time::timeout(std::time::Duration::from_millis(20), server.get(path)).await;
@@ -345,7 +345,7 @@ async fn lists_and_searches_share_one_permit() {
 
 #[tokio::test]
 async fn logs_are_paged_by_index() {
-    let (server, _) = server_with_monitor("");
+    let (server, _) = server_with_admin("");
     let first = get_json(&server, "/cluster/logs?node_id=23&log_type=2&slot=3&limit=2").await;
     assert_eq!(
         (&first["next"], &first["pre"], &first["more"], &first["applied"]),

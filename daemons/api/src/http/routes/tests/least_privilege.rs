@@ -39,13 +39,13 @@ fn route_paths(router: &Router) -> Vec<String> {
 struct ManagerPort {
     browser: Browser,
     node: Arc<FakeNode>,
-    monitor: Arc<monitor::FakeMonitor>,
+    admin: Arc<admin::FakeNodeAdmin>,
 }
 
 impl ManagerPort {
     /// Opens the port in a browser where an operator with these rights has signed in. The node has a manager token.
     async fn with_rights(rights: &str) -> (Self, String) {
-        let (mut server, monitor) = monitor::server_with_monitor("boss");
+        let (mut server, admin) = admin::server_with_admin("boss");
         let auth = wk_config::Auth {
             users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))],
             ..wk_config::Auth::default()
@@ -61,7 +61,7 @@ impl ManagerPort {
             browser.request(Method::POST, "/manager/login", &[], r#"{"username":"clerk","password":"clerk"}"#).await;
         let response: serde_json::Value = serde_json::from_str(&response).unwrap();
         let bearer = format!("Bearer {}", response["token"].as_str().unwrap());
-        (Self { browser, node: server.node, monitor }, bearer)
+        (Self { browser, node: server.node, admin }, bearer)
     }
 
     async fn request(&self, method: &Method, path: &str, bearer: &str, body: &str) -> (u16, String) {
@@ -72,14 +72,14 @@ impl ManagerPort {
     fn is_unchanged(&self) -> bool {
         let FakeNode { writes, sent_items, tokens, sign_outs, events, .. } = &*self.node;
         let has_no_writes = writes.lock().is_empty() && sent_items.lock().is_empty() && events.lock().is_empty();
-        has_no_writes && tokens.lock().is_empty() && sign_outs.lock().is_empty() && self.monitor.is_untouched()
+        has_no_writes && tokens.lock().is_empty() && sign_outs.lock().is_empty() && self.admin.is_untouched()
     }
 }
 
 #[tokio::test]
 async fn node_removal_without_manager_token_needs_the_right_node() {
     for (rights, expected) in [("[*:r]", 400), ("[node:rw]", 400), ("*", 200)] {
-        let (mut server, _) = monitor::server_with_monitor("");
+        let (mut server, _) = admin::server_with_admin("");
         let mut config = config_with_operators();
         config.auth.users = vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))];
         server.api.authenticator = Arc::new(Authenticator::open(&config, action_text::in_english));
@@ -153,7 +153,7 @@ async fn read_only_operator_cannot_change_anything() {
 #[tokio::test]
 async fn user_tokens_require_the_manager_token() {
     for (configured, presented, is_visible) in [("", "", false), ("", "x", false), ("boss", "boss", true)] {
-        let (server, _) = monitor::server_with_monitor(configured);
+        let (server, _) = admin::server_with_admin(configured);
         let request =
             Request::builder().uri("/cluster/devices").header("token", presented).body(Body::empty()).unwrap();
         assert_eq!(
@@ -162,7 +162,7 @@ async fn user_tokens_require_the_manager_token() {
             "{configured:?} {presented:?}"
         );
     }
-    let (server, _) = monitor::server_with_monitor("boss");
+    let (server, _) = admin::server_with_admin("boss");
     let request = Request::builder()
         .uri("/cluster/devices")
         .extension(crate::http::auth::InternalRequest)

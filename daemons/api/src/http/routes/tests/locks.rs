@@ -38,7 +38,7 @@ fn acquire_body(name: &str, holder: &str, seconds: u64) -> String {
 
 #[tokio::test]
 async fn replies_of_the_lock_service_become_responses() {
-    let (server, _) = monitor::server_with_monitor("");
+    let (server, _) = admin::server_with_admin("");
     for (name, status, body) in [
         ("free", 200, r#"{"status":200,"number":8}"#),
         ("held", 409, r#"{"msg":"the lock has another holder","status":409,"holder":"bob"}"#),
@@ -54,7 +54,7 @@ async fn replies_of_the_lock_service_become_responses() {
 
 #[tokio::test]
 async fn lock_requests_have_limits() {
-    let (server, _) = monitor::server_with_monitor("");
+    let (server, _) = admin::server_with_admin("");
     let longest = "a".repeat(128);
     let too_long = "é".repeat(65);
     for seconds in [5, 86_400] {
@@ -82,7 +82,7 @@ async fn lock_requests_have_limits() {
 
 #[tokio::test]
 async fn locks_need_the_manager_token_and_the_business_port() {
-    let (server, _) = monitor::server_with_monitor("boss");
+    let (server, _) = admin::server_with_admin("boss");
     let manager_port = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
     for (method, path) in [(Method::POST, "/lock/acquire"), (Method::POST, "/lock/release"), (Method::GET, "/locks")] {
         let request = |token: &str| {

@@ -180,7 +180,7 @@ const ID_FIELDS: [&str; 5] = ["uid", "uids", "channel_id", "channel_type", "plug
 
 #[tokio::test]
 async fn required_fields_match_validation() {
-    let (server, _) = monitor::server_with_monitor("");
+    let (server, _) = admin::server_with_admin("");
     let mut checked = 0;
     let mut errors = Vec::new();
     for (path, method, operation) in SPEC.operations() {
@@ -206,7 +206,7 @@ async fn required_fields_match_validation() {
 /// [`validate_response`] checks the responses.
 #[tokio::test]
 async fn responses_to_empty_requests_are_documented() {
-    let (server, _) = monitor::server_with_monitor("");
+    let (server, _) = admin::server_with_admin("");
     for (path, method, operation) in SPEC.operations() {
         for body in [json!([]), json!([""]), json!({}), Value::Null] {
             let request = ExampleRequest { body, query: Vec::new(), ..ExampleRequest::new(&path, &method, operation) };

@@ -1,6 +1,6 @@
 //! Tests the routes for tags (cached receivers of channels). The fake channel worker has one tag, for the group `g`.
 
-use super::monitor::server_with_monitor;
+use super::admin::server_with_admin;
 use super::*;
 
 pub(super) fn fake_tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
@@ -19,7 +19,7 @@ pub(super) fn fake_tags(request: &worker::TagsRequest) -> Vec<worker::Tag> {
 
 #[tokio::test]
 async fn tag_is_found_by_channel_or_key() {
-    let (server, monitor) = server_with_monitor("");
+    let (server, admin) = server_with_admin("");
     let (status, by_channel) = server.get("/tag?channel_id=g&channel_type=2").await;
     let tag: serde_json::Value = serde_json::from_str(&by_channel).unwrap();
     assert_eq!((status, &tag["key"], &tag["get_count"]), (200, &"0267".into(), &3.into()));
@@ -43,7 +43,7 @@ async fn tag_is_found_by_channel_or_key() {
     assert_eq!(server.get("/tags?node_id=7").await, refusal("node not found"));
     assert_eq!(server.post("/tag/remove", r#"{"tag_key":"0267"}"#).await, (200, OK_BODY.into()));
     assert_eq!(server.post("/tag/remove", r#"{"tag_key":"x"}"#).await, (200, OK_BODY.into()));
-    assert_eq!(*monitor.dropped_tags.lock(), ["g"]);
+    assert_eq!(*admin.dropped_tags.lock(), ["g"]);
 }
 
 #[tokio::test]

@@ -4,12 +4,12 @@ use super::web_sessions::Browser;
 use super::*;
 
 /// Returns a browser in which an operator has signed in, and the node behind it.
-pub(super) async fn signed_in_browser(name: &str) -> (Browser, Arc<FakeNode>, Arc<monitor::FakeMonitor>) {
-    let (server, monitor) = monitor::server_with_monitor("");
+pub(super) async fn signed_in_browser(name: &str) -> (Browser, Arc<FakeNode>, Arc<admin::FakeNodeAdmin>) {
+    let (server, admin) = admin::server_with_admin("");
     let browser =
         Browser { router: validated_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
     browser.sign_in(name, if name == "ann" { "pwd" } else { name }).await;
-    (browser, server.node, monitor)
+    (browser, server.node, admin)
 }
 
 pub(super) async fn get_page(browser: &Browser, path: &str) -> String {
@@ -66,7 +66,7 @@ async fn refused_logins_show_their_cause() {
 
 #[tokio::test]
 async fn actions_run_after_confirmation_dialog() {
-    let (browser, node, monitor) = signed_in_browser("ann").await;
+    let (browser, node, admin) = signed_in_browser("ann").await;
     let page = submit_dialog(&browser, "/web/users/u1?ask=ban", "").await;
     assert!(page.contains("u1 is banned."), "{page}");
     let (_, uid, commands) = node.writes.lock().remove(0);
@@ -80,7 +80,7 @@ async fn actions_run_after_confirmation_dialog() {
     assert_eq!(node.sent_items.lock().len(), 1, "{page}");
     let page = submit_dialog(&browser, "/web/users/u1?ask=send", "text=+").await;
     assert!(page.contains("Nothing was sent"), "{page}");
-    drop(monitor);
+    drop(admin);
 }
 
 #[tokio::test]
@@ -158,8 +158,8 @@ async fn search_redirects_on_exact_match_or_lists() {
 
 #[tokio::test]
 async fn user_is_found_with_gateways_of_older_release() {
-    let (browser, _, monitor) = signed_in_browser("ann").await;
-    monitor.is_old_release.store(true, Ordering::Relaxed);
+    let (browser, _, admin) = signed_in_browser("ann").await;
+    admin.is_old_release.store(true, Ordering::Relaxed);
     let page = get_page(&browser, "/web/users/u2").await;
     assert!(page.contains("u2 is online"), "{page}");
     assert!(page.contains("runs an older version"), "{page}");

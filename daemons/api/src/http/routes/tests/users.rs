@@ -55,7 +55,7 @@ async fn system_accounts_are_added_removed_and_listed() {
 
 #[tokio::test]
 async fn ban_and_mute_are_stored_with_expiry() {
-    let (server, _) = monitor::server_with_monitor("");
+    let (server, _) = admin::server_with_admin("");
     let take_written_row = |server: &TestServer| {
         let (owner, uid, commands) = server.node.writes.lock().remove(0);
         assert_eq!((owner, uid.as_str()), ("user", "u1"));
@@ -115,7 +115,7 @@ async fn ban_and_mute_are_stored_with_expiry() {
 #[tokio::test]
 async fn erase_deletes_user_data_and_keeps_report() {
     let data_dir = tempfile::tempdir().unwrap();
-    let (mut server, monitor) = monitor::server_with_monitor("");
+    let (mut server, admin) = admin::server_with_admin("");
     server.api.erasures = Erasures::open(data_dir.path());
     server.router = validated_business_router(server.api.clone());
     for (invalid, expected) in [
@@ -160,5 +160,5 @@ async fn erase_deletes_user_data_and_keeps_report() {
         |command: &pb::Command| matches!(&command.change, Some(pb::command::Change::Delete(key)) if key.id == "u1");
     assert_eq!((last.0, last.1.as_str(), last.2.iter().filter(|command| deleted(command)).count()), ("user", "u1", 3));
     erasures_task.abort();
-    drop(monitor);
+    drop(admin);
 }

@@ -12,7 +12,7 @@ use wk_store::{Cf, ChannelNumber, StoreError, keys};
 use wk_types::Bucket;
 
 use super::{MessageWriter, check_message, load_channel};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::messages::changes::ChangeRow;
 use crate::messages::command::{Edit, StreamEnd};
 use crate::messages::message_log::decode_message;
@@ -24,11 +24,11 @@ use crate::messages::tombstones;
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check_edit(edit: &Edit<'_>) -> Result<(), Refusal> {
-    let (_, bytes) = decode_row(edit.row).map_err(|_| Refusal::rejected("message has no time"))?;
+pub fn check_edit(edit: &Edit<'_>) -> Result<(), RequestRefusal> {
+    let (_, bytes) = decode_row(edit.row).map_err(|_| RequestRefusal::rejected("message has no time"))?;
     let (message, _) = check_message(bytes)?;
     if original_payload_hash(&message, bytes).is_none() || edit.expected_version == u32::MAX {
-        return Err(Refusal::rejected("message lacks the hash of what was sent, or was edited too often"));
+        return Err(RequestRefusal::rejected("message lacks the hash of what was sent, or was edited too often"));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use wk_store::{Cf, ChannelNumber, StoreError, keys};
 use wk_types::Bucket;
 
 use super::{DecodedMessage, MessageWriter, check_message, dedup_key, load_channel, mark_list_changed};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::MESSAGE_SEQ_MAX;
 use crate::messages::command::Import;
 use crate::messages::expiry_index::end_of_second_ms;
@@ -29,17 +29,19 @@ pub struct ImportedMessage<'a> {
 ///
 /// # Errors
 /// The first problem that was found.
-pub fn check_import<'a>(import: &Import<'a>) -> Result<Vec<ImportedMessage<'a>>, Refusal> {
+pub fn check_import<'a>(import: &Import<'a>) -> Result<Vec<ImportedMessage<'a>>, RequestRefusal> {
     let mut messages = Vec::new();
     let mut last = import.after_seq;
     let mut reader = Reader::new(import.records);
     while !reader.is_empty() {
-        let (seq, row) = StoredMessage::read_row(&mut reader).map_err(|_| Refusal::rejected("messages are broken"))?;
+        let (seq, row) =
+            StoredMessage::read_row(&mut reader).map_err(|_| RequestRefusal::rejected("messages are broken"))?;
         if seq <= last || seq > MESSAGE_SEQ_MAX {
-            return Err(Refusal::rejected("sequences do not grow, or are out of range"));
+            return Err(RequestRefusal::rejected("sequences do not grow, or are out of range"));
         }
-        let (time_s, bytes) = decode_row(row).map_err(|_| Refusal::rejected("message has no time"))?;
-        let time_s = u32::try_from(time_s).map_err(|_| Refusal::rejected("time of a message is out of range"))?;
+        let (time_s, bytes) = decode_row(row).map_err(|_| RequestRefusal::rejected("message has no time"))?;
+        let time_s =
+            u32::try_from(time_s).map_err(|_| RequestRefusal::rejected("time of a message is out of range"))?;
         messages.push(ImportedMessage { seq, time_s, row, message: check_message(bytes)? });
         last = seq;
     }

@@ -8,7 +8,7 @@ use wk_proto::cluster::v1::Kinds;
 use wk_store::DataDb;
 
 use super::{Candidate, CandidatePage, Selection, SyncQuery, read_logs};
-use crate::error::Refusal;
+use crate::error::RequestRefusal;
 use crate::limits::RESPONSE_BYTES_MAX;
 use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{ChannelActivity, recent_for_channel};
@@ -49,7 +49,7 @@ impl SyncCandidates {
     ///
     /// # Errors
     /// As there.
-    pub fn find(db: &DataDb, request: &pb::ConversationSyncRequest, rows_max: u32) -> Result<Self, Refusal> {
+    pub fn find(db: &DataDb, request: &pb::ConversationSyncRequest, rows_max: u32) -> Result<Self, RequestRefusal> {
         let query = SyncQuery::new(db, None, request, rows_max)?;
         if request.kinds() == Kinds::Commands {
             return Ok(Self::new(request, query.find_candidates(Selection::Changed)?, Listing::Unsorted));
@@ -116,9 +116,9 @@ impl SyncCandidates {
     ///
     /// # Errors
     /// The answer has the wrong length, or a key is damaged.
-    pub fn to_reply(&self, changed: pb::ChangedReply) -> Result<pb::ConversationSyncReply, Refusal> {
+    pub fn to_reply(&self, changed: pb::ChangedReply) -> Result<pb::ConversationSyncReply, RequestRefusal> {
         if changed.last_seqs.len().min(changed.last_ms.len()) != self.page.candidates.len() {
-            return Err(Refusal::mismatched_reply());
+            return Err(RequestRefusal::mismatched_reply());
         }
         let mut entries = Vec::new();
         for (candidate, ChannelChange { activity, recent }) in self.page.candidates.iter().zip(decode_changes(changed))
@@ -149,19 +149,19 @@ impl SyncCandidates {
 /// Handles a `ChangedRequest`. `rows_max`: maximum number of channels, and of messages, that are read.
 ///
 /// # Errors
-/// [`Refusal`]: it needs more than `rows_max`, or a read has failed.
+/// [`RequestRefusal`]: it needs more than `rows_max`, or a read has failed.
 pub fn find_changed(
     db: &DataDb,
     activity_cache: &ActivityCache,
     request: &pb::ChangedRequest,
     rows_max: u32,
-) -> Result<pb::ChangedReply, Refusal> {
+) -> Result<pb::ChangedReply, RequestRefusal> {
     let may_have_changed = |(_, (key, after_seq)): &(usize, (&Vec<u8>, &u32))| {
         !activity_cache.is_unchanged(db, key, **after_seq, request.since_ms)
     };
     let to_read: Vec<_> = request.keys.iter().zip(&request.after_seqs).enumerate().filter(may_have_changed).collect();
     if len_u32(to_read.len()).max(request.message_limit) > rows_max {
-        return Err(Refusal::too_large("too many channels or messages"));
+        return Err(RequestRefusal::too_large("too many channels or messages"));
     }
     let keys: Vec<&[u8]> = to_read.iter().map(|(_, (key, _))| key.as_slice()).collect();
     let mut changes = vec![ChannelChange::default(); request.keys.len()];
@@ -182,7 +182,7 @@ pub fn find_changed(
             let recent = recent_for_channel(db, &query, Some((log.bucket, log.row)), request.message_limit)?;
             message_count += recent.count;
             if message_count > rows_max {
-                return Err(Refusal::too_large("too many messages"));
+                return Err(RequestRefusal::too_large("too many messages"));
             }
             bytes += recent.records.len();
             if bytes <= RESPONSE_BYTES_MAX {

@@ -43,7 +43,7 @@ impl Fixture {
     }
 
     /// Saves events as the state machine does. `None`: they were already stored.
-    fn save(&mut self, change: &pb::EventsChange) -> Result<Option<()>, Refusal> {
+    fn save(&mut self, change: &pb::EventsChange) -> Result<Option<()>, RequestRefusal> {
         check_save(change)?;
         self.overlay.reset();
         if !check_revision(&self.overlay, &self.db, change).unwrap()? {

@@ -20,7 +20,7 @@ pub type ProcessMetrics = (InstanceName, String);
 
 /// Access to the rest of the node. It is a trait so that tests of routes can make it fail.
 #[tonic::async_trait]
-pub trait Monitor: Send + Sync + 'static {
+pub trait NodeAdmin: Send + Sync + 'static {
     /// Client connections, one page from each gateway.
     async fn connections(
         &self,
@@ -57,7 +57,7 @@ pub trait Monitor: Send + Sync + 'static {
 
 /// The implementation for a running node.
 #[derive(Clone)]
-pub struct LiveMonitor {
+pub struct LiveNodeAdmin {
     /// Control calls to the other daemons.
     pub owners: Owners,
     pub reporter: Reporter,
@@ -69,14 +69,14 @@ pub struct LiveMonitor {
     pub gather_failures: IntCounter,
 }
 
-impl std::fmt::Debug for LiveMonitor {
+impl std::fmt::Debug for LiveNodeAdmin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LiveMonitor").field("local_name", &self.local_name).finish_non_exhaustive()
+        f.debug_struct("LiveNodeAdmin").field("local_name", &self.local_name).finish_non_exhaustive()
     }
 }
 
 #[tonic::async_trait]
-impl Monitor for LiveMonitor {
+impl NodeAdmin for LiveNodeAdmin {
     async fn connections(
         &self,
         request: gateway::ConnectionsRequest,

@@ -1,7 +1,7 @@
 //! Monitoring routes, on both ports.
 
 use wk_business::locks::LockClient;
-use wk_business::node::monitor::ProcessMetrics;
+use wk_business::node::admin::ProcessMetrics;
 use wk_business::node::owners::NodeReplies;
 use wk_proto::api::v1::{NodeReport, ProcessReport, ReportRequest};
 use wk_proto::gateway::v1 as gateway;
@@ -12,7 +12,7 @@ use super::*;
 
 /// A fake node with two gateways.
 #[derive(Default)]
-pub(super) struct FakeMonitor {
+pub(super) struct FakeNodeAdmin {
     connection_requests: Mutex<Vec<gateway::ConnectionsRequest>>,
     kicks: Mutex<Vec<worker::KickRequest>>,
     /// Simulates gateways that do not list their connections.
@@ -21,7 +21,7 @@ pub(super) struct FakeMonitor {
     pub(super) dropped_tags: Mutex<Vec<String>>,
 }
 
-impl FakeMonitor {
+impl FakeNodeAdmin {
     /// Whether no user was kicked and no tag dropped.
     pub(super) fn is_untouched(&self) -> bool {
         self.kicks.lock().is_empty() && self.dropped_tags.lock().is_empty()
@@ -33,7 +33,7 @@ fn local_replies<T: Default>(replies: impl IntoIterator<Item = T>) -> NodeReplie
 }
 
 #[tonic::async_trait]
-impl Monitor for FakeMonitor {
+impl NodeAdmin for FakeNodeAdmin {
     fn locks(&self) -> &dyn LockClient {
         &super::locks::FakeLocks
     }
@@ -154,18 +154,18 @@ impl Monitor for FakeMonitor {
     }
 }
 
-pub(super) fn server_with_monitor(token: &str) -> (TestServer, Arc<FakeMonitor>) {
+pub(super) fn server_with_admin(token: &str) -> (TestServer, Arc<FakeNodeAdmin>) {
     let mut server =
         test_server(Config { node: NodeId(23), manager_token: wk_config::Secret::new(token), ..test_config() });
-    let monitor = Arc::new(FakeMonitor::default());
-    server.api.monitor = Arc::clone(&monitor) as Arc<dyn Monitor>;
+    let admin = Arc::new(FakeNodeAdmin::default());
+    server.api.admin = Arc::clone(&admin) as Arc<dyn NodeAdmin>;
     server.router = validated_business_router(server.api.clone());
-    (server, monitor)
+    (server, admin)
 }
 
 #[tokio::test]
 async fn connz_merges_all_gateways() {
-    let (server, monitor) = server_with_monitor("");
+    let (server, admin) = server_with_admin("");
     let (status, body) = server.get("/connz?uid=u&sort=idDesc&limit=1&offset=1").await;
     let list: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((status, &list["total"], &list["offset"], &list["limit"]), (200, &4.into(), &1.into(), &1.into()));
@@ -175,7 +175,7 @@ async fn connz_merges_all_gateways() {
         (&2.into(), &"u2".into(), &99.into(), &"Web(从)".into())
     );
     assert_eq!(list["connections"].as_array().unwrap().len(), 1);
-    let request = monitor.connection_requests.lock().remove(0);
+    let request = admin.connection_requests.lock().remove(0);
     assert_eq!(
         (request.uid.as_str(), request.sort(), request.descending, request.limit),
         ("u", gateway::SortBy::Id, true, 2)
@@ -193,7 +193,7 @@ async fn connz_merges_all_gateways() {
 
 #[tokio::test]
 async fn kick_and_remove_close_one_connection() {
-    let (server, monitor) = server_with_monitor("");
+    let (server, admin) = server_with_admin("");
     assert_eq!(server.post("/conn/kick", r#"{"uid":"u1","conn_id":5}"#).await, (200, OK_BODY.into()));
     assert_eq!(
         server.post("/conn/remove", r#"{"uid":"u1","conn_id":5,"node_id":23,"op_node_id":23}"#).await,
@@ -201,11 +201,11 @@ async fn kick_and_remove_close_one_connection() {
     );
     let conn = 23 << 54 | 5;
     let kick = |silent| worker::KickRequest { uid: "u1".into(), conn, silent };
-    assert_eq!(std::mem::take(&mut *monitor.kicks.lock()), [kick(false), kick(true)]);
+    assert_eq!(std::mem::take(&mut *admin.kicks.lock()), [kick(false), kick(true)]);
     assert_eq!(server.post("/conn/kick", r#"{"uid":"u1","conn_id":5,"node_id":77}"#).await, (200, OK_BODY.into()));
     let remote_kick = worker::KickRequest { conn: 77 << 54 | 5, ..kick(false) };
     assert_eq!(
-        std::mem::take(&mut *monitor.kicks.lock()),
+        std::mem::take(&mut *admin.kicks.lock()),
         [remote_kick],
         "its user worker knows connections of all nodes"
     );
@@ -223,12 +223,12 @@ async fn kick_and_remove_close_one_connection() {
         let text = "json: cannot unmarshal string into Go struct field .conn_id of type int64";
         assert_eq!(server.post(path, r#"{"conn_id":"9"}"#).await, refusal(text));
     }
-    assert!(monitor.kicks.lock().is_empty());
+    assert!(admin.kicks.lock().is_empty());
 }
 
 #[tokio::test]
 async fn varz_reports_node_statistics() {
-    let (server, _) = server_with_monitor("secret");
+    let (server, _) = server_with_admin("secret");
     let send = |path: &str| {
         let request = Request::builder().uri(path).header("token", "secret").body(Body::empty()).unwrap();
         let router = server.router.clone();
@@ -255,7 +255,7 @@ async fn manager_port_requires_the_token() {
     for (configured, presented, status) in
         [("", "", 401), ("", "x", 401), ("boss", "", 401), ("boss", "bos", 401), ("boss", "boss", 200)]
     {
-        let (server, _) = server_with_monitor(configured);
+        let (server, _) = server_with_admin(configured);
         let router = validated_manager_router(server.api.clone(), Path::new("/nowhere"));
         let send = |method: Method, path: &str| {
             let request =

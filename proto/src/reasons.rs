@@ -273,13 +273,13 @@ codes! {
             "has lost a part of its stored entries in {groups} groups, as with an older disk: it fetches them \
              again, and does not count as a replica until then",
             "在 {groups} 个组中丢失了部分日志（例如使用了旧磁盘）：正在重新获取，此前不计为副本";
-        disk_hangs(folder, seconds) =
-            "the disk of {folder} has not finished a write for {seconds} s: look for its errors with `dmesg`, and \
+        disk_hangs(dir, seconds) =
+            "the disk of {dir} has not finished a write for {seconds} s: look for its errors with `dmesg`, and \
              replace it",
-            "{folder} 所在磁盘已有 {seconds} 秒未完成写入：请用 `dmesg` 查看错误并更换磁盘";
-        disk_too_slow(folder, seconds) =
-            "the disk of {folder} needs {seconds} s for each write: look for its errors with `dmesg`, and replace it",
-            "{folder} 所在磁盘每次写入需要 {seconds} 秒：请用 `dmesg` 查看错误并更换磁盘";
+            "{dir} 所在磁盘已有 {seconds} 秒未完成写入：请用 `dmesg` 查看错误并更换磁盘";
+        disk_too_slow(dir, seconds) =
+            "the disk of {dir} needs {seconds} s for each write: look for its errors with `dmesg`, and replace it",
+            "{dir} 所在磁盘每次写入需要 {seconds} 秒：请用 `dmesg` 查看错误并更换磁盘";
         compaction_behind() = "the state database is behind with the compaction of its files",
             "状态数据库的文件压缩落后";
         has_damaged_file() = "has a damaged file", "有损坏的文件";
@@ -296,16 +296,16 @@ codes! {
              backup, or delete it, and delete its checksum `.NAME.sum` in the same folder",
             "如果 raft 日志或服务节点有完好的副本，节点会自行修复。否则请从备份恢复或删除该文件，\
              并删除同一目录中的校验和文件 `.NAME.sum`";
-        no_space(folder) = "the disk of {folder} is full. The node continues by itself when it has free space",
-            "{folder} 所在的磁盘已满。有可用空间后节点会自动恢复";
-        no_quota(folder) = "the disk quota for {folder} is used up. The node continues by itself when it has free space",
-            "{folder} 的磁盘配额已用完。有可用空间后节点会自动恢复";
-        no_inodes(folder) =
-            "the disk of {folder} has run out of inodes (`df -i`). The node continues by itself when files are deleted",
-            "{folder} 所在磁盘的 inode 已用完（`df -i`）。删除文件后节点会自动恢复";
-        read_only_mount(folder) =
-            "the disk of {folder} is mounted read-only (`dmesg`). The node continues by itself when it is writable",
-            "{folder} 所在的磁盘以只读方式挂载（`dmesg`）。恢复可写后节点会自动恢复";
+        no_space(dir) = "the disk of {dir} is full. The node continues by itself when it has free space",
+            "{dir} 所在的磁盘已满。有可用空间后节点会自动恢复";
+        no_quota(dir) = "the disk quota for {dir} is used up. The node continues by itself when it has free space",
+            "{dir} 的磁盘配额已用完。有可用空间后节点会自动恢复";
+        no_inodes(dir) =
+            "the disk of {dir} has run out of inodes (`df -i`). The node continues by itself when files are deleted",
+            "{dir} 所在磁盘的 inode 已用完（`df -i`）。删除文件后节点会自动恢复";
+        read_only_mount(dir) =
+            "the disk of {dir} is mounted read-only (`dmesg`). The node continues by itself when it is writable",
+            "{dir} 所在的磁盘以只读方式挂载（`dmesg`）。恢复可写后节点会自动恢复";
         no_descriptors() =
             "too many open files: raise `ulimit -n`, filesMax or fs.file-max. The node continues by itself when it has \
              free file descriptors",
@@ -352,12 +352,12 @@ codes! {
         outage_moving(nodes) = "从节点 {nodes} 迁出的操作未能完成";
 
         // Disks, certificates and settings.
-        disk_full_until(folder, free_mb, reserve_mb, total_mb, resume_mb) =
-            "{folder} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，storage.diskReserve 保留 {reserve_mb} MB；\
+        disk_full_until(dir, free_mb, reserve_mb, total_mb, resume_mb) =
+            "{dir} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，storage.diskReserve 保留 {reserve_mb} MB；\
              剩余空间达到 {resume_mb} MB 前此处不会存储消息。请删除或移走文件，或扩大磁盘";
         // COMPAT: stored events of 0.5 have this code.
-        disk_full(folder, free_mb, reserve_mb, total_mb) =
-            "{folder} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，\
+        disk_full(dir, free_mb, reserve_mb, total_mb) =
+            "{dir} 所在磁盘即将写满：共 {total_mb} MB，剩余 {free_mb} MB，\
              storage.diskReserve 保留 {reserve_mb} MB；空间足够前此处不会存储消息。请删除或移走文件，或扩大磁盘";
         certificate_expiring(file, date) = "证书 {file} 将于 {date} 到期：请续期";
         certificate_expired(file, date) = "证书 {file} 已于 {date} 到期，客户端会拒绝：请续期";

@@ -185,8 +185,8 @@ const INHERITED_ENV_VARS: [&str; 21] = [
 
 /// Folder of the plugin socket, if it is configured with a folder.
 fn plugin_socket_dir(config: &wk_config::Config) -> Option<PathBuf> {
-    let folder = Path::new(&config.plugin.socket_path).parent()?;
-    if folder.as_os_str().is_empty() { None } else { Some(folder.to_path_buf()) }
+    let dir = Path::new(&config.plugin.socket_path).parent()?;
+    if dir.as_os_str().is_empty() { None } else { Some(dir.to_path_buf()) }
 }
 
 impl Config {
@@ -219,7 +219,7 @@ impl Config {
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.
-            Some(dir) => ProgramLocation::Folder(absolute(Path::new(dir)).into()),
+            Some(dir) => ProgramLocation::Dir(absolute(Path::new(dir)).into()),
             None => ProgramLocation::SiblingOf(invoked_path().map_err(LoadError::BinDir)?.into()),
         };
         let json = config.to_json();

@@ -28,12 +28,12 @@ pub(crate) fn wait_until_writable(data_dir: &Path, env: &Env, console: &mut Cons
 }
 
 /// Other errors, such as a missing folder, are left to the start.
-fn probe(folder: &Path) -> Option<Shortage> {
-    let file = folder.join("probe.new");
+fn probe(dir: &Path) -> Option<Shortage> {
+    let file = dir.join("probe.new");
     let written = fs::write(&file, "?");
     // The error is ignored: the next probe overwrites the file.
     drop(fs::remove_file(&file));
     let shortage = Shortage::from_error_text(&written.err()?.to_string())?;
     // The error is the same for space and for inodes.
-    Shortage::detect(folder, 0).or(Some(shortage))
+    Shortage::detect(dir, 0).or(Some(shortage))
 }

@@ -79,7 +79,7 @@ impl NodeDirs {
     /// [`NodeDirsError::Locked`] names the other supervisor.
     pub fn open(runtime_dir: &Path, data: &Path, logs: &Path) -> Result<Self, NodeDirsError> {
         let supervisor_dir = data.join("supervisor");
-        Self::create_folders(runtime_dir)?;
+        Self::create_dirs(runtime_dir)?;
         for path in [&supervisor_dir, logs] {
             DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error("create", path))?;
         }
@@ -119,7 +119,7 @@ impl NodeDirs {
     }
 
     /// Creates the folders of the sockets and instance locks.
-    pub fn create_folders(dir: &Path) -> Result<(), NodeDirsError> {
+    pub fn create_dirs(dir: &Path) -> Result<(), NodeDirsError> {
         // Other users may have nodes in the base folder, so everyone may write to it, as to /tmp. Everything below it
         // is private.
         if let Some(base) = dir.parent() {
@@ -142,7 +142,7 @@ impl NodeDirs {
 
     /// Locks a runtime folder alone, so that no supervisor starts in it.
     pub fn lock_runtime_dir(dir: &Path) -> Result<File, NodeDirsError> {
-        Self::create_folders(dir)?;
+        Self::create_dirs(dir)?;
         take_lock(&dir.join("lock"))
     }
 
@@ -157,8 +157,8 @@ impl NodeDirs {
 
     /// Removes the sockets of earlier processes, except those that are in use.
     pub fn remove_stale_sockets(dir: &Path, is_in_use: impl Fn(&Path) -> bool) -> Result<(), NodeDirsError> {
-        for folder in ["h", "s"] {
-            let path = dir.join(folder);
+        for subdir in ["h", "s"] {
+            let path = dir.join(subdir);
             for entry in fs::read_dir(&path).map_err(io_error("read", &path))?.flatten() {
                 if !is_in_use(&entry.path()) {
                     fs::remove_file(entry.path()).map_err(io_error("remove", &entry.path()))?;
@@ -296,7 +296,7 @@ mod tests {
             }));
             assert_eq!(fs::metadata(&runtime_base).unwrap().mode() & 0o7777, after);
         }
-        NodeDirs::create_folders(&base.path().join("new/1001")).unwrap();
+        NodeDirs::create_dirs(&base.path().join("new/1001")).unwrap();
         assert_eq!(fs::metadata(base.path().join("new")).unwrap().mode() & 0o1000, 0o1000);
     }
 

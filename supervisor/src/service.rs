@@ -97,11 +97,11 @@ pub fn plan(source: &ConfigSource, env: &Env) -> Result<pb::PlanReply, ServiceEr
 }
 
 /// Folders that the node writes. A script uses them to set their owner.
-pub fn folders(source: &ConfigSource, env: &Env) -> Result<String, ServiceError> {
+pub fn dirs(source: &ConfigSource, env: &Env) -> Result<String, ServiceError> {
     let config = Config::load(source, env)?;
     let plugin_dirs = config.plugin_dirs.iter().map(|(_, path)| path);
-    let folders = [&config.data_dir, &config.raft_dir, &config.logs_dir].into_iter().chain(plugin_dirs);
-    Ok(folders.map(|folder| folder.display().to_string()).collect::<Vec<_>>().join("\n"))
+    let dirs = [&config.data_dir, &config.raft_dir, &config.logs_dir].into_iter().chain(plugin_dirs);
+    Ok(dirs.map(|dir| dir.display().to_string()).collect::<Vec<_>>().join("\n"))
 }
 
 /// Writes the manual pages of a command and its subcommands.

@@ -147,11 +147,11 @@ async fn work(
 
 /// Files that another node needs after a failover: operators, their actions, erasures, an import, charts.
 pub(crate) fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let folder = context.config().data_path().join("api");
+    let dir = context.config().data_path().join("api");
     let node = context.config().cluster.node_id.id;
     ReplicatedFiles {
         daemon: Daemon::Api,
-        folder,
+        dir,
         node,
         append_only: &["ledger", "ledger.1", "import/prints"],
         protected: wk_protected_files::API,

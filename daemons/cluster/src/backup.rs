@@ -127,7 +127,7 @@ fn file_error(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Back
 
 #[derive(Debug)]
 pub struct Backups {
-    folder: PathBuf,
+    dir: PathBuf,
     extra_files: ExtraFiles,
     /// Messages are refused when less disk space is free. Unit: bytes.
     reserve_bytes: u64,
@@ -140,7 +140,7 @@ impl Backups {
     /// Prepares backups of a node with these settings.
     pub fn new(config: &Config, last_backup: Arc<LastBackup>) -> Self {
         Self {
-            folder: config.folder.clone(),
+            dir: config.dir.clone(),
             extra_files: config.backup_files.clone(),
             reserve_bytes: config.disk_reserve_bytes,
             semaphore: Arc::new(Semaphore::new(1)),
@@ -160,7 +160,7 @@ impl Backups {
     }
 
     fn disk_guard(&self) -> DiskGuard {
-        DiskGuard { folder: self.folder.clone(), reserve_bytes: self.reserve_bytes }
+        DiskGuard { dir: self.dir.clone(), reserve_bytes: self.reserve_bytes }
     }
 
     /// Makes the checkpoints of a backup. Returns the receiver of its bytes, and the future that sends them. That ends
@@ -186,7 +186,7 @@ impl Backups {
         // This waits for repairs.
         protected_files::check(&data_dir).await.map_err(file_error("check", &data_dir))?;
         let (protected_files, mut damaged_protected) =
-            workspace.run(move |folder| files::copy_protected_files(&data_dir, &folder, request.rescue)).await?;
+            workspace.run(move |dir| files::copy_protected_files(&data_dir, &dir, request.rescue)).await?;
         let created_at_ms = unix_ms_u64();
         let (parts, mut checkpoints) = request_checkpoints(dispatcher, reconciler, request.rescue).await?;
         let is_local = |shard: &u16| !parts.iter().any(|part| part.shards.contains(shard));
@@ -341,11 +341,11 @@ impl Archive {
     /// Blocking.
     fn write(self, sink: &PartSink) -> Result<(), BackupError> {
         let Self { manifest, sources, db, mut remote_files, bytes_per_s, disk_guard } = self;
-        let folder = &disk_guard.folder;
+        let dir = &disk_guard.dir;
         let entries = manifest.files.clone();
-        let total_bytes = total_size(&manifest).map_err(file_error("list", folder))?;
+        let total_bytes = total_size(&manifest).map_err(file_error("list", dir))?;
         let part_writer = PartWriter::new(sink, total_bytes, bytes_per_s, &disk_guard);
-        let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", folder))?;
+        let mut writer = Writer::new(part_writer, manifest).map_err(file_error("list", dir))?;
         for source in &sources {
             writer.write_file(source.open()?).map_err(file_error("read", &source.path))?;
             db.iter().try_for_each(|db| source.verify(db))?;
@@ -353,6 +353,6 @@ impl Archive {
         for FileEntry { name, bytes, .. } in entries.iter().skip(sources.len()) {
             writer.write_file(remote_files.by_ref().take(*bytes)).map_err(file_error("read", Path::new(name)))?;
         }
-        writer.finish().map_err(file_error("list", folder)).map(drop)
+        writer.finish().map_err(file_error("list", dir)).map(drop)
     }
 }

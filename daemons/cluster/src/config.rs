@@ -29,9 +29,9 @@ pub struct Config {
     /// With [`PeerConfig::auto_id`], the id that this node takes if it creates the cluster.
     pub node: NodeId,
     /// Folder with the lock, the identity and the state database.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Folder of the raft log.
-    pub raft_folder: PathBuf,
+    pub raft_dir: PathBuf,
     /// Files outside of the databases that belong to a backup.
     pub backup_files: ExtraFiles,
     /// Number of shards. It must be the number with which the data were created.
@@ -103,8 +103,8 @@ impl Config {
         );
         Self {
             node: NodeId(file.cluster.node_id.id),
-            folder: file.data_path().join("cluster"),
-            raft_folder: file.raft_path(),
+            dir: file.data_path().join("cluster"),
+            raft_dir: file.raft_path(),
             backup_files: ExtraFiles::from_config(file),
             slot_groups: u16::try_from(file.cluster.slot_group_count).unwrap_or(0),
             flush_interval: file.storage.flush_every,
@@ -128,8 +128,8 @@ impl Config {
     }
 
     /// Folder of the state database.
-    pub fn state_folder(&self) -> PathBuf {
-        self.folder.join("data")
+    pub fn state_dir(&self) -> PathBuf {
+        self.dir.join("data")
     }
 
     /// Checks the settings, and returns all problems at once.

@@ -31,8 +31,8 @@ pub struct LastBackup {
 
 impl LastBackup {
     /// Reads the file. If this fails, it assumes that there is no backup.
-    pub(crate) fn open(folder: &Path, time_gauge: IntGauge) -> Self {
-        let path = folder.join(FILE_NAME);
+    pub(crate) fn open(dir: &Path, time_gauge: IntGauge) -> Self {
+        let path = dir.join(FILE_NAME);
         let parse = |number: &str| number.parse::<u64>().ok_or_report(Damaged::File, path.display());
         let newest = read_text_or_report(&path).and_then(|text| {
             let (created_at_ms, bytes) = text.trim().split_once(' ').unwrap_or_default();
@@ -122,9 +122,9 @@ mod tests {
 
     #[test]
     fn newest_backup_survives_restart_and_clock_reset() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let open = || {
-            LastBackup::open(folder.path(), wk_telemetry::Metrics::new().gauge("wk_test_backup_seconds", "For a test."))
+            LastBackup::open(dir.path(), wk_telemetry::Metrics::new().gauge("wk_test_backup_seconds", "For a test."))
         };
         let last_backup = open();
         assert_eq!((last_backup.newest(), last_backup.time_gauge.get()), ((0, 0), 0));
@@ -139,7 +139,7 @@ mod tests {
             open().record(created_at_ms, bytes).unwrap();
             assert_eq!(open().newest(), (created_at_ms, bytes));
         }
-        std::fs::write(folder.path().join(FILE_NAME), "x y").unwrap();
+        std::fs::write(dir.path().join(FILE_NAME), "x y").unwrap();
         assert_eq!(open().newest(), (0, 0));
     }
 }

@@ -43,7 +43,7 @@ pub struct Maintenance {
     pub log_writer: LogWriter,
     pub raft_db: RaftDb,
     /// Folders of the state and of the log.
-    pub folders: [PathBuf; 2],
+    pub dirs: [PathBuf; 2],
     /// Writes are refused when less space is free on the disk of one of these folders. Unit: bytes.
     pub disk_reserve_bytes: u64,
     /// Passes the decision to writers.
@@ -106,7 +106,7 @@ impl Maintenance {
     /// Decides whether writes are accepted.
     fn update_write_gate(&self, sync_times: &mut SyncTimes) {
         let disk_space = self.read_fullest_disk();
-        let shortage = self.folders.iter().find_map(|folder| Some(Shortage::detect(folder, 0)?.describe(folder)));
+        let shortage = self.dirs.iter().find_map(|dir| Some(Shortage::detect(dir, 0)?.describe(dir)));
         self.update_account_gate(disk_space.as_ref(), shortage.as_ref());
         let (refusal, outage) =
             match disk_space.and_then(|disk_space| self.check_disk_space(disk_space)).or(shortage) {
@@ -158,7 +158,7 @@ impl Maintenance {
     }
 
     fn read_fullest_disk(&self) -> Option<DiskSpace> {
-        self.folders.iter().filter_map(|folder| read_disk_space(folder)).min_by_key(|disk_space| disk_space.free_bytes)
+        self.dirs.iter().filter_map(|dir| read_disk_space(dir)).min_by_key(|disk_space| disk_space.free_bytes)
     }
 
     /// A disk with less free space is nearly full.
@@ -168,7 +168,7 @@ impl Maintenance {
 
     fn check_disk_space(&self, disk_space: DiskSpace) -> Option<Reason> {
         // Replicas need the disk of the state, which may be much larger than that of the log.
-        let state_disk = DiskSpace::for_folder(self.dispatcher.shards.db().path());
+        let state_disk = DiskSpace::for_dir(self.dispatcher.shards.db().path());
         let free_bytes = state_disk.map_or(disk_space.free_bytes, |disk| disk.free_bytes);
         self.write_gate.set_spare_bytes(free_bytes.saturating_sub(self.low_space_bytes()));
         set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
@@ -187,10 +187,10 @@ impl Maintenance {
             return None;
         }
         let text = disk_space.full_message(self.disk_reserve_bytes);
-        let DiskSpace { folder, free_bytes, total_bytes, .. } = disk_space;
+        let DiskSpace { dir, free_bytes, total_bytes, .. } = disk_space;
         Some(reasons::disk_full_until(
             text,
-            folder.display(),
+            dir.display(),
             free_bytes >> 20,
             self.disk_reserve_bytes >> 20,
             total_bytes >> 20,
@@ -208,14 +208,14 @@ impl Maintenance {
     /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
     fn check_slow_log(&self, sync_times: &mut SyncTimes) -> Option<Reason> {
         let stats = self.log_writer.stats();
-        let [_, folder] = &self.folders;
+        let [_, dir] = &self.dirs;
         let sync_time = sync_times.record(Instant::now(), stats.syncs, Duration::from_micros(stats.sync_micros));
         self.write_gate.set_sync_time(sync_time);
         if stats.current_write_time > STORAGE_STALL_TIMEOUT {
-            return Some(reasons::disk_hangs(folder.display(), stats.current_write_time.as_secs()));
+            return Some(reasons::disk_hangs(dir.display(), stats.current_write_time.as_secs()));
         }
         if sync_time > SLOW_SYNC_THRESHOLD {
-            return Some(reasons::disk_too_slow(folder.display(), format!("{:.1}", sync_time.as_secs_f64())));
+            return Some(reasons::disk_too_slow(dir.display(), format!("{:.1}", sync_time.as_secs_f64())));
         }
         None
     }
@@ -255,8 +255,8 @@ fn add_delta(counter: &IntCounter, new: u64, old: u64) {
     counter.inc_by(new.saturating_sub(old));
 }
 
-fn read_disk_space(folder: &Path) -> Option<DiskSpace> {
-    DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
+fn read_disk_space(dir: &Path) -> Option<DiskSpace> {
+    DiskSpace::for_dir(dir).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
 }
 
 fn set_gauge(gauge: &IntGauge, value: u64) {

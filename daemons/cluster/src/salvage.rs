@@ -27,7 +27,7 @@ use crate::groups::ids::recovery;
 use crate::groups::offline::offline_machine;
 
 /// Subfolder of the new state with the salvaged log, until its entries are applied.
-const LOG_FOLDER: &str = "log";
+const LOG_DIR: &str = "log";
 /// Extension of the folder of a damaged database while the salvaged one takes its place.
 const OLD_EXTENSION: &str = "damaged";
 
@@ -89,7 +89,7 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     if !holds_data(&old_state) && !holds_data(&args.raft) {
         return Err(SalvageError::NoData { state: old_state, log: args.raft.clone() });
     }
-    let new_log = new_state.join(LOG_FOLDER);
+    let new_log = new_state.join(LOG_DIR);
     let mut lost_files = salvage(Database::State, &old_state, &new_state, &options, on_progress)?;
     lost_files.extend(salvage(Database::Log, &args.raft, &new_log, &options, on_progress)?);
     let state = DataDb::open(&new_state, &options)?;
@@ -131,8 +131,8 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
 
 /// Describes a loss of log entries that no single file shows: the log cannot be opened, or is older than the
 /// state. A start makes the same checks. Call it before the replay, which changes the state.
-fn find_log_loss(folder: &Path, state: &DataDb, shard_count: u16, node: Option<NodeId>) -> Option<String> {
-    let log = match RaftDb::open_read_only(folder, &Options::default()) {
+fn find_log_loss(dir: &Path, state: &DataDb, shard_count: u16, node: Option<NodeId>) -> Option<String> {
+    let log = match RaftDb::open_read_only(dir, &Options::default()) {
         Ok(log) => log,
         Err(OpenError::LogLoss { what, .. }) => return Some(what),
         Err(error) => return Some(error_chain(&error)),
@@ -161,28 +161,28 @@ fn describe(wk_store::LostFile { damage, family, blocks }: wk_store::LostFile) -
     LostFile { path: damage.file, cause: damage.cause, contents: contents.to_owned(), blocks }
 }
 
-/// Replaces the state in `folder` with its readable rows. It can be repeated after a crash. Blocking.
-pub(crate) fn salvage_in_place(folder: &Path, options: &Options) -> Result<(), SalvageError> {
-    let new = folder.with_extension("salvaged");
-    let old = folder.with_extension(OLD_EXTENSION);
-    if old.exists() && folder.exists() {
+/// Replaces the state in `dir` with its readable rows. It can be repeated after a crash. Blocking.
+pub(crate) fn salvage_in_place(dir: &Path, options: &Options) -> Result<(), SalvageError> {
+    let new = dir.with_extension("salvaged");
+    let old = dir.with_extension(OLD_EXTENSION);
+    if old.exists() && dir.exists() {
         fs::remove_dir_all(&old)?;
     } else if old.exists() {
-        fs::rename(&old, folder)?;
+        fs::rename(&old, dir)?;
     }
-    for lost in salvage(Database::State, folder, &new, options, &mut |_| {})? {
+    for lost in salvage(Database::State, dir, &new, options, &mut |_| {})? {
         tracing::warn!(file = %lost.damage.file.display(), cause = lost.damage.cause, "rows of a file are lost");
     }
-    fs::create_dir_all(folder)?;
-    fs::rename(folder, &old)?;
-    fs::rename(&new, folder)?;
-    wk_os::file::sync_folder(folder.parent().unwrap_or(folder))?;
+    fs::create_dir_all(dir)?;
+    fs::rename(dir, &old)?;
+    fs::rename(&new, dir)?;
+    wk_os::file::sync_dir(dir.parent().unwrap_or(dir))?;
     Ok(fs::remove_dir_all(old)?)
 }
 
 /// Whether [`salvage_in_place`] was killed while it exchanged the folders.
-pub(crate) fn is_interrupted(folder: &Path) -> bool {
-    folder.with_extension(OLD_EXTENSION).exists()
+pub(crate) fn is_interrupted(dir: &Path) -> bool {
+    dir.with_extension(OLD_EXTENSION).exists()
 }
 
 /// Makes the rows of a restored state consistent, and logs which messages are missing. Blocking.

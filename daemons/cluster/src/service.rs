@@ -60,9 +60,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
         let text: Vec<String> = problems.iter().map(ToString::to_string).collect();
         return Err(Failure::new(Exit::BadConfig, text.join("; ")));
     }
-    rejoin::archive_removed_data(&config.folder, &config.raft_folder)
-        .map_err(OpenError::Identity)
-        .or_else(map_open_error)?;
+    rejoin::archive_removed_data(&config.dir, &config.raft_dir).map_err(OpenError::Identity).or_else(map_open_error)?;
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
         biased;
@@ -73,7 +71,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
 
 /// Ends the process of a removed node, so that the next one joins with a new id.
 fn restart_as_new_node(config: &Config, node: NodeId) -> Failure {
-    match rejoin::mark_removed(&config.folder, node) {
+    match rejoin::mark_removed(&config.dir, node) {
         Ok(()) => Failure::new(Exit::Superseded, format!("node {node} was removed: it restarts, and joins again")),
         Err(error) => Failure::new(Exit::Failed, error),
     }
@@ -201,7 +199,7 @@ async fn serve(
         }
     };
     if !shutdown.is_cancelled() {
-        split_guard::mark_served(&config.folder).or_exit(Exit::Failed)?;
+        split_guard::mark_served(&config.dir).or_exit(Exit::Failed)?;
     }
     context.set_ready();
     let write_refusal_rx = engine.dispatcher().appender.write_gate().subscribe();
@@ -272,7 +270,7 @@ fn exit_code_for(error: &OpenError) -> Exit {
         | OpenError::ClusterIdMismatch { .. }
         | OpenError::Join(JoinError::Refused { .. } | JoinError::SeedIsSelf { .. })
         | OpenError::ForeignSeed { .. }
-        | OpenError::EmptyFolder(_)
+        | OpenError::EmptyDir(_)
         | OpenError::MissingPeerConfig
         | OpenError::NodeRemoved { .. }
         | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })

@@ -131,20 +131,20 @@ const REMOVED_SUFFIX: &str = ".leaving";
 /// Folder with all records.
 #[derive(Debug)]
 pub(crate) struct RecordStore {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl RecordStore {
     /// Opens the folder. Creates it if needed.
-    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
-        Ok(Self { folder: folder.to_owned() })
+    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        Ok(Self { dir: dir.to_owned() })
     }
 
     /// Reads all records. An invalid record is logged and ignored, but its file stays until the plugin registers again.
     pub(crate) fn load(&self) -> io::Result<Vec<PluginRecord>> {
         let mut records = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
@@ -172,7 +172,7 @@ impl RecordStore {
     /// Returns the removed plugins (`plugin_no`) that may still have data in the cluster.
     pub(crate) fn pending_removals(&self) -> io::Result<Vec<String>> {
         let mut plugin_nos = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+        for entry in fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
             plugin_nos.extend(name.to_str().and_then(|name| name.strip_suffix(REMOVED_SUFFIX)).map(str::to_owned));
         }
@@ -185,11 +185,11 @@ impl RecordStore {
     }
 
     fn removed_marker_path(&self, plugin_no: &str) -> PathBuf {
-        self.folder.join(format!("{plugin_no}{REMOVED_SUFFIX}"))
+        self.dir.join(format!("{plugin_no}{REMOVED_SUFFIX}"))
     }
 
     fn path(&self, plugin_no: &str) -> PathBuf {
-        self.folder.join(format!("{plugin_no}.json"))
+        self.dir.join(format!("{plugin_no}.json"))
     }
 }
 

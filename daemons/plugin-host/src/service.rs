@@ -70,11 +70,11 @@ pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
 
 /// Files that are replicated from the serving node: the records of plugins with their settings.
 fn replicated_files(context: &Context) -> ReplicatedFiles {
-    let folder = records_dir(context.config());
+    let dir = records_dir(context.config());
     let node = context.config().cluster.node_id.id;
     ReplicatedFiles {
         daemon: Daemon::PluginHost,
-        folder,
+        dir,
         node,
         append_only: &[],
         protected: wk_protected_files::PLUGIN_HOST,

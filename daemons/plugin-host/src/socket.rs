@@ -48,8 +48,8 @@ impl SocketAddress {
         let listener = match self {
             Self::Abstract(name) => UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?,
             Self::Path(path) => {
-                if let Some(folder) = path.parent() {
-                    fs::create_dir_all(folder)?;
+                if let Some(dir) = path.parent() {
+                    fs::create_dir_all(dir)?;
                 }
                 remove_stale_socket(path)?;
                 let listener = UnixListener::bind(path)?;

@@ -235,31 +235,31 @@ async fn backup_of_format_2_restores_the_shards_of_all_nodes() -> anyhow::Result
 }
 
 /// Returns the backups in a folder, sorted by name.
-pub(crate) fn list_backups(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn list_backups(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> =
-        std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
+        std::fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
     files.sort();
     Ok(files)
 }
 
 #[tokio::test]
 async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
-    let dir = tempfile::tempdir()?;
-    let folder = dir.path().join("backups/");
-    let folder_arg = folder.to_str().context("a path")?;
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path().join("backups/");
+    let dir_arg = dir.to_str().context("a path")?;
     let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann"]).await?;
     for day in 0..5 {
         send(&api, "g", &format!("day {day}")).await?;
-        let since_args: &[&str] = if day < 2 { &[] } else { &["--since", folder_arg] };
-        let result = create_backup(&node, &folder, &[since_args, &["--keep", "2"][..]].concat()).await?;
+        let since_args: &[&str] = if day < 2 { &[] } else { &["--since", dir_arg] };
+        let result = create_backup(&node, &dir, &[since_args, &["--keep", "2"][..]].concat()).await?;
         assert_eq!(result["full"], day < 2);
     }
-    let files = list_backups(&folder)?;
+    let files = list_backups(&dir)?;
     let [full, previous, last] = files.as_slice() else { anyhow::bail!("{files:?}") };
     for file in [previous, last] {
-        let target = dir.path().join("tried");
+        let target = temp.path().join("tried");
         let file = file.to_str().context("a path")?;
         let full = full.to_str().context("a path")?;
         let target = target.to_str().context("a path")?;
@@ -329,7 +329,7 @@ async fn base_of_another_database_is_refused_for_standard_output() -> anyhow::Re
 }
 
 /// Two nodes of a cluster write to one folder. Neither deletes the backup of the other, or takes it as its base.
-pub(crate) async fn check_shared_folder(first: &Node, second: &Node) -> anyhow::Result<()> {
+pub(crate) async fn check_shared_dir(first: &Node, second: &Node) -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     for node in [first, second] {
         create_backup(node, dir.path(), &["--keep", "1"]).await?;

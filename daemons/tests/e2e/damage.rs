@@ -29,8 +29,8 @@ mod shortages;
 
 pub(crate) const GROUPS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 pub(crate) const MESSAGES_PER_GROUP: u64 = 12;
-const STATE_FOLDER: &str = "data/cluster/data";
-const LOG_FOLDER: &str = "data/raft";
+const STATE_DIR: &str = "data/cluster/data";
+const LOG_DIR: &str = "data/raft";
 /// In mode `test`, this gives a node the files of a long run: several log files, and compacted table files.
 pub(crate) const SMALL_BUFFERS: (&str, &str) = ("WK_FAULT_LOG_BUFFER_BYTES", "65536");
 /// Exit code of `wkctl` when something is damaged or missing.
@@ -108,7 +108,7 @@ fn path_str(path: &Path) -> anyhow::Result<&str> {
 /// Restarts the node with a flipped bit in a table file of this column family, and returns that file.
 async fn restart_damaged(node: &mut Node, family: &str) -> anyhow::Result<PathBuf> {
     node.stop().await?;
-    let file = damage_table(&node.dir().join(STATE_FOLDER), family)?;
+    let file = damage_table(&node.dir().join(STATE_DIR), family)?;
     node.respawn()?;
     ensure!(node.wait_started().await?, "{}", node.log_tail());
     Ok(file)
@@ -151,7 +151,7 @@ async fn start_aged() -> anyhow::Result<(Node, u64)> {
 
 /// Files of the write-ahead log, the oldest first.
 pub(crate) fn log_files(node: &Node) -> Vec<PathBuf> {
-    read_files(&node.dir().join(LOG_FOLDER)).into_keys().filter(|file| is_write_ahead_log(file)).collect()
+    read_files(&node.dir().join(LOG_DIR)).into_keys().filter(|file| is_write_ahead_log(file)).collect()
 }
 
 /// Waits until the output of a command has the damaged file and the remedy.
@@ -197,7 +197,7 @@ async fn damaged_read_is_a_server_error_and_is_reported_everywhere() -> anyhow::
 
     // The second flip puts the file back.
     node.stop().await?;
-    ensure!(damage_table(&node.dir().join(STATE_FOLDER), "msg")? == file);
+    ensure!(damage_table(&node.dir().join(STATE_DIR), "msg")? == file);
     node.restart().await?;
     ensure!(count_unreadable(&node.api().await?).await? == 0);
     node.wkctl_ok(&["verify"]).await.map(drop)
@@ -229,8 +229,7 @@ async fn failed_compaction_causes_no_crash_loop() -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     };
-    let tables =
-        || read_files(&node.dir().join(STATE_FOLDER)).into_values().filter(|table| has_messages(table)).count();
+    let tables = || read_files(&node.dir().join(STATE_DIR)).into_values().filter(|table| has_messages(table)).count();
     // RocksDB compacts four files.
     let sending = wait_until("ten table files", async || send_to_all().await.map(|()| (tables() >= 10).then_some(())));
     sending.await.with_context(|| node.log_tail())?;
@@ -289,7 +288,7 @@ async fn damaged_undelivered_messages_stop_only_their_shards() -> anyhow::Result
     // A backup flushes.
     create_backup(&node, &node.dir().join("backup.tar"), &[]).await?;
     node.kill_all().await?;
-    let file = damage_table(&node.dir().join(STATE_FOLDER), "msg")?;
+    let file = damage_table(&node.dir().join(STATE_DIR), "msg")?;
     node.respawn()?;
     ensure!(node.wait_started().await?, "{}", node.log_tail());
     wait_reported(&node, &["status"], &file).await?;
@@ -304,7 +303,7 @@ async fn damaged_undelivered_messages_stop_only_their_shards() -> anyhow::Result
     ensure!((1..GROUPS.len()).contains(&refused.len()), "{refused:?}");
 
     // The second flip puts the file back.
-    ensure!(damage_table(&node.dir().join(STATE_FOLDER), "msg")? == file);
+    ensure!(damage_table(&node.dir().join(STATE_DIR), "msg")? == file);
     for group in refused {
         let is_stored = async || Ok((send(&api, group, MESSAGES_PER_GROUP + 1).await? == 200).then_some(()));
         wait_until("a stored message", is_stored).await.with_context(|| node.log_tail())?;
@@ -374,20 +373,20 @@ async fn salvage_saves_what_is_readable_and_reports_the_rest() -> anyhow::Result
 #[tokio::test]
 async fn backup_of_damaged_data_fails_unless_it_is_a_rescue() -> anyhow::Result<()> {
     let mut node = start_filled("").await?;
-    let folder = node.dir().join("backups/");
-    create_backup(&node, &folder, &[]).await?;
-    let good = list_backups(&folder)?;
+    let dir = node.dir().join("backups/");
+    create_backup(&node, &dir, &[]).await?;
+    let good = list_backups(&dir)?;
     let last_backup_file = node.dir().join("data/cluster/backed-up");
     let last_backup = std::fs::read(&last_backup_file)?;
     let file = restart_damaged(&mut node, "msg").await?;
 
-    let backup = ["backup", path_str(&folder)?, "--keep", "1"];
+    let backup = ["backup", path_str(&dir)?, "--keep", "1"];
     let (code, output) = wkctl(&node, &backup).await?;
     ensure!(code == INCOMPLETE && output.contains(path_str(&file)?) && output.contains("--rescue"), "{output}");
-    ensure!(list_backups(&folder)? == good);
+    ensure!(list_backups(&dir)? == good);
 
     let (code, output) = wkctl(&node, &[&backup[..], &["--rescue"]].concat()).await?;
-    let (kept, new): (Vec<_>, Vec<_>) = list_backups(&folder)?.into_iter().partition(|path| good.contains(path));
+    let (kept, new): (Vec<_>, Vec<_>) = list_backups(&dir)?.into_iter().partition(|path| good.contains(path));
     ensure!(code == INCOMPLETE && kept == good && new.len() == 1, "{output}");
     ensure!(std::fs::read(&last_backup_file)? == last_backup, "a rescue counts as the last backup");
     let rescue = path_str(&new[0])?;

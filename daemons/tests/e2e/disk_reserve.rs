@@ -31,12 +31,12 @@ impl ResizableDisk {
         Ok(Some(disk))
     }
 
-    pub(crate) fn folder(&self, name: &str) -> String {
+    pub(crate) fn dir(&self, name: &str) -> String {
         self.0.path().join(name).display().to_string()
     }
 
     pub(crate) fn set_free_mib(&self, mib: u64) -> anyhow::Result<()> {
-        let bytes = DiskSpace::for_folder(self.0.path())?.used_bytes + (mib << 20);
+        let bytes = DiskSpace::for_dir(self.0.path())?.used_bytes + (mib << 20);
         self.run_mount(&["-o", &format!("remount,size={bytes}")])
     }
 
@@ -146,15 +146,15 @@ async fn fill_and_free(disk: &ResizableDisk, nodes: &[Node]) -> anyhow::Result<(
 async fn account_writes_use_the_reserve_of_one_node() -> anyhow::Result<()> {
     let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
     let options = NodeOptions { extra_yaml: CONFIG.into() };
-    let nodes = [Node::start_with_env(&options, &[("WK_DATADIR", &disk.folder("data"))]).await?];
+    let nodes = [Node::start_with_env(&options, &[("WK_DATADIR", &disk.dir("data"))]).await?];
     fill_and_free(&disk, &nodes).await.with_context(|| nodes[0].log_tail())
 }
 
 #[tokio::test]
 async fn account_writes_use_the_reserve_when_all_disks_fill() -> anyhow::Result<()> {
     let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
-    let folders = ["1", "2", "3"].map(|name| disk.folder(name));
-    let envs = folders.each_ref().map(|folder| [("WK_DATADIR", folder.as_str())]);
+    let dirs = ["1", "2", "3"].map(|name| disk.dir(name));
+    let envs = dirs.each_ref().map(|dir| [("WK_DATADIR", dir.as_str())]);
     let nodes = start_three_nodes_with_env(CONFIG, envs.each_ref().map(|env| env.as_slice())).await?;
     fill_and_free(&disk, &nodes).await.with_context(|| nodes[0].log_tail())
 }

@@ -284,22 +284,22 @@ const PRODUCTION_PAGE: &str = "docs/operate/production.md";
 /// Only the folders and the addresses of the machine are replaced.
 #[tokio::test]
 async fn production_example_passes_the_strict_check() -> anyhow::Result<()> {
-    let dir = Node::create_dir()?;
-    let folder = dir.path().to_str().context("a path")?;
-    let mut yaml = code_block(PRODUCTION_PAGE, "yaml", "mode: release")?.replace(" /var/", &format!(" {folder}/"));
+    let temp = Node::create_dir()?;
+    let dir = temp.path().to_str().context("a path")?;
+    let mut yaml = code_block(PRODUCTION_PAGE, "yaml", "mode: release")?.replace(" /var/", &format!(" {dir}/"));
     let mut ports = Vec::new();
     for printed in [5001, 5100, 5200, 5300, 5400, 11110] {
         let port = ReservedPort::new()?;
         yaml = yaml.replace(&format!("10.0.0.1:{printed}"), &port.to_string());
         ports.push(port);
     }
-    let config = dir.path().join("wukongim.yaml");
+    let config = temp.path().join("wukongim.yaml");
     std::fs::write(&config, yaml)?;
 
     let mut check = Command::new(bin_dir()?.join("wksupervisor"));
     check.args(["check", "--strict", "--production", "--config"]).arg(config).env_clear();
-    check.env("WK_SUPERVISOR_RUNTIMEDIR", dir.path().join("run"));
-    let variables = code_block(PRODUCTION_PAGE, "ini", "_FILE=")?.replace("/etc/wukongim", folder);
+    check.env("WK_SUPERVISOR_RUNTIMEDIR", temp.path().join("run"));
+    let variables = code_block(PRODUCTION_PAGE, "ini", "_FILE=")?.replace("/etc/wukongim", dir);
     for (index, (name, file)) in variables.lines().filter_map(|line| line.split_once('=')).enumerate() {
         std::fs::write(file, format!("5f0e9d1c77a24b38b6c3e2a90d4f817{index}\n"))?;
         check.env(name, file);

@@ -131,8 +131,8 @@ async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow
     assert_eq!(api.history("ben", "old", 2).await?.len(), 9, "nothing expires by default");
     assert_eq!(api.history("ben", "new", 2).await?.len(), 1, "nothing expires by default");
 
-    let folder = tempfile::tempdir()?;
-    let backup = folder.path().join("backup.tar");
+    let dir = tempfile::tempdir()?;
+    let backup = dir.path().join("backup.tar");
     node.wkctl_ok(&["backup", backup.to_str().context("a path")?]).await?;
     node.stop().await?;
     let restored = Node::start_restored(&[&backup], &NodeOptions { extra_yaml: format!("{config}{ENFORCE}") }).await?;

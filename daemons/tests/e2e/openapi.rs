@@ -129,7 +129,7 @@ const PYTHON_CODEGEN_ARGS: [&str; 10] = [
 /// A folder with the document, in which clients are generated.
 struct CodegenDir {
     sdk_dir: PathBuf,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl CodegenDir {
@@ -137,21 +137,21 @@ impl CodegenDir {
         let sdk_dir = PathBuf::from(
             Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?,
         );
-        let folder = tempfile::tempdir()?;
+        let dir = tempfile::tempdir()?;
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("e2e/generated");
-        std::fs::write(folder.path().join("openapi.json"), document)?;
+        std::fs::write(dir.path().join("openapi.json"), document)?;
         for script in ["send.mts", "send.py"] {
-            std::fs::copy(scripts.join(script), folder.path().join(script))?;
+            std::fs::copy(scripts.join(script), dir.path().join(script))?;
         }
-        std::os::unix::fs::symlink(sdk_dir.join("clients/node_modules"), folder.path().join("node_modules"))?;
-        Ok(Self { sdk_dir, folder })
+        std::os::unix::fs::symlink(sdk_dir.join("clients/node_modules"), dir.path().join("node_modules"))?;
+        Ok(Self { sdk_dir, dir })
     }
 
     /// Runs a program that must succeed. Returns its output.
     async fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
         let path = format!("{}:/usr/bin:/bin", self.sdk_dir.join("venv/bin").display());
         let mut command = Command::new(self.sdk_dir.join(program));
-        let run = command.args(args).current_dir(self.folder.path()).env("PATH", path).kill_on_drop(true).output();
+        let run = command.args(args).current_dir(self.dir.path()).env("PATH", path).kill_on_drop(true).output();
         let output =
             tokio::time::timeout(TEST_TIMEOUT, run).await.with_context(|| format!("{program} {args:?} hangs"))??;
         let stdout = String::from_utf8_lossy(&output.stdout);

@@ -30,8 +30,8 @@ fn random_payload(seed: u64) -> Vec<u8> {
     (0..PAYLOAD_BYTES / 8).flat_map(|_| next()).collect()
 }
 
-fn dir_size(folder: &Path) -> u64 {
-    let files = std::fs::read_dir(folder).into_iter().flatten().filter_map(Result::ok);
+fn dir_size(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
@@ -64,7 +64,7 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
     for n in 0..GROUPS {
         api.create_group(&format!("g{n}"), &["ann", "ben"]).await?;
     }
-    let folder = node.dir().join("data/cluster/data");
+    let dir = node.dir().join("data/cluster/data");
     let started_at = Instant::now();
     let peak_bytes = Cell::new(0_u64);
     let freed_bytes = Cell::new(0);
@@ -91,7 +91,7 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
         tokio::select! {
             result = &mut writing => break result?,
             () = tokio::time::sleep(Duration::from_millis(100)) => {
-                let current_bytes = dir_size(&folder);
+                let current_bytes = dir_size(&dir);
                 freed_bytes.set(freed_bytes.get().max(peak_bytes.get().saturating_sub(current_bytes)));
                 peak_bytes.set(peak_bytes.get().max(current_bytes));
             }
@@ -100,16 +100,16 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
     let elapsed = started_at.elapsed();
     let peak_bytes = peak_bytes.get();
     // Up to a quarter of the data may be deleted but not freed yet. With a small limit, other rows count too.
-    let is_small = async || Ok(dir_size(&folder) <= limit_mb * 2_000_000);
+    let is_small = async || Ok(dir_size(&dir) <= limit_mb * 2_000_000);
     let result = Poller::DEFAULT.every(Duration::from_millis(100)).until_true("a smaller folder", is_small).await;
-    result.map_err(|err| err.context(format!("the folder has {} bytes\n{}", dir_size(&folder), node.log_tail())))?;
+    result.map_err(|err| err.context(format!("the folder has {} bytes\n{}", dir_size(&dir), node.log_tail())))?;
     check_conversations(&api).await?;
     println!(
         "{written_mb} MB in {elapsed:?}, at most {} MB on disk, {} MB in the end",
         peak_bytes / 1_000_000,
-        dir_size(&folder) / 1_000_000
+        dir_size(&dir) / 1_000_000
     );
-    Ok((peak_bytes, dir_size(&folder)))
+    Ok((peak_bytes, dir_size(&dir)))
 }
 
 /// Checks that every conversation shows its newest messages, and that its unread count equals the number of remaining

@@ -18,8 +18,8 @@ async fn status_with_token(node: &Node, token: &str) -> anyhow::Result<u16> {
 
 #[tokio::test]
 async fn token_from_file_protects_the_api_and_is_reloaded() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("token");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("token");
     fs::write(&file, "\u{feff}hunter-one\r\n")?;
     let env = [("WK_MANAGERTOKEN_FILE", file.to_str().context("a path")?)];
     let mut node = Node::start_with_env(&NodeOptions::default(), &env).await?;

@@ -71,8 +71,8 @@ fn power_cut_drops_unsynced_data_and_snapshot_restores() {
     if !nix::unistd::geteuid().is_root() {
         return wk_testkit::skip("disks need root");
     }
-    let folder = tempfile::tempdir().unwrap();
-    let disk = SimulatedDisk::new(&folder.path().join("disk")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = SimulatedDisk::new(&dir.path().join("disk")).unwrap();
     let synced = disk.mount_point().join("synced");
     let unsynced = disk.mount_point().join("other");
     std::fs::write(&synced, "here").unwrap();

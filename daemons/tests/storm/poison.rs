@@ -101,13 +101,13 @@ async fn wait_ack(client: &mut Client, client_seq: u32) -> anyhow::Result<Ack> {
 
 /// Waits until the quarantine files have `expected_count` messages, and nothing else.
 async fn wait_quarantined(storm: &Storm, expected_count: usize) -> anyhow::Result<()> {
-    let folder = storm.node.dir().join("data/quarantine");
+    let dir = storm.node.dir().join("data/quarantine");
     let is_complete = async || {
-        let files = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+        let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
         let texts: Vec<String> = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
         let lines: Vec<&str> = texts.iter().flat_map(|text| text.lines()).collect();
         ensure!(lines.len() <= expected_count, "quarantine has {} lines: {lines:?}", lines.len());
         Ok(lines.len() == expected_count)
     };
-    Poller::new(REFUSAL_TIMEOUT).until_true(&format!("a new line in {}", folder.display()), is_complete).await
+    Poller::new(REFUSAL_TIMEOUT).until_true(&format!("a new line in {}", dir.display()), is_complete).await
 }

@@ -171,7 +171,7 @@ impl WorkerContext {
 
     /// Opens the crash record of an instance, and reads how the previous process ended.
     fn open_crash_record(&self, instance: InstanceName) -> (CrashRecord, PreviousExit) {
-        let opened = self.crash_record_dir.as_ref().map(|folder| CrashRecord::open(&folder.join(instance.to_string())));
+        let opened = self.crash_record_dir.as_ref().map(|dir| CrashRecord::open(&dir.join(instance.to_string())));
         let opened = opened
             .transpose()
             .inspect_err(|err| tracing::warn!(%err, "no crash record: crashes cannot be traced to an item"));

@@ -31,7 +31,7 @@ pub struct Options {
 struct Member {
     name: String,
     /// Relative to the root.
-    folder: PathBuf,
+    dir: PathBuf,
     dependencies: Vec<String>,
     dev_dependencies: Vec<String>,
 }
@@ -78,7 +78,7 @@ impl Workspace {
         for package in Metadata::load(root)?.members() {
             let mut member = Member {
                 name: package.name.clone(),
-                folder: package.folder().strip_prefix(root)?.to_owned(),
+                dir: package.dir().strip_prefix(root)?.to_owned(),
                 dependencies: Vec::new(),
                 dev_dependencies: Vec::new(),
             };
@@ -132,7 +132,7 @@ impl Workspace {
         for source in &self.sources {
             let source_path = Path::new(&source.path);
             let Some(member) = self.owner(source_path) else { continue };
-            for line in source.text.lines().filter(|line| names_file(line, source_path, &member.folder, file)) {
+            for line in source.text.lines().filter(|line| names_file(line, source_path, &member.dir, file)) {
                 let is_embedded = line.contains("include_") && !is_test(source_path);
                 impacts.push((member.name.as_str(), if is_embedded { Impact::Code } else { Impact::Tests }));
             }
@@ -142,8 +142,8 @@ impl Workspace {
 
     /// The innermost package that contains the file.
     fn owner(&self, file: &Path) -> Option<&Member> {
-        let candidates = self.members.iter().filter(|member| file.starts_with(&member.folder));
-        candidates.max_by_key(|member| member.folder.as_os_str().len())
+        let candidates = self.members.iter().filter(|member| file.starts_with(&member.dir));
+        candidates.max_by_key(|member| member.dir.as_os_str().len())
     }
 
     /// Adds all packages that depend on these, directly or indirectly.

@@ -82,7 +82,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         deb::build(profile, Some(&package))
     }?;
     let rootfs = rootfs::ensure_rootfs(rootfs::RootfsSpec {
-        folder: "debian12",
+        dir: "debian12",
         packages: EXTRA_PACKAGES,
         marker_file: "usr/bin/curl",
     })?;

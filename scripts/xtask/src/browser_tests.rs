@@ -110,9 +110,9 @@ fn run_in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Resu
 }
 
 /// Scripts in a folder and its subfolders, sorted by name.
-fn find_scripts(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn find_scripts(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+    for entry in std::fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(find_scripts(&path)?);

@@ -34,12 +34,12 @@ pub fn check_dependencies() -> anyhow::Result<()> {
 pub fn check_advisories(options: &AdvisoryOptions) -> anyhow::Result<()> {
     let mut command = deny_check();
     let databases = tempfile::tempdir()?;
-    if let Some(folder) = &options.advisories {
-        let folder = folder.canonicalize().with_context(|| format!("there is no {}", folder.display()))?;
+    if let Some(dir) = &options.advisories {
+        let dir = dir.canonicalize().with_context(|| format!("there is no {}", dir.display()))?;
         #[expect(clippy::disallowed_methods, reason = "this is the edge that reads the clock")]
         let now = SystemTime::now();
-        check_database_age(&folder, options.advisories_max_age, now)?;
-        symlink(folder, databases.path().join(DATABASE_NAME))?;
+        check_database_age(&dir, options.advisories_max_age, now)?;
+        symlink(dir, databases.path().join(DATABASE_NAME))?;
         command.env("ADVISORY_DB_DIR", databases.path()).arg("--disable-fetch");
     }
     ensure!(
@@ -54,13 +54,13 @@ pub fn check_advisories(options: &AdvisoryOptions) -> anyhow::Result<()> {
 
 /// Fails if the last commit of a clone is too old. cargo-deny checks only when the clone was fetched, so it accepts a
 /// new clone of an outdated mirror.
-fn check_database_age(folder: &Path, age_days_max: u64, now: SystemTime) -> anyhow::Result<()> {
+fn check_database_age(dir: &Path, age_days_max: u64, now: SystemTime) -> anyhow::Result<()> {
     let mut git = Command::new("git");
-    git.arg("--git-dir").arg(folder.join(".git")).args(["log", "-1", "--no-show-signature", "--format=%ct"]);
-    let output = stdout_of(&mut git).with_context(|| format!("read the last commit in {}", folder.display()))?;
+    git.arg("--git-dir").arg(dir.join(".git")).args(["log", "-1", "--no-show-signature", "--format=%ct"]);
+    let output = stdout_of(&mut git).with_context(|| format!("read the last commit in {}", dir.display()))?;
     let commit_time = SystemTime::UNIX_EPOCH + Duration::from_secs(output.trim().parse()?);
     let age_days = now.duration_since(commit_time).unwrap_or_default().as_secs() / SECONDS_PER_DAY;
-    let finding = format!("the advisory database in {} is {age_days} days old", folder.display());
+    let finding = format!("the advisory database in {} is {age_days} days old", dir.display());
     ensure!(
         age_days <= age_days_max,
         "{finding}, and the limit is {age_days_max}. Update it with `git pull`. For a build that is not published, \

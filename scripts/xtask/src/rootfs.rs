@@ -15,7 +15,7 @@ const SUITE: &str = "bookworm";
 #[derive(Debug, Clone, Copy)]
 pub struct RootfsSpec {
     /// Name of its folder in the cache.
-    pub(crate) folder: &'static str,
+    pub(crate) dir: &'static str,
     /// Packages in addition to a minimal system, separated by commas.
     pub(crate) packages: &'static str,
     /// A file that exists only if the tree was made with the present list of packages.
@@ -23,17 +23,17 @@ pub struct RootfsSpec {
 }
 
 /// A minimal system without additional packages.
-pub const MINIMAL_ROOTFS: RootfsSpec = RootfsSpec { folder: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
+pub const MINIMAL_ROOTFS: RootfsSpec = RootfsSpec { dir: "debian12-slim", packages: "", marker_file: "usr/bin/apt" };
 
 /// Path of the tree. If it is missing, it is created from the mirror that apt uses.
-pub fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {
-    let _lock = deb::lock_cache(folder)?;
+pub fn ensure_rootfs(RootfsSpec { dir, packages, marker_file }: RootfsSpec) -> anyhow::Result<PathBuf> {
+    let _lock = deb::lock_cache(dir)?;
     let cache = deb::cache_dir()?;
-    let rootfs = cache.join(folder);
+    let rootfs = cache.join(dir);
     if rootfs.join(marker_file).exists() {
         return Ok(rootfs);
     }
-    let staging = cache.join(format!("{folder}.new"));
+    let staging = cache.join(format!("{dir}.new"));
     let progress = spinner("debootstrap, once per machine");
     // Retry, because debootstrap gives up at the first interrupted download.
     let mut result = bootstrap(&rootfs, &staging, packages);

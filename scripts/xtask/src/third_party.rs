@@ -32,12 +32,12 @@ const VENDORED_LICENSES: [(&str, &[&str]); 4] = [
 const SEPARATOR: &str = "\n================================================================================\n";
 
 /// Writes these licences and the project's own into a folder, which is created anew.
-pub fn write(root: &Path, folder: &Path) -> anyhow::Result<()> {
-    if folder.exists() {
-        fs::remove_dir_all(folder)?;
+pub fn write(root: &Path, dir: &Path) -> anyhow::Result<()> {
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
     }
-    fs::create_dir_all(folder)?;
-    fs::copy(root.join("LICENSE"), folder.join("LICENSE"))?;
+    fs::create_dir_all(dir)?;
+    fs::copy(root.join("LICENSE"), dir.join("LICENSE"))?;
     let mut contents = render_licenses(root, &Metadata::load(root)?)?;
     let sysroot =
         Command::new("rustc").args(["--print", "sysroot"]).current_dir(root).output().context("run rustc")?.stdout;
@@ -49,7 +49,7 @@ pub fn write(root: &Path, folder: &Path) -> anyhow::Result<()> {
             std_license.display()
         )),
     }
-    Ok(fs::write(folder.join(LICENSE_FILE), contents)?)
+    Ok(fs::write(dir.join(LICENSE_FILE), contents)?)
 }
 
 /// Text of an HTML page.
@@ -106,7 +106,7 @@ fn license_texts(root: &Path, package: &Package, packages: &[&Package]) -> anyho
         paths.push(root.join("LICENSE"));
     }
     let vendored = VENDORED_LICENSES.iter().filter(|(name, _)| *name == package.name).flat_map(|(_, files)| *files);
-    paths.extend(vendored.map(|file| package.folder().join(file)));
+    paths.extend(vendored.map(|file| package.dir().join(file)));
     paths.iter().map(|path| read_lossy(path)).collect()
 }
 
@@ -117,7 +117,7 @@ fn read_lossy(path: &Path) -> anyhow::Result<String> {
 /// Licence files in the folder of a crate, sorted.
 fn license_files(package: &Package) -> anyhow::Result<Vec<PathBuf>> {
     let mut files: Vec<PathBuf> =
-        fs::read_dir(package.folder())?.flatten().map(|entry| entry.path()).filter(|path| is_license(path)).collect();
+        fs::read_dir(package.dir())?.flatten().map(|entry| entry.path()).filter(|path| is_license(path)).collect();
     files.sort();
     Ok(files)
 }

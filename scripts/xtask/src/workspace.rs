@@ -32,7 +32,7 @@ pub(crate) struct Package {
 
 impl Package {
     /// Folder of the package.
-    pub(crate) fn folder(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         self.manifest_path.parent().unwrap_or(&self.manifest_path)
     }
 }

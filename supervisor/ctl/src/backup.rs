@@ -3,8 +3,8 @@
 
 mod audit;
 mod base;
+pub(crate) mod dir;
 mod download;
-pub(crate) mod folder;
 pub(crate) mod partial_file;
 pub(crate) mod progress;
 mod restic;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use wk_backup::Manifest;
 use wk_os::clock::unix_ms_u64;
 use wk_os::disk::DiskSpace;
-use wk_os::file::sync_folder;
+use wk_os::file::sync_dir;
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::{BackupRequest, BackupStoredRequest, StatusReply, StatusRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
@@ -36,8 +36,8 @@ use crate::failure::Failure;
 use crate::humanize::{format_bytes, format_duration, format_utc};
 use crate::restore::unconfirmed_note;
 use crate::{daemon_client, json, nodes};
+use dir::BackupFile;
 use download::{Download, status_failure, truncated_failure};
-use folder::BackupFile;
 use partial_file::PartialFile;
 use progress::{ProgressPrinter, warn};
 use shutdown_signals::ShutdownSignals;
@@ -58,14 +58,14 @@ const RESTIC_SCHEMES: [&str; 8] = ["s3", "sftp", "rest", "b2", "gs", "azure", "s
 enum BackupTarget {
     Stdout,
     File(PathBuf),
-    Folder(PathBuf),
+    Dir(PathBuf),
 }
 
 impl BackupTarget {
     fn describe(&self) -> String {
         match self {
             Self::Stdout => "stdout".to_owned(),
-            Self::File(path) | Self::Folder(path) => {
+            Self::File(path) | Self::Dir(path) => {
                 std::path::absolute(path).as_ref().unwrap_or(path).display().to_string()
             }
         }
@@ -86,8 +86,8 @@ impl BackupTarget {
             return Err(Failure::new(Exit::Usage, text));
         }
         if arg.as_os_str().as_encoded_bytes().ends_with(b"/") || arg.is_dir() {
-            let created = folder::create(arg, sync_folder);
-            return created.map(|()| Self::Folder(arg.to_owned())).map_err(|err| partial_file::io_failure(arg, &err));
+            let created = dir::create(arg, sync_dir);
+            return created.map(|()| Self::Dir(arg.to_owned())).map_err(|err| partial_file::io_failure(arg, &err));
         }
         // Resolve a symbolic link instead of replacing it, so that it points to the new backup.
         let path = fs::canonicalize(arg).or_else(|_| std::path::absolute(arg))?;
@@ -159,7 +159,7 @@ struct BackupCommand<'a> {
 
 impl BackupCommand<'_> {
     async fn write_to(&self, target: &BackupTarget) -> Result<Exit, Failure> {
-        if self.args.keep.is_some() && !matches!(target, BackupTarget::Folder(_)) {
+        if self.args.keep.is_some() && !matches!(target, BackupTarget::Dir(_)) {
             return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N"));
         }
         let base = match &self.args.since {
@@ -178,7 +178,7 @@ impl BackupCommand<'_> {
             warn("this increment is more than half the size of the full backup: make a new full backup");
         }
         let deleted = match (target, &completed.location) {
-            (BackupTarget::Folder(folder), Location::File(path)) => folder::prune(folder, path, self.args.keep),
+            (BackupTarget::Dir(dir), Location::File(path)) => dir::prune(dir, path, self.args.keep),
             _ => Ok(Vec::new()),
         };
         let names: Vec<String> = deleted.iter().flatten().map(|path| path.display().to_string()).collect();
@@ -306,10 +306,10 @@ impl Sink {
                 ));
             }
             BackupTarget::File(path) => path.clone(),
-            BackupTarget::Folder(folder) => {
+            BackupTarget::Dir(dir) => {
                 // If something cannot be deleted, this is reported after the backup.
-                folder::remove_partial_files(folder).ok();
-                folder.join(folder::file_name(now_ms))
+                dir::remove_partial_files(dir).ok();
+                dir.join(dir::file_name(now_ms))
             }
         };
         let signals = ShutdownSignals::new()?;
@@ -343,8 +343,7 @@ impl Sink {
                 _ => Ok(Location::Stdout),
             },
             Self::File { partial_file, path, .. } => {
-                let verify =
-                    |file| folder::read_backup_from(Ok(file), &path).ok().flatten().ok_or_else(truncated_failure);
+                let verify = |file| dir::read_backup_from(Ok(file), &path).ok().flatten().ok_or_else(truncated_failure);
                 partial_file.finish(verify)?;
                 Ok(Location::File(path))
             }
@@ -386,13 +385,13 @@ fn ensure_no_backup_is_replaced(manifest: &Manifest, target: &BackupTarget) -> R
 
 /// Checks that the whole backup fits on the disk while the file that it replaces still exists.
 fn check_disk_space(path: &Path, total_bytes: u64) -> Result<(), Failure> {
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    match DiskSpace::for_folder(folder) {
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    match DiskSpace::for_dir(dir) {
         Ok(disk_space) if disk_space.free_bytes < total_bytes => {
             let text = format!(
                 "the backup needs {}, and the disk of {} has only {} free",
                 format_bytes(total_bytes),
-                folder.display(),
+                dir.display(),
                 format_bytes(disk_space.free_bytes)
             );
             Err(Failure::new(Exit::Incomplete, text))

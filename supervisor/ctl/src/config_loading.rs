@@ -58,8 +58,8 @@ impl ConfigSource {
         Self {
             // The file follows a link such as `current`. The folders do not, because the node would lose its data.
             file: file.map(|path| absolute_keeping_links(path).unwrap_or_else(|_| path.to_owned())),
-            data: data.map(normalize_folder),
-            runtime: runtime.map(normalize_folder),
+            data: data.map(normalize_dir),
+            runtime: runtime.map(normalize_dir),
             ..Self::default()
         }
     }
@@ -89,14 +89,14 @@ impl ConfigSource {
         let mut env = env.clone();
         let mut source = self.clone();
         let env_file_problems = source.env_files.apply_changes(&mut env);
-        let flags = self.folder_flags();
+        let flags = self.dir_flags();
         let inputs = Inputs { file: None, env: env.clone(), flags: &flags, strict: self.strict, ignored_keys };
         let values = wk_config::load_file(self.file.as_deref(), false, &inputs)?;
         Ok(Loaded { values, source, env, env_file_problems })
     }
 
     /// Keys that `--data` and `--runtime` set.
-    fn folder_flags(&self) -> Vec<(&'static str, String, &'static str)> {
+    fn dir_flags(&self) -> Vec<(&'static str, String, &'static str)> {
         let mut flags = Vec::new();
         if let Some(data) = &self.data {
             flags.push(("rootDir", absolute(data), "--data"));
@@ -110,7 +110,7 @@ impl ConfigSource {
 }
 
 /// A slash at the end, which shell completion adds, must not make another configuration.
-fn normalize_folder(path: &Path) -> PathBuf {
+fn normalize_dir(path: &Path) -> PathBuf {
     Path::new(&absolute(path)).components().collect::<PathBuf>()
 }
 

@@ -20,7 +20,7 @@ use crate::config_loading::ConfigSource;
 use crate::failure::Failure;
 use crate::installation::{self, RUNTIME_BASE};
 use crate::saved_config::SavedConfig;
-use crate::start_record::{RecordFolder, StartRecord};
+use crate::start_record::{RecordDir, StartRecord};
 use crate::systemd_mode::{SystemdMode, UnitStates};
 
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
@@ -136,18 +136,18 @@ impl NodeSelector<'_> {
 
     /// Starts of this user that the options allow: the successful ones, the latest first, and then the last attempt.
     pub(crate) fn records(&self) -> Vec<StartRecord> {
-        let Some(folder) = RecordFolder::of_user(self.env) else { return Vec::new() };
+        let Some(dir) = RecordDir::of_user(self.env) else { return Vec::new() };
         // A second node beside the installed one must be named.
         if self.is_for_installation() {
             return Vec::new();
         }
-        let mut starts = folder.starts().unwrap_or_default();
+        let mut starts = dir.starts().unwrap_or_default();
         // So must a node that was started with `--runtime`, once another one has been started.
         if self.is_default() && !starts.is_empty() {
             let earlier = starts.split_off(1);
             starts.extend(earlier.into_iter().filter(|start| start.paths.runtime.is_none()));
         }
-        let records = starts.into_iter().chain(folder.attempt());
+        let records = starts.into_iter().chain(dir.attempt());
         records.filter(|record| self.selects(&record.runtime_dir)).collect()
     }
 
@@ -204,7 +204,7 @@ fn find_running(dirs: &[PathBuf], evidence: &Evidence) -> Result<Option<NodeStat
     }
     let dir = choose_one(dirs.iter().filter(|dir| !evidence.daemons(dir).is_empty()).collect())?;
     let Some(dir) = dir else { return Ok(None) };
-    if evidence::has_supervisor_without_folder(&dir) {
+    if evidence::has_supervisor_without_dir(&dir) {
         return Ok(Some(NodeState::Supervised { dir }));
     }
     let daemons = evidence.daemons(&dir);

@@ -58,13 +58,13 @@ impl Unit {
     /// then its own, each group sorted by name. If two have the same name, the one in the folder with the higher
     /// priority is used.
     #[must_use]
-    pub fn find(folders: &[&Path], name: &str) -> Option<Self> {
-        let path = folders.iter().map(|dir| dir.join(name)).find(|path| path.exists())?;
+    pub fn find(dirs: &[&Path], name: &str) -> Option<Self> {
+        let path = dirs.iter().map(|dir| dir.join(name)).find(|path| path.exists())?;
         let kind = name.rsplit('.').next().unwrap_or_default();
-        let drop_ins = [format!("{kind}.d"), format!("{name}.d")].into_iter().flat_map(|folder| {
+        let drop_ins = [format!("{kind}.d"), format!("{name}.d")].into_iter().flat_map(|subdir| {
             let mut by_name = BTreeMap::new();
-            for dir in folders.iter().rev() {
-                let entries = fs::read_dir(dir.join(&folder)).into_iter().flatten().flatten();
+            for dir in dirs.iter().rev() {
+                let entries = fs::read_dir(dir.join(&subdir)).into_iter().flatten().flatten();
                 by_name.extend(
                     entries
                         .filter(|f| f.path().extension().is_some_and(|e| e == "conf"))

@@ -21,8 +21,8 @@ use crate::failure::Failure;
 use crate::installation::{CONFIG_PATH, SUPERVISOR_UNIT};
 use crate::ops::{self, Operation};
 use crate::programs::{ProgramLocation, invoked_path};
-use crate::saved_config::{ConfigOrigin, NodeFolders, SavedConfig};
-use crate::start_record::{RecordFolder, StartRecord};
+use crate::saved_config::{ConfigOrigin, NodeDirs, SavedConfig};
+use crate::start_record::{RecordDir, StartRecord};
 use crate::{json, supervisor_unit};
 use selection::Selection;
 
@@ -50,7 +50,7 @@ pub(crate) async fn start_with_options(
     }
     let origin = ConfigOrigin::new(&record.paths, node.env);
     let running =
-        SavedConfig::find_running(&origin, Some(NodeFolders { runtime: &record.runtime_dir, data: &record.data_dir }));
+        SavedConfig::find_running(&origin, Some(NodeDirs { runtime: &record.runtime_dir, data: &record.data_dir }));
     if let Some((dir, _)) = &running {
         record.runtime_dir.clone_from(dir);
     }
@@ -227,8 +227,8 @@ async fn launch(
 }
 
 fn read_starts(env: &Env) -> Result<Vec<StartRecord>, Failure> {
-    let folder = RecordFolder::of_user(env).ok_or_else(|| selection::unknown_last_start("HOME is not set"))?;
-    folder.starts().map_err(|err| selection::unknown_last_start(&format!("{}: {err}", folder.starts_path().display())))
+    let dir = RecordDir::of_user(env).ok_or_else(|| selection::unknown_last_start("HOME is not set"))?;
+    dir.starts().map_err(|err| selection::unknown_last_start(&format!("{}: {err}", dir.starts_path().display())))
 }
 
 /// Refuses a pipe or standard input. The supervisor would find them empty, and start with the defaults.

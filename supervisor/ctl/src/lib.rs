@@ -3,7 +3,7 @@
 //!
 //! `discovery.rs` finds the node and its state, and `run.rs` chooses from that who carries out a command: the
 //! supervisor on `control.sock`, `systemctl` (`systemd.rs`), or `wkctl` itself (`launch.rs`, `unsupervised.rs`,
-//! `log_folder.rs`).
+//! `log_dir.rs`).
 //!
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
 //! that both are installed together.
@@ -50,7 +50,7 @@ mod json;
 mod launch;
 mod live_view;
 mod locks;
-mod log_folder;
+mod log_dir;
 mod ops;
 mod plan;
 mod plugins;

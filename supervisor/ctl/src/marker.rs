@@ -80,12 +80,10 @@ impl MarkerScan {
     /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another
     /// node. Anybody can give a process a marker, so only those of the folder's owner count.
     pub fn for_node(&self, dir: &Path) -> Vec<MarkedProcess> {
-        let own_folder_id = folder_id("self", dir);
+        let own_dir_id = dir_id("self", dir);
         let owner = dir.metadata().map_or_else(|_| rustix::process::geteuid().as_raw(), |metadata| metadata.uid());
         let belongs = |process: &&MarkedProcess| {
-            process.runtime_dir == dir
-                && process.uid == owner
-                && folder_id(&process.pid.to_string(), dir) == own_folder_id
+            process.runtime_dir == dir && process.uid == owner && dir_id(&process.pid.to_string(), dir) == own_dir_id
         };
         self.0.iter().filter(belongs).cloned().collect()
     }
@@ -106,11 +104,11 @@ fn inspect_process(process: &procfs::process::Process) -> Option<MarkedProcess> 
 
 /// Device and inode of a folder, as a process sees it. `None`: the folder does not exist there, or the kernel is too
 /// old to tell (before Linux 5.6).
-fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
+fn dir_id(process: &str, path: &Path) -> Option<(u64, u64)> {
     let root =
         open(Path::new("/proc").join(process).join("root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let folder = openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
-    fstat(folder).ok().map(|stat| (stat.st_dev, stat.st_ino))
+    let dir = openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+    fstat(dir).ok().map(|stat| (stat.st_dev, stat.st_ino))
 }
 
 pub type Environment = HashMap<OsString, OsString>;

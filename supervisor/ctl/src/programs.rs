@@ -16,7 +16,7 @@ const LINKS_MAX: usize = 40;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProgramLocation {
     /// They are in this folder.
-    Folder(PathBuf),
+    Dir(PathBuf),
     /// They are beside the file to which this path leads.
     SiblingOf(PathBuf),
 }
@@ -25,7 +25,7 @@ impl ProgramLocation {
     /// Present path of a program.
     pub fn path(&self, name: &str) -> PathBuf {
         match self {
-            Self::Folder(folder) => folder.join(name),
+            Self::Dir(dir) => dir.join(name),
             Self::SiblingOf(program) => {
                 let chain = std::iter::successors(Some(program.clone()), |link| link_target(link)).take(LINKS_MAX);
                 chain.last().unwrap_or_default().with_file_name(name)

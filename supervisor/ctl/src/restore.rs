@@ -173,7 +173,7 @@ fn check_preconditions(manifest: &Manifest, paths: &TargetPaths, total_bytes: u6
     running_node::ensure_stopped(paths)?;
     paths.ensure_empty()?;
     let needed_bytes = total_bytes.saturating_add(merge_bytes(manifest));
-    match DiskSpace::for_folder(&paths.data) {
+    match DiskSpace::for_dir(&paths.data) {
         Ok(disk_space) if disk_space.free_bytes < needed_bytes => {
             let needed = format_bytes(needed_bytes);
             let available = format_bytes(disk_space.free_bytes);
@@ -196,9 +196,9 @@ fn merge_bytes(manifest: &Manifest) -> u64 {
 }
 
 fn part_bytes(manifest: &Manifest, part: &BackupPart) -> u64 {
-    let folder = format!("{}/", part.folder());
+    let dir = format!("{}/", part.dir());
     let files = manifest.files.iter().chain(manifest.base.iter().flat_map(|base| &base.files));
-    files.filter(|file| file.name.starts_with(&folder)).map(|file| file.bytes).sum::<u64>()
+    files.filter(|file| file.name.starts_with(&dir)).map(|file| file.bytes).sum::<u64>()
 }
 
 /// Options that accept the loss of data or protection.

@@ -22,7 +22,7 @@ use crate::ops::Operation;
 use crate::status_extras::StatusExtras;
 use crate::{
     alerts, analyze, backup, caller_variables, check, complete, conversations, events, graph, import, json, launch,
-    locks, log_folder, logs, manager, nodes, ops, plugins, reexec, restore, scale, settings, status, supervisor_unit,
+    locks, log_dir, logs, manager, nodes, ops, plugins, reexec, restore, scale, settings, status, supervisor_unit,
     systemd, unsupervised, verify, webhooks, why,
 };
 
@@ -147,7 +147,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
             for note in node.other_nodes() {
                 json::print_warning(output, &note);
             }
-            log_folder::run(command, logs_dir, output, env).await
+            log_dir::run(command, logs_dir, output, env).await
         }
         _ => Err(node.failure(&state)),
     }

@@ -39,7 +39,7 @@ pub struct ConfigOrigin {
 
 /// Folders that a configuration names.
 #[derive(Debug, Clone, Copy)]
-pub struct NodeFolders<'a> {
+pub struct NodeDirs<'a> {
     pub runtime: &'a Path,
     pub data: &'a Path,
 }
@@ -55,8 +55,8 @@ impl SavedConfig {
     }
 
     /// Finds running daemons of this user with which a node of this origin and these folders would collide. Returns
-    /// their runtime folder and configuration. `folders` is `None` if the configuration is invalid.
-    pub fn find_running(origin: &ConfigOrigin, folders: Option<NodeFolders<'_>>) -> Option<(PathBuf, Self)> {
+    /// their runtime folder and configuration. `dirs` is `None` if the configuration is invalid.
+    pub fn find_running(origin: &ConfigOrigin, dirs: Option<NodeDirs<'_>>) -> Option<(PathBuf, Self)> {
         let uid = rustix::process::geteuid().as_raw();
         let scan = MarkerScan::scan();
         let mut found = None;
@@ -66,10 +66,10 @@ impl SavedConfig {
                 continue;
             }
             let Some(saved) = Self::read(dir) else { continue };
-            if folders.is_some_and(|folders| folders.runtime == dir) {
+            if dirs.is_some_and(|dirs| dirs.runtime == dir) {
                 return Some((dir.to_owned(), saved));
             }
-            let has_same_data = folders.is_some_and(|folders| saved.has_data_dir(folders.data));
+            let has_same_data = dirs.is_some_and(|dirs| saved.has_data_dir(dirs.data));
             if has_same_data || saved.origin == *origin && lock_holder(dir).is_none() {
                 found = Some((dir.to_owned(), saved));
             }

@@ -1,7 +1,7 @@
 //! Record of how this user has started a node (`docs/operate/tasks.md`). The supervisor writes it, so that `wkctl` can
 //! find that node and start it again.
 
-mod folder;
+mod dir;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use wk_config::{Config, Env, Source};
 use wk_types::hash::fnv1a64;
 
-pub use folder::RecordFolder;
+pub use dir::RecordDir;
 
 use crate::config_loading::ConfigSource;
 

@@ -25,10 +25,10 @@ impl SystemdMode {
         }
     }
 
-    /// Modes that the next boot starts. `folders`: folders with units.
-    pub fn enabled_at_boot(folders: &[&Path]) -> Vec<Self> {
+    /// Modes that the next boot starts. `dirs`: folders with units.
+    pub fn enabled_at_boot(dirs: &[&Path]) -> Vec<Self> {
         let entries =
-            folders.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten().map(|entry| entry.path());
+            dirs.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten().map(|entry| entry.path());
         let wants_dirs: Vec<_> = entries.filter(|path| path.extension().is_some_and(|kind| kind == "wants")).collect();
         let is_wanted = |unit: &str| wants_dirs.iter().any(|dir| dir.join(unit).is_symlink());
         [(Self::Supervised, SUPERVISOR_UNIT), (Self::UnitPerDaemon, TARGET_UNIT)]

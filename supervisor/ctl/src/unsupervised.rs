@@ -16,7 +16,7 @@ use crate::humanize::format_bytes;
 use crate::limits::IN_FLIGHT_POLL_INTERVAL;
 use crate::report::{plain_table, table_to_string};
 use crate::resource_usage::read_usage;
-use crate::{interrupt, json, launch, log_folder, names};
+use crate::{interrupt, json, launch, log_dir, names};
 
 /// State of the node and its daemons in `-o json`.
 const STATE: &str = "unsupervised";
@@ -52,7 +52,7 @@ pub(crate) async fn run(
             stop(dir, daemons, speed, &op_options, output).await
         }
         command => match discovery::logs_dir_of(dir) {
-            Some(logs_dir) => log_folder::run(command, &logs_dir, output, env).await,
+            Some(logs_dir) => log_dir::run(command, &logs_dir, output, env).await,
             None => Err(Failure::new(Exit::Unreachable, summary)),
         },
     }

@@ -162,7 +162,7 @@ fn main() -> ExitCode {
             service::graph(&source, &env).map(|g| print_line(&graph::draw(&g, format, false, Paint { enabled: false })))
         }
         Command::Plan { source } => service::plan(&source, &env).map(|plan| print_line(&report::plan_table(&plan))),
-        Command::Folders { source } => service::folders(&source, &env).map(|folders| print_line(&folders)),
+        Command::Folders { source } => service::dirs(&source, &env).map(|dirs| print_line(&dirs)),
         Command::Man { dir } => service::write_man(Cli::command(), &dir),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "wksupervisor", &mut io::stdout());

@@ -135,11 +135,11 @@ impl RunAs {
         let bin = bin.map(|dir| ("WK_BIN_DIR".to_owned(), dir.display().to_string()));
         // Source: WorkingDirectory= in systemd.exec(5). `~` is the home folder of the user; a missing folder may be
         // marked with `-`.
-        let folder = match unit.value("WorkingDirectory").map_or("/", |dir| dir.trim_start_matches('-')) {
+        let working_dir = match unit.value("WorkingDirectory").map_or("/", |dir| dir.trim_start_matches('-')) {
             "~" => home.as_ref().map_or("/", |(_, home)| home.as_str()).to_owned(),
             dir => dir.to_owned(),
         };
-        Env::from_pairs(home.into_iter().chain(bin).chain(unit.inline_variables())).with_working_dir(folder)
+        Env::from_pairs(home.into_iter().chain(bin).chain(unit.inline_variables())).with_working_dir(working_dir)
     }
 
     /// Folders that systemd creates for the user before the program starts.
@@ -288,17 +288,17 @@ pub(super) mod tests {
 
     #[test]
     fn access_depends_on_modes_of_all_ancestors() {
-        let dir = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         let set_mode = |path: &Path, mode: u32| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
-        let inner = dir.path().join("inner");
+        let inner = temp.path().join("inner");
         fs::create_dir(&inner).unwrap();
         fs::write(inner.join("file"), "").unwrap();
         let other = Account { uid: 4711, gids: vec![4712], name: "im".into() };
-        set_mode(dir.path(), 0o755);
-        for (folder, file, can_create, can_read) in
+        set_mode(temp.path(), 0o755);
+        for (dir, file, can_create, can_read) in
             [(0o755, 0o644, false, true), (0o757, 0o600, true, false), (0o754, 0o644, false, false)]
         {
-            set_mode(&inner, folder);
+            set_mode(&inner, dir);
             set_mode(&inner.join("file"), file);
             assert_eq!(
                 (
@@ -306,19 +306,19 @@ pub(super) mod tests {
                     other.can_access(&inner.join("file"), Permission::Read)
                 ),
                 (can_create, can_read),
-                "{folder:o} {file:o}"
+                "{dir:o} {file:o}"
             );
         }
         set_mode(&inner, 0o757);
-        set_mode(dir.path(), 0o700);
+        set_mode(temp.path(), 0o700);
         assert!(!other.can_access(&inner, Permission::CreateFiles), "the parent folder denies access");
         assert!(Account::caller().can_access(&inner, Permission::CreateFiles));
         let member = Account { gids: vec![fs::metadata(&inner).unwrap().gid()], ..other };
-        set_mode(dir.path(), 0o710);
+        set_mode(temp.path(), 0o710);
         set_mode(&inner, 0o070);
         assert!(member.can_access(&inner, Permission::CreateFiles), "by its group");
         set_mode(&inner, 0o700);
-        set_mode(dir.path(), 0o755);
+        set_mode(temp.path(), 0o755);
         let root = Account { uid: 0, ..member };
         assert!(root.mode_allows(&fs::metadata(&inner).unwrap(), 3));
         assert!(!root.mode_allows(&fs::metadata(inner.join("file")).unwrap(), 1));

@@ -3,7 +3,7 @@ use std::os::unix::fs::PermissionsExt;
 use wk_backup::RestoreMarker;
 use wk_types::Exit;
 
-use super::folders::check_folder;
+use super::dirs::check_dir;
 use super::*;
 
 fn expect_finding<'a>(findings: &'a [Finding], subject: &str, word: &str) -> &'a Finding {
@@ -56,7 +56,7 @@ fn fault_51_warns_about_parent_writable_by_others() {
     let child = dir.path().join("open/below");
     fs::create_dir_all(&child).unwrap();
     let run_as = RunAs { account: run_as::Account::caller(), unit: None };
-    let check = || check_folder(&run_as, &Env::default(), "runtime folder", &child.join("run"));
+    let check = || check_dir(&run_as, &Env::default(), "runtime folder", &child.join("run"));
     let set_mode = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     set_mode(&parent, 0o755);
     set_mode(&child, 0o755);
@@ -85,7 +85,7 @@ fn folder_of_fs_group_is_accepted_only_in_a_pod() {
     }
     let level = |mode, env: &Env| {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
-        check_folder(&run_as, env, "data folder", dir.path()).level
+        check_dir(&run_as, env, "data folder", dir.path()).level
     };
     let pod = Env::from_pairs([("KUBERNETES_SERVICE_HOST", "10.96.0.1")]);
     assert_eq!(level(0o2770, &pod), Level::Ok);

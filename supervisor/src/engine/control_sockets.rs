@@ -110,7 +110,7 @@ impl Acceptor {
         if path.exists() {
             return;
         }
-        let result = NodeDirs::create_folders(&self.config.runtime_dir)
+        let result = NodeDirs::create_dirs(&self.config.runtime_dir)
             .map_err(io::Error::other)
             .and_then(|()| kind.bind(&self.config));
         match result.and_then(|l| Ok((OwnedFd::from(l.try_clone()?), register(l)?))) {

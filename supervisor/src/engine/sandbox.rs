@@ -27,7 +27,7 @@ const LANDLOCK_ABI: ABI = ABI::V3;
 /// A folder cannot be created or opened, or the kernel refuses a rule.
 pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>> {
     if config.settings.supervisor.sandbox {
-        build_ruleset(&writable_folders(config, daemon), &writable_files(daemon))
+        build_ruleset(&writable_dirs(config, daemon), &writable_files(daemon))
     } else {
         Ok(None)
     }
@@ -35,9 +35,9 @@ pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<
 
 /// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*crash records*) in which
 /// each daemon records the item that it is handling.
-fn writable_folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
-    let daemon_folders = crate::folders::of_daemon(config, daemon).into_iter().map(|(_, path)| path);
-    std::iter::once(config.runtime_dir.clone()).chain(daemon_folders).collect()
+fn writable_dirs(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
+    let daemon_dirs = crate::dirs::of_daemon(config, daemon).into_iter().map(|(_, path)| path);
+    std::iter::once(config.runtime_dir.clone()).chain(daemon_dirs).collect()
 }
 
 /// Places whose existing files may be written, but where none may be created.
@@ -61,16 +61,16 @@ fn empty_ruleset() -> io::Result<RulesetCreated> {
     rules.and_then(Ruleset::create).map_err(io::Error::other)
 }
 
-/// Builds rules that only allow writing in `folders`, and to existing files below `files`. Creates missing folders.
-pub(crate) fn build_ruleset(folders: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
+/// Builds rules that only allow writing in `dirs`, and to existing files below `files`. Creates missing folders.
+pub(crate) fn build_ruleset(dirs: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
     let mut rules = empty_ruleset()?;
-    for path in folders {
-        let folder = PathFd::new(path).or_else(|_| {
+    for path in dirs {
+        let dir = PathFd::new(path).or_else(|_| {
             fs::create_dir_all(path).map_err(|e| path_error(path, &e))?;
             PathFd::new(path).map_err(|e| path_error(path, &e))
         })?;
         rules = rules
-            .add_rule(PathBeneath::new(folder, AccessFs::from_write(LANDLOCK_ABI)))
+            .add_rule(PathBeneath::new(dir, AccessFs::from_write(LANDLOCK_ABI)))
             .map_err(|e| path_error(path, &e))?;
     }
     for path in files {

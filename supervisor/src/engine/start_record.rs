@@ -2,7 +2,7 @@
 
 use wk_config::Source;
 use wk_ctl::installation::is_container;
-use wk_ctl::start_record::{RecordFolder, StartRecord};
+use wk_ctl::start_record::{RecordDir, StartRecord};
 
 use crate::config::Config;
 use crate::console::Console;
@@ -10,7 +10,7 @@ use crate::console::Console;
 /// A start that has not succeeded yet.
 #[derive(Debug)]
 pub(super) struct StartAttempt {
-    folder: RecordFolder,
+    dir: RecordDir,
     record: StartRecord,
 }
 
@@ -26,22 +26,22 @@ impl StartAttempt {
         if config.refusal_reason.is_some() {
             return None;
         }
-        let folder = RecordFolder::of_user(env)?;
+        let dir = RecordDir::of_user(env)?;
         let record = StartRecord::new(source, env, settings, key_sources, runtime_dir);
         // Adopted daemons keep some keys. If options or variables have changed those, this start meant another node.
         let is_variable = |key: &String| matches!(key_sources.get(&key.to_ascii_lowercase()), Some(Source::Env(_)));
-        if !pending_keys.is_empty() && (pending_keys.iter().any(is_variable) || !folder.has_same_options(&record)) {
+        if !pending_keys.is_empty() && (pending_keys.iter().any(is_variable) || !dir.has_same_options(&record)) {
             return None;
         }
-        if let Err(err) = folder.record_attempt(&record) {
+        if let Err(err) = dir.record_attempt(&record) {
             tracing::debug!(%err, "attempt to start not recorded");
         }
-        Some(Self { folder, record })
+        Some(Self { dir, record })
     }
 
     pub(super) fn succeed(self, console: &mut Console) {
-        if let Err(err) = self.folder.record_success(&self.record) {
-            let path = self.folder.starts_path();
+        if let Err(err) = self.dir.record_success(&self.record) {
+            let path = self.dir.starts_path();
             console.print_line(&format!("warning: `wkctl start` cannot repeat this start: {}: {err}", path.display()));
         }
     }

@@ -55,9 +55,9 @@ pub fn drop_ins(config: &Config) -> Vec<DropIn> {
     ];
     let mut files = vec![drop_in(TARGET_UNIT, wants)];
     // An empty mount point would look like a node that has lost its log.
-    let folders = [config.data_path(), config.raft_path()];
+    let dirs = [config.data_path(), config.raft_path()];
     let mounts: String =
-        folders.iter().filter_map(|folder| Some(format!("RequiresMountsFor={}\n", quote_path(folder)?))).collect();
+        dirs.iter().filter_map(|dir| Some(format!("RequiresMountsFor={}\n", quote_path(dir)?))).collect();
     let cluster = unit_name(InstanceName { daemon: Daemon::Cluster, slot: 0 });
     files.extend([SUPERVISOR_UNIT, &cluster].map(|unit| drop_in(unit, mounts.clone())));
     for (socket, addresses) in sockets {

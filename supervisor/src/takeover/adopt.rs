@@ -252,7 +252,7 @@ mod tests {
                 dir.path(),
                 Some(&saved),
                 &NodeSpec::standard(std::time::Duration::ZERO),
-                &ProgramLocation::Folder("/".into()),
+                &ProgramLocation::Dir("/".into()),
                 &stored_pidfds,
                 &wait_policy,
             )

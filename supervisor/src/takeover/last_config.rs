@@ -8,7 +8,7 @@ use std::io;
 use wk_config::Env;
 use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::env_files_of_this_process;
-use wk_ctl::saved_config::{ConfigOrigin, NodeFolders, SavedConfig};
+use wk_ctl::saved_config::{ConfigOrigin, NodeDirs, SavedConfig};
 
 use crate::config::{Config, ConfigSource, LoadError};
 
@@ -32,12 +32,11 @@ pub fn load(source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
     let load = |env: &Env| Config::load(&source, env).and_then(Config::check_files_limit);
     let loaded = load(env);
     let origin = ConfigOrigin::new(&source, env);
-    let folders =
-        loaded.as_ref().ok().map(|config| NodeFolders { runtime: &config.runtime_dir, data: &config.data_dir });
-    let Some((dir, saved)) = SavedConfig::find_running(&origin, folders) else { return loaded };
+    let dirs = loaded.as_ref().ok().map(|config| NodeDirs { runtime: &config.runtime_dir, data: &config.data_dir });
+    let Some((dir, saved)) = SavedConfig::find_running(&origin, dirs) else { return loaded };
     // Relative paths refer to the folder in which the node was started.
     let env = match saved.working_dir {
-        Some(folder) if saved.origin.has_same_paths(&origin) => env.clone().with_working_dir(folder),
+        Some(working_dir) if saved.origin.has_same_paths(&origin) => env.clone().with_working_dir(working_dir),
         _ => env.clone(),
     };
     let config = load(&env).or_else(|error| Config::from_saved(&source, &env, &saved.json, &error))?;

@@ -190,7 +190,7 @@ impl Handover {
 
     /// The environment with the folder in which the node was started.
     fn env(&self, env: &Env) -> Env {
-        self.working_dir.iter().fold(env.clone(), |env, folder| env.with_working_dir(folder))
+        self.working_dir.iter().fold(env.clone(), |env, dir| env.with_working_dir(dir))
     }
 }
 

@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_proto::node::v1::{StallReport, State, WatchRequest};
 
-use crate::harness::{FAULTS_DIR, NodeBuilder, POLL, TestNode, remove_folder};
+use crate::harness::{FAULTS_DIR, NodeBuilder, POLL, TestNode, remove_dir};
 
 /// A start that takes longer than its timeout is not ended while the daemon makes progress.
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn fault_50_recreates_deleted_runtime_folder() {
     // would only allow the old folder.
     let mut node = NodeBuilder::new("supervisor: {sandbox: false}").spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
-    remove_folder(&node.runtime_dir());
+    remove_dir(&node.runtime_dir());
     std::fs::create_dir_all(node.dir().join(FAULTS_DIR)).unwrap();
     let status = node.wait_for_status("reachable again", |s| s.overall == "ready").await;
     let pids = |s: &wk_proto::supervisor::v1::Snapshot| {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use wk_proto::supervisor::v1::Snapshot;
 
-use crate::harness::{NodeBuilder, TestNode, remove_folder};
+use crate::harness::{NodeBuilder, TestNode, remove_dir};
 
 /// Data folder, hash of the configuration (which covers all folders), and pids.
 fn paths_and_pids(status: &Snapshot) -> (String, String, Vec<(String, u32)>) {
@@ -72,7 +72,7 @@ async fn moved_or_deleted_logs_are_reopened() {
             }
         }
         if scenario == "removed with the folder" {
-            remove_folder(&logs);
+            remove_dir(&logs);
         }
         for (log, pid) in &all_logs {
             wait_for_log_reopened(&node, log, *pid).await;

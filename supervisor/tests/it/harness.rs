@@ -291,9 +291,9 @@ impl TestNode {
         self.supervisor = spawn_command(self.dir.path(), command);
     }
 
-    pub(crate) fn spawn_supervisor_in(&mut self, folder: &str) {
+    pub(crate) fn spawn_supervisor_in(&mut self, dir: &str) {
         let mut command = supervisor_command(self.dir.path());
-        command.current_dir(folder);
+        command.current_dir(dir);
         self.supervisor = spawn_command(self.dir.path(), command);
     }
 
@@ -359,7 +359,7 @@ pub(crate) fn has_exited(pid: u32) -> bool {
 }
 
 /// Removes a folder, even if other processes create files in it meanwhile.
-pub(crate) fn remove_folder(dir: &Path) {
+pub(crate) fn remove_dir(dir: &Path) {
     while let Err(err) = std::fs::remove_dir_all(dir) {
         assert_eq!(err.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{}: {err}", dir.display());
     }

@@ -11,9 +11,7 @@ use nix::unistd::{Pid, getsid};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{
-    FAULTS_DIR, NodeBuilder, WAIT_TIMEOUT, find_processes, has_exited, kill_processes, remove_folder,
-};
+use crate::harness::{FAULTS_DIR, NodeBuilder, WAIT_TIMEOUT, find_processes, has_exited, kill_processes, remove_dir};
 
 const START: &str = "start --config wukongim.yaml";
 const RECORD: &str = ".local/state/wukongim/last-start.json";
@@ -256,7 +254,7 @@ async fn supervisor_whose_runtime_folder_was_removed_is_not_taken_for_dead() {
     let home = Home::new();
     home.run(START, 0).await;
     let pid = home.supervisor_pid().await;
-    remove_folder(&home.path("r"));
+    remove_dir(&home.path("r"));
     let text = home.run("stop --supervisor --now", 0).await;
     assert!(!text.contains("had no supervisor"), "{text}");
     assert!(has_exited(pid.as_raw().unsigned_abs()));

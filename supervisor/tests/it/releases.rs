@@ -14,15 +14,15 @@ use crate::harness::{BINARIES, NodeBuilder, TestNode, copy_program, supervisor_c
 
 /// Installs a release and points `current` to it. The releases share one supervisor file, because it is large.
 fn deploy(dir: &Path, release: &str) {
-    let folder = dir.join(release);
-    fs::create_dir(&folder).unwrap();
+    let release_dir = dir.join(release);
+    fs::create_dir(&release_dir).unwrap();
     if !dir.join("supervisor.file").exists() {
         copy_program(env!("CARGO_BIN_EXE_wksupervisor"), dir.join("supervisor.file"));
     }
-    fs::hard_link(dir.join("supervisor.file"), folder.join("wksupervisor")).unwrap();
-    copy_program(dir.join("bin/wk-api"), folder.join("daemon"));
+    fs::hard_link(dir.join("supervisor.file"), release_dir.join("wksupervisor")).unwrap();
+    copy_program(dir.join("bin/wk-api"), release_dir.join("daemon"));
     for name in BINARIES {
-        fs::hard_link(folder.join("daemon"), folder.join(name)).unwrap();
+        fs::hard_link(release_dir.join("daemon"), release_dir.join(name)).unwrap();
     }
     symlink(release, dir.join("next")).unwrap();
     fs::rename(dir.join("next"), dir.join("current")).unwrap();

@@ -104,9 +104,9 @@ async fn reports_all_missing_binaries_without_retrying() {
 #[tokio::test]
 async fn full_disk_fails_start_before_any_spawn() {
     let builder = NodeBuilder::new("");
-    let folder = builder.path().join("data/supervisor");
-    std::fs::create_dir_all(&folder).unwrap();
-    std::os::unix::fs::symlink("/dev/full", folder.join("epoch.new")).unwrap();
+    let dir = builder.path().join("data/supervisor");
+    std::fs::create_dir_all(&dir).unwrap();
+    std::os::unix::fs::symlink("/dev/full", dir.join("epoch.new")).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_ne!(code, 0, "{code}: {text}");
     assert!(text.contains("supervisor/epoch"), "{code}: {text}");

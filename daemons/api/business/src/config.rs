@@ -237,10 +237,10 @@ impl Config {
 
 /// Returns the data and log folders. A folder that lies inside another one of them is left out.
 fn data_dirs(config: &wk_config::Config) -> Vec<PathBuf> {
-    [config.data_path(), config.raft_path(), config.logs_path()].into_iter().fold(Vec::new(), |mut dirs, folder| {
-        if !dirs.iter().any(|other| folder.starts_with(other)) {
-            dirs.retain(|other: &PathBuf| !other.starts_with(&folder));
-            dirs.push(folder);
+    [config.data_path(), config.raft_path(), config.logs_path()].into_iter().fold(Vec::new(), |mut dirs, dir| {
+        if !dirs.iter().any(|other| dir.starts_with(other)) {
+            dirs.retain(|other: &PathBuf| !other.starts_with(&dir));
+            dirs.push(dir);
         }
         dirs
     })

@@ -104,7 +104,7 @@ pub struct Erasures(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Held while a request looks for a record and creates one.
     enqueue_lock: Mutex<()>,
     wake: Notify,
@@ -115,9 +115,9 @@ struct Inner {
 impl Erasures {
     /// Opens the erasures in a data folder.
     pub fn open(data_dir: &Path) -> Self {
-        let folder = data_dir.join("api").join("erased");
+        let dir = data_dir.join("api").join("erased");
         Self(Arc::new(Inner {
-            folder,
+            dir,
             enqueue_lock: Mutex::default(),
             wake: Notify::new(),
             progress: watch::Sender::default(),
@@ -125,7 +125,7 @@ impl Erasures {
     }
 
     fn path(&self, uid: &str) -> PathBuf {
-        self.0.folder.join(format!("{}.json", hex(&digest(&SHA256, uid.as_bytes()).as_ref()[..16])))
+        self.0.dir.join(format!("{}.json", hex(&digest(&SHA256, uid.as_bytes()).as_ref()[..16])))
     }
 
     /// Returns the record of a user. This function and `enqueue` access files, so do not call them on an async thread.
@@ -240,7 +240,7 @@ impl Erasures {
 
     /// Runs the queued erasures. Never returns. Cancel-safe: each step is idempotent.
     pub async fn run(self, services: ErasureServices) {
-        let _lock = self.lock_folder().await;
+        let _lock = self.lock_dir().await;
         let mut failures = Failures::new();
         loop {
             let erasures = self.clone();
@@ -267,10 +267,10 @@ impl Erasures {
     }
 
     /// Waits until the previous process has ended, because two processes would count the same removals twice.
-    async fn lock_folder(&self) -> Option<File> {
+    async fn lock_dir(&self) -> Option<File> {
         loop {
-            let folder = self.0.folder.clone();
-            if let Ok(Ok(file)) = spawn_blocking(move || try_lock_folder(&folder)).await {
+            let dir = self.0.dir.clone();
+            if let Ok(Ok(file)) = spawn_blocking(move || try_lock_dir(&dir)).await {
                 return Some(file);
             }
             sleep(RETRY_DELAY).await;
@@ -280,7 +280,7 @@ impl Erasures {
     /// Returns the erasure that has waited for longest. Erasures with fewer failures come first, so that a failing
     /// erasure does not delay the others.
     fn next_pending(&self, failures: &Failures) -> Option<ErasureRecord> {
-        let files = fs::read_dir(&self.0.folder).ok()?.filter_map(|file| Some(file.ok()?.path()));
+        let files = fs::read_dir(&self.0.dir).ok()?.filter_map(|file| Some(file.ok()?.path()));
         let records = files
             .filter(|path| path.extension().is_some_and(|extension| extension == "json"))
             .filter_map(|path| read_record(&path).ok()?);
@@ -347,9 +347,9 @@ impl Erasures {
     }
 }
 
-fn try_lock_folder(folder: &Path) -> io::Result<File> {
-    fs::create_dir_all(folder)?;
-    let file = File::create(folder.join("lock"))?;
+fn try_lock_dir(dir: &Path) -> io::Result<File> {
+    fs::create_dir_all(dir)?;
+    let file = File::create(dir.join("lock"))?;
     file.try_lock()?;
     Ok(file)
 }

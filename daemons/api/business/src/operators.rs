@@ -91,9 +91,9 @@ pub struct Authenticator {
     /// `manager.password`. Empty: the password in `password_file` is used.
     admin_password: Secret,
     password_file: PasswordFile,
-    /// `jwt.secret`. Empty: the secret in `folder` is used.
+    /// `jwt.secret`. Empty: the secret in `dir` is used.
     jwt_secret: Secret,
-    folder: PathBuf,
+    dir: PathBuf,
     signing_key: OnceLock<Key>,
     issuer: String,
     token_ttl: Duration,
@@ -131,7 +131,7 @@ impl Authenticator {
             password_file: PasswordFile::in_data_dir(&config.data_path()),
             store: OperatorStore::open(&config.data_path()),
             jwt_secret: config.jwt.secret.clone(),
-            folder: config.data_path().join("api"),
+            dir: config.data_path().join("api"),
             signing_key: OnceLock::new(),
             issuer: config.jwt.issuer.clone(),
             token_ttl: config.jwt.expire,
@@ -147,8 +147,8 @@ impl Authenticator {
     pub fn load_signing_key(&self) -> &Key {
         self.signing_key.get_or_init(|| {
             let secret = match self.jwt_secret.expose() {
-                "" => load_or_create_secret(&self.folder).unwrap_or_else(|err| {
-                    tracing::warn!(%err, folder = %self.folder.display(),
+                "" => load_or_create_secret(&self.dir).unwrap_or_else(|err| {
+                    tracing::warn!(%err, folder = %self.dir.display(),
                         "operators have to sign in again after each restart of the api");
                     random_secret().unwrap_or_default()
                 }),
@@ -381,8 +381,8 @@ fn random_secret() -> io::Result<String> {
 
 /// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of
 /// them creates it.
-fn load_or_create_secret(folder: &Path) -> io::Result<String> {
-    let path = folder.join(SECRET_FILE);
+fn load_or_create_secret(dir: &Path) -> io::Result<String> {
+    let path = dir.join(SECRET_FILE);
     let file = wk_protected_files::Lock::acquire(&path)?;
     if let Some(secret) = file.inspect()?.into_content()? {
         return String::from_utf8(secret).map_err(io::Error::other);

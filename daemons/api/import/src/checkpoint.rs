@@ -71,9 +71,9 @@ impl Checkpoint {
 
 /// The folder of the import.
 #[derive(Debug, Clone)]
-pub(super) struct ImportFolder(PathBuf);
+pub(super) struct ImportDir(PathBuf);
 
-impl ImportFolder {
+impl ImportDir {
     /// Folder of the import in the data folder of a node.
     pub(super) fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("api").join("import"))
@@ -116,21 +116,19 @@ mod tests {
 
     #[test]
     fn checkpoint_round_trips_and_is_private_and_lockable() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = ImportFolder::new(dir.path());
-        folder.create().unwrap();
-        assert!(folder.read().is_none());
+        let temp = tempfile::tempdir().unwrap();
+        let dir = ImportDir::new(temp.path());
+        dir.create().unwrap();
+        assert!(dir.read().is_none());
         let state = ImportState { run: 7, ..ImportState::default() };
-        folder
-            .write(&Checkpoint { token: "secret".to_owned(), steps_done: 3, state, ..Checkpoint::default() })
-            .unwrap();
-        let checkpoint = folder.read().unwrap();
+        dir.write(&Checkpoint { token: "secret".to_owned(), steps_done: 3, state, ..Checkpoint::default() }).unwrap();
+        let checkpoint = dir.read().unwrap();
         assert_eq!((&*checkpoint.token, checkpoint.steps_done, checkpoint.state.run), ("secret", 3, 7));
-        assert_eq!(fs::metadata(folder.path().join("run")).unwrap().permissions().mode() & 0o777, 0o600);
-        let lock = folder.lock().unwrap();
+        assert_eq!(fs::metadata(dir.path().join("run")).unwrap().permissions().mode() & 0o777, 0o600);
+        let lock = dir.lock().unwrap();
         assert!(lock.is_some());
-        assert!(folder.lock().unwrap().is_none());
+        assert!(dir.lock().unwrap().is_none());
         drop(lock);
-        assert!(folder.lock().unwrap().is_some());
+        assert!(dir.lock().unwrap().is_some());
     }
 }

@@ -42,8 +42,8 @@ impl Fingerprint {
 
 impl Fingerprints {
     /// Reads the fingerprints in a folder. A partial record left by an interrupted write is ignored.
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
-        let path = folder.join("prints");
+    pub(super) fn open(dir: &Path) -> io::Result<Self> {
+        let path = dir.join("prints");
         let mut bytes = Vec::new();
         match File::open(&path) {
             Ok(mut file) => drop(file.read_to_end(&mut bytes)?),

@@ -17,7 +17,7 @@ use wk_proto::api::v1::ImportPhase;
 use wk_types::Exit;
 use wk_types::hash::hash_payload;
 
-use super::checkpoint::{Checkpoint, ImportFolder};
+use super::checkpoint::{Checkpoint, ImportDir};
 use super::fingerprints::Fingerprints;
 use super::list_replay::ReplayedLists;
 use super::metadata_log::{LogPositions, Slot};
@@ -134,9 +134,9 @@ pub(super) struct ImportRun {
     pub(super) concurrency: usize,
     /// Retention limits of this node.
     pub(super) retention: Retention,
-    pub(super) folder: ImportFolder,
+    pub(super) dir: ImportDir,
     /// Held until the last write to the folder has ended.
-    pub(super) folder_lock: Arc<File>,
+    pub(super) dir_lock: Arc<File>,
     pub(super) checkpoint: Mutex<Checkpoint>,
     /// Users and channels that this process has already handled.
     pub(super) visited: Mutex<HashSet<u64>>,
@@ -252,11 +252,11 @@ impl ImportRun {
         }
         let checkpoint = Checkpoint { state: self.progress.state(), ..self.checkpoint.lock().clone() };
         let fingerprints = Arc::clone(&self.fingerprints);
-        let folder = self.folder.clone();
-        let lock = Arc::clone(&self.folder_lock);
+        let dir = self.dir.clone();
+        let lock = Arc::clone(&self.dir_lock);
         let task = tokio::task::spawn_blocking(move || {
             let _lock = lock;
-            fingerprints.flush().and_then(|()| folder.write(&checkpoint))
+            fingerprints.flush().and_then(|()| dir.write(&checkpoint))
         });
         Ok(task.await.map_err(io::Error::other)??)
     }

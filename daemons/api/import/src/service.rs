@@ -25,7 +25,7 @@ use wk_rpc::status::with_code;
 use wk_types::{Exit, NodeId};
 
 use super::address;
-use super::checkpoint::{Checkpoint, ImportFolder};
+use super::checkpoint::{Checkpoint, ImportDir};
 use super::fingerprints::Fingerprints;
 use super::probe::probe;
 use super::progress::Progress;
@@ -78,7 +78,7 @@ impl std::fmt::Debug for ImportService {
 
 struct Shared {
     deps: ImportDeps,
-    folder: ImportFolder,
+    dir: ImportDir,
     current: Mutex<CurrentRun>,
     /// Number of starts and stops. If it changes during a search for closed channels, the result is out of date.
     generation: AtomicU64,
@@ -102,13 +102,13 @@ struct CurrentRun {
 impl ImportService {
     /// `data_dir`: data folder of the node.
     pub fn new(deps: ImportDeps, data_dir: &Path) -> Self {
-        let folder = ImportFolder::new(data_dir);
+        let dir = ImportDir::new(data_dir);
         let current = Mutex::default();
         let generation = AtomicU64::default();
         let control_lock = tokio::sync::Mutex::default();
         Self(Arc::new(Shared {
             deps,
-            folder,
+            dir,
             current,
             generation,
             control_lock,
@@ -128,7 +128,7 @@ impl ImportService {
         if self.active_run().is_some_and(|(progress, ..)| !progress.state().dry_run) {
             return;
         }
-        match self.0.folder.read() {
+        match self.0.dir.read() {
             Some(checkpoint) if checkpoint.state.end.is_none() => {
                 tracing::info!(address = checkpoint.state.address, "import is resumed");
                 let progress = Progress::from_state(checkpoint.state.clone());
@@ -231,10 +231,10 @@ impl Shared {
     /// Returns the final text for the operator, which may be empty. `None`: the previous process has already ended the
     /// run and saved the result.
     async fn run(&self, checkpoint: Checkpoint, progress: &Progress) -> Result<Option<String>, ImportError> {
-        let folder_lock = Arc::new(self.acquire_lock(progress).await?);
+        let dir_lock = Arc::new(self.acquire_lock(progress).await?);
         let (fingerprints, stored) = {
-            let folder = self.folder.clone();
-            let read = move || Fingerprints::open(folder.path()).map(|fingerprints| (fingerprints, folder.read()));
+            let dir = self.dir.clone();
+            let read = move || Fingerprints::open(dir.path()).map(|fingerprints| (fingerprints, dir.read()));
             tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??
         };
         // The previous process may have continued the run while this one waited for the lock.
@@ -259,8 +259,8 @@ impl Shared {
             keep_closed: checkpoint.hold,
             concurrency,
             retention: self.deps.retention.clone(),
-            folder: self.folder.clone(),
-            folder_lock,
+            dir: self.dir.clone(),
+            dir_lock,
             checkpoint: Mutex::new(checkpoint),
             visited: Mutex::default(),
             access_list_channels: Mutex::default(),
@@ -273,9 +273,9 @@ impl Shared {
 
     /// Waits until no other process uses the folder.
     async fn acquire_lock(&self, progress: &Progress) -> io::Result<std::fs::File> {
-        self.folder.create()?;
+        self.dir.create()?;
         loop {
-            if let Some(lock) = self.folder.lock()? {
+            if let Some(lock) = self.dir.lock()? {
                 progress.set_problem(String::new());
                 return Ok(lock);
             }
@@ -291,10 +291,10 @@ impl Shared {
         if state.dry_run {
             return;
         }
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let task = tokio::task::spawn_blocking(move || {
-            let checkpoint = folder.read().unwrap_or_default();
-            folder.write(&Checkpoint { token: String::new(), state, ..checkpoint })
+            let checkpoint = dir.read().unwrap_or_default();
+            dir.write(&Checkpoint { token: String::new(), state, ..checkpoint })
         });
         if let Ok(Err(err)) = task.await {
             tracing::warn!(%err, "cannot save that the import has ended: the next api process will resume it");
@@ -314,7 +314,7 @@ impl Shared {
             probed.warnings.push(text.to_owned());
         }
         probed.warnings.extend(self.deps.advice.clone());
-        let previous = if request.dry_run { Checkpoint::default() } else { self.folder.read().unwrap_or_default() };
+        let previous = if request.dry_run { Checkpoint::default() } else { self.dir.read().unwrap_or_default() };
         let is_resume = previous.steps_done > 0 && previous.address == url.as_str() && previous.nodes == probed.nodes;
         let previous = if is_resume { previous } else { previous.into_next_run() };
         let state = pb::ImportState {
@@ -360,12 +360,12 @@ impl Import for ImportService {
         let progress = Progress::from_state(checkpoint.state.clone());
         if !checkpoint.state.dry_run {
             // Once this is written, the run continues after any crash.
-            let folder = self.0.folder.clone();
+            let dir = self.0.dir.clone();
             let checkpoint = checkpoint.clone();
             let write_result =
-                tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
+                tokio::task::spawn_blocking(move || dir.create().and_then(|()| dir.write(&checkpoint))).await;
             if let Err(err) = write_result.unwrap_or_else(|err| Err(io::Error::other(err))) {
-                return Ok(refused_start(Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
+                return Ok(refused_start(Exit::Incomplete, format!("{}: {err}", self.0.dir.path().display())));
             }
         }
         self.spawn_run(checkpoint, progress.clone());
@@ -383,7 +383,7 @@ impl Import for ImportService {
             stop.cancel();
             let started = Instant::now();
             // The run releases its lock when it has ended.
-            while !self.0.folder.lock().is_ok_and(|lock| lock.is_some()) && started.elapsed() < STOP_TIMEOUT {
+            while !self.0.dir.lock().is_ok_and(|lock| lock.is_some()) && started.elapsed() < STOP_TIMEOUT {
                 sleep(LOCK_RETRY_INTERVAL / 10).await;
             }
             self.0.record_end(&progress, Exit::Cancelled, "it was stopped".to_owned()).await;
@@ -432,7 +432,7 @@ mod tests {
     /// The previous process may still use the folder, and complete the run.
     #[tokio::test]
     async fn resume_is_idempotent_and_keeps_a_saved_result() {
-        let dir = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         let metrics = ApiMetrics::new(&Metrics::new());
         let (_table_tx, table) = watch::channel(Arc::new(Table::default()));
         let table = NodeTableWatch::from_channel(table);
@@ -450,28 +450,27 @@ mod tests {
             thread_pool: ThreadPool::start(1).unwrap(),
             set_status_text: Arc::new(|_| ()),
         };
-        let service = ImportService::new(deps, dir.path());
-        let folder = service.0.folder.clone();
-        folder.create().unwrap();
-        let previous_lock = folder.lock().unwrap();
+        let service = ImportService::new(deps, temp.path());
+        let dir = service.0.dir.clone();
+        dir.create().unwrap();
+        let previous_lock = dir.lock().unwrap();
         let unfinished =
             Checkpoint { state: pb::ImportState { run: 7, ..pb::ImportState::default() }, ..Checkpoint::default() };
-        folder.write(&unfinished).unwrap();
+        dir.write(&unfinished).unwrap();
         service.resume();
         service.resume();
         assert_eq!(service.0.tasks.len(), 1);
         let end =
             Some(pb::ImportEnd { code: Exit::Unreachable.code().into(), text: "the old server is silent".to_owned() });
-        folder
-            .write(&Checkpoint {
-                state: pb::ImportState { end: end.clone(), ..unfinished.state.clone() },
-                ..unfinished
-            })
-            .unwrap();
+        dir.write(&Checkpoint {
+            state: pb::ImportState { end: end.clone(), ..unfinished.state.clone() },
+            ..unfinished
+        })
+        .unwrap();
         drop(previous_lock);
         service.0.tasks.close();
         service.0.tasks.wait().await;
         let reported = service.0.current.lock().progress.state().end;
-        assert_eq!((reported, folder.read().unwrap().state.end), (end.clone(), end));
+        assert_eq!((reported, dir.read().unwrap().state.end), (end.clone(), end));
     }
 }

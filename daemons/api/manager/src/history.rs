@@ -149,11 +149,11 @@ fn last_row(ring: &Ring, now_s: u32) -> Option<(u32, SeriesValues)> {
 pub struct Recorder {
     pub history: History,
     /// Folder of the ring's file.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub admin: Arc<dyn NodeAdmin>,
     pub node_table: NodeTableWatch,
     /// Folders to which the node writes. The first one is the data folder.
-    pub disk_folders: Vec<PathBuf>,
+    pub disk_dirs: Vec<PathBuf>,
 }
 
 impl std::fmt::Debug for Recorder {
@@ -167,8 +167,8 @@ impl Recorder {
     pub async fn run(self) {
         let started = Instant::now();
         let mut sampler = Sampler::default();
-        let folder = self.folder.clone();
-        let Ok((mut store, ring)) = tokio::task::spawn_blocking(move || HistoryFile::open(&folder)).await else {
+        let dir = self.dir.clone();
+        let Ok((mut store, ring)) = tokio::task::spawn_blocking(move || HistoryFile::open(&dir)).await else {
             return;
         };
         let last = last_row(&ring, to_seconds(unix_ms()));
@@ -218,12 +218,12 @@ impl Recorder {
     /// Returns the disk usage of the node, the size of its disk, and the total used space on that disk. `NaN`: unknown.
     /// Unit: bytes.
     async fn measure_disk(&self) -> [f64; 3] {
-        let folders = self.disk_folders.clone();
+        let dirs = self.disk_dirs.clone();
         let task = tokio::task::spawn_blocking(move || {
-            let disk_space = folders.first().and_then(|data_dir| DiskSpace::for_folder(data_dir).ok());
+            let disk_space = dirs.first().and_then(|data_dir| DiskSpace::for_dir(data_dir).ok());
             let total_bytes = disk_space.as_ref().map(|space| space.total_bytes);
             let used_bytes = disk_space.as_ref().map(|space| space.used_bytes);
-            [disk_usage(&folders), total_bytes, used_bytes].map(|bytes| bytes.map_or(f64::NAN, |bytes| bytes as f64))
+            [disk_usage(&dirs), total_bytes, used_bytes].map(|bytes| bytes.map_or(f64::NAN, |bytes| bytes as f64))
         });
         task.await.unwrap_or([f64::NAN; 3])
     }

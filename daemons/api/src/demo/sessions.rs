@@ -71,8 +71,8 @@ pub(super) fn visitor_key(addr: IpAddr) -> Option<IpAddr> {
 
 impl Sessions {
     /// Opens the sessions in the file.
-    pub(super) fn open(folder: &Path) -> Self {
-        let sessions = Self { file: folder.join("demo.sessions"), by_id: Mutex::default() };
+    pub(super) fn open(dir: &Path) -> Self {
+        let sessions = Self { file: dir.join("demo.sessions"), by_id: Mutex::default() };
         sessions.reload();
         sessions
     }
@@ -154,8 +154,8 @@ impl Sessions {
 
     /// Changes the list in memory and in the file. After an error the change may be in memory only.
     fn update<T>(&self, mutate: impl FnOnce(&mut BTreeMap<String, Session>) -> T) -> io::Result<T> {
-        if let Some(folder) = self.file.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = self.file.parent() {
+            fs::create_dir_all(dir)?;
         }
         // The lock is a separate file, which is never replaced. It is released when this function returns or the
         // process dies.
@@ -204,17 +204,17 @@ mod tests {
 
     #[test]
     fn sessions_survive_restart_until_expiry() {
-        let folder = tempfile::tempdir().unwrap();
-        let sessions = Sessions::open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let sessions = Sessions::open(dir.path());
         sessions.add("a", None, 1000).unwrap();
         sessions.add("b", None, 2000).unwrap();
-        let sessions = Sessions::open(folder.path());
+        let sessions = Sessions::open(dir.path());
         assert!(sessions.expired(1000 + DEMO_SESSION_TTL_S - 1).is_empty());
         assert_eq!(sessions.expired(1000 + DEMO_SESSION_TTL_S), ["a"]);
         sessions.remove("a").unwrap();
         sessions.add("c", None, 2000).unwrap();
         sessions.expire("c").unwrap();
-        let sessions = Sessions::open(folder.path());
+        let sessions = Sessions::open(dir.path());
         assert_eq!(sessions.expired(DEMO_SESSION_TTL_S), ["c"]);
         assert_eq!(
             (sessions.count_request("a", Instant::now()), sessions.count_request("b", Instant::now())),
@@ -224,9 +224,9 @@ mod tests {
 
     #[test]
     fn two_processes_share_the_file_without_losing_sessions() {
-        let folder = tempfile::tempdir().unwrap();
-        let old = Sessions::open(folder.path());
-        let new = Sessions::open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let old = Sessions::open(dir.path());
+        let new = Sessions::open(dir.path());
         old.add("late", None, 1).unwrap();
         assert_eq!(
             new.count_request("late", Instant::now()),
@@ -235,7 +235,7 @@ mod tests {
         );
         new.add("first", None, 2).unwrap();
         old.remove("late").unwrap();
-        let next = Sessions::open(folder.path());
+        let next = Sessions::open(dir.path());
         assert_eq!(
             (next.count_request("first", Instant::now()), next.count_request("late", Instant::now())),
             (Some(true), None)
@@ -246,15 +246,15 @@ mod tests {
             }
         });
         assert_eq!(
-            Sessions::open(folder.path()).expired(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(),
+            Sessions::open(dir.path()).expired(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(),
             40
         );
     }
 
     #[test]
     fn session_count_and_request_rate_are_limited() {
-        let folder = tempfile::tempdir().unwrap();
-        let sessions = Sessions::open(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let sessions = Sessions::open(dir.path());
         let heavy_visitor = visitor_key([203, 0, 113, 7].into());
         for i in 0..DEMO_VISITOR_SESSIONS_MAX {
             sessions.add(&i.to_string(), heavy_visitor, 0).unwrap();

@@ -43,7 +43,7 @@ mod forwarding;
 /// Its link socket is served by a thread that the test can stop.
 struct ServingNode {
     id: u32,
-    folder: TempDir,
+    dir: TempDir,
     server: ProxyServer,
     request_gate: RequestGate,
     runtime_thread: Option<(oneshot::Sender<()>, std::thread::JoinHandle<()>)>,
@@ -61,12 +61,12 @@ impl ServingNode {
 
     /// Starts a node that accepts no requests yet.
     fn start_without_routes(id: u32) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let request_gate = RequestGate::default();
         let (stop_tx, stop_rx) = oneshot::channel();
         request_gate.open();
         let server = ProxyServer::new(request_gate.clone());
-        let listener = UnixListener::bind(folder.path().join("link.sock")).unwrap();
+        let listener = UnixListener::bind(dir.path().join("link.sock")).unwrap();
         let handlers = vec![server.socket_handler()];
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -79,11 +79,11 @@ impl ServingNode {
                 }
             });
         });
-        Self { id, folder, server, request_gate, runtime_thread: Some((stop_tx, thread)) }
+        Self { id, dir, server, request_gate, runtime_thread: Some((stop_tx, thread)) }
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("link.sock")
+        self.dir.path().join("link.sock")
     }
 
     /// Ends the node. All its connections break.
@@ -102,12 +102,9 @@ impl Drop for ServingNode {
 }
 
 /// Writes the file in which the cluster daemon says whether clients can log in.
-fn write_serving_lease(folder: &Path, can_deliver: bool, expires_at_ms: u64) {
-    NodeLease::write(
-        Some(&NodeLease { serving_node: 1002, expires_at_ms, can_deliver, ..NodeLease::default() }),
-        folder,
-    )
-    .unwrap();
+fn write_serving_lease(dir: &Path, can_deliver: bool, expires_at_ms: u64) {
+    NodeLease::write(Some(&NodeLease { serving_node: 1002, expires_at_ms, can_deliver, ..NodeLease::default() }), dir)
+        .unwrap();
 }
 
 /// A follower, and a client of its port.
@@ -117,7 +114,7 @@ struct Follower {
     tracking_task: JoinHandle<std::convert::Infallible>,
     address: SocketAddr,
     http: Client,
-    folder: TempDir,
+    dir: TempDir,
     _stop: tokio_util::sync::DropGuard,
 }
 
@@ -126,7 +123,7 @@ impl Follower {
     fn start(port: Port) -> Self {
         drop(rustls::crypto::ring::default_provider().install_default());
         let registry = Metrics::new();
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let stop = CancellationToken::new();
         let (table_tx, table) = watch::channel(Arc::new(Table::default()));
         let metrics = ApiMetrics::new(&registry);
@@ -135,9 +132,9 @@ impl Follower {
         let tracking_proxy = proxy.clone();
         let tracked_table = table.clone();
         let tracking_task = tokio::spawn(async move { tracking_proxy.track_upstream(tracked_table).await });
-        write_serving_lease(folder.path(), true, u64::MAX);
+        write_serving_lease(dir.path(), true, u64::MAX);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let runtime_dir = Arc::new(folder.path().to_owned());
+        let runtime_dir = Arc::new(dir.path().to_owned());
         let token = Secret::default();
         let instance = "api@0".parse().unwrap();
         let auth = crate::http::auth::AuthConfig { token, allowed_origins: [].into() };
@@ -168,7 +165,7 @@ impl Follower {
             tracking_task,
             address: listener.local_addr().unwrap(),
             http,
-            folder,
+            dir,
             _stop: stop.drop_guard(),
         }
     }

@@ -101,9 +101,9 @@ pub(super) async fn start(
     }
     if components.manager_listener.is_some() || components.alerts.is_enabled() {
         let ApiState { metrics_history: history, admin, node_table, .. } = ApiState::clone(&components.api);
-        let folder = context.config().data_path().join("api");
-        let disk_folders = components.config.monitoring.data_dirs.clone();
-        let recorder = Recorder { history, folder, admin, node_table, disk_folders };
+        let dir = context.config().data_path().join("api");
+        let disk_dirs = components.config.monitoring.data_dirs.clone();
+        let recorder = Recorder { history, dir, admin, node_table, disk_dirs };
         let background_stop = components.background_stop.clone();
         components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }

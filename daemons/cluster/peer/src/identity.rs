@@ -77,9 +77,9 @@ impl DataLock {
     ///
     /// # Errors
     /// [`IdentityError::Locked`] with the process that holds the lock, [`IdentityError::Io`].
-    pub fn acquire(folder: &Path) -> Result<Self, IdentityError> {
-        fs::create_dir_all(folder).map_err(io_error("create folder", folder))?;
-        let path = folder.join(LOCK_FILE);
+    pub fn acquire(dir: &Path) -> Result<Self, IdentityError> {
+        fs::create_dir_all(dir).map_err(io_error("create folder", dir))?;
+        let path = dir.join(LOCK_FILE);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -102,7 +102,7 @@ impl DataLock {
                     Ok(_) if !text.trim().is_empty() => text.trim().to_owned(),
                     _ => "unknown".to_owned(),
                 };
-                Err(IdentityError::Locked { path: folder.to_owned(), holder })
+                Err(IdentityError::Locked { path: dir.to_owned(), holder })
             }
             Err((_, errno)) => Err(IdentityError::Io { operation: "lock", path, source: errno.into() }),
         }
@@ -122,9 +122,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the identity of `folder`, or creates one when the folder is new (`has_data` is false).
-    pub fn load_or_create(folder: &Path, node: NodeId, has_data: bool) -> Result<Self, IdentityError> {
-        let path = folder.join(IDENTITY_FILE);
+    /// Reads the identity of `dir`, or creates one when the folder is new (`has_data` is false).
+    pub fn load_or_create(dir: &Path, node: NodeId, has_data: bool) -> Result<Self, IdentityError> {
+        let path = dir.join(IDENTITY_FILE);
         match fs::read(&path) {
             Ok(text) => {
                 let identity = Self::parse(&String::from_utf8_lossy(&text))
@@ -132,10 +132,10 @@ impl Identity {
                 if identity.node == node {
                     return Ok(identity);
                 }
-                Err(IdentityError::WrongNode { path: folder.to_owned(), found: identity.node, expected: node })
+                Err(IdentityError::WrongNode { path: dir.to_owned(), found: identity.node, expected: node })
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound && has_data => {
-                Err(IdentityError::Missing { path: folder.to_owned() })
+                Err(IdentityError::Missing { path: dir.to_owned() })
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let mut random = [0; 16];
@@ -146,7 +146,7 @@ impl Identity {
                 })?;
                 let cluster_id = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let identity = Self { cluster_id, node, incarnation: 1, joined: false };
-                identity.write(folder)?;
+                identity.write(dir)?;
                 Ok(identity)
             }
             Err(error) => Err(io_error("read", &path)(error)),
@@ -154,33 +154,33 @@ impl Identity {
     }
 
     /// Reads the identity of a folder. `None`: it has none, or [`Identity::load_or_create`] will report an error.
-    pub fn read(folder: &Path) -> Option<Self> {
-        Self::parse(&fs::read_to_string(folder.join(IDENTITY_FILE)).ok()?)
+    pub fn read(dir: &Path) -> Option<Self> {
+        Self::parse(&fs::read_to_string(dir.join(IDENTITY_FILE)).ok()?)
     }
 
     /// Whether a folder has an identity file.
-    pub fn exists(folder: &Path) -> bool {
-        folder.join(IDENTITY_FILE).exists()
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(IDENTITY_FILE).exists()
     }
 
-    pub fn path(folder: &Path) -> PathBuf {
-        folder.join(IDENTITY_FILE)
+    pub fn path(dir: &Path) -> PathBuf {
+        dir.join(IDENTITY_FILE)
     }
 
     /// Whether a start has got as far as creating the databases of a folder.
-    pub fn is_created(folder: &Path) -> bool {
-        Self::exists(folder) && !folder.join(CREATION_FILE).exists()
+    pub fn is_created(dir: &Path) -> bool {
+        Self::exists(dir) && !dir.join(CREATION_FILE).exists()
     }
 
     /// Call this before the identity of a new node is written, which also makes it durable.
-    pub fn begin_creation(folder: &Path) -> Result<(), IdentityError> {
-        let path = folder.join(CREATION_FILE);
+    pub fn begin_creation(dir: &Path) -> Result<(), IdentityError> {
+        let path = dir.join(CREATION_FILE);
         File::create(&path).map(drop).map_err(io_error("create", &path))
     }
 
     /// Call this when both databases are open.
-    pub fn finish_creation(folder: &Path) -> Result<(), IdentityError> {
-        let path = folder.join(CREATION_FILE);
+    pub fn finish_creation(dir: &Path) -> Result<(), IdentityError> {
+        let path = dir.join(CREATION_FILE);
         if path.exists() { fs::remove_file(&path).map_err(io_error("remove", &path)) } else { Ok(()) }
     }
 
@@ -188,14 +188,14 @@ impl Identity {
     ///
     /// # Errors
     /// [`IdentityError::Io`].
-    pub fn create_joined(folder: &Path, node: NodeId, cluster_id: &str) -> Result<Self, IdentityError> {
+    pub fn create_joined(dir: &Path, node: NodeId, cluster_id: &str) -> Result<Self, IdentityError> {
         let identity = Self { cluster_id: cluster_id.to_owned(), node, incarnation: 1, joined: true };
-        identity.write(folder)?;
+        identity.write(dir)?;
         Ok(identity)
     }
 
-    fn write(&self, folder: &Path) -> Result<(), IdentityError> {
-        let path = folder.join(IDENTITY_FILE);
+    fn write(&self, dir: &Path) -> Result<(), IdentityError> {
+        let path = dir.join(IDENTITY_FILE);
         file::replace(&path, MODE_DEFAULT, self.to_text()).map_err(io_error("write", &path))
     }
 
@@ -226,27 +226,27 @@ mod tests {
 
     #[test]
     fn identity_persists_and_foreign_folders_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = Identity::load_or_create(folder.path(), NodeId(7), false).unwrap();
-        assert_eq!(Identity::load_or_create(folder.path(), NodeId(7), true).unwrap(), first);
-        let error = Identity::load_or_create(folder.path(), NodeId(8), true).unwrap_err();
+        let dir = tempfile::tempdir().unwrap();
+        let first = Identity::load_or_create(dir.path(), NodeId(7), false).unwrap();
+        assert_eq!(Identity::load_or_create(dir.path(), NodeId(7), true).unwrap(), first);
+        let error = Identity::load_or_create(dir.path(), NodeId(8), true).unwrap_err();
         assert!(matches!(error, IdentityError::WrongNode { found: NodeId(7), expected: NodeId(8), .. }));
-        let joined = Identity::create_joined(folder.path(), NodeId(7), &first.cluster_id).unwrap();
-        assert_eq!(Identity::load_or_create(folder.path(), NodeId(7), true).unwrap(), joined);
+        let joined = Identity::create_joined(dir.path(), NodeId(7), &first.cluster_id).unwrap();
+        assert_eq!(Identity::load_or_create(dir.path(), NodeId(7), true).unwrap(), joined);
         assert_ne!(joined, first);
-        fs::write(folder.path().join(IDENTITY_FILE), "x").unwrap();
-        assert!(matches!(Identity::load_or_create(folder.path(), NodeId(7), true), Err(IdentityError::Damaged { .. })));
-        fs::remove_file(folder.path().join(IDENTITY_FILE)).unwrap();
-        assert!(matches!(Identity::load_or_create(folder.path(), NodeId(7), true), Err(IdentityError::Missing { .. })));
+        fs::write(dir.path().join(IDENTITY_FILE), "x").unwrap();
+        assert!(matches!(Identity::load_or_create(dir.path(), NodeId(7), true), Err(IdentityError::Damaged { .. })));
+        fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+        assert!(matches!(Identity::load_or_create(dir.path(), NodeId(7), true), Err(IdentityError::Missing { .. })));
     }
 
     #[test]
     fn lock_error_names_the_holder_pid() {
-        let folder = tempfile::tempdir().unwrap();
-        let lock = DataLock::acquire(folder.path()).unwrap();
-        let error = DataLock::acquire(folder.path()).unwrap_err();
+        let dir = tempfile::tempdir().unwrap();
+        let lock = DataLock::acquire(dir.path()).unwrap();
+        let error = DataLock::acquire(dir.path()).unwrap_err();
         assert!(error.to_string().contains(&std::process::id().to_string()), "{error}");
         drop(lock);
-        DataLock::acquire(folder.path()).unwrap();
+        DataLock::acquire(dir.path()).unwrap();
     }
 }

@@ -62,12 +62,12 @@ pub enum JoinOutcome {
 pub async fn find_cluster(
     links: &PeerLinks,
     peers: &PeerConfig,
-    folder: &Path,
+    dir: &Path,
     slot_groups: u16,
     on_wait: impl Fn(String),
 ) -> Result<JoinOutcome, JoinError> {
     let node = links.node();
-    let nonce = load_or_create_nonce(folder)?;
+    let nonce = load_or_create_nonce(dir)?;
     let request = || pb::JoinRequest {
         node: node.0.into(),
         join_nonce: nonce,
@@ -163,14 +163,14 @@ pub async fn ask_leader(
 }
 
 /// Reads the random number of the data folder, or creates it.
-fn load_or_create_nonce(folder: &Path) -> Result<u64, JoinError> {
-    let path = folder.join(JOIN_NONCE_FILE);
+fn load_or_create_nonce(dir: &Path) -> Result<u64, JoinError> {
+    let path = dir.join(JOIN_NONCE_FILE);
     if let Some(text) = read_text_or_report(&path)
         && let Some(nonce) = text.trim().parse::<u64>().ok_or_report(Damaged::File, path.display())
     {
         return Ok(nonce);
     }
-    fs::create_dir_all(folder)?;
+    fs::create_dir_all(dir)?;
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(std::io::Error::other)?;
     let nonce = u64::from_le_bytes(random).max(1);
@@ -189,10 +189,10 @@ mod tests {
 
     #[test]
     fn join_nonce_is_stable_per_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = load_or_create_nonce(&folder.path().join("cluster")).unwrap();
-        assert_eq!(load_or_create_nonce(&folder.path().join("cluster")).unwrap(), first);
+        let dir = tempfile::tempdir().unwrap();
+        let first = load_or_create_nonce(&dir.path().join("cluster")).unwrap();
+        assert_eq!(load_or_create_nonce(&dir.path().join("cluster")).unwrap(), first);
         assert!(first > 0);
-        assert!(load_or_create_nonce(folder.path()).unwrap() != first);
+        assert!(load_or_create_nonce(dir.path()).unwrap() != first);
     }
 }

@@ -71,14 +71,14 @@ impl ExtraFiles {
         }
         // The records of plugins are copied with a check, and get new checksums after a restore.
         let is_other = |name: &str| !name.starts_with('.') && !wk_protected_files::PLUGIN_HOST.protects(name);
-        let host_files = list_folder("plugin-host", &self.data_dir.join("plugin-host"))?.into_iter();
+        let host_files = list_dir("plugin-host", &self.data_dir.join("plugin-host"))?.into_iter();
         files.extend(host_files.filter(|file| file.entry.name.strip_prefix("plugin-host/").is_some_and(is_other)));
         if with_plugins {
-            files.extend(list_folder("plugins", &self.plugins_dir)?);
+            files.extend(list_dir("plugins", &self.plugins_dir)?);
             if !self.plugin_data_dir.starts_with(&self.plugins_dir) {
                 // The default folder of the plugin data is not in use.
                 files.retain(|source| !source.entry.name.starts_with("plugins/plugindata/"));
-                files.extend(list_folder("plugins/plugindata", &self.plugin_data_dir)?);
+                files.extend(list_dir("plugins/plugindata", &self.plugin_data_dir)?);
             }
         }
         Ok(files)
@@ -96,12 +96,12 @@ pub(super) fn copy_protected_files(
 ) -> Result<(Vec<SourceFile>, Vec<String>), BackupError> {
     let mut copies = Vec::new();
     let mut damaged = Vec::new();
-    for folder in wk_protected_files::FOLDERS {
-        let source = data_dir.join(folder.name);
+    for dir in wk_protected_files::DIRS {
+        let source = data_dir.join(dir.name);
         // If the audit log is rotated in between, its entries appear twice, but none is missing.
-        for name in folder.list(&source).map_err(file_error("read", &source))? {
+        for name in dir.list(&source).map_err(file_error("read", &source))? {
             let path = source.join(&name);
-            let name = format!("{}/{name}", folder.name);
+            let name = format!("{}/{name}", dir.name);
             let file = wk_protected_files::inspect(&path).map_err(file_error("read", &path))?;
             if let wk_protected_files::State::Damaged(cause) = file.state {
                 if !rescue {
@@ -121,7 +121,7 @@ pub(super) fn copy_protected_files(
 }
 
 pub(super) fn list_db_files(checkpoint: &Path) -> Result<Vec<SourceFile>, BackupError> {
-    list_folder(DB_PREFIX, checkpoint)
+    list_dir(DB_PREFIX, checkpoint)
 }
 
 /// Returns one file. `None`: it does not exist, or is not a regular file.
@@ -138,16 +138,16 @@ fn stat_file(name: String, path: PathBuf) -> Result<Option<SourceFile>, BackupEr
 }
 
 /// Returns all files below a folder, sorted by name. Links to folders are not followed, because they may lead anywhere.
-fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError> {
+fn list_dir(name: &str, dir: &Path) -> Result<Vec<SourceFile>, BackupError> {
     let mut files = Vec::new();
-    let mut folders = vec![(name.to_owned(), folder.to_owned())];
-    while let Some((name, folder)) = folders.pop() {
-        let entries = match fs::read_dir(&folder) {
+    let mut dirs = vec![(name.to_owned(), dir.to_owned())];
+    while let Some((name, dir)) = dirs.pop() {
+        let entries = match fs::read_dir(&dir) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries.map_err(file_error("read", &folder))?,
+            entries => entries.map_err(file_error("read", &dir))?,
         };
         for entry in entries {
-            let entry = entry.map_err(file_error("read", &folder))?;
+            let entry = entry.map_err(file_error("read", &dir))?;
             let path = entry.path();
             let file_name = entry
                 .file_name()
@@ -155,7 +155,7 @@ fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError
                 .map_err(|_| file_error("read", &path)(io::Error::other("its name is no text")))?;
             let name = format!("{name}/{file_name}");
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                folders.push((name, path));
+                dirs.push((name, path));
             } else {
                 files.extend(stat_file(name, path)?);
             }
@@ -238,7 +238,7 @@ mod tests {
         let table = root.path().join("000007.sst");
         fs::write(&table, "rows").unwrap();
         let db_files = list_db_files(root.path()).unwrap();
-        let extra_files = list_folder("plugins", root.path()).unwrap();
+        let extra_files = list_dir("plugins", root.path()).unwrap();
         assert!(db_files[0].open().is_ok());
         assert!(extra_files[0].open().is_ok());
         fs::remove_file(table).unwrap();

@@ -56,7 +56,7 @@ fn blocking_sleep(duration: Duration) {
 /// Checks the free space on the disk of the database.
 #[derive(Debug, Clone)]
 pub(super) struct DiskGuard {
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     /// Messages are refused when less disk space is free. Unit: bytes.
     pub(super) reserve_bytes: u64,
 }
@@ -67,13 +67,13 @@ impl DiskGuard {
     /// # Errors
     /// [`io::ErrorKind::StorageFull`], with a text for the operator.
     pub(super) fn check(&self) -> io::Result<()> {
-        match DiskSpace::for_folder(&self.folder) {
+        match DiskSpace::for_dir(&self.dir) {
             Ok(disk) if disk.free_bytes < self.free_bytes_min() => {
-                let folder = self.folder.display();
+                let dir = self.dir.display();
                 let free_mb = disk.free_bytes >> 20;
                 let reserve_mb = self.reserve_bytes >> 20;
                 let text = format!(
-                    "the disk of {folder} has {free_mb} MB left. Deleted files keep using space during a backup, so \
+                    "the disk of {dir} has {free_mb} MB left. Deleted files keep using space during a backup, so \
                      the backup stops early: below {reserve_mb} MB (storage.diskReserve) messages would be refused. \
                      Free some disk space"
                 );
@@ -90,13 +90,13 @@ impl DiskGuard {
     /// See [`Self::check`].
     pub(super) fn check_for_copy(&self, db_bytes: u64) -> io::Result<()> {
         let needed = self.free_bytes_min().saturating_add(db_bytes);
-        match DiskSpace::for_folder(&self.folder) {
+        match DiskSpace::for_dir(&self.dir) {
             Ok(disk) if disk.free_bytes < needed => {
-                let folder = self.folder.display();
+                let dir = self.dir.display();
                 let free_mb = disk.free_bytes >> 20;
                 let needed = needed >> 20;
                 let text = format!(
-                    "the disk of {folder} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be \
+                    "the disk of {dir} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be \
                      copied first, because its files cannot be linked here. Free some disk space, or set \
                      supervisor.sandbox to false (on Linux 5.13 to 5.18 it forbids links)"
                 );
@@ -180,9 +180,9 @@ mod tests {
 
     #[test]
     fn parts_are_rate_limited_and_first_has_total_size() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (sink, mut parts) = new_sink();
-        let disk_guard = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: 0 };
+        let disk_guard = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: 0 };
         let started = Instant::now();
         let bytes = vec![7; PART_BYTES_MIN];
         let mut writer = PartWriter::new(&sink, 600_000, 4 << 20, &disk_guard);
@@ -198,8 +198,8 @@ mod tests {
 
     #[test]
     fn stops_on_disconnect_shutdown_or_full_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk_guard = |reserve_bytes| DiskGuard { folder: folder.path().to_owned(), reserve_bytes };
+        let dir = tempfile::tempdir().unwrap();
+        let disk_guard = |reserve_bytes| DiskGuard { dir: dir.path().to_owned(), reserve_bytes };
         let write_error_kind = |sink: &PartSink, disk_guard: &DiskGuard| {
             // Slow: the second part would have to wait for an hour.
             let mut writer = PartWriter::new(sink, 1, 100, disk_guard);
@@ -218,10 +218,10 @@ mod tests {
 
     #[test]
     fn disk_space_is_checked_while_the_caller_stalls() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (tx, _parts) = mpsc::channel(1);
         let sink = PartSink { tx, stop: CancellationToken::new() };
-        let full_disk = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: u64::MAX };
+        let full_disk = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: u64::MAX };
         let writer = PartWriter::new(&sink, 1, 0, &full_disk);
         assert!(writer.throttle().is_ok());
         assert!(sink.send(Ok(pb::BackupPart::default())));
@@ -230,8 +230,8 @@ mod tests {
 
     #[test]
     fn database_copy_needs_additional_disk_space() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk_guard = DiskGuard { folder: folder.path().to_owned(), reserve_bytes: 0 };
+        let dir = tempfile::tempdir().unwrap();
+        let disk_guard = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: 0 };
         assert!(disk_guard.check().is_ok());
         assert!(disk_guard.check_for_copy(0).is_ok());
         assert_eq!(disk_guard.check_for_copy(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);

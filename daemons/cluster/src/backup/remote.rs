@@ -78,7 +78,7 @@ impl RemoteCheckpoint {
             if reply.refusal.is_empty() { Ok((conn, reply)) } else { Err(io::Error::other(reply.refusal)) }
         };
         let (conn, reply) = exchange.await.map_err(|source| BackupError::Remote { node: part.node, source })?;
-        let rename = |name: String| name.replacen(DB_PREFIX, &part.folder(), 1);
+        let rename = |name: String| name.replacen(DB_PREFIX, &part.dir(), 1);
         let entries = reply.names.into_iter().zip(reply.sizes).map(|(name, bytes)| FileEntry::new(rename(name), bytes));
         Ok(Self {
             node: part.node,

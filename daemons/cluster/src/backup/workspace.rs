@@ -19,19 +19,19 @@ use crate::read_pool::{Priority, ReadPool};
 use crate::routing::{ReadSet, groups_of};
 
 /// Temporary copy of the state, in the folder of this daemon.
-const TEMP_FOLDER: &str = "backup";
-/// Like [`TEMP_FOLDER`], with one subfolder for each backup of another node.
-const OTHER_NODES_FOLDER: &str = "backup-parts";
+const TEMP_DIR: &str = "backup";
+/// Like [`TEMP_DIR`], with one subfolder for each backup of another node.
+const OTHER_NODES_DIR: &str = "backup-parts";
 
 /// Removes the files of interrupted backups.
-pub fn remove_temp_files(folder: &Path) {
-    [TEMP_FOLDER, OTHER_NODES_FOLDER].into_iter().for_each(|name| remove_folder(&folder.join(name)));
+pub fn remove_temp_files(dir: &Path) {
+    [TEMP_DIR, OTHER_NODES_DIR].into_iter().for_each(|name| remove_dir(&dir.join(name)));
 }
 
-fn remove_folder(folder: &Path) {
-    match fs::remove_dir_all(folder) {
+fn remove_dir(dir: &Path) {
+    match fs::remove_dir_all(dir) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%err, folder = %folder.display(),
+            tracing::warn!(%err, folder = %dir.display(),
                 "temporary files of a backup were not removed and use disk space");
         }
         _ => {}
@@ -53,7 +53,7 @@ pub(super) struct Checkpoint {
 pub(super) struct Workspace {
     pool: ReadPool,
     disk_guard: DiskGuard,
-    folder: PathBuf,
+    dir: PathBuf,
     permit: Option<OwnedSemaphorePermit>,
     is_removed: bool,
 }
@@ -61,18 +61,18 @@ pub(super) struct Workspace {
 impl Workspace {
     /// `permit` keeps other local backups out of the folder.
     pub(super) fn for_local_backup(disk_guard: DiskGuard, permit: OwnedSemaphorePermit) -> Result<Self, BackupError> {
-        Self::open(disk_guard.folder.join(TEMP_FOLDER), disk_guard, Some(permit))
+        Self::open(disk_guard.dir.join(TEMP_DIR), disk_guard, Some(permit))
     }
 
     /// `number` must be unique in this process.
     pub(super) fn for_other_node(disk_guard: DiskGuard, number: usize) -> Result<Self, BackupError> {
-        Self::open(disk_guard.folder.join(OTHER_NODES_FOLDER).join(number.to_string()), disk_guard, None)
+        Self::open(disk_guard.dir.join(OTHER_NODES_DIR).join(number.to_string()), disk_guard, None)
     }
 
-    fn open(folder: PathBuf, disk_guard: DiskGuard, permit: Option<OwnedSemaphorePermit>) -> Result<Self, BackupError> {
-        disk_guard.check().map_err(file_error("write", &disk_guard.folder))?;
-        let pool = ReadPool::start(1, Priority::Low).map_err(file_error("start a thread for", &folder))?;
-        Ok(Self { pool, disk_guard, folder, permit, is_removed: false })
+    fn open(dir: PathBuf, disk_guard: DiskGuard, permit: Option<OwnedSemaphorePermit>) -> Result<Self, BackupError> {
+        disk_guard.check().map_err(file_error("write", &disk_guard.dir))?;
+        let pool = ReadPool::start(1, Priority::Low).map_err(file_error("start a thread for", &dir))?;
+        Ok(Self { pool, disk_guard, dir, permit, is_removed: false })
     }
 
     pub(super) fn disk_guard(&self) -> &DiskGuard {
@@ -84,8 +84,8 @@ impl Workspace {
         &self,
         job: impl FnOnce(PathBuf) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let folder = self.folder.clone();
-        let run = move || fs::create_dir_all(&folder).map_err(file_error("make", &folder)).and_then(|()| job(folder));
+        let dir = self.dir.clone();
+        let run = move || fs::create_dir_all(&dir).map_err(file_error("make", &dir)).and_then(|()| job(dir));
         self.pool.read(move || Ok(run())).await.unwrap_or(Err(BackupError::Cancelled))
     }
 
@@ -117,12 +117,12 @@ impl Workspace {
         });
         let db = dispatcher.shards.db().clone();
         let disk_guard = self.disk_guard.clone();
-        self.run(move |folder| {
-            if !can_hard_link(db.path(), &folder) {
+        self.run(move |dir| {
+            if !can_hard_link(db.path(), &dir) {
                 // RocksDB has to copy the files in this case, and does not check the free space.
-                disk_guard.check_for_copy(db.stats().files_bytes).map_err(file_error("write", &disk_guard.folder))?;
+                disk_guard.check_for_copy(db.stats().files_bytes).map_err(file_error("write", &disk_guard.dir))?;
             }
-            let copy = folder.join("data");
+            let copy = dir.join("data");
             let damaged = match &log_tail {
                 Some(log_tail) => checkpoint::create_for_rescue(&db, &copy, log_tail)?,
                 None => checkpoint::create(&db, &copy).map(|()| Vec::new())?,
@@ -134,9 +134,9 @@ impl Workspace {
 
     /// Removes the files, and returns when they are gone.
     pub(super) async fn close(mut self) {
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let removal = self.pool.read(move || {
-            remove_folder(&folder);
+            remove_dir(&dir);
             Ok(())
         });
         self.is_removed = removal.await.is_ok();
@@ -160,11 +160,11 @@ impl Drop for Workspace {
             return;
         }
         // The job holds a handle of its thread, so that this call does not wait for the thread to end.
-        let folder = self.folder.clone();
+        let dir = self.dir.clone();
         let permit = self.permit.take();
         let keep_alive = self.pool.clone();
         let remove = move || {
-            remove_folder(&folder);
+            remove_dir(&dir);
             drop((permit, keep_alive));
         };
         // The error is ignored: the queue of one job is never full, and the next start removes the files too.

@@ -115,8 +115,8 @@ mod tests {
 
     #[test]
     fn search_is_refused_after_queue_timeout() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
         let request = Op::Search(pb::SearchRequest { limit: 1, ..Default::default() });
         let now = Instant::now();
         let age_cache = AgeCache::default();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use wk_protected_files::{DamagedFile, FOLDERS, State};
+use wk_protected_files::{DIRS, DamagedFile, State};
 
 /// Time that the owner of a file gets for its repair.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,9 +24,9 @@ pub(crate) struct CheckResult {
 pub(crate) async fn check(data_dir: &Path) -> io::Result<CheckResult> {
     let started = Instant::now();
     let mut damaged = Vec::new();
-    for folder in FOLDERS {
-        let path = data_dir.join(folder.name);
-        damaged.extend(spawn_blocking(move || folder.find_damage(&path)).await??);
+    for dir in DIRS {
+        let path = data_dir.join(dir.name);
+        damaged.extend(spawn_blocking(move || dir.find_damage(&path)).await??);
     }
     let read_time = started.elapsed();
     while !damaged.is_empty() && started.elapsed() < read_time + REPAIR_TIMEOUT {

@@ -45,8 +45,8 @@ impl Stored {
 #[derive(Debug)]
 pub struct DamageRecord {
     path: PathBuf,
-    state_folder: PathBuf,
-    log_folder: PathBuf,
+    state_dir: PathBuf,
+    log_dir: PathBuf,
     stored: Mutex<Stored>,
     /// Whether `stored` has a file. Every request reads it.
     has_damage: AtomicBool,
@@ -59,7 +59,7 @@ pub struct DamageRecord {
 impl DamageRecord {
     /// Reads the file. If that fails, the damage will be found again.
     pub(crate) fn load(config: &Config) -> Self {
-        let path = config.folder.join(FILE_NAME);
+        let path = config.dir.join(FILE_NAME);
         let stored = match read_text_or_report(&path) {
             Some(text) => {
                 serde_json::from_str::<Stored>(&text).ok_or_report(Damaged::File, path.display()).unwrap_or_default()
@@ -70,8 +70,8 @@ impl DamageRecord {
             has_damage: AtomicBool::new(!stored.state.is_empty() || !stored.log.is_empty()),
             stored: Mutex::new(stored),
             path,
-            state_folder: config.state_folder(),
-            log_folder: config.raft_folder.clone(),
+            state_dir: config.state_dir(),
+            log_dir: config.raft_dir.clone(),
             repair_blocker: Mutex::default(),
             protected_files: Mutex::default(),
         }
@@ -86,25 +86,25 @@ impl DamageRecord {
         let mut stored = self.stored.lock().clone();
         let mut damages = Vec::new();
         for database in [Database::State, Database::Log] {
-            let folder = self.folder(database);
+            let dir = self.dir(database);
             for (name, cause) in std::mem::take(stored.files(database)) {
-                let file = if name.is_empty() { folder.into() } else { folder.join(name) };
+                let file = if name.is_empty() { dir.into() } else { dir.join(name) };
                 damages.push(Damage { database, file, cause });
             }
         }
         damages
     }
 
-    pub(crate) fn folder(&self, database: Database) -> &Path {
+    pub(crate) fn dir(&self, database: Database) -> &Path {
         match database {
-            Database::State => &self.state_folder,
-            Database::Log => &self.log_folder,
+            Database::State => &self.state_dir,
+            Database::Log => &self.log_dir,
         }
     }
 
     /// Records, logs and counts new damage. Blocks until the record is on disk, because the process may end next.
     pub(crate) fn add(&self, damage: &Damage) {
-        let name = damage.file.strip_prefix(self.folder(damage.database)).unwrap_or(&damage.file).display().to_string();
+        let name = damage.file.strip_prefix(self.dir(damage.database)).unwrap_or(&damage.file).display().to_string();
         let saved = self.update(|stored| drop(stored.files(damage.database).insert(name, damage.cause.clone())));
         Damaged::File.increment();
         let remedy = self.remedy().text;
@@ -123,7 +123,7 @@ impl DamageRecord {
         });
         for Damage { database, file, .. } in repaired {
             tracing::info!(file = %file.display(), "a file is no longer damaged");
-            self.update(|stored| stored.files(database).retain(|name, _| self.folder(database).join(name) != file))?;
+            self.update(|stored| stored.files(database).retain(|name, _| self.dir(database).join(name) != file))?;
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl Scrubber {
         damage: Arc<DamageRecord>,
         time_gauge: IntGauge,
     ) -> Self {
-        let schedule_file = config.folder.join(FILE_NAME);
+        let schedule_file = config.dir.join(FILE_NAME);
         let verifying = Arc::new(Semaphore::new(1));
         let data_dir = config.backup_files.data_dir.clone();
         let this = Self { state, log, damage, data_dir, schedule_file, time_gauge, verifying };

@@ -50,13 +50,13 @@ pub struct Expirer {
     /// `None`: this node is alone.
     pub barrier: Option<Arc<Barrier>>,
     /// Folder of this daemon.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 impl Expirer {
     /// Returns only if `retention.enforceExpire` is off. Cancel-safe: the next process repeats unfinished work.
     pub async fn run(self) {
-        let file = ClockFile::new(&self.folder);
+        let file = ClockFile::new(&self.dir);
         if !self.remover.settings.enforce_expire {
             return file.remove().await;
         }

@@ -204,7 +204,7 @@ impl Engine {
             dispatcher: Arc::clone(&dispatcher),
             log_writer: log_writer.clone(),
             raft_db: storage.raft_db.clone(),
-            folders: [config.folder.clone(), config.raft_folder.clone()],
+            dirs: [config.dir.clone(), config.raft_dir.clone()],
             disk_reserve_bytes: config.disk_reserve_bytes,
             write_gate: Arc::clone(&write_gate),
         };
@@ -216,7 +216,7 @@ impl Engine {
             cluster_state: cluster_state.clone(),
             write_gate,
             damage: Arc::clone(&storage.damage),
-            last_backup: LastBackup::open(&config.folder, metrics.last_backup_time.clone()).into(),
+            last_backup: LastBackup::open(&config.dir, metrics.last_backup_time.clone()).into(),
             replica_sampler: GroupSampler::new(ReplicaSample::read).into(),
         };
         let nodes = NodesService::start(local_node.clone(), links, &config.peers, &tasks, &stop);
@@ -372,7 +372,7 @@ fn start_housekeeping(
         remover: dispatcher.remover.clone(),
         reconciler: reconciler.cloned(),
         barrier: dispatcher.barrier.clone(),
-        folder: config.folder.clone(),
+        dir: config.dir.clone(),
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(expirer.run())));
     let delay = config.feature_raise_delay;

@@ -34,9 +34,9 @@ use crate::integrity::DamageRecord;
 use crate::limits::REPAIR_HANDOVER_TIMEOUT;
 
 /// Subfolder of a database with the files that it had before the repair.
-const OLD_FILES_FOLDER: &str = "damaged";
+const OLD_FILES_DIR: &str = "damaged";
 /// Name of that subfolder until it has all files.
-const INCOMPLETE_FOLDER: &str = "damaged.part";
+const INCOMPLETE_DIR: &str = "damaged.part";
 
 const DATABASES: [Database; 2] = [Database::State, Database::Log];
 
@@ -108,31 +108,31 @@ pub(crate) fn discard(config: &Config, options: &Options, record: &DamageRecord)
         return Ok(());
     }
     let is_damaged = |database| record.list().iter().any(|damage| damage.database == database);
-    let [state_folder, log_folder] = DATABASES.map(|database| record.folder(database));
+    let [state_dir, log_dir] = DATABASES.map(|database| record.dir(database));
     if is_damaged(Database::Log) {
-        let old_files = set_aside(log_folder).map_err(OpenError::Repair)?;
-        salvage(Database::Log, &old_files, log_folder, options, &mut |_| {}).map_err(OpenError::Store)?;
-        let log = RaftDb::open(log_folder, options).map_err(OpenError::Store)?;
+        let old_files = set_aside(log_dir).map_err(OpenError::Repair)?;
+        salvage(Database::Log, &old_files, log_dir, options, &mut |_| {}).map_err(OpenError::Store)?;
+        let log = RaftDb::open(log_dir, options).map_err(OpenError::Store)?;
         let groups: Vec<GroupId> = all_groups(config.slot_groups).collect();
         wk_raft::record_log_loss(&log, &groups).map_err(OpenError::Read)?;
         crate::groups::ids::recovery::raise_ceiling(&log, 0, 0, wk_os::clock::unix_ms()).map_err(OpenError::Read)?;
         record.clear(Database::Log).map_err(OpenError::Repair)?;
     }
     if is_damaged(Database::State) {
-        if let Err(error) = RaftDb::open_read_only(log_folder, options) {
+        if let Err(error) = RaftDb::open_read_only(log_dir, options) {
             let cause = wk_os::error::error_chain(&error);
             if !matches!(error, wk_store::OpenError::Damaged(_) | wk_store::OpenError::LogLoss { .. }) {
                 return Err(OpenError::Store(error));
             }
-            record.add(&wk_store::Damage { database: Database::Log, file: log_folder.into(), cause });
+            record.add(&wk_store::Damage { database: Database::Log, file: log_dir.into(), cause });
             return discard(config, options, record);
         }
-        let log = RaftDb::open(log_folder, options).map_err(OpenError::Store)?;
+        let log = RaftDb::open(log_dir, options).map_err(OpenError::Store)?;
         let mut groups = log.groups().map_err(OpenError::Read)?;
         groups.push(NODE_GROUP);
         wk_raft::record_state_loss(&log, &groups).map_err(OpenError::Read)?;
-        set_aside(state_folder).and_then(|_| remove_database(state_folder)).map_err(OpenError::Repair)?;
-        DataDb::open(state_folder, options).map_err(OpenError::Store)?;
+        set_aside(state_dir).and_then(|_| remove_database(state_dir)).map_err(OpenError::Repair)?;
+        DataDb::open(state_dir, options).map_err(OpenError::Store)?;
         record.clear(Database::State).map_err(OpenError::Repair)?;
     }
     tracing::warn!("the damaged data are discarded: this node fetches them from the others");
@@ -140,31 +140,31 @@ pub(crate) fn discard(config: &Config, options: &Options, record: &DamageRecord)
 }
 
 /// Moves the files of a database into a subfolder, unless an earlier start has done that. Returns the subfolder.
-fn set_aside(folder: &Path) -> io::Result<PathBuf> {
-    let incomplete = folder.join(INCOMPLETE_FOLDER);
-    let old_files = folder.join(OLD_FILES_FOLDER);
+fn set_aside(dir: &Path) -> io::Result<PathBuf> {
+    let incomplete = dir.join(INCOMPLETE_DIR);
+    let old_files = dir.join(OLD_FILES_DIR);
     if !old_files.exists() {
-        move_database(folder, &incomplete)?;
+        move_database(dir, &incomplete)?;
         fs::rename(incomplete, &old_files)?;
-        wk_os::file::sync_folder(folder)?;
+        wk_os::file::sync_dir(dir)?;
     }
     Ok(old_files)
 }
 
 fn remove_old_files(record: &DamageRecord) -> io::Result<()> {
-    let folders = DATABASES.map(|database| record.folder(database).join(OLD_FILES_FOLDER));
-    folders.iter().filter(|folder| folder.exists()).try_for_each(fs::remove_dir_all)
+    let dirs = DATABASES.map(|database| record.dir(database).join(OLD_FILES_DIR));
+    dirs.iter().filter(|dir| dir.exists()).try_for_each(fs::remove_dir_all)
 }
 
 /// Deletes the files from before a repair when this node has caught up. Until then they help if the other nodes turn
 /// out to be damaged too. They are deleted at once if the disk has no space for both copies.
 pub(crate) async fn remove_old_files_when_repaired(reconciler: Reconciler, disk_reserve_bytes: u64) {
     let record = std::sync::Arc::clone(&reconciler.local().damage);
-    let old_files = DATABASES.map(|database| record.folder(database).join(OLD_FILES_FOLDER));
-    if !old_files.iter().any(|folder| folder.exists()) {
+    let old_files = DATABASES.map(|database| record.dir(database).join(OLD_FILES_DIR));
+    if !old_files.iter().any(|dir| dir.exists()) {
         return;
     }
-    if old_files.iter().all(|folder| has_space_for_copy(folder, disk_reserve_bytes)) {
+    if old_files.iter().all(|dir| has_space_for_copy(dir, disk_reserve_bytes)) {
         let mut catch_up = CatchUp::default();
         while !catch_up.poll(&reconciler) {
             sleep(RECONCILE_INTERVAL).await;
@@ -176,9 +176,9 @@ pub(crate) async fn remove_old_files_when_repaired(reconciler: Reconciler, disk_
     }
 }
 
-fn has_space_for_copy(folder: &Path, disk_reserve_bytes: u64) -> bool {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+fn has_space_for_copy(dir: &Path, disk_reserve_bytes: u64) -> bool {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
     let needed = bytes.saturating_add(disk_reserve_bytes.saturating_mul(2));
-    !holds_data(folder) || DiskSpace::for_folder(folder).is_ok_and(|disk| disk.free_bytes > needed)
+    !holds_data(dir) || DiskSpace::for_dir(dir).is_ok_and(|disk| disk.free_bytes > needed)
 }

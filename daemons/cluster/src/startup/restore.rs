@@ -67,16 +67,16 @@ pub enum RestoreError {
     },
     /// The log folder contains the log of other data.
     #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set \
-        storage.raftDir to an empty folder", folder.display())]
+        storage.raftDir to an empty folder", dir.display())]
     ForeignRaftLog {
         /// Folder of the log.
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The database has no layout of a cluster.
-    #[error("the restored state in {} lacks the layout of the cluster: restore another backup", folder.display())]
+    #[error("the restored state in {} lacks the layout of the cluster: restore another backup", dir.display())]
     MissingLayout {
         /// Folder of the database.
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// Reading or writing a small file failed.
     #[error("{operation} {}", path.display())]
@@ -114,18 +114,18 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     if !missing.is_empty() {
         return Err(RestoreError::MissingSettings { missing }.into());
     }
-    let identity = Identity::load_or_create(&config.folder, config.node, false)?;
-    claim_raft_folder(&config.raft_folder, &identity.cluster_id)?;
+    let identity = Identity::load_or_create(&config.dir, config.node, false)?;
+    claim_raft_dir(&config.raft_dir, &identity.cluster_id)?;
     let id_time_max_ms = i64::try_from(marker.id_time_max_ms).unwrap_or(i64::MAX);
     let restore = Restore { backup_ms, restored_at_ms: now_ms, id_boundary_ms: id_time_max_ms, applied_index: 0 };
     let log_writes = adopt_database(config, options, (&marker, restore), &identity)?;
-    let raft_db = RaftDb::open(&config.raft_folder, options).map_err(OpenError::Store)?;
+    let raft_db = RaftDb::open(&config.raft_dir, options).map_err(OpenError::Store)?;
     raft_db.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
     recovery::raise_ceiling(&raft_db, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
     drop(raft_db);
-    split_guard::mark_unserved(&config.folder)?;
+    split_guard::mark_unserved(&config.dir)?;
     file::remove(&marker_path).map_err(io_error("remove", &marker_path))?;
-    let owner_file = config.raft_folder.join(RAFT_LOG_OWNER_FILE);
+    let owner_file = config.raft_dir.join(RAFT_LOG_OWNER_FILE);
     file::remove(&owner_file).map_err(io_error("remove", &owner_file))?;
     tracing::info!(
         backup_time = format_time(backup_ms),
@@ -138,15 +138,15 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
 
 /// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on
 /// another disk that the restore left as it was.
-fn claim_raft_folder(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
-    let owner_file = folder.join(RAFT_LOG_OWNER_FILE);
+fn claim_raft_dir(dir: &Path, cluster_id: &str) -> Result<(), RestoreError> {
+    let owner_file = dir.join(RAFT_LOG_OWNER_FILE);
     if fs::read_to_string(&owner_file).is_ok_and(|owner| owner == cluster_id) {
         return Ok(());
     }
-    if folder.join("CURRENT").exists() || wk_store::holds_data(folder) {
-        return Err(RestoreError::ForeignRaftLog { folder: folder.to_owned() });
+    if dir.join("CURRENT").exists() || wk_store::holds_data(dir) {
+        return Err(RestoreError::ForeignRaftLog { dir: dir.to_owned() });
     }
-    fs::create_dir_all(folder)
+    fs::create_dir_all(dir)
         .and_then(|()| file::replace(&owner_file, MODE_DEFAULT, cluster_id))
         .map_err(io_error("write", &owner_file))
 }
@@ -158,13 +158,13 @@ fn adopt_database(
     (marker, restore): (&RestoreMarker, Restore),
     identity: &Identity,
 ) -> Result<Vec<LogWrite>, OpenError> {
-    let folder = config.state_folder();
-    let db = open_restored(&folder, marker, options)?;
+    let dir = config.state_dir();
+    let db = open_restored(&dir, marker, options)?;
     let is_salvaged = marker.salvage || marker.from_data_folder;
     let layout = match ClusterLayout::load(&db).map_err(OpenError::from_read)? {
         Some(layout) => layout,
         None if is_salvaged => ClusterLayout::new(&identity.cluster_id, config.slot_groups),
-        None => return Err(RestoreError::MissingLayout { folder }.into()),
+        None => return Err(RestoreError::MissingLayout { dir }.into()),
     };
     if layout.features > FEATURE_LEVEL_MAX {
         return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: FEATURE_LEVEL_MAX });
@@ -205,15 +205,14 @@ fn adopt_database(
 }
 
 /// Opens a restored database, after salvaging or checking it.
-fn open_restored(folder: &Path, marker: &RestoreMarker, options: &Options) -> Result<DataDb, OpenError> {
+fn open_restored(dir: &Path, marker: &RestoreMarker, options: &Options) -> Result<DataDb, OpenError> {
     if marker.salvage {
-        tracing::warn!(folder = %folder.display(), "the readable rows of the database are copied");
-        salvage::salvage_in_place(folder, options)?;
+        tracing::warn!(folder = %dir.display(), "the readable rows of the database are copied");
+        salvage::salvage_in_place(dir, options)?;
     }
-    let truncated =
-        DataDb::open_read_only(folder, options).map_err(OpenError::from_store)?.files().truncated_manifest();
+    let truncated = DataDb::open_read_only(dir, options).map_err(OpenError::from_store)?.files().truncated_manifest();
     truncated.map_or(Ok(()), |damage| Err(OpenError::Damaged(damage)))?;
-    DataDb::open(folder, options).map_err(OpenError::from_store)
+    DataDb::open(dir, options).map_err(OpenError::from_store)
 }
 
 /// Makes this node the only member of every raft group.

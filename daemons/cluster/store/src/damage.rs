@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use rocksdb::ErrorKind;
 
 use crate::cf::Cf;
+use crate::dir;
 use crate::error::{EngineError, StoreError};
-use crate::folder;
 use crate::options::Options;
 use crate::rocksdb_options::{Db, LOG_CF, RAFT_META_CF};
 
@@ -59,7 +59,7 @@ pub(crate) enum Access {
 /// The damaged files of an open database.
 pub(crate) struct DamageMonitor {
     pub(crate) database: Database,
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     access: Access,
     files: Mutex<Vec<PathBuf>>,
     on_damage: DamageHandler,
@@ -71,7 +71,7 @@ impl DamageMonitor {
         let known = options.known_damage.iter().filter(|damage| damage.database == database);
         let files: Vec<PathBuf> = known.map(|damage| damage.file.clone()).collect();
         let on_damage = Arc::clone(&options.on_damage);
-        let this = Self { database, folder: db.path().into(), access, files: Mutex::new(files.clone()), on_damage };
+        let this = Self { database, dir: db.path().into(), access, files: Mutex::new(files.clone()), on_damage };
         if !files.is_empty() {
             this.limit_compactions(db, &files);
         }
@@ -98,12 +98,12 @@ impl DamageMonitor {
     }
 
     fn inspect(&self, db: &Db, error: &rocksdb::Error) -> Option<Damage> {
-        let table = folder::table_named_in(error.as_ref(), &self.folder);
-        let is_damage = error.kind() == ErrorKind::Corruption || (table.is_some() && folder::is_failed_read(error));
+        let table = dir::table_named_in(error.as_ref(), &self.dir);
+        let is_damage = error.kind() == ErrorKind::Corruption || (table.is_some() && dir::is_failed_read(error));
         if !is_damage {
             return None;
         }
-        Some(self.record(db, table.as_deref().unwrap_or(&self.folder), error.to_string()))
+        Some(self.record(db, table.as_deref().unwrap_or(&self.dir), error.to_string()))
     }
 
     pub(crate) fn record(&self, db: &Db, file: &Path, cause: String) -> Damage {
@@ -124,10 +124,10 @@ impl DamageMonitor {
             return;
         }
         let mut tables = db.live_files().unwrap_or_default();
-        tables.retain(|table| damaged.contains(&folder::table_path(&self.folder, table)));
+        tables.retain(|table| damaged.contains(&dir::table_path(&self.dir, table)));
         for family in self.database.families() {
             let is_damaged =
-                damaged.contains(&self.folder) || tables.iter().any(|table| table.column_family_name == family);
+                damaged.contains(&self.dir) || tables.iter().any(|table| table.column_family_name == family);
             let option = [("disable_auto_compactions", if is_damaged { "true" } else { "false" })];
             if let Some(Err(err)) = db.cf_handle(family).map(|handle| db.set_options_cf(handle, &option)) {
                 // A compaction has already failed.

@@ -15,9 +15,9 @@ use crate::batch::{Batch, BatchSink};
 use crate::cf::Cf;
 use crate::change_counters::{ChangeCounters, ListKind};
 use crate::damage::{Access, Damage, DamageMonitor, Database};
+use crate::dir;
 use crate::error::{EngineError, OpenError, StoreError};
 use crate::fault::{FaultInjector, IoPoint};
-use crate::folder;
 use crate::index_gc::IndexGc;
 use crate::keys::{self, ChannelNumber};
 use crate::limits::{RANGE_DELETE_COST_BYTES, WRITE_BYTES_PER_S_MIN};
@@ -98,10 +98,10 @@ impl DataDb {
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
         let mut db_options = rocksdb_options::data_options(options, path);
         let index_gc = IndexGc::default();
-        db_options.create_if_missing(folder::prepare(path)?);
+        db_options.create_if_missing(dir::prepare(path)?);
         let db = Db::open_cf_descriptors(&db_options, path, rocksdb_options::data_families(options, &index_gc));
         let this = Self::new(
-            db.map_err(|error| folder::diagnose(Database::State, path, error))?,
+            db.map_err(|error| dir::diagnose(Database::State, path, error))?,
             index_gc,
             options,
             Access::ReadWrite,
@@ -112,7 +112,7 @@ impl DataDb {
             batch.put(Cf::Sys, keys::format_version(), keys::FORMAT_VERSION.to_be_bytes());
             this.write(&batch).map_err(|error| engine_error(path, error))?;
         }
-        snapshot::remove_orphan_folders(&this).map_err(|error| engine_error(path, error))?;
+        snapshot::remove_orphan_dirs(&this).map_err(|error| engine_error(path, error))?;
         Ok(this)
     }
 
@@ -123,8 +123,8 @@ impl DataDb {
     pub fn open_read_only(path: &Path, options: &Options) -> Result<Self, OpenError> {
         let (db_options, families) = rocksdb_options::for_database(Database::State, options, path);
         let db = Db::open_cf_descriptors_read_only(&db_options, path, families, false);
-        let db = db.map_err(|error| folder::diagnose(Database::State, path, error))?;
-        folder::check_table_sizes(Database::State, &db)?;
+        let db = db.map_err(|error| dir::diagnose(Database::State, path, error))?;
+        dir::check_table_sizes(Database::State, &db)?;
         let this = Self::new(db, IndexGc::default(), options, Access::ReadOnly);
         this.check_format().map(|_| this)
     }
@@ -343,7 +343,7 @@ impl DataDb {
     fn link_live_tables(&self, path: &Path) -> Result<(), EngineError> {
         std::fs::create_dir_all(path)?;
         for table in self.inner.db.live_files()? {
-            let [from, to] = [self.path(), path].map(|folder| folder::table_path(folder, &table));
+            let [from, to] = [self.path(), path].map(|dir| dir::table_path(dir, &table));
             wk_os::file::ignore_not_found(std::fs::hard_link(from, to))?;
         }
         Ok(())

@@ -26,7 +26,7 @@ impl From<std::io::Error> for EngineError {
 pub enum OpenError {
     /// The folder could not be created.
     #[error("folder {path} cannot be created")]
-    CreateFolder {
+    CreateDir {
         path: PathBuf,
         #[source]
         source: std::io::Error,
@@ -50,9 +50,9 @@ pub enum OpenError {
     /// Synced data cannot be read any more. Nothing is repaired: the operator has to restore the data, or to accept the
     /// loss.
     #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with \
-        `storage.acceptLogLoss: {accept_token}`: messages that only the log had are gone then", folder.display())]
+        `storage.acceptLogLoss: {accept_token}`: messages that only the log had are gone then", dir.display())]
     LogLoss {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Description and position of the missing data.
         what: String,
         /// Value of [`crate::Options::accepted_loss`] that accepts this loss.

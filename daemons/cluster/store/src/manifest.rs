@@ -10,7 +10,7 @@ use std::path::Path;
 
 use wk_sst::read_varint;
 
-use crate::{folder, wal};
+use crate::{dir, wal};
 
 /// Tags with one number, which may precede [`TAG_CLOSED_LOG`]: numbers of logs, files, sequences and families.
 const NUMBER_TAGS: [u64; 6] = [2, 3, 4, 9, 10, 203];
@@ -20,7 +20,7 @@ const TAG_CLOSED_LOG: u64 = 8199;
 /// Whether the database in `path` had a newer log file than those that exist.
 pub(crate) fn lacks_newest_log(path: &Path) -> io::Result<bool> {
     // Other checks report a missing manifest.
-    let Some(manifest) = folder::manifest(path).filter(|manifest| manifest.exists()) else { return Ok(false) };
+    let Some(manifest) = dir::manifest(path).filter(|manifest| manifest.exists()) else { return Ok(false) };
     // The files are listed afterwards, because the database may be open.
     let newest_closed = wal::read_records(&manifest)?.iter().flat_map(|record| closed_logs(record)).max();
     Ok(wal::files(path)?.last().and_then(|file| wal::file_number(file)) <= newest_closed)

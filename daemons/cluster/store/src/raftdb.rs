@@ -7,9 +7,9 @@ use bytes::Bytes;
 use rocksdb::{FlushOptions, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::damage::{Access, DamageMonitor, Database};
+use crate::dir;
 use crate::error::{OpenError, StoreError};
 use crate::fault::{FaultInjector, IoPoint};
-use crate::folder;
 use crate::keys::{self, GroupId};
 use crate::log::{Durability, LogBackend, LogBounds, LogWrite, MetaTag};
 use crate::options::Options;
@@ -45,7 +45,7 @@ impl RaftDb {
     /// # Errors
     /// [`OpenError`]: folder, lock, corruption, or [`OpenError::LogLoss`].
     pub fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
-        folder::prepare(path)?;
+        dir::prepare(path)?;
         Ok(Self::new(recovery::open(path, options)?, options, Access::ReadWrite))
     }
 
@@ -241,6 +241,6 @@ impl LogBackend for RaftDb {
 
 impl std::fmt::Debug for RaftDb {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftDb").field("path", &self.inner.monitor.folder).finish_non_exhaustive()
+        f.debug_struct("RaftDb").field("path", &self.inner.monitor.dir).finish_non_exhaustive()
     }
 }

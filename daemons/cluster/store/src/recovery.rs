@@ -17,7 +17,7 @@ use crate::error::OpenError;
 use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
 use crate::wal::{self, CheckDepth, WalFault, WalPosition};
-use crate::{folder, manifest};
+use crate::{dir, manifest};
 
 /// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a position in the log.
 pub const ACCEPT_ALL_LOSS: &str = "everything";
@@ -27,17 +27,16 @@ const NEWEST_LOG_MISSING: &str = "its newest file (*.log) is missing, so it ends
 
 /// Whether the folder `path` has a log, even a damaged one. An open database always has a log file.
 fn has_log(path: &Path) -> bool {
-    wal::files(path).is_ok_and(|files| !files.is_empty())
-        && (path.join(folder::CURRENT).exists() || folder::holds_data(path))
+    wal::files(path).is_ok_and(|files| !files.is_empty()) && (path.join(dir::CURRENT).exists() || dir::holds_data(path))
 }
 
 /// Creates the error for a log that is missing completely, or ends early at an unknown position.
 pub(crate) fn missing_log_error(path: &Path, what: String) -> OpenError {
     let what = match wal::files(path).ok().and_then(|mut files| files.pop()) {
-        Some(newest) => format!("{what}; its newest file is {}", folder::file_name(&newest)),
+        Some(newest) => format!("{what}; its newest file is {}", dir::file_name(&newest)),
         None => what,
     };
-    OpenError::LogLoss { folder: path.into(), what, accept_token: ACCEPT_ALL_LOSS.into() }
+    OpenError::LogLoss { dir: path.into(), what, accept_token: ACCEPT_ALL_LOSS.into() }
 }
 
 /// Whether the operator has accepted a loss in this folder, now or at an earlier start.
@@ -77,13 +76,13 @@ pub(crate) fn open_read_only(path: &Path, options: &Options) -> Result<Db, OpenE
         Ok((position, what)) => loss_error(path, &position, &what),
         Err(error) => error,
     })?;
-    folder::check_table_sizes(Database::Log, &db)?;
+    dir::check_table_sizes(Database::Log, &db)?;
     match find_forgotten_table(&db, || Ok(check(CheckDepth::Checksums)?.first_sequence))? {
         None => Ok(db),
         Some(table) => Err(OpenError::Damaged(Damage {
             database: Database::Log,
-            file: folder::manifest(path).unwrap_or_else(|| path.into()),
-            cause: format!("it is truncated, and lacks {}", folder::file_name(&table)),
+            file: dir::manifest(path).unwrap_or_else(|| path.into()),
+            cause: format!("it is truncated, and lacks {}", dir::file_name(&table)),
         })),
     }
 }
@@ -101,7 +100,7 @@ fn find_lost_end(path: &Path) -> io::Result<Option<WalPosition>> {
     let Some(last) = files.last() else { return Ok(None) };
     let report = wal::check(&files, CheckDepth::Checksums)?;
     let fault = report.fault.map(|(WalFault::Torn { position, .. } | WalFault::Damaged { position, .. })| position);
-    let end = WalPosition { file: folder::file_name(last).to_owned(), offset: last.metadata()?.len() };
+    let end = WalPosition { file: dir::file_name(last).to_owned(), offset: last.metadata()?.len() };
     Ok(Some(report.gap.or(fault).unwrap_or(end)))
 }
 
@@ -111,15 +110,15 @@ fn find_forgotten_table(
     db: &Db,
     first_in_wal: impl FnOnce() -> Result<Option<u64>, OpenError>,
 ) -> Result<Option<PathBuf>, OpenError> {
-    let unlisted = folder::unlisted_tables(db);
+    let unlisted = dir::unlisted_tables(db);
     if unlisted.is_empty() {
         return Ok(None);
     }
-    let listed = db.live_files().unwrap_or_default().into_iter().map(|table| folder::table_path(db.path(), &table));
+    let listed = db.live_files().unwrap_or_default().into_iter().map(|table| dir::table_path(db.path(), &table));
     let gap =
         listed.filter_map(|table| newest_sequence(&table)).max().unwrap_or(0) + 1..first_in_wal()?.unwrap_or(u64::MAX);
     // The inputs of a compaction that has dropped all their rows are in this gap too.
-    let is_torn = folder::has_torn_manifest(db.path());
+    let is_torn = dir::has_torn_manifest(db.path());
     let is_forgotten = |newest: u64| newest > db.latest_sequence_number() || (is_torn && gap.contains(&newest));
     Ok(unlisted.into_iter().find(|table| newest_sequence(table).is_some_and(is_forgotten)))
 }
@@ -148,7 +147,7 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
         repair_wal(path, options, CheckDepth::Framing)?
     };
     match open_strict(path, options, repair) {
-        Err(error) if error.kind() == ErrorKind::Corruption || folder::is_failed_read(&error) => {
+        Err(error) if error.kind() == ErrorKind::Corruption || dir::is_failed_read(&error) => {
             match repair_wal(path, options, CheckDepth::Checksums)? {
                 Repair::NotNeeded => {
                     let (position, what) = find_missing_wal(path, &error)?;
@@ -163,7 +162,7 @@ pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
 }
 
 fn engine_error(path: &Path, error: rocksdb::Error) -> OpenError {
-    folder::diagnose(Database::Log, path, error)
+    dir::diagnose(Database::Log, path, error)
 }
 
 fn io_error(path: &Path, error: io::Error) -> OpenError {
@@ -177,12 +176,12 @@ fn damaged(what: &str) -> String {
 fn loss_error(path: &Path, position: &WalPosition, what: &str) -> OpenError {
     let what = format!("{what}, at {position}");
     let accept_token = position.to_string();
-    OpenError::LogLoss { folder: path.into(), what, accept_token }
+    OpenError::LogLoss { dir: path.into(), what, accept_token }
 }
 
 fn open_strict(path: &Path, options: &Options, repair: Repair) -> Result<Db, rocksdb::Error> {
     let mut db_options = rocksdb_options::raft_options(options, path);
-    db_options.create_if_missing(!folder::holds_data(path));
+    db_options.create_if_missing(!dir::holds_data(path));
     db_options.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
     db_options.set_track_and_verify_wals_in_manifest(repair != Repair::Discarded);
     Db::open_cf_descriptors(&db_options, path, rocksdb_options::raft_families(options))
@@ -220,7 +219,7 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
 /// Whether RocksDB refuses a database because a closed log file is missing or too short. Only the error text shows
 /// that. If RocksDB changes the text, the database is still refused, but the loss cannot be accepted.
 pub(crate) fn lacks_closed_log(path: &Path, error: &rocksdb::Error) -> bool {
-    error.kind() == ErrorKind::Corruption && error.as_ref().contains(" WAL ") && !folder::has_torn_manifest(path)
+    error.kind() == ErrorKind::Corruption && error.as_ref().contains(" WAL ") && !dir::has_torn_manifest(path)
 }
 
 /// Explains why RocksDB refuses a database although every log record is valid. `Ok`: a closed log file is missing or
@@ -259,9 +258,9 @@ fn truncate(file: &Path, len: u64) -> io::Result<()> {
 
 /// Renames the log files from `position` on. The newest file is renamed first, so that the next start still finds the
 /// damage if this is interrupted.
-fn discard_from(folder: &Path, position: &WalPosition) -> io::Result<()> {
-    let damaged = folder.join(&position.file);
-    let files = wal::files(folder)?;
+fn discard_from(dir: &Path, position: &WalPosition) -> io::Result<()> {
+    let damaged = dir.join(&position.file);
+    let files = wal::files(dir)?;
     for file in files.iter().rev().take_while(|file| **file != damaged) {
         fs::rename(file, discarded_path(file))?;
     }
@@ -271,7 +270,7 @@ fn discard_from(folder: &Path, position: &WalPosition) -> io::Result<()> {
     let mut replacement = File::create(&damaged)?;
     io::copy(&mut valid_prefix, &mut replacement)?;
     replacement.sync_all()?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 fn discarded_path(file: &Path) -> PathBuf {

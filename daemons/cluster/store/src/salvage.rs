@@ -19,10 +19,10 @@ use crate::options::Options;
 use crate::rocksdb_options::{self, Db};
 use crate::verify::check_file;
 use crate::zero_fill::ZeroFillReader;
-use crate::{folder, recovery};
+use crate::{dir, recovery};
 
 /// Subfolder of the new database, which is removed at the end.
-const SCRATCH_FOLDER: &str = "salvage";
+const SCRATCH_DIR: &str = "salvage";
 
 /// A file of which not everything could be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub fn salvage(
     options: &Options,
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<Vec<LostFile>, OpenError> {
-    let scratch = target.join(SCRATCH_FOLDER);
+    let scratch = target.join(SCRATCH_DIR);
     let mut salvage = Salvage { database, source, scratch: &scratch, lost: Vec::new(), on_progress };
     salvage.run(target, options).map_err(|cause| OpenError::Salvage {
         from: source.into(),
@@ -72,8 +72,8 @@ impl Salvage<'_> {
             fs::remove_dir_all(self.scratch)?;
         }
         fs::create_dir_all(self.scratch)?;
-        folder::remove_database(target)?;
-        for file in folder::database_files(self.source)? {
+        dir::remove_database(target)?;
+        for file in dir::database_files(self.source)? {
             self.stage(&file)?;
         }
         let readable = self.open_scratch()?;
@@ -88,13 +88,13 @@ impl Salvage<'_> {
 
     /// Puts the readable part of a file into the scratch folder.
     fn stage(&mut self, file: &Path) -> io::Result<()> {
-        let staged = self.scratch.join(folder::file_name(file));
+        let staged = self.scratch.join(dir::file_name(file));
         let cause = check_file(file, &mut |bytes| {
             (self.on_progress)(bytes);
             Ok(())
         })?;
         let mut blocks = None;
-        if !folder::is_table(file) {
+        if !dir::is_table(file) {
             match ZeroFillReader::open(file, 0).and_then(|mut input| io::copy(&mut input, &mut File::create(&staged)?))
             {
                 Err(error) if !is_media_error(&error) => return Err(error),
@@ -129,18 +129,18 @@ impl Salvage<'_> {
         let open = |db_options: &DbOptions| open_read_only(db_options, scratch);
         // RocksDB would skip the zeros of a bad sector, and so forget files.
         let is_manifest_intact =
-            self.lost.iter().all(|lost| Some(&lost.damage.file) != folder::manifest(self.source).as_ref());
+            self.lost.iter().all(|lost| Some(&lost.damage.file) != dir::manifest(self.source).as_ref());
         let families = self.database.families();
         let is_complete = |db: &Db| {
             families.iter().all(|family| db.cf_handle(family).is_some())
-                && (folder::unlisted_tables(db).is_empty() || !folder::has_torn_manifest(scratch))
+                && (dir::unlisted_tables(db).is_empty() || !dir::has_torn_manifest(scratch))
         };
         // This lists the tables even if some are missing.
         let mut lenient = db_options.clone();
         lenient.set_paranoid_checks(false);
         for table in open(&lenient).and_then(|db| db.live_files()).unwrap_or_default() {
-            let file = folder::table_path(self.source, &table);
-            if !file.exists() && !folder::has_torn_manifest(scratch) {
+            let file = dir::table_path(self.source, &table);
+            if !file.exists() && !dir::has_torn_manifest(scratch) {
                 self.add_lost(file.clone(), "it is missing".into(), None);
             }
             for lost in self.lost.iter_mut().filter(|lost| lost.damage.file == file) {
@@ -154,19 +154,19 @@ impl Salvage<'_> {
             untracked.set_disable_auto_compactions(true);
             opened = open_writable(&untracked, scratch).map(drop).and_then(|()| open(&db_options));
         }
-        let opened = opened.map_err(|error| folder::diagnose(self.database, scratch, error));
-        let failure = match opened.and_then(|db| folder::check_table_sizes(self.database, &db).map(|()| db)) {
+        let opened = opened.map_err(|error| dir::diagnose(self.database, scratch, error));
+        let failure = match opened.and_then(|db| dir::check_table_sizes(self.database, &db).map(|()| db)) {
             Ok(db) if is_manifest_intact && is_complete(&db) => return Ok(Some(limit_level0(db, db_options)?)),
-            Ok(_) => folder::manifest(self.source).map(|manifest| (manifest, "it is truncated".to_owned())),
-            Err(OpenError::Damaged(damage)) => Some((self.source.join(folder::file_name(&damage.file)), damage.cause)),
+            Ok(_) => dir::manifest(self.source).map(|manifest| (manifest, "it is truncated".to_owned())),
+            Err(OpenError::Damaged(damage)) => Some((self.source.join(dir::file_name(&damage.file)), damage.cause)),
             // A new manifest would leave out the files that cannot be opened at the moment.
-            Err(OpenError::Engine { source, .. }) if folder::holds_data(scratch) => return Err(source),
+            Err(OpenError::Engine { source, .. }) if dir::holds_data(scratch) => return Err(source),
             Err(_) => None,
         };
         if let Some((file, cause)) = failure {
             self.add_lost(file, cause, None);
         }
-        if !folder::holds_data(scratch) {
+        if !dir::holds_data(scratch) {
             return Ok(None);
         }
         if self.database == Database::Log {
@@ -215,7 +215,7 @@ fn add_table_for_each_family(scratch: &Path, families: &[&str]) -> Result<(), En
         db.flush_cf(family)?;
     }
     for (number, table) in (FIRST_FILE_NUMBER..).zip(db.live_files()?) {
-        fs::copy(folder::table_path(db.path(), &table), scratch.join(format!("{number}.sst")))?;
+        fs::copy(dir::table_path(db.path(), &table), scratch.join(format!("{number}.sst")))?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use rustix::fs::OFlags;
 use wk_sst::is_media_error;
 
 use crate::damage::{Damage, DamageMonitor, Database};
-use crate::folder::{self, CURRENT, MANIFEST_PREFIX};
+use crate::dir::{self, CURRENT, MANIFEST_PREFIX};
 use crate::limits::VERIFY_READ_BYTES;
 use crate::manifest;
 use crate::rocksdb_options::Db;
@@ -34,10 +34,10 @@ impl DatabaseFiles<'_> {
     /// # Errors
     /// The folder cannot be read.
     pub fn list(self) -> io::Result<Vec<(PathBuf, u64)>> {
-        let folder = &self.monitor.folder;
+        let dir = &self.monitor.dir;
         let tables = self.db.live_files().map_err(io::Error::other)?;
-        let tables = tables.iter().map(|table| (folder::table_path(folder, table), table.size as u64));
-        let others = wal::files(folder)?.into_iter().chain([folder.join(CURRENT)]).chain(folder::manifest(folder));
+        let tables = tables.iter().map(|table| (dir::table_path(dir, table), table.size as u64));
+        let others = wal::files(dir)?.into_iter().chain([dir.join(CURRENT)]).chain(dir::manifest(dir));
         let mut files: Vec<_> = tables.collect();
         for path in others {
             let size = path.metadata().map_or(0, |file| file.len());
@@ -52,9 +52,9 @@ impl DatabaseFiles<'_> {
     /// # Errors
     /// The check was cancelled, or the file cannot be checked.
     pub fn verify(self, file: &Path, throttle: Throttle<'_>) -> io::Result<Option<Damage>> {
-        let DamageMonitor { database, folder, .. } = self.monitor;
-        if *database == Database::Log && file.ends_with(CURRENT) && manifest::lacks_newest_log(folder)? {
-            self.monitor.record(self.db, &folder.join("*.log"), "the newest of these files is missing".into());
+        let DamageMonitor { database, dir, .. } = self.monitor;
+        if *database == Database::Log && file.ends_with(CURRENT) && manifest::lacks_newest_log(dir)? {
+            self.monitor.record(self.db, &dir.join("*.log"), "the newest of these files is missing".into());
         }
         let Some(cause) = check_file(file, throttle)? else { return Ok(None) };
         let is_needed = self.list()?.iter().any(|(path, _)| path == file);
@@ -67,23 +67,23 @@ impl DatabaseFiles<'_> {
     /// Damage of a manifest that ends within a record while there are table files that it does not list. A power
     /// failure during a flush leaves the same, so this is damage only if no log has the rows of these files.
     pub fn truncated_manifest(self) -> Option<Damage> {
-        let unlisted = folder::unlisted_tables(self.db).pop()?;
-        if !folder::has_torn_manifest(&self.monitor.folder) {
+        let unlisted = dir::unlisted_tables(self.db).pop()?;
+        if !dir::has_torn_manifest(&self.monitor.dir) {
             return None;
         }
-        Some(self.manifest_damage(format!("it is truncated, and lacks {}", folder::file_name(&unlisted))))
+        Some(self.manifest_damage(format!("it is truncated, and lacks {}", dir::file_name(&unlisted))))
     }
 
     /// Damage of the manifest, which has gone back to an older state.
     pub fn manifest_damage(self, cause: String) -> Damage {
-        let DamageMonitor { database, folder, .. } = self.monitor;
-        Damage { database: *database, file: folder::manifest(folder).unwrap_or_else(|| folder.clone()), cause }
+        let DamageMonitor { database, dir, .. } = self.monitor;
+        Damage { database: *database, file: dir::manifest(dir).unwrap_or_else(|| dir.clone()), cause }
     }
 }
 
 impl std::fmt::Debug for DatabaseFiles<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DatabaseFiles").field("folder", &self.monitor.folder).finish_non_exhaustive()
+        f.debug_struct("DatabaseFiles").field("folder", &self.monitor.dir).finish_non_exhaustive()
     }
 }
 
@@ -93,8 +93,8 @@ impl std::fmt::Debug for DatabaseFiles<'_> {
 /// # Errors
 /// The check was cancelled, or the file cannot be checked.
 pub fn check_file(file: &Path, throttle: Throttle<'_>) -> io::Result<Option<String>> {
-    let name = folder::file_name(file);
-    let checked = if folder::is_table(file) {
+    let name = dir::file_name(file);
+    let checked = if dir::is_table(file) {
         DirectReader::open(file, throttle).and_then(wk_sst::check).map(|damage| damage.map(|damage| damage.to_string()))
     } else if wal::is_wal(file) || name.starts_with(MANIFEST_PREFIX) {
         check_records(file, throttle)
@@ -123,11 +123,11 @@ fn check_records(file: &Path, throttle: Throttle<'_>) -> io::Result<Option<Strin
 fn check_current(file: &Path) -> io::Result<Option<String>> {
     fs::read(file)?;
     let parent = file.parent().unwrap_or(file);
-    let Some(named) = folder::manifest(parent) else { return Ok(Some("it does not name a manifest".into())) };
-    let has_other = folder::list(parent)?.iter().any(|path| folder::file_name(path).starts_with(MANIFEST_PREFIX));
+    let Some(named) = dir::manifest(parent) else { return Ok(Some("it does not name a manifest".into())) };
+    let has_other = dir::list(parent)?.iter().any(|path| dir::file_name(path).starts_with(MANIFEST_PREFIX));
     // RocksDB may just have replaced the manifest.
-    let is_wrong = has_other && !named.exists() && folder::manifest(parent).as_ref() == Some(&named);
-    Ok(is_wrong.then(|| format!("it names {}, which is missing", folder::file_name(&named))))
+    let is_wrong = has_other && !named.exists() && dir::manifest(parent).as_ref() == Some(&named);
+    Ok(is_wrong.then(|| format!("it names {}, which is missing", dir::file_name(&named))))
 }
 
 /// Reads a file past the page cache, where the file system allows that. The cache would hide damage on the disk, and

@@ -97,9 +97,9 @@ pub(crate) fn is_wal(path: &Path) -> bool {
 ///
 /// # Errors
 /// The folder cannot be read.
-pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if let Some(number) = file_number(&path) {
             files.push((number, path));

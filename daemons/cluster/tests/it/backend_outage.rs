@@ -324,10 +324,10 @@ fn is_dead_lettered(dead_letters: &[pb::DeadLetter], (channel, seq, group, index
 
 #[test]
 fn week_long_outage_delivers_or_dead_letters_every_message() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let node_runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let (node, client) = node_runtime.block_on(async {
-        let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
+        let node = Node::open_with(dir.path(), &node_config(dir.path(), 2)).await.unwrap();
         let client = connect(&node.socket);
         client.ready().await;
         (node, client)

@@ -22,7 +22,7 @@ use wk_testkit::crash_copy::copy_as_if_killed;
 
 use crate::client::{Client, TIMEOUT, TestMessage, append_request, group_channel};
 use crate::node::{Node, node_config};
-use crate::upgrade::copy_folder;
+use crate::upgrade::copy_dir;
 
 const CHANNELS: usize = 5;
 const HOUR_MS: i64 = 3_600_000;
@@ -32,8 +32,8 @@ fn channel(n: usize) -> String {
 }
 
 /// Configuration that flushes so rarely that no compaction rewrites files.
-fn rare_flush_config(folder: &Path) -> Config {
-    Config { flush_interval: Duration::from_secs(3600), ..node_config(folder, 2) }
+fn rare_flush_config(dir: &Path) -> Config {
+    Config { flush_interval: Duration::from_secs(3600), ..node_config(dir, 2) }
 }
 
 /// Makes a backup, and returns the whole file.
@@ -50,12 +50,12 @@ pub(crate) async fn backup(socket: &Path, request: pb::BackupRequest) -> Result<
 }
 
 /// Unpacks a file as `wkctl restore` does.
-pub(crate) fn unpack(file: &[u8], folder: &Path) -> Manifest {
+pub(crate) fn unpack(file: &[u8], dir: &Path) -> Manifest {
     let reader = Reader::new(file).expect("a backup");
     let manifest = reader.manifest().clone();
-    let found = reader.read(|file| Some(folder.join(&file.name)), |_| true).expect("room for it");
+    let found = reader.read(|file| Some(dir.join(&file.name)), |_| true).expect("room for it");
     assert_eq!(found, CheckResult { damage: Vec::new(), verified: true });
-    restore_marker(&manifest).write(folder).expect("a note");
+    restore_marker(&manifest).write(dir).expect("a note");
     manifest
 }
 
@@ -131,11 +131,11 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
 
     // Restore the same file twice: as if one hour later, and as if two hours later.
     for hours in 1..=2 {
-        let folder = tempfile::tempdir().unwrap();
-        let manifest = unpack(&file, folder.path());
-        let config = node_config(folder.path(), 4);
+        let dir = tempfile::tempdir().unwrap();
+        let manifest = unpack(&file, dir.path());
+        let config = node_config(dir.path(), 4);
         finish_restore(&config, &Options::default(), unix_ms() + hours * HOUR_MS).unwrap();
-        let node = Node::open_with(folder.path(), &config).await.unwrap();
+        let node = Node::open_with(dir.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let restored = read_all(&mut client).await;
         for (restored, before) in restored.iter().zip(&before) {
@@ -168,7 +168,7 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
             assert_eq!(client.read(page.clone()).await.count, page.limit, "{page:?}");
         }
         node.close().await;
-        let identity = std::fs::read_to_string(config.folder.join("identity")).unwrap();
+        let identity = std::fs::read_to_string(config.dir.join("identity")).unwrap();
         assert!(!identity.contains(&manifest.cluster), "the old node would be taken for a member");
     }
 }
@@ -176,14 +176,14 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
 /// Copies the whole folder before each write. Each copy is what a kill at that moment would leave.
 #[derive(Debug)]
 struct CrashImages {
-    folder: PathBuf,
+    dir: PathBuf,
     images: Mutex<Vec<TempDir>>,
 }
 
 impl FaultInjector for CrashImages {
     fn check(&self, point: IoPoint) -> io::Result<()> {
         if point != IoPoint::Read {
-            self.images.lock().push(copy_as_if_killed(&self.folder)?);
+            self.images.lock().push(copy_as_if_killed(&self.dir)?);
         }
         Ok(())
     }
@@ -200,22 +200,22 @@ async fn first_start_after_restore_survives_kill_at_any_write() {
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
 
-    let folder = tempfile::tempdir().unwrap();
-    unpack(&file, folder.path());
-    let crash_images = Arc::new(CrashImages { folder: folder.path().to_owned(), images: Mutex::default() });
-    finish_restore(&node_config(folder.path(), 2), &Options::default().with_faults(crash_images.clone()), unix_ms())
+    let dir = tempfile::tempdir().unwrap();
+    unpack(&file, dir.path());
+    let crash_images = Arc::new(CrashImages { dir: dir.path().to_owned(), images: Mutex::default() });
+    finish_restore(&node_config(dir.path(), 2), &Options::default().with_faults(crash_images.clone()), unix_ms())
         .unwrap();
     let mut images = std::mem::take(&mut *crash_images.images.lock());
     assert!(images.len() >= 4, "a write and a flush of the state, and two writes of the log: {}", images.len());
-    images.push(folder);
-    for folder in images {
-        let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
+    images.push(dir);
+    for dir in images {
+        let node = Node::open_with(dir.path(), &node_config(dir.path(), 2)).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         assert_eq!(read_all(&mut client).await, before);
         ClientView { seqs: view.seqs.clone(), ..ClientView::default() }.send(&mut client, 10).await;
         node.close().await;
-        assert!(!folder.path().join(RestoreMarker::PATH).exists());
-        assert!(!folder.path().join("raft/restored").exists());
+        assert!(!dir.path().join(RestoreMarker::PATH).exists());
+        assert!(!dir.path().join("raft/restored").exists());
     }
 }
 
@@ -225,35 +225,35 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
     let node = Node::open_with(source_dir.path(), &node_config(source_dir.path(), 1)).await.unwrap();
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
-    let folder = tempfile::tempdir().unwrap();
-    let manifest = unpack(&file, folder.path());
-    let config = node_config(folder.path(), 1);
-    RestoreMarker { created_at_ms: 1_900_000_000_000, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
-    let open_error = async || Node::open_with(folder.path(), &config).await.err().expect("an error").to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = unpack(&file, dir.path());
+    let config = node_config(dir.path(), 1);
+    RestoreMarker { created_at_ms: 1_900_000_000_000, ..restore_marker(&manifest) }.write(dir.path()).unwrap();
+    let open_error = async || Node::open_with(dir.path(), &config).await.err().expect("an error").to_string();
     let clock_error = open_error().await;
     assert!(clock_error.contains("2030-03-17T17:46:40Z"), "{clock_error}");
     assert!(clock_error.contains("set the clock"), "{clock_error}");
     let security_settings = vec!["tokenAuthOn: true".to_owned(), "managerToken".to_owned()];
     RestoreMarker { security_settings: security_settings.clone(), ..restore_marker(&manifest) }
-        .write(folder.path())
+        .write(dir.path())
         .unwrap();
     let protection_error = open_error().await;
     assert!(protection_error.contains("lacks: tokenAuthOn: true, managerToken"), "{protection_error}");
-    assert!(folder.path().join(RestoreMarker::PATH).exists(), "{protection_error}");
+    assert!(dir.path().join(RestoreMarker::PATH).exists(), "{protection_error}");
     let backup_files = ExtraFiles { security_settings, ..config.backup_files.clone() };
     finish_restore(&Config { backup_files, ..config.clone() }, &Options::new(1 << 20), unix_ms())
         .expect("a node that has them");
-    std::fs::remove_dir_all(&config.raft_folder).unwrap();
-    restore_marker(&manifest).write(folder.path()).unwrap();
-    copy_folder(&source_dir.path().join("raft"), &config.raft_folder);
+    std::fs::remove_dir_all(&config.raft_dir).unwrap();
+    restore_marker(&manifest).write(dir.path()).unwrap();
+    copy_dir(&source_dir.path().join("raft"), &config.raft_dir);
     for _ in 0..2 {
         let log_error = open_error().await;
         assert!(log_error.contains("storage.raftDir"), "{log_error}");
-        assert!(log_error.contains(&config.raft_folder.display().to_string()), "{log_error}");
+        assert!(log_error.contains(&config.raft_dir.display().to_string()), "{log_error}");
     }
-    RaftDb::open_read_only(&config.raft_folder, &Options::default()).expect("the other log must stay");
-    std::fs::remove_dir_all(&config.raft_folder).unwrap();
-    Node::open_with(folder.path(), &config).await.unwrap().close().await;
+    RaftDb::open_read_only(&config.raft_dir, &Options::default()).expect("the other log must stay");
+    std::fs::remove_dir_all(&config.raft_dir).unwrap();
+    Node::open_with(dir.path(), &config).await.unwrap().close().await;
 }
 
 #[tokio::test]
@@ -285,13 +285,13 @@ async fn salvage_repairs_backup_without_manifest() {
     let before = read_all(&mut client).await;
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
-    let folder = tempfile::tempdir().unwrap();
-    let manifest = unpack(&file, folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let manifest = unpack(&file, dir.path());
     for file in manifest.files.iter().filter(|file| file.name.contains("MANIFEST") || file.name.ends_with("CURRENT")) {
-        std::fs::remove_file(folder.path().join(&file.name)).unwrap();
+        std::fs::remove_file(dir.path().join(&file.name)).unwrap();
     }
-    RestoreMarker { salvage: true, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
+    RestoreMarker { salvage: true, ..restore_marker(&manifest) }.write(dir.path()).unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 2)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(read_all(&mut client).await, before);
     view.send(&mut client, 10).await;
@@ -320,14 +320,14 @@ async fn restore_redelivers_only_to_lagging_consumers() {
     node.close().await;
 
     for (minutes, is_pending) in [(0, false), (10, true)] {
-        let folder = tempfile::tempdir().unwrap();
-        let manifest = unpack(&file, folder.path());
-        let config = node_config(folder.path(), 1);
+        let dir = tempfile::tempdir().unwrap();
+        let manifest = unpack(&file, dir.path());
+        let config = node_config(dir.path(), 1);
         // Pretend that the backup was made this many minutes later.
         let created_at_ms = manifest.created_at_ms + minutes * 60_000;
-        RestoreMarker { created_at_ms, ..restore_marker(&manifest) }.write(folder.path()).unwrap();
+        RestoreMarker { created_at_ms, ..restore_marker(&manifest) }.write(dir.path()).unwrap();
         finish_restore(&config, &Options::default(), unix_ms() + HOUR_MS).unwrap();
-        let node = Node::open_with(folder.path(), &config).await.unwrap();
+        let node = Node::open_with(dir.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         for consumer in ["webhook", "plugin"] {
             let loaded = match client
@@ -395,13 +395,13 @@ async fn incremental_backups_restore_with_the_full_backup() {
 
     let mut reused_files = Vec::new();
     for (expected, increment) in increments {
-        let folder = tempfile::tempdir().unwrap();
-        let base = unpack(&increment, folder.path()).base.expect("an increment");
+        let dir = tempfile::tempdir().unwrap();
+        let base = unpack(&increment, dir.path()).base.expect("an increment");
         assert_eq!(base.created_at_ms, manifest.created_at_ms);
         for file in &base.files {
-            std::fs::copy(full_backup_dir.path().join(&file.name), folder.path().join(&file.name)).unwrap();
+            std::fs::copy(full_backup_dir.path().join(&file.name), dir.path().join(&file.name)).unwrap();
         }
-        let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
+        let node = Node::open_with(dir.path(), &node_config(dir.path(), 2)).await.unwrap();
         assert_eq!(read_all(&mut Client::connect(&node.socket).await).await, expected);
         node.close().await;
         reused_files.push(base.files.len());
@@ -411,14 +411,14 @@ async fn incremental_backups_restore_with_the_full_backup() {
 
 #[tokio::test]
 async fn backups_are_exclusive_and_clean_up_when_aborted() {
-    let folder = tempfile::tempdir().unwrap();
-    let config: Config = node_config(folder.path(), 1);
-    let node = Node::open_with(folder.path(), &config).await.unwrap();
-    let backup_dir = config.folder.join("backup");
+    let dir = tempfile::tempdir().unwrap();
+    let config: Config = node_config(dir.path(), 1);
+    let node = Node::open_with(dir.path(), &config).await.unwrap();
+    let backup_dir = config.dir.join("backup");
     // At this speed, the backup does not finish during the test.
     let slow = pb::BackupRequest { bytes_per_s: 1, ..Default::default() };
-    std::fs::create_dir(folder.path().join("plugin-host")).unwrap();
-    std::fs::write(folder.path().join("plugin-host/large"), vec![7; 1 << 20]).unwrap();
+    std::fs::create_dir(dir.path().join("plugin-host")).unwrap();
+    std::fs::write(dir.path().join("plugin-host/large"), vec![7; 1 << 20]).unwrap();
     let mut admin = AdminClient::new(wk_rpc::dial(&node.socket).await.unwrap());
     let mut parts = admin.backup(slow.clone()).await.unwrap().into_inner();
     assert!(parts.message().await.unwrap().is_some_and(|part| part.total > 1 << 20));
@@ -437,7 +437,7 @@ async fn backups_are_exclusive_and_clean_up_when_aborted() {
     assert!(!backup_dir.exists());
 
     let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..config };
-    let node = Node::open_with(folder.path(), &full_disk_config).await.unwrap();
+    let node = Node::open_with(dir.path(), &full_disk_config).await.unwrap();
     let error = backup(&node.socket, pb::BackupRequest::default()).await.unwrap_err();
     assert!(error.code() == Code::Aborted, "{error:?}");
     assert!(error.message().contains("storage.diskReserve"), "{error:?}");

@@ -50,8 +50,8 @@ async fn store_sample_messages(client: &mut Client, count: usize) -> Vec<(String
 
 #[tokio::test]
 async fn finds_messages_by_seq_id_and_client_msg_no() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let all = store_sample_messages(&mut client, 300).await;
     let g1_ids: Vec<i64> = all.iter().filter(|(channel, _)| channel == "g1").map(|(_, id)| *id).collect();
@@ -74,8 +74,8 @@ async fn finds_messages_by_seq_id_and_client_msg_no() {
 
 #[tokio::test]
 async fn finds_non_member_client_msg_no_in_long_channel() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let messages: Vec<TestMessage> =
         (1..=2_500).map(|id| TestMessage::new(id, "eve", &format!("no{id}"), b"x")).collect();
@@ -92,8 +92,8 @@ async fn finds_non_member_client_msg_no_in_long_channel() {
 
 #[tokio::test]
 async fn lookup_of_many_keys_scans_the_channel_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // Only every fifth id belongs to a message. The sender is not a member, so the index cannot be used.
     let id = |n: i64| (1_000_000 + n * 10) << 22;
@@ -138,8 +138,8 @@ async fn lookup_of_many_keys_scans_the_channel_once() {
 
 #[tokio::test]
 async fn search_by_id_resumes_after_time_limit() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let base = client.alloc_ids(1).await[0];
     let channels: Vec<(i64, String)> = (1..=3_000).map(|n| (base + n, format!("g{n}"))).collect();
@@ -172,8 +172,8 @@ async fn search_by_id_resumes_after_time_limit() {
 
 #[tokio::test]
 async fn search_pages_return_each_message_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let all = store_sample_messages(&mut client, 200).await;
     let mut pages = Vec::new();
@@ -214,8 +214,8 @@ async fn search_pages_return_each_message_once() {
 
 #[tokio::test]
 async fn search_resumes_after_channel_limit() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let channels: Vec<(i64, String)> = (1..=10_001).map(|id| (id, format!("g{id}"))).collect();
     for part in channels.chunks(1000) {
@@ -243,8 +243,8 @@ async fn search_resumes_after_channel_limit() {
 
 #[tokio::test]
 async fn search_applies_every_filter() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let all = store_sample_messages(&mut client, 60).await;
     let base = pb::SearchRequest { limit: 100, ..Default::default() };
@@ -287,8 +287,8 @@ async fn list_channels(client: &mut Client, mut request: pb::ChannelsRequest) ->
 #[tokio::test]
 async fn a_bucket_lists_its_channels_and_rows_once() {
     use pb::command::Change;
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let bucket = wk_types::Bucket::for_key("u0");
     let ids: Vec<String> =
@@ -364,8 +364,8 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
 
 #[tokio::test]
 async fn damaged_channel_row_is_listed_and_counted() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "g".into(), sub: 2 };
     // The value ends inside its first tag.
@@ -396,8 +396,8 @@ async fn damaged_channel_row_is_listed_and_counted() {
 #[tokio::test]
 async fn newest_first_lists_reflect_changes_immediately() {
     use prost::Message as _;
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     for n in 1..=30_i64 {
         let id = format!("u{n}");
@@ -424,8 +424,8 @@ async fn newest_first_lists_reflect_changes_immediately() {
 
 #[tokio::test]
 async fn cancellation_ends_only_the_text_search_with_its_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     store_sample_messages(&mut client, 6).await;
     let search = |id, cancel| {

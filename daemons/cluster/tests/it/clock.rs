@@ -33,17 +33,17 @@ const NOW_MS: i64 = 1_797_811_200_000;
 
 #[tokio::test]
 async fn startup_does_not_wait_for_a_future_id_ceiling() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = node_config(folder.path(), 4);
-    Node::open_with(folder.path(), &config).await.unwrap().close().await;
+    let dir = tempfile::tempdir().unwrap();
+    let config = node_config(dir.path(), 4);
+    Node::open_with(dir.path(), &config).await.unwrap().close().await;
     // Write the id ceiling that an earlier release leaves if its clock was a year ahead.
     let ceiling_ms = unix_ms() + 365 * DAY_MS;
     let mut write = LogWrite::new(GroupId(0), Durability::Synced);
     write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&ceiling_ms.to_be_bytes())));
-    RaftDb::open(&config.raft_folder, &Options::default()).unwrap().write(&[&write], Durability::Synced).unwrap();
+    RaftDb::open(&config.raft_dir, &Options::default()).unwrap().write(&[&write], Durability::Synced).unwrap();
 
     let startup = async {
-        let node = Node::open_with(folder.path(), &config).await.unwrap();
+        let node = Node::open_with(dir.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let request = pb::AllocIdsRequest { owner: 7, ..Default::default() };
         let Ok(ReplyResult::AllocIds(reply)) = client.call(Op::AllocIds(request)).await else {
@@ -65,9 +65,9 @@ async fn startup_does_not_wait_for_a_future_id_ceiling() {
 
 #[tokio::test]
 async fn ids_stay_above_stored_messages_after_log_loss() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = node_config(folder.path(), 4);
-    let node = Node::open_with(folder.path(), &config).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let config = node_config(dir.path(), 4);
+    let node = Node::open_with(dir.path(), &config).await.unwrap();
     // The clock was a year ahead when this message arrived.
     let future_id = first_id(unix_ms() + 365 * DAY_MS, NodeId(1001), 3);
     Client::connect(&node.socket)
@@ -76,9 +76,9 @@ async fn ids_stay_above_stored_messages_after_log_loss() {
         .await
         .unwrap();
     node.close().await;
-    std::fs::remove_dir_all(&config.raft_folder).unwrap();
+    std::fs::remove_dir_all(&config.raft_dir).unwrap();
     let lossy_config = Config { accepted_loss: "everything".into(), ..config };
-    let node = Node::open_with(folder.path(), &lossy_config).await.unwrap();
+    let node = Node::open_with(dir.path(), &lossy_config).await.unwrap();
     let ids = Client::connect(&node.socket).await.alloc_ids(1000).await;
     assert!(ids.iter().all(|id| *id > future_id), "{future_id} and {ids:?}");
     node.close().await;
@@ -121,8 +121,8 @@ fn store_messages(machine: &mut ChannelStateMachine, times: &[(i64, i64)]) -> Ve
 
 #[test]
 fn timestamp_follows_the_clock_even_backwards() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let times = [NOW_MS, NOW_MS + DAY_MS, NOW_MS + 1_000].map(|clock_ms| (NOW_MS, clock_ms));
     assert_eq!(
         store_messages(&mut open_machine(&db, &NewestIdTracker::default()), &times),
@@ -132,8 +132,8 @@ fn timestamp_follows_the_clock_even_backwards() {
 
 #[test]
 fn newest_id_is_tracked_without_rescanning_channels() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let put = |value: &[u8]| {
         let mut batch = Batch::new();
         batch.put(Cf::Chan, keys::chan(Bucket::for_key("old"), 2, b"old"), value);
@@ -160,8 +160,8 @@ fn newest_id_is_tracked_without_rescanning_channels() {
 
 #[test]
 fn age_limit_spares_recent_messages_with_skewed_timestamps() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let old = (NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS);
     let recent = (NOW_MS - DAY_MS, NOW_MS - DAY_MS);
     // The machine booted with its clock in 1970, and stored messages before the clock was synchronised.

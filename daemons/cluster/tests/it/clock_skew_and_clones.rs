@@ -19,7 +19,7 @@ use crate::upgrade;
 
 const DAY_MS: i64 = 86_400_000;
 
-fn folders<const N: usize>() -> [TempDir; N] {
+fn dirs<const N: usize>() -> [TempDir; N] {
     std::array::from_fn(|_| tempfile::tempdir().unwrap())
 }
 
@@ -34,12 +34,11 @@ async fn shift_clock(node: &Node, offset_ms: i64, all: &[&Node]) {
 
 #[tokio::test]
 async fn node_with_skewed_clock_is_last_failover_choice() {
-    let folders = folders::<3>();
+    let dirs = dirs::<3>();
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
-    let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
+    let third = Node::open_with(dirs[2].path(), &joining_config(dirs[2].path(), 1003, first_port)).await.unwrap();
     wait_for_three_voters(&first).await;
     let all = [&first, &second, &third];
     let serving_node = async || list_nodes(&third).await.serving_node;
@@ -67,16 +66,14 @@ async fn node_with_skewed_clock_is_last_failover_choice() {
 
 #[tokio::test]
 async fn retention_pauses_while_clocks_differ() {
-    let folders = folders::<2>();
+    let dirs = dirs::<2>();
     let first_port = free_port();
     let by_type = [(2, RetentionLimits { count: Some(1), ..RetentionLimits::default() })].into();
     let retention = RetentionSettings { by_type, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
-    let first =
-        Node::open_with(folders[0].path(), &Config { retention, ..first_node_config(folders[0].path(), first_port) })
-            .await
-            .unwrap();
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &Config { retention, ..first_node_config(dirs[0].path(), first_port) })
+        .await
+        .unwrap();
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
     shift_clock(&first, DAY_MS, &[&first]).await;
     let paused = &first.engine().dispatcher().metrics.retention.clock_suspect;
     POLL.assert("a pause of retention", async || paused.get() == 1).await;
@@ -99,19 +96,19 @@ async fn retention_pauses_while_clocks_differ() {
 
 #[tokio::test]
 async fn clone_that_replaced_a_member_is_reported() {
-    let folders = folders::<3>();
+    let dirs = dirs::<3>();
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let config = joining_config(folders[1].path(), 1002, first_port);
-    let original = Node::open_with(folders[1].path(), &config).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
+    let config = joining_config(dirs[1].path(), 1002, first_port);
+    let original = Node::open_with(dirs[1].path(), &config).await.unwrap();
     POLL.assert("complete replicas", async || list_nodes(&first).await.nodes.iter().all(|node| node.has_all_replicas))
         .await;
     original.close().await;
     for part in ["cluster", "raft"] {
-        upgrade::copy_folder(&folders[1].path().join(part), &folders[2].path().join(part));
+        upgrade::copy_dir(&dirs[1].path().join(part), &dirs[2].path().join(part));
     }
-    let clone_config = joining_config(folders[2].path(), 1002, first_port);
-    let clone = Node::open_with(folders[2].path(), &clone_config).await.unwrap();
+    let clone_config = joining_config(dirs[2].path(), 1002, first_port);
+    let clone = Node::open_with(dirs[2].path(), &clone_config).await.unwrap();
     let clone_address = format!("127.0.0.1:{}", clone_config.peers.listen.port());
     let links = first.engine().reconciler().unwrap().links();
     POLL.assert("a connection to the clone", async || {
@@ -120,7 +117,7 @@ async fn clone_that_replaced_a_member_is_reported() {
     })
     .await;
 
-    let original = Node::open_with(folders[1].path(), &config).await.unwrap();
+    let original = Node::open_with(dirs[1].path(), &config).await.unwrap();
     let is_reported = async || {
         list_nodes(&first)
             .await

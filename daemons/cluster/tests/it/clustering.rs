@@ -51,8 +51,8 @@ fn peer_node(id: u16, port: u16) -> PeerNode {
 
 /// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not
 /// change the leaders.
-pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
-    let config = crate::node::node_config(folder, SLOT_GROUPS);
+pub(crate) fn first_node_config(dir: &Path, port: u16) -> Config {
+    let config = crate::node::node_config(dir, SLOT_GROUPS);
     let election_timeout_min = Duration::from_millis(1_500);
     let election_timeout_max = Duration::from_secs(3);
     let raft = RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() };
@@ -62,8 +62,8 @@ pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
 }
 
 /// Configuration of a node that joins through the first one.
-pub(crate) fn joining_config(folder: &Path, id: u16, seed_port: u16) -> Config {
-    let config = first_node_config(folder, free_port());
+pub(crate) fn joining_config(dir: &Path, id: u16, seed_port: u16) -> Config {
+    let config = first_node_config(dir, free_port());
     Config {
         node: NodeId(id),
         peers: PeerConfig { seeds: vec![peer_node(1001, seed_port)], ..config.peers.clone() },
@@ -130,12 +130,12 @@ pub(crate) async fn wait_for_three_voters(first: &Node) {
 
 #[tokio::test]
 async fn first_release_data_grows_to_three_nodes() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
-    upgrade::copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folders[0].path());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    upgrade::copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), dirs[0].path());
     let old_features_config =
-        Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(folders[0].path(), free_port()) };
+        Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(dirs[0].path(), free_port()) };
     let single =
-        Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..old_features_config.clone() })
+        Node::open_with(dirs[0].path(), &Config { peers: PeerConfig::default(), ..old_features_config.clone() })
             .await
             .unwrap();
     write_messages(&single, 1_001).await;
@@ -143,15 +143,14 @@ async fn first_release_data_grows_to_three_nodes() {
     assert_eq!((single.features(), list_nodes(&single).await.nodes.len()), (features::LEVEL_INITIAL, 1));
     single.close().await;
 
-    let first = Node::open_with(folders[0].path(), &old_features_config).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &old_features_config).await.unwrap();
     assert_eq!(first.features(), features::LEVEL_INITIAL, "nothing has joined yet");
     let first_port = old_features_config.peers.listen.port();
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
     assert_eq!([first.features(), second.features()], [features::LEVEL_MULTI_NODE; 2]);
     write_messages(&first, 1_101).await;
-    let third_config = joining_config(folders[2].path(), 1003, first_port);
-    let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
+    let third_config = joining_config(dirs[2].path(), 1003, first_port);
+    let third = Node::open_with(dirs[2].path(), &third_config).await.unwrap();
     write_messages(&first, 1_201).await;
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     upgrade::check_messages(&mut Client::connect(&first.socket).await).await;
@@ -178,12 +177,12 @@ async fn first_release_data_grows_to_three_nodes() {
     write_messages(&first, 1_301).await;
     let listen = ListenAddr::local(free_port());
     let third_config = Config { peers: PeerConfig { listen, ..third_config.peers.clone() }, ..third_config };
-    let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
+    let third = Node::open_with(dirs[2].path(), &third_config).await.unwrap();
     wait_for_equal_replicas(&[&first, &second, &third]).await;
 
     // The serving node restarts. On a slow machine, another node may have taken over by then.
     first.close().await;
-    let first = Node::open_with(folders[0].path(), &old_features_config).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &old_features_config).await.unwrap();
     write_messages(wait_for_serving_node(&[&first, &second, &third]).await, 1_401).await;
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     for node in [third, second, first] {
@@ -205,25 +204,24 @@ pub(crate) async fn wait_for_serving_node<'a>(nodes: &[&'a Node]) -> &'a Node {
 }
 
 /// Starts a node in a separate process, without blocking the nodes that run on this thread.
-async fn start_daemon(folder: &Path, yaml: &str) -> Daemon {
-    let folder = folder.to_owned();
+async fn start_daemon(dir: &Path, yaml: &str) -> Daemon {
+    let dir = dir.to_owned();
     let yaml = yaml.to_owned();
-    spawn_blocking(move || Daemon::start(&folder, &yaml)).await.unwrap()
+    spawn_blocking(move || Daemon::start(&dir, &yaml)).await.unwrap()
 }
 
 #[tokio::test]
 async fn fails_over_when_serving_node_dies_or_is_drained() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let yaml = format!(
         "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: \
          {SLOT_GROUPS}\n\
          raft:\n  electionMin: 1500ms\n  electionMax: 3s\n"
     );
-    let first = start_daemon(folders[0].path(), &yaml).await;
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
-    let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
+    let first = start_daemon(dirs[0].path(), &yaml).await;
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
+    let third = Node::open_with(dirs[2].path(), &joining_config(dirs[2].path(), 1003, first_port)).await.unwrap();
     POLL.assert("three nodes in sync", async || {
         let listing = list_nodes(&third).await;
         let has_three_voters = |node: &Node| {
@@ -261,7 +259,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let died_at = Instant::now();
     while list_nodes(&second).await.serving_node == 1001 {
         assert!(died_at.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
-        let mut process = Daemon::spawn(folders[0].path(), &yaml);
+        let mut process = Daemon::spawn(dirs[0].path(), &yaml);
         let started = Instant::now();
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
         POLL.assert("a message from the restarted node", async || {
@@ -277,7 +275,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         "ids go on above those of the old node"
     );
     write_messages_to(&[&second.socket, &third.socket], 100).await;
-    let first = start_daemon(folders[0].path(), &yaml).await;
+    let first = start_daemon(dirs[0].path(), &yaml).await;
     POLL.assert("the node that is back has all", async || {
         let listing = list_nodes(successor).await;
         let first = listing.nodes.iter().find(|node| node.id == 1001).unwrap();
@@ -326,7 +324,7 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
 
 #[tokio::test]
 async fn follower_crash_under_load_does_not_stall_writes() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     // The timeouts are too long for an election during the test. So any pause can only be caused by the dead follower.
     let no_elections = |config: Config| {
         let election_timeout_min = Duration::from_secs(50);
@@ -334,18 +332,16 @@ async fn follower_crash_under_load_does_not_stall_writes() {
         Config { raft: RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() }, ..config }
     };
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &no_elections(first_node_config(folders[0].path(), first_port)))
-        .await
-        .unwrap();
-    let second = Node::open_with(folders[1].path(), &no_elections(joining_config(folders[1].path(), 1002, first_port)))
-        .await
-        .unwrap();
+    let first =
+        Node::open_with(dirs[0].path(), &no_elections(first_node_config(dirs[0].path(), first_port))).await.unwrap();
+    let second =
+        Node::open_with(dirs[1].path(), &no_elections(joining_config(dirs[1].path(), 1002, first_port))).await.unwrap();
     let yaml = format!(
         "cluster:\n  nodeId: 1003\n  addr: tcp://127.0.0.1:{}\n  seed: 1001@127.0.0.1:{first_port}\n  token: \
          {TOKEN}\n  slotGroupCount: {SLOT_GROUPS}\nraft:\n  electionMin: 50s\n  electionMax: 60s\n",
         free_port()
     );
-    let start = async || start_daemon(folders[2].path(), &yaml).await;
+    let start = async || start_daemon(dirs[2].path(), &yaml).await;
     let third = start().await;
     wait_for_three_voters(&first).await;
 
@@ -377,7 +373,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     })
     .await;
     assert_eq!(third.stop().await, 0);
-    let follower_db = DataDb::open(&folders[2].path().join("data/cluster/data"), &Options::default()).unwrap();
+    let follower_db = DataDb::open(&dirs[2].path().join("data/cluster/data"), &Options::default()).unwrap();
     assert!(replicated_rows(&follower_db) == replicated_rows(first.engine().db()), "the replicas differ");
     for node in [second, first] {
         node.close().await;
@@ -387,18 +383,18 @@ async fn follower_crash_under_load_does_not_stall_writes() {
 /// Uses a configuration like that of the original: the same list of nodes everywhere, and no token.
 #[tokio::test]
 async fn nodes_with_same_static_list_form_a_cluster() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let init_nodes: Vec<PeerNode> = (1001..=1003).map(|id| peer_node(id, free_port())).collect();
-    let configs = folders.iter().zip(&init_nodes).map(|(folder, entry)| {
+    let configs = dirs.iter().zip(&init_nodes).map(|(dir, entry)| {
         let peers = PeerConfig {
             listen: ListenAddr::local(entry.addr.port),
             init_nodes: init_nodes.clone(),
             ..PeerConfig::default()
         };
-        Config { node: NodeId(entry.id), peers, ..first_node_config(folder.path(), 0) }
+        Config { node: NodeId(entry.id), peers, ..first_node_config(dir.path(), 0) }
     });
     let configs: Vec<Config> = configs.collect();
-    let opening = folders.iter().zip(&configs).map(|(folder, config)| Node::open_with(folder.path(), config));
+    let opening = dirs.iter().zip(&configs).map(|(dir, config)| Node::open_with(dir.path(), config));
     let opened: Vec<Node> = join_all(opening).await.into_iter().map(Result::unwrap).collect();
     write_messages(&opened[0], 1).await;
     wait_for_equal_replicas(&opened.iter().collect::<Vec<_>>()).await;
@@ -425,10 +421,10 @@ async fn assert_start_waits(config: &Config, expected_text: &str) {
 
 #[tokio::test]
 async fn join_failure_explains_the_fix() {
-    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let join_config = joining_config(folders[1].path(), 1002, first_port);
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
+    let join_config = joining_config(dirs[1].path(), 1002, first_port);
     let unused_port = free_port();
     for (peers, expected_text) in [
         (
@@ -460,7 +456,7 @@ async fn join_failure_explains_the_fix() {
         // In this last case the first node can reach the new one.
         (Config { slot_groups: 4, ..join_config.clone() }, "cluster.slotGroupCount is 4 there and 2 in the cluster"),
     ] {
-        let refused = Node::open_with(folders[1].path(), &config).await.err().expect(expected_text);
+        let refused = Node::open_with(dirs[1].path(), &config).await.err().expect(expected_text);
         let error_text = format!("{refused}");
         assert!(error_text.contains(expected_text), "{error_text}");
     }
@@ -493,39 +489,37 @@ async fn join_failure_explains_the_fix() {
 
 #[tokio::test]
 async fn data_of_another_cluster_is_refused_on_join() {
-    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let join_config = joining_config(folders[1].path(), 1002, first_port);
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
+    let join_config = joining_config(dirs[1].path(), 1002, first_port);
     let standalone_config =
         Config { peers: PeerConfig { seeds: Vec::new(), ..join_config.peers.clone() }, ..join_config.clone() };
-    let other = Node::open_with(folders[1].path(), &standalone_config).await.unwrap();
+    let other = Node::open_with(dirs[1].path(), &standalone_config).await.unwrap();
     write_messages(&other, 1).await;
     other.close().await;
     let refused =
-        Node::open_with(folders[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
+        Node::open_with(dirs[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
     assert!(refused.contains("start with an empty data folder"), "{refused}");
     assert!(refused.contains("remove cluster.seed"), "{refused}");
 
     first.close().await;
-    let other = Node::open_with(folders[1].path(), &join_config).await.unwrap();
+    let other = Node::open_with(dirs[1].path(), &join_config).await.unwrap();
     write_messages(&other, 101).await;
     other.close().await;
 }
 
 #[tokio::test]
 async fn follower_compacts_removed_messages() {
-    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
     // The first retention check also finds removed messages, so it is postponed.
     let retention = RetentionSettings { min_age: WAIT_TIMEOUT * 1_000, ..RetentionSettings::default() };
-    let follower = Node::open_with(
-        folders[1].path(),
-        &Config { retention, ..joining_config(folders[1].path(), 1002, first_port) },
-    )
-    .await
-    .unwrap();
+    let follower =
+        Node::open_with(dirs[1].path(), &Config { retention, ..joining_config(dirs[1].path(), 1002, first_port) })
+            .await
+            .unwrap();
     let mut client = Client::connect(&first.socket).await;
     let mut payload = vec![0; 500_000];
     for id in 1..=9 {

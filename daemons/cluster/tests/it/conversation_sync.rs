@@ -321,8 +321,8 @@ proptest! {
 
     #[test]
     fn batched_query_matches_naive_lookups(steps in prop::collection::vec(step(), 1..100)) {
-        let folder = tempfile::tempdir().unwrap();
-        let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
         let activity_cache = ActivityCache::default();
         for (step_index, (user, channel, step)) in steps.into_iter().enumerate() {
             fixture.apply_step(user, channel, step);
@@ -371,8 +371,8 @@ fn assert_totals_match_lists(db: &DataDb, cache: &ActivityCache) {
 
 #[test]
 fn row_without_a_chat_expires_after_its_mute() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let mut mute = pb::ConversationChange { muted_until: Some(NOW_MS / 1000 + 60), ..Default::default() };
     mute.set_merge_mode(pb::MergeMode::Settings);
     fixture.change("u0", &channel(3), mute.clone());
@@ -402,8 +402,8 @@ fn run_sync(fixture: &Fixture, request: &pb::ConversationSyncRequest) -> pb::Con
 
 #[test]
 fn only_old_conversations_of_non_members_expire() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let set_membership = |fixture: &mut Fixture, membership: pb::Membership| {
         let mut change = pb::ConversationChange { membership: membership.into(), ..Default::default() };
         change.set_kinds(pb::Kinds::Both);
@@ -434,8 +434,8 @@ fn only_old_conversations_of_non_members_expire() {
 
 #[test]
 fn member_changes_expire() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let change = pb::MemberChange { channel: Some(group_channel("g0")), last_seq: 1, ..Default::default() };
     fixture.propose("g0", Change::RecordMemberChange(change));
     let db = fixture.machines.db.clone();
@@ -452,8 +452,8 @@ fn message_counts(reply: &pb::ConversationSyncReply) -> Vec<Option<u32>> {
 
 #[test]
 fn full_reply_lists_further_conversations_without_messages() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     for channel_index in 0..3 {
         fixture.apply_step(0, channel_index, Step::Join);
         for id in 1..=3 {
@@ -468,8 +468,8 @@ fn full_reply_lists_further_conversations_without_messages() {
 
 #[test]
 fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let chat = ChannelKey::new(person_channel_id("u0", "u1"), ChannelType::PERSON);
     for uid in ["u0", "u1"] {
         let kinds = pb::Kinds::Chat.into();
@@ -488,8 +488,8 @@ fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
 
 #[test]
 fn long_list_continues_in_the_next_reply() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let group = |number: u32| ChannelKey::new(format!("g{number:05}"), ChannelType::GROUP);
     for number in 0..=ROWS_PER_READ_MAX {
         let kinds = pb::Kinds::Chat.into();
@@ -520,8 +520,8 @@ fn long_list_continues_in_the_next_reply() {
 
 #[tokio::test]
 async fn serves_users_with_few_and_many_conversations() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = node::Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = node::Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // "ann" has more conversations than one request may read on the thread where it arrives.
     let conversation_count = INLINE_ROWS_MAX + 1;

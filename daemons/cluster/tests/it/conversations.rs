@@ -62,8 +62,8 @@ async fn pending_updates(client: &mut Client) -> Vec<pb::PendingUpdate> {
 
 #[tokio::test]
 async fn members_of_many_shards_join_in_one_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let uids: Vec<String> = (0..2000).map(|n| format!("u{n}")).collect();
     let join_command = |uid: &String| {
@@ -98,8 +98,8 @@ async fn members_of_many_shards_join_in_one_request() {
 
 #[tokio::test]
 async fn pending_update_survives_restart_until_cleared() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let pending = |merge_mode: pb::MergeMode, uid: &str| pb::AddPendingUpdate {
         channel: Some(group_channel("g")),
@@ -123,7 +123,7 @@ async fn pending_update_survives_restart_until_cleared() {
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let clear = |index| {
         command("g", Change::ClearPendingUpdates(pb::ClearPendingUpdates { channel: Some(group_channel("g")), index }))
@@ -137,8 +137,8 @@ async fn pending_update_survives_restart_until_cleared() {
 
 #[tokio::test]
 async fn sync_ack_advances_commands_of_existing_conversations() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     propose(
         &mut client,
@@ -164,8 +164,8 @@ async fn sync_ack_advances_commands_of_existing_conversations() {
 
 #[tokio::test]
 async fn head_reports_last_sent_seq_of_every_sender() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // Eight users write in turn. The row of the channel holds only the last four senders, so the others move to index
     // rows.
@@ -197,8 +197,8 @@ async fn head_reports_last_sent_seq_of_every_sender() {
 
 #[tokio::test]
 async fn recent_messages_stop_at_response_size_limit() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     for id in 1..=9 {
         client
@@ -233,8 +233,8 @@ async fn recent_messages_stop_at_response_size_limit() {
 
 #[tokio::test]
 async fn concurrent_read_marks_share_entries_and_an_invalid_one_fails_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let mut request_ids = Vec::new();
     for number in 0..200 {

@@ -98,12 +98,12 @@ async fn send_appends(
 
 #[tokio::test]
 async fn sigkill_loses_no_acknowledged_message() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut history = History::default();
     let mut unknown_outcome: Vec<PendingAppend> = Vec::new();
     let mut all_appends: Vec<PendingAppend> = Vec::new();
     for round in 0..ROUNDS {
-        let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
+        let daemon = Daemon::start(dir.path(), "cluster:\n  slotGroupCount: 4\n");
         let mut client = Client::connect(&daemon.socket).await;
         // First repeat the requests with an unknown outcome. Then repeat all acknowledged ones, which must change
         // nothing.
@@ -115,7 +115,7 @@ async fn sigkill_loses_no_acknowledged_message() {
         unknown_outcome = send_appends(&mut client, appends, 20 + 60 * round, &mut history).await;
         daemon.kill();
     }
-    let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
+    let daemon = Daemon::start(dir.path(), "cluster:\n  slotGroupCount: 4\n");
     let mut client = Client::connect(&daemon.socket).await;
     assert!(send_appends(&mut client, unknown_outcome, usize::MAX, &mut history).await.is_empty());
     let stored_seqs = read_all(&mut client, &history).await;

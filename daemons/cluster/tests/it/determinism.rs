@@ -62,11 +62,11 @@ fn apply_in_chunks<M: StateMachine>(
     chunk_sizes: &[usize],
 ) -> (u64, Vec<Bytes>) {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix(&format!("apply-{}", NEXT_RUN.fetch_add(1, Ordering::Relaxed)))
         .tempdir()
         .expect("a folder");
-    let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
+    let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
     let mut machine = new_machine(db.clone());
     machine.applied_record().expect("a record");
     let mut responses = Vec::new();
@@ -308,8 +308,8 @@ fn journal_truncation_is_deterministic_across_restarts() {
 
 #[test]
 fn newer_command_version_stops_the_state_machine() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
+    let dir = tempfile::tempdir().expect("a folder");
+    let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
     let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
     let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[CHAT_STATE_VERSION + 1, 1]) };
     assert!(channel_machine(db.clone()).apply(&context, vec![entry.clone()]).is_err());

@@ -15,10 +15,10 @@ use crate::node::Node;
 
 #[tokio::test]
 async fn node_without_space_for_snapshot_reports_it_and_recovers() {
-    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let config = first_node_config(folders[0].path(), first_port);
-    let first = Node::open_with(folders[0].path(), &config).await.unwrap();
+    let config = first_node_config(dirs[0].path(), first_port);
+    let first = Node::open_with(dirs[0].path(), &config).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
     // Store enough data that a snapshot has to be staged on disk.
     for id in 1..=400 {
@@ -31,11 +31,11 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     }
     // The stop purges the beginning of the log, so a new node needs a snapshot.
     first.close().await;
-    let first = Node::open_with(folders[0].path(), &config).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &config).await.unwrap();
 
-    let join_config = joining_config(folders[1].path(), 1002, first_port);
+    let join_config = joining_config(dirs[1].path(), 1002, first_port);
     let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..join_config.clone() };
-    let second = Node::open_with(folders[1].path(), &full_disk_config).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &full_disk_config).await.unwrap();
     let state =
         async || -> Option<NodeState> { list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1002) };
     POLL.assert("a reason for operators", async || {
@@ -47,14 +47,14 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     })
     .await;
     assert!(state().await.is_some_and(|node| !node.has_all_replicas));
-    let data_files = std::fs::read_dir(folders[1].path().join("cluster/data")).unwrap();
+    let data_files = std::fs::read_dir(dirs[1].path().join("cluster/data")).unwrap();
     assert!(
         !data_files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("copy-")),
         "files of the copy stay"
     );
 
     second.close().await;
-    let second = Node::open_with(folders[1].path(), &join_config).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &join_config).await.unwrap();
     POLL.assert("complete replicas", async || {
         state().await.is_some_and(|node| node.has_all_replicas && node.waits_for.is_empty())
     })
@@ -66,18 +66,17 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
 
 #[tokio::test]
 async fn full_disk_triggers_failover() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..first_node_config(folders[0].path(), first_port) };
-    let first = Node::open_with(folders[0].path(), &full_disk_config).await.unwrap();
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..first_node_config(dirs[0].path(), first_port) };
+    let first = Node::open_with(dirs[0].path(), &full_disk_config).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
     let is_refused =
         async || client.append(append_request(&[("g", vec![TestMessage::new(1, "ann", "", b"text")])])).await.is_err();
     POLL.assert("a full disk", is_refused).await;
     assert_eq!(list_nodes(&second).await.serving_node, 1001, "no other node can serve yet");
-    let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
+    let third = Node::open_with(dirs[2].path(), &joining_config(dirs[2].path(), 1003, first_port)).await.unwrap();
 
     POLL.assert("a node that has room serves", async || list_nodes(&third).await.serving_node != 1001).await;
     wait_for_serving_node(&[&second, &third]).await;

@@ -13,19 +13,18 @@ use crate::upgrade;
 
 #[tokio::test]
 async fn node_recovers_lost_log_from_peers() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let second =
-        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
-    let config = joining_config(folders[2].path(), 1003, first_port);
-    let third = Node::open_with(folders[2].path(), &config).await.unwrap();
+    let first = Node::open_with(dirs[0].path(), &first_node_config(dirs[0].path(), first_port)).await.unwrap();
+    let second = Node::open_with(dirs[1].path(), &joining_config(dirs[1].path(), 1002, first_port)).await.unwrap();
+    let config = joining_config(dirs[2].path(), 1003, first_port);
+    let third = Node::open_with(dirs[2].path(), &config).await.unwrap();
     wait_for_three_voters(&first).await;
     write_messages(&first, 1_001).await;
     third.close().await;
-    fs::remove_dir_all(&config.raft_folder).unwrap();
+    fs::remove_dir_all(&config.raft_dir).unwrap();
     write_messages(&first, 1_101).await;
-    let third = Node::open_with(folders[2].path(), &config).await.unwrap();
+    let third = Node::open_with(dirs[2].path(), &config).await.unwrap();
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     POLL.assert("three nodes that count", async || {
         let all = list_nodes(&first).await.nodes;
@@ -39,14 +38,14 @@ async fn node_recovers_lost_log_from_peers() {
 
 #[tokio::test]
 async fn diverged_node_is_reset_from_snapshots() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let configs = [
-        first_node_config(folders[0].path(), first_port),
-        joining_config(folders[1].path(), 1002, first_port),
-        joining_config(folders[2].path(), 1003, first_port),
+        first_node_config(dirs[0].path(), first_port),
+        joining_config(dirs[1].path(), 1002, first_port),
+        joining_config(dirs[2].path(), 1003, first_port),
     ];
-    let open = async |index: usize| Node::open_with(folders[index].path(), &configs[index]).await.unwrap();
+    let open = async |index: usize| Node::open_with(dirs[index].path(), &configs[index]).await.unwrap();
     let first = open(0).await;
     let second = open(1).await;
     let third = open(2).await;
@@ -55,8 +54,8 @@ async fn diverged_node_is_reset_from_snapshots() {
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     second.close().await;
     let old_disk = tempfile::tempdir().unwrap();
-    for folder in ["cluster", "raft"] {
-        upgrade::copy_folder(&folders[1].path().join(folder), &old_disk.path().join(folder));
+    for dir in ["cluster", "raft"] {
+        upgrade::copy_dir(&dirs[1].path().join(dir), &old_disk.path().join(dir));
     }
     let second = open(1).await;
     third.close().await;
@@ -64,9 +63,9 @@ async fn diverged_node_is_reset_from_snapshots() {
     wait_for_equal_replicas(&[&first, &second]).await;
     second.close().await;
     first.close().await;
-    for folder in ["cluster", "raft"] {
-        fs::remove_dir_all(folders[1].path().join(folder)).unwrap();
-        upgrade::copy_folder(&old_disk.path().join(folder), &folders[1].path().join(folder));
+    for dir in ["cluster", "raft"] {
+        fs::remove_dir_all(dirs[1].path().join(dir)).unwrap();
+        upgrade::copy_dir(&old_disk.path().join(dir), &dirs[1].path().join(dir));
     }
 
     // The first node stays down. It is the only one that has the entries which the other two lack.

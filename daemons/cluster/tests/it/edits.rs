@@ -50,8 +50,8 @@ fn owned_payloads(pairs: &[(&str, u32)]) -> Vec<(String, u32)> {
 
 #[tokio::test]
 async fn edit_is_idempotent_and_survives_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let sent = vec![
         TestMessage::new(1, "ann", "n1", b"a"),
@@ -81,7 +81,7 @@ async fn edit_is_idempotent_and_survives_restart() {
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(read_payloads(&mut client).await, owned_payloads(&[("A", 1), ("c", 0)]));
     assert_eq!(client.edit(edit_request(1, 0, "r1", "A")).await.unwrap(), applied);
@@ -105,9 +105,9 @@ async fn restore_reverts_edits_and_bumps_content_epoch() {
     assert_eq!(epoch(&mut client).await, 0);
     node.close().await;
 
-    let folder = tempfile::tempdir().unwrap();
-    unpack(&file, folder.path());
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    unpack(&file, dir.path());
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert!(epoch(&mut client).await > 0);
     assert_eq!(read_payloads(&mut client).await, owned_payloads(&[("A", 1)]));

@@ -62,8 +62,8 @@ async fn claimed_channels(client: &mut Client) -> Vec<String> {
 
 #[tokio::test]
 async fn claimed_channel_refuses_sends_until_import_ends() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     for channel in ["g", "g____cmd", "empty"] {
         assert_eq!(import(&mut client, import_request(channel, 0, [], true)).await, Ok((true, 0)));
@@ -83,7 +83,7 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     node.close().await;
 
     // After a restart, the import finds the claimed channels and its position in them.
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(claimed_channels(&mut client).await, ["empty", "g", "g____cmd"]);
     let progress = client.lookup(Kind::LastSeq(group_channel("g"))).await;
@@ -143,8 +143,8 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
 
 #[tokio::test]
 async fn imported_stream_events_are_removed_with_their_message() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let stream_ref = pb::StreamRef { channel: Some(group_channel("g")), client_msg_no: old_message(2).client_msg_no };
     let key = pb::EventKey {
@@ -188,8 +188,8 @@ async fn imported_stream_events_are_removed_with_their_message() {
 
 #[tokio::test]
 async fn invalid_import_is_refused_atomically() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let truncated = |mut request: pb::ImportRequest| {
         request.records.truncate(request.records.len() - 1);

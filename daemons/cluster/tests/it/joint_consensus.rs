@@ -10,12 +10,12 @@ use crate::node::Node;
 
 #[tokio::test]
 async fn first_node_may_fail_after_an_interrupted_change_to_three_voters() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let port = free_port();
     let mut nodes = Vec::new();
-    for (id, folder) in (1001..).zip(folders.iter().map(TempDir::path)) {
-        let config = if id == 1001 { first_node_config(folder, port) } else { joining_config(folder, id, port) };
-        nodes.push(Node::open_with(folder, &config).await.unwrap());
+    for (id, dir) in (1001..).zip(dirs.iter().map(TempDir::path)) {
+        let config = if id == 1001 { first_node_config(dir, port) } else { joining_config(dir, id, port) };
+        nodes.push(Node::open_with(dir, &config).await.unwrap());
     }
     let group = |node: &Node| node.engine().dispatcher().shards.groups().get(NODE_GROUP).unwrap();
     let voters = [1001, 1002, 1003].map(NodeId);

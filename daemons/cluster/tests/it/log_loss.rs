@@ -36,7 +36,7 @@ async fn last_seq(client: &mut Client) -> u64 {
     client.lookup(pb::query::Kind::LastSeq(group_channel("g"))).await.number
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder");
     for entry in fs::read_dir(from).expect("a folder") {
         let entry = entry.expect("an entry");
@@ -46,12 +46,12 @@ fn copy_folder(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = folder.path().join("disk");
-    let unmounted = folder.path().join("away");
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path().join("disk");
+    let unmounted = dir.path().join("away");
     // Start several times, so that the state has a higher term than a new log would have.
     for _start in 0..3 {
-        let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+        let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
         let mut client = Client::connect(&daemon.socket).await;
         send(&mut client, 10).await;
         drop(client);
@@ -60,7 +60,7 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     fs::rename(&disk, &unmounted).unwrap();
     fs::create_dir(&disk).unwrap();
     for _ in 0..2 {
-        let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
+        let (code, stderr) = Daemon::start(dir.path(), &raft_dir_config(&disk, "")).wait_for_exit();
         assert_eq!(code, 78, "{stderr}");
         assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
         assert!(stderr.contains("is its disk mounted?"), "{stderr}");
@@ -68,7 +68,7 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     }
     fs::remove_dir(&disk).unwrap();
     fs::rename(&unmounted, &disk).unwrap();
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 30);
     drop(client);
@@ -78,7 +78,7 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
     fs::remove_dir_all(&disk).unwrap();
     let mut newest = 30;
     for (accept_setting, gap) in [(ACCEPT_ALL_LOSS, GAP), ("", 0..1)] {
-        let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, accept_setting));
+        let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, accept_setting));
         let mut client = Client::connect(&daemon.socket).await;
         let before = last_seq(&mut client).await;
         assert_eq!(before, newest);
@@ -87,7 +87,7 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
         assert!(gap.contains(&(newest - before - 10)), "from {before} to {newest}");
         daemon.kill();
     }
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     assert_eq!(
         last_seq(&mut Client::connect(&daemon.socket).await).await,
         newest,
@@ -97,27 +97,27 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
 
 #[tokio::test]
 async fn a_log_that_ends_before_its_state_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = folder.path().join("disk");
-    let old = folder.path().join("old");
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path().join("disk");
+    let old = dir.path().join("old");
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     send(&mut client, 4).await;
     drop(client);
     assert_eq!(daemon.stop().await, 0);
-    copy_folder(&disk, &old);
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    copy_dir(&disk, &old);
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     send(&mut client, 45).await;
     drop(client);
     assert_eq!(daemon.stop().await, 0);
     fs::remove_dir_all(&disk).unwrap();
     fs::rename(&old, &disk).unwrap();
-    let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
+    let (code, stderr) = Daemon::start(dir.path(), &raft_dir_config(&disk, "")).wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("ends before its state"), "{stderr}");
     assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ACCEPT_ALL_LOSS));
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ACCEPT_ALL_LOSS));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 49);
     send(&mut client, 10).await;
@@ -134,9 +134,9 @@ fn newest_wal(disk: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
-    let folder = tempfile::tempdir().unwrap();
-    let disk = folder.path().join("disk");
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    let dir = tempfile::tempdir().unwrap();
+    let disk = dir.path().join("disk");
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     send(&mut client, 100).await;
     send(&mut client, 100).await;
@@ -145,7 +145,7 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let log = fs::File::options().write(true).open(newest_wal(&disk)).unwrap();
     let end = log.metadata().unwrap().len();
     log.write_all_at(&[1, 2, 3, 4, 100, 0, 1, 5, 5, 5, 0, 0, 0], end).unwrap();
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, ""));
     let mut client = Client::connect(&daemon.socket).await;
     assert_eq!(last_seq(&mut client).await, 200);
     send(&mut client, 100).await;
@@ -154,14 +154,14 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     let path = newest_wal(&disk);
     let offset = fs::metadata(&path).unwrap().len() / 2;
     fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0; 40], offset).unwrap();
-    let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
+    let (code, stderr) = Daemon::start(dir.path(), &raft_dir_config(&disk, "")).wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     let accept_token =
         stderr.split("storage.acceptLogLoss: ").nth(1).and_then(|rest| rest.split('`').next()).expect("a way out");
     let name = path.file_name().unwrap().to_str().unwrap();
     assert!(accept_token.starts_with(&format!("{name}:")), "{stderr}");
     assert!(stderr.contains(&disk.display().to_string()), "{stderr}");
-    let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, &format!("  acceptLogLoss: {accept_token}\n")));
+    let daemon = Daemon::start(dir.path(), &raft_dir_config(&disk, &format!("  acceptLogLoss: {accept_token}\n")));
     let mut client = Client::connect(&daemon.socket).await;
     let survivors = last_seq(&mut client).await;
     assert!((200..300).contains(&survivors), "{survivors} messages are left");
@@ -171,10 +171,10 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
 
 #[tokio::test]
 async fn full_disk_refuses_appends_and_names_the_disk() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let full_disk_config =
-        wk_cluster::config::Config { disk_reserve_bytes: u64::MAX, ..node::node_config(folder.path(), 1) };
-    let node = node::Node::open_with(folder.path(), &full_disk_config).await.unwrap();
+        wk_cluster::config::Config { disk_reserve_bytes: u64::MAX, ..node::node_config(dir.path(), 1) };
+    let node = node::Node::open_with(dir.path(), &full_disk_config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let error = loop {
         // Retry, because the node first checks its disk up to a second after the start.

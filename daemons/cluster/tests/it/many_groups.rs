@@ -15,12 +15,12 @@ const _: () = assert!(GROUPS > MANY_GROUPS);
 
 #[tokio::test]
 async fn nodes_join_and_all_groups_fail_over() {
-    let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let port = free_port();
     let mut nodes = Vec::new();
-    for (id, folder) in (1001..).zip(folders.iter().map(TempDir::path)) {
-        let config = if id == 1001 { first_node_config(folder, port) } else { joining_config(folder, id, port) };
-        nodes.push(Node::open_with(folder, &Config { slot_groups: SHARDS, ..config }).await.unwrap());
+    for (id, dir) in (1001..).zip(dirs.iter().map(TempDir::path)) {
+        let config = if id == 1001 { first_node_config(dir, port) } else { joining_config(dir, id, port) };
+        nodes.push(Node::open_with(dir, &Config { slot_groups: SHARDS, ..config }).await.unwrap());
     }
     let groups = |node: &Node| node.engine().dispatcher().shards.groups().list();
     POLL.assert("three voters in each group", async || {

@@ -26,13 +26,13 @@ use wk_types::{Bucket, NodeId};
 use crate::client::{Client, TIMEOUT, TestMessage, append_request, encode_batches, group_channel};
 use crate::threads;
 
-pub(crate) fn node_config(folder: &Path, slot_groups: u16) -> Config {
+pub(crate) fn node_config(dir: &Path, slot_groups: u16) -> Config {
     Config {
         node: NodeId(1001),
         peers: wk_cluster_peer::PeerConfig::default(),
-        folder: folder.join("cluster"),
-        raft_folder: folder.join("raft"),
-        backup_files: ExtraFiles { data_dir: folder.to_owned(), ..ExtraFiles::default() },
+        dir: dir.join("cluster"),
+        raft_dir: dir.join("raft"),
+        backup_files: ExtraFiles { data_dir: dir.to_owned(), ..ExtraFiles::default() },
         slot_groups,
         flush_interval: Duration::from_secs(1),
         disk_reserve_bytes: 1 << 20,
@@ -61,14 +61,14 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    async fn open(folder: &Path, slot_groups: u16) -> Result<Self, OpenError> {
-        Self::open_with(folder, &node_config(folder, slot_groups)).await
+    async fn open(dir: &Path, slot_groups: u16) -> Result<Self, OpenError> {
+        Self::open_with(dir, &node_config(dir, slot_groups)).await
     }
 
-    pub(crate) async fn open_with(folder: &Path, config: &Config) -> Result<Self, OpenError> {
+    pub(crate) async fn open_with(dir: &Path, config: &Config) -> Result<Self, OpenError> {
         let metrics = Metrics::register(&wk_telemetry::Metrics::new());
         let engine = Engine::open(config, &metrics, |_| {}).await?;
-        let socket = folder.join("link.sock");
+        let socket = dir.join("link.sock");
         let _removed = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("a socket");
         let stop = CancellationToken::new();
@@ -127,8 +127,8 @@ async fn close_engine(engine: Engine) {
 
 #[tokio::test]
 async fn appends_are_idempotent_and_can_be_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 4).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let first = append_request(&[
         ("g1", vec![TestMessage::new(11, "ann", "n1", b"a"), TestMessage::new(12, "ann", "n2", b"b")]),
@@ -213,8 +213,8 @@ async fn appends_are_idempotent_and_can_be_read() {
 
 #[tokio::test]
 async fn queued_appends_are_stored_on_shutdown() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 24).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 24).await.unwrap();
     let shards = node.engine.dispatcher().shards.clone();
     let names: Vec<String> = (0..24 * 4).map(|n| format!("g{n}")).collect();
     let groups: Vec<_> = names.iter().map(|name| shards.channel_group(Bucket::for_key(name))).collect();
@@ -237,8 +237,8 @@ async fn queued_appends_are_stored_on_shutdown() {
 
 #[tokio::test]
 async fn invalid_channel_does_not_fail_the_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 2).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 2).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let valid = || vec![TestMessage::new(1, "u", "", b"x")];
     let mixed = append_request(&[
@@ -277,10 +277,10 @@ fn owner(generation: u64) -> pb::Owner {
 
 #[tokio::test]
 async fn old_owner_is_fenced_after_ownership_change() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let write_delay = Some(wk_cluster::fault::WriteDelay::Fixed(Duration::from_millis(20)));
-    let slow_config = Config { write_delay, ..node_config(folder.path(), 1) };
-    let node = Node::open_with(folder.path(), &slow_config).await.unwrap();
+    let slow_config = Config { write_delay, ..node_config(dir.path(), 1) };
+    let node = Node::open_with(dir.path(), &slow_config).await.unwrap();
     let mut old = Client::connect(&node.socket).await;
     let mut new = Client::connect(&node.socket).await;
     // Each append fills a whole log entry, so most appends wait in the queue of the group.
@@ -325,8 +325,8 @@ async fn old_owner_is_fenced_after_ownership_change() {
 
 #[tokio::test]
 async fn ownership_change_fences_empty_groups_without_opening_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 4).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let cursor =
         |bucket| pb::Cursor { consumer: "dispatch".into(), group: bucket % 4, bucket, index: 0, remove: false };
@@ -357,8 +357,8 @@ async fn ownership_change_fences_empty_groups_without_opening_them() {
 
 #[tokio::test]
 async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 1).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let request_for = |after, wait_ms, buckets| pb::JournalRequest {
         group: 0,
@@ -432,8 +432,8 @@ fn subscribers(channel: &str) -> pb::ListKey {
 
 #[tokio::test]
 async fn metadata_and_ids_survive_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 4).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let key = pb::RowKey { table: pb::Table::User.into(), id: "ann".into(), sub: 0 };
     let put = pb::command::Change::Put(pb::PutRow { key: Some(key.clone()), value: b"row".to_vec() });
@@ -452,7 +452,7 @@ async fn metadata_and_ids_survive_a_restart() {
     drop(client);
     node.close().await;
 
-    let node = Node::open(folder.path(), 4).await.unwrap();
+    let node = Node::open(dir.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(client.lookup(Kind::Row(key)).await.value.as_deref(), Some(&b"row"[..]));
     for (channel, members) in [("g", 3), ("h", 2), ("i", 1)] {
@@ -476,15 +476,15 @@ async fn metadata_and_ids_survive_a_restart() {
     drop(client);
     node.close().await;
 
-    let error_text = Node::open(folder.path(), 8).await.err().unwrap().to_string();
+    let error_text = Node::open(dir.path(), 8).await.err().unwrap().to_string();
     assert!(error_text.contains("cluster.slotGroupCount is 8"), "{error_text}");
     assert!(error_text.contains("made with 4"), "{error_text}");
 }
 
 #[tokio::test]
 async fn one_shard_handles_many_concurrent_requests() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open(folder.path(), 1).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path(), 1).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let count = 2_000_i64;
     let started = Instant::now();

@@ -69,13 +69,12 @@ fn spawn_load(socket: PathBuf, stop: CancellationToken) -> JoinHandle<(i64, Dura
 
 #[tokio::test]
 async fn lost_node_is_replaced_under_load() {
-    let folders: [TempDir; 4] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 4] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let purge_early =
         |config: Config| Config { raft: RaftOptions { purge_step_entries: 16, ..config.raft.clone() }, ..config };
-    let first = Node::open_with(folders[0].path(), &purge_early(first_node_config(folders[0].path(), first_port)))
-        .await
-        .unwrap();
+    let first =
+        Node::open_with(dirs[0].path(), &purge_early(first_node_config(dirs[0].path(), first_port))).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
     for id in 1..=LARGE_MESSAGE_COUNT {
         store_with_retry(&mut client, id, &random_payload(id)).await;
@@ -91,7 +90,7 @@ async fn lost_node_is_replaced_under_load() {
     let started = Instant::now();
     let load = spawn_load(first.socket.clone(), stop.clone());
     let join = async |index: usize, id| {
-        Node::open_with(folders[index].path(), &joining_config(folders[index].path(), id, first_port)).await.unwrap()
+        Node::open_with(dirs[index].path(), &joining_config(dirs[index].path(), id, first_port)).await.unwrap()
     };
     let second = join(1, 1002).await;
     let third = join(2, 1003).await;

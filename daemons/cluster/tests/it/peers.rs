@@ -69,11 +69,11 @@ struct TestPeer {
 }
 
 impl TestPeer {
-    async fn open(folder: &Path, id: NodeId, listen: SocketAddr) -> Self {
+    async fn open(dir: &Path, id: NodeId, listen: SocketAddr) -> Self {
         // The previous instance of this node may still be answering a request, and so keep the database open.
-        POLL.assert("free files", async || DataDb::open(&folder.join("data"), &Options::new(8 << 20)).is_ok()).await;
+        POLL.assert("free files", async || DataDb::open(&dir.join("data"), &Options::new(8 << 20)).is_ok()).await;
         let links = PeerLinks::open(settings(id, listen), "c").unwrap();
-        let node = Node::open(folder, id.0, links.network(), &options());
+        let node = Node::open(dir, id.0, links.network(), &options());
         links.set_groups(node.groups.clone());
         let group = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         Self { node, links, group }
@@ -90,13 +90,13 @@ impl TestPeer {
 }
 
 async fn start_peers() -> (Vec<TestPeer>, Vec<TempDir>) {
-    let folders: Vec<TempDir> = NODE_IDS.iter().map(|_| tempfile::tempdir().unwrap()).collect();
+    let dirs: Vec<TempDir> = NODE_IDS.iter().map(|_| tempfile::tempdir().unwrap()).collect();
     let mut peers = Vec::new();
-    for (id, folder) in NODE_IDS.into_iter().zip(&folders) {
-        peers.push(TestPeer::open(folder.path(), id, any_port()).await);
+    for (id, dir) in NODE_IDS.into_iter().zip(&dirs) {
+        peers.push(TestPeer::open(dir.path(), id, any_port()).await);
     }
     connect_all(&peers);
-    (peers, folders)
+    (peers, dirs)
 }
 
 fn connect_all(peers: &[TestPeer]) {
@@ -124,7 +124,7 @@ async fn propose(peers: &[TestPeer], command: &'static [u8]) -> (usize, Duration
 #[test]
 fn leader_transfer_crash_and_restart_over_sockets() {
     block_on(async {
-        let (mut peers, folders) = start_peers().await;
+        let (mut peers, dirs) = start_peers().await;
         peers[0].group.initialize(&NODE_IDS).await.unwrap();
         let (leader, elapsed) = propose(&peers, b"one").await;
         eprintln!("first leader after {elapsed:?}");
@@ -147,7 +147,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
         eprintln!("next leader after {elapsed:?}");
 
         // The dead node comes back on the same port. Then the other two restart, one after the other.
-        peers.insert(target, TestPeer::open(folders[target].path(), NODE_IDS[target], listen).await);
+        peers.insert(target, TestPeer::open(dirs[target].path(), NODE_IDS[target], listen).await);
         connect_all(&peers);
         POLL.assert("catch-up", async || deduped_commands(&peers[target].node.data, GROUP) == ["one", "two", "three"])
             .await;
@@ -155,7 +155,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
             let old = peers.remove(index);
             let listen = old.links.listen_addr();
             old.close().await;
-            peers.insert(index, TestPeer::open(folders[index].path(), NODE_IDS[index], listen).await);
+            peers.insert(index, TestPeer::open(dirs[index].path(), NODE_IDS[index], listen).await);
             connect_all(&peers);
             propose(&peers, command).await;
         }
@@ -174,7 +174,7 @@ fn leader_transfer_crash_and_restart_over_sockets() {
 #[test]
 fn snapshots_install_while_entries_are_applied() {
     block_on(async {
-        let (peers, _folders) = start_peers().await;
+        let (peers, _dirs) = start_peers().await;
         let first = &peers[0];
         let lagging = &peers[1];
         first.group.initialize(&NODE_IDS[..1]).await.unwrap();
@@ -231,7 +231,7 @@ fn snapshots_install_while_entries_are_applied() {
 #[test]
 fn large_snapshot_restarts_after_crash_without_blocking_writes() {
     block_on(async {
-        let (mut peers, folders) = start_peers().await;
+        let (mut peers, dirs) = start_peers().await;
         let first = peers[0].group.clone();
         first.initialize(&NODE_IDS[..1]).await.unwrap();
         for number in 0..40_u8 {
@@ -247,7 +247,7 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         let listen = dead.links.listen_addr();
         dead.close().await;
         first.propose(Bytes::from_static(b"meanwhile")).await.unwrap();
-        peers.insert(1, TestPeer::open(folders[1].path(), NODE_IDS[1], listen).await);
+        peers.insert(1, TestPeer::open(dirs[1].path(), NODE_IDS[1], listen).await);
         assert!(!is_receiving(&peers[1]), "the incomplete snapshot is removed");
         connect_all(&peers);
         POLL.assert("another part of a copy", async || is_receiving(&peers[1])).await;
@@ -349,10 +349,10 @@ async fn wait_for_full_mesh(all: &[&PeerLinks]) {
 
 #[tokio::test]
 async fn peers_are_found_after_address_change() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut dead_addresses = DeadAddresses(Vec::new());
     let open = |id: NodeId| {
-        let address_file = Some(folder.path().join(id.to_string()));
+        let address_file = Some(dir.path().join(id.to_string()));
         PeerLinks::open(LinkSettings { address_file, ..settings(id, any_port()) }, "c").unwrap()
     };
     let address_of = |links: &PeerLinks| PeerAddress { node: links.node(), address: links.listen_addr().to_string() };
@@ -371,7 +371,7 @@ async fn peers_are_found_after_address_change() {
     );
 
     // Later node 3 moves too. Now all addresses in the list of members are outdated.
-    let is_persisted = || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|text| text.lines().count() == 2);
+    let is_persisted = || std::fs::read_to_string(dir.path().join("3")).is_ok_and(|text| text.lines().count() == 2);
     POLL.assert("addresses for the next life", async || is_persisted()).await;
     drop(three);
     let three = open(NodeId(3));

@@ -257,8 +257,8 @@ proptest! {
 
     #[test]
     fn read_counts_match_the_model(steps in prop::collection::vec(step(), 1..120)) {
-        let folder = tempfile::tempdir().unwrap();
-        let mut machines = Machines::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let mut machines = Machines::open(DataDb::open(dir.path(), &Options::default()).unwrap());
         let mut model = Model { now_ms: 1_789_300_800_000, ..Model::default() };
         for (step_index, (user, step)) in steps.into_iter().enumerate() {
             machines.apply_step(&model, user, step);
@@ -275,8 +275,8 @@ proptest! {
 
 #[test]
 fn large_group_positions_stay_cached_until_expiry() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut machines = Machines::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let mut machines = Machines::open(DataDb::open(dir.path(), &Options::default()).unwrap());
     let mut model = Model::default();
     let members = u8::try_from(READ_POSITIONS_MEMBERS_MIN).unwrap();
     (0..=members).for_each(|user| machines.apply_step(&model, user, Step::Join));
@@ -308,8 +308,8 @@ fn large_group_positions_stay_cached_until_expiry() {
 
 #[tokio::test]
 async fn counts_readers_of_person_and_group_channels() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let person_channel = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
     let conversation = |uid: &str, channel: &pb::ChannelRef, read| {

@@ -215,25 +215,24 @@ fn stored_shard_count(node: &Node) -> usize {
 }
 
 /// Restores a backup of a node into a new single node.
-async fn restore_backup_of(node: &Node, folder: &TempDir) -> Node {
-    let manifest = unpack(&backup(&node.socket, pb::BackupRequest::default()).await.unwrap(), folder.path());
+async fn restore_backup_of(node: &Node, dir: &TempDir) -> Node {
+    let manifest = unpack(&backup(&node.socket, pb::BackupRequest::default()).await.unwrap(), dir.path());
     assert_eq!((manifest.format, manifest.parts.iter().map(|part| part.shards.len()).sum::<usize>()), (2, 2));
-    let restored = Node::open_with(folder.path(), &node_config(folder.path(), SHARDS)).await.unwrap();
-    assert!(!folder.path().join(wk_backup::BackupPart::PARENT).exists());
+    let restored = Node::open_with(dir.path(), &node_config(dir.path(), SHARDS)).await.unwrap();
+    assert!(!dir.path().join(wk_backup::BackupPart::PARENT).exists());
     restored
 }
 
 #[tokio::test]
 async fn every_node_answers_alike_with_three_replicas() {
-    let folders: [TempDir; 5] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs: [TempDir; 5] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let mut configs = Vec::new();
     let mut nodes = Vec::new();
-    for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
-        let config =
-            if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
+    for (dir, id) in dirs.iter().map(TempDir::path).zip(1001..) {
+        let config = if id == 1001 { first_node_config(dir, first_port) } else { joining_config(dir, id, first_port) };
         let config = Config { stable_after: Duration::ZERO, slot_groups: SHARDS, ..config };
-        nodes.push(Node::open_with(folder, &config).await.unwrap());
+        nodes.push(Node::open_with(dir, &config).await.unwrap());
         configs.push(config);
     }
     POLL.assert("each node has a shard", async || {
@@ -254,15 +253,15 @@ async fn every_node_answers_alike_with_three_replicas() {
     // One node is away, and its shard has no owner for a moment.
     nodes.pop().unwrap().close().await;
     assert_same_replies(&nodes, &requests, &expected).await;
-    let restore_folder = tempfile::tempdir().unwrap();
-    let restored = restore_backup_of(&nodes[3], &restore_folder).await;
+    let restore_dir = tempfile::tempdir().unwrap();
+    let restored = restore_backup_of(&nodes[3], &restore_dir).await;
     let mut client = Client::connect(&restored.socket).await;
     for (request, reply) in expected.iter().filter(|(request, _)| matches!(request, Op::Read(_) | Op::Find(_))) {
         assert_eq!(client.call(request.clone()).await.as_ref(), Ok(reply));
     }
     drop(client);
     restored.close().await;
-    nodes.push(Node::open_with(folders[4].path(), &configs[4]).await.unwrap());
+    nodes.push(Node::open_with(dirs[4].path(), &configs[4]).await.unwrap());
 
     // Every node takes writes for every shard, and learns of the changes in the shards that it lacks.
     for index in 0..CHANNELS {

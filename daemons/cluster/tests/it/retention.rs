@@ -65,8 +65,8 @@ async fn head(client: &mut Client, channel: &str, uid: &str, floor: u32) -> pb::
 
 #[tokio::test]
 async fn deleted_message_is_hidden_and_still_deduplicated() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
     let request = pb::FindRequest {
@@ -125,9 +125,9 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
 #[tokio::test]
 async fn cleared_channel_continues_its_sequence() {
     use pb::clear_request::Before;
-    let folder = tempfile::tempdir().unwrap();
-    let config = node_config(folder.path(), 4);
-    let node = Node::open_with(folder.path(), &config).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let config = node_config(dir.path(), 4);
+    let node = Node::open_with(dir.path(), &config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=100).await;
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(79));
@@ -144,7 +144,7 @@ async fn cleared_channel_continues_its_sequence() {
     node.close().await;
 
     // On a full disk, appends are refused, but messages can still be removed.
-    let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..config }).await.unwrap();
+    let node = Node::open_with(dir.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..config }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let is_refused = async || client.append(append_request(&[("g", vec![test_message(200)])])).await.is_err();
     Poller::new(TIMEOUT).assert("a refused append", is_refused).await;
@@ -160,8 +160,8 @@ async fn cleared_channel_continues_its_sequence() {
 #[tokio::test]
 async fn removal_count_excludes_already_deleted_messages() {
     use pb::clear_request::Before;
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
     // Message 1 is named by sequence and by id, and message 2 twice by sequence.
@@ -181,8 +181,8 @@ async fn removal_count_excludes_already_deleted_messages() {
 
 #[tokio::test]
 async fn clearing_commands_keeps_stream_events_of_the_chat() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", [1]).await;
     write(&mut client, "g____cmd", 2..=4).await;
@@ -225,14 +225,14 @@ pub(crate) async fn consume_journal(client: &mut Client, skipped_group: u16) {
 
 #[tokio::test]
 async fn limits_trim_only_messages_read_by_all_consumers() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let limits = RetentionLimits { count: Some(10), ..RetentionLimits::default() };
     let retention = RetentionSettings {
         by_type: [(2, limits)].into(),
         min_age: Duration::from_millis(600),
         ..RetentionSettings::default()
     };
-    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 4) }).await.unwrap();
+    let node = Node::open_with(dir.path(), &Config { retention, ..node_config(dir.path(), 4) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "many", 1..=50).await;
     write(&mut client, "few", 1..=5).await;
@@ -270,8 +270,8 @@ async fn limits_trim_only_messages_read_by_all_consumers() {
 
 #[tokio::test]
 async fn unlimited_channel_is_exempt_from_total_size_limit() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let key = pb::RowKey { table: pb::Table::Retention.into(), id: "kept".into(), sub: 2 };
     let unlimited = pb::RetentionRow { max_age_s: Some(0), max_count: Some(0), max_bytes: Some(0) };
@@ -294,7 +294,7 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
         min_age: Duration::from_millis(600),
         ..RetentionSettings::default()
     };
-    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let node = Node::open_with(dir.path(), &Config { retention, ..node_config(dir.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     consume_journal(&mut client, u16::MAX).await;
     // The retention check visits the buckets in order. When both of these channels are empty, it has also checked
@@ -308,8 +308,8 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
 
 #[tokio::test]
 async fn total_size_limit_removes_only_the_excess() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // 100 messages of 4 kB from two days ago, one each second. Their ages hardly differ.
     let start_s = unix_ms() / 1000 - 2 * 86_400;
@@ -331,7 +331,7 @@ async fn total_size_limit_removes_only_the_excess() {
         min_age: Duration::from_millis(600),
         ..RetentionSettings::default()
     };
-    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let node = Node::open_with(dir.path(), &Config { retention, ..node_config(dir.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     Poller::new(TIMEOUT).assert("the limit", async || read_seqs(&mut client, "g").await.len() <= 75).await;
     let kept = read_seqs(&mut client, "g").await.len();
@@ -341,10 +341,10 @@ async fn total_size_limit_removes_only_the_excess() {
 
 #[tokio::test]
 async fn tombstones_of_expired_messages_are_trimmed() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let retention =
         RetentionSettings { enforce_expire: true, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
-    let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let node = Node::open_with(dir.path(), &Config { retention, ..node_config(dir.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // More than one page of the index. Only the last message but one stays.
     let encode = |n| encode_message(&Message { expire: u32::from(n != 1_499), ..test_message(n).as_record() });
@@ -361,15 +361,14 @@ async fn tombstones_of_expired_messages_are_trimmed() {
 
 #[tokio::test]
 async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let fast_retention = RetentionSettings {
         min_age: Duration::from_millis(600),
         temp_channel_ttl: Duration::from_secs(2),
         ..RetentionSettings::default()
     };
-    let node = Node::open_with(folder.path(), &Config { retention: fast_retention, ..node_config(folder.path(), 1) })
-        .await
-        .unwrap();
+    let node =
+        Node::open_with(dir.path(), &Config { retention: fast_retention, ..node_config(dir.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let channel = |id: &str| Some(pb::ChannelRef { id: id.into(), r#type: 8 });
     let list = || Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel("t") });
@@ -400,7 +399,7 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     node.close().await;
     // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the
     // default retention, so that they cannot expire during the test.
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!((send(&mut client, 4).await, send(&mut client, 5).await, send(&mut client, 4).await), (6, 7, 6));
     node.close().await;

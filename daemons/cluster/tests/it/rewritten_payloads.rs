@@ -33,8 +33,8 @@ fn append_request(messages: &[&[u8]]) -> pb::AppendRequest {
 
 #[tokio::test]
 async fn rewritten_message_is_deduplicated_by_original_payload() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let rewritten = |id, payload| encode_with_original_hash(&message(id, payload), Some(hash_payload(b"damn")));
     let first = rewritten(1, b"****");

@@ -29,14 +29,13 @@ pub(crate) async fn write(client: &mut Client, op: Op) {
 }
 
 /// Starts three nodes, and waits until two of them are the owner of one shard each.
-async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSettings) -> Vec<Node> {
+async fn start_spread_cluster(dirs: &[TempDir; 3], retention: &RetentionSettings) -> Vec<Node> {
     let first_port = free_port();
     let mut nodes = Vec::new();
-    for (folder, id) in folders.iter().map(TempDir::path).zip(1001..) {
-        let config =
-            if id == 1001 { first_node_config(folder, first_port) } else { joining_config(folder, id, first_port) };
+    for (dir, id) in dirs.iter().map(TempDir::path).zip(1001..) {
+        let config = if id == 1001 { first_node_config(dir, first_port) } else { joining_config(dir, id, first_port) };
         let config = Config { stable_after: Duration::ZERO, retention: retention.clone(), ..config };
-        nodes.push(Node::open_with(folder, &config).await.expect("a node"));
+        nodes.push(Node::open_with(dir, &config).await.expect("a node"));
     }
     POLL.assert("the two shards are on two nodes", async || {
         list_nodes(&nodes[0]).await.nodes.iter().filter(|node| node.home_shards == 1).count() == 2
@@ -47,8 +46,8 @@ async fn start_spread_cluster(folders: &[TempDir; 3], retention: &RetentionSetti
 
 #[tokio::test]
 async fn write_on_one_node_is_read_at_once_on_the_others() {
-    let folders = std::array::from_fn(|_| tempfile::tempdir().unwrap());
-    let nodes = start_spread_cluster(&folders, &RetentionSettings::default()).await;
+    let dirs = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let nodes = start_spread_cluster(&dirs, &RetentionSettings::default()).await;
     let mut clients = join_all(nodes.iter().map(|node| Client::connect(&node.socket))).await;
     for round in 0..90_u8 {
         let id = format!("g{round}");
@@ -77,10 +76,10 @@ async fn write_on_one_node_is_read_at_once_on_the_others() {
 
 #[tokio::test]
 async fn stop_does_not_wait_for_the_barrier_of_a_retention_sweep() {
-    let folders = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let dirs = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     // The interval follows from this age, so one sweep follows the other.
     let retention = RetentionSettings { min_age: Duration::from_millis(6), ..RetentionSettings::default() };
-    let mut nodes = start_spread_cluster(&folders, &retention).await;
+    let mut nodes = start_spread_cluster(&dirs, &retention).await;
     let owner = list_nodes(&nodes[0]).await.nodes.iter().position(|node| node.home_shards == 1).unwrap();
     let waits = nodes[owner].engine().dispatcher().metrics.cluster.barrier_wait.clone();
     let earlier_count = waits.get_sample_count();

@@ -21,10 +21,10 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the binary on the data in `folder` with `extra_config` lines of configuration, and returns when it takes
+    /// Starts the binary on the data in `dir` with `extra_config` lines of configuration, and returns when it takes
     /// requests.
-    pub(crate) fn start(folder: &Path, extra_config: &str) -> Self {
-        let mut this = Self::spawn(folder, extra_config);
+    pub(crate) fn start(dir: &Path, extra_config: &str) -> Self {
+        let mut this = Self::spawn(dir, extra_config);
         let deadline = Instant::now() + crate::client::TIMEOUT;
         // Connect to check, because the socket file exists a moment before the daemon listens.
         while UnixStream::connect(&this.socket).is_err() && this.child.try_wait().expect("our child").is_none() {
@@ -35,10 +35,10 @@ impl Daemon {
     }
 
     /// Starts it without waiting.
-    pub(crate) fn spawn(folder: &Path, extra_config: &str) -> Self {
+    pub(crate) fn spawn(dir: &Path, extra_config: &str) -> Self {
         let runtime_dir = tempfile::Builder::new().prefix("wkc").tempdir_in("/tmp").expect("a runtime folder");
         let file = runtime_dir.path().join("wukongim.yaml");
-        let root = folder.display();
+        let root = dir.display();
         fs::write(&file, format!("rootDir: \"{root}\"\nstorage:\n  diskReserve: 1MB\n{extra_config}"))
             .expect("a config file");
         // Log to a file, because nobody would read a pipe while the daemon runs.
@@ -101,8 +101,8 @@ impl Drop for Daemon {
 
 #[test]
 fn invalid_address_is_reported_with_exit_code_78() {
-    let folder = tempfile::tempdir().unwrap();
-    let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  addr: \"invalid-address\"\n").wait_for_exit();
+    let dir = tempfile::tempdir().unwrap();
+    let (code, stderr) = Daemon::start(dir.path(), "cluster:\n  addr: \"invalid-address\"\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("cluster.addr"), "{stderr}");
     assert!(stderr.contains("invalid-address"), "{stderr}");
@@ -110,30 +110,30 @@ fn invalid_address_is_reported_with_exit_code_78() {
 
 #[tokio::test]
 async fn refuses_locked_data_and_changed_identity() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Daemon::start(folder.path(), "");
+    let dir = tempfile::tempdir().unwrap();
+    let first = Daemon::start(dir.path(), "");
     let client = Client::connect(&first.socket).await;
-    let (code, stderr) = Daemon::start(folder.path(), "").wait_for_exit();
+    let (code, stderr) = Daemon::start(dir.path(), "").wait_for_exit();
     assert_eq!(code, 75, "{stderr}");
     assert!(stderr.contains(&first.pid().to_string()), "{stderr}");
     drop(client);
     assert_eq!(first.stop().await, 0);
-    let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 17\n").wait_for_exit();
+    let (code, stderr) = Daemon::start(dir.path(), "cluster:\n  slotGroupCount: 17\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("cluster.slotGroupCount is 17"), "{stderr}");
     assert!(stderr.contains("made with 16"), "{stderr}");
-    let (code, stderr) = Daemon::start(folder.path(), "cluster:\n  nodeId: 7\n").wait_for_exit();
+    let (code, stderr) = Daemon::start(dir.path(), "cluster:\n  nodeId: 7\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("cluster.nodeId"), "{stderr}");
 }
 
 #[tokio::test]
 async fn starts_and_serves_with_1024_slot_groups() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let extra_config = "cluster:\n  slotGroupCount: 1024\n";
     for phase in ["first start", "restart"] {
         let started = Instant::now();
-        let daemon = Daemon::start(folder.path(), extra_config);
+        let daemon = Daemon::start(dir.path(), extra_config);
         let mut client = Client::connect(&daemon.socket).await;
         let startup_time = started.elapsed();
         for n in 0..64 {

@@ -64,9 +64,9 @@ type Responses = Vec<Vec<Vec<(i64, u64, bool)>>>;
 type StoredMessages = Vec<Vec<(i64, u64, Vec<u8>)>>;
 
 /// Sends all requests at once to a node with this number of threads.
-async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (Responses, StoredMessages) {
+async fn run_requests(dir: &Path, threads: usize, requests: &[Request]) -> (Responses, StoredMessages) {
     let raft = RaftOptions { threads, ..RaftOptions::default() };
-    let node = Node::open_with(folder, &Config { raft, ..node_config(folder, 8) }).await.expect("a node");
+    let node = Node::open_with(dir, &Config { raft, ..node_config(dir, 8) }).await.expect("a node");
     let mut client = Client::connect(&node.socket).await;
     let mut ids = 1..;
     for request in requests {

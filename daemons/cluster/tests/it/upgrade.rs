@@ -30,12 +30,12 @@ fn message(n: i64) -> (String, TestMessage) {
     (channel, TestMessage::new(n, &format!("u{}", n % 7), &msg_no, format!("message {n}").as_bytes()))
 }
 
-pub(crate) fn copy_folder(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for file in std::fs::read_dir(from).expect("the folder").map(|file| file.expect("a file")) {
         let to = to.join(file.file_name());
         match file.path() {
-            path if path.is_dir() => copy_folder(&path, &to),
+            path if path.is_dir() => copy_dir(&path, &to),
             path => assert!(std::fs::copy(path, to).is_ok()),
         }
     }
@@ -76,11 +76,10 @@ async fn head(client: &mut Client, uid: &str) -> pb::Head {
 
 #[tokio::test]
 async fn first_release_data_opens_and_allows_rollback_for_a_while() {
-    let folder = tempfile::tempdir().unwrap();
-    copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folder.path());
-    let old_features_config =
-        Config { feature_raise_delay: Duration::from_secs(3600), ..node_config(folder.path(), 2) };
-    let node = Node::open_with(folder.path(), &old_features_config).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), dir.path());
+    let old_features_config = Config { feature_raise_delay: Duration::from_secs(3600), ..node_config(dir.path(), 2) };
+    let node = Node::open_with(dir.path(), &old_features_config).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     check_messages(&mut client).await;
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g1")) };
@@ -120,7 +119,7 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &node_config(folder.path(), 2)).await.unwrap();
+    let node = Node::open_with(dir.path(), &node_config(dir.path(), 2)).await.unwrap();
     let raised = async {
         while node.features() <= features::LEVEL_INITIAL {
             tokio::task::yield_now().await;
@@ -139,9 +138,9 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
 
 #[tokio::test]
 async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
-    let folder = tempfile::tempdir().unwrap();
-    copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), folder.path());
-    let base_config = Config { node: wk_types::NodeId(251), ..node_config(folder.path(), 16) };
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), dir.path());
+    let base_config = Config { node: wk_types::NodeId(251), ..node_config(dir.path(), 16) };
     let read_request =
         pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 1_000, newest: false };
     let edit = pb::EditRequest {
@@ -151,12 +150,10 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
         ..Default::default()
     };
 
-    let node = Node::open_with(
-        folder.path(),
-        &Config { feature_raise_delay: Duration::from_secs(3600), ..base_config.clone() },
-    )
-    .await
-    .unwrap();
+    let node =
+        Node::open_with(dir.path(), &Config { feature_raise_delay: Duration::from_secs(3600), ..base_config.clone() })
+            .await
+            .unwrap();
     let mut client = Client::connect(&node.socket).await;
     let before = client.read(read_request.clone()).await.records;
     assert_eq!(
@@ -167,7 +164,7 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     drop(client);
     node.close().await;
 
-    let node = Node::open_with(folder.path(), &base_config).await.unwrap();
+    let node = Node::open_with(dir.path(), &base_config).await.unwrap();
     wk_testkit::wait_until("features for edits", async || Ok((node.features() >= features::LEVEL_EDITS).then_some(())))
         .await
         .unwrap();
@@ -185,9 +182,9 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
 
 #[tokio::test]
 async fn release_0_3_data_opens_and_records_changes_after_raise() {
-    let folder = tempfile::tempdir().unwrap();
-    copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-6"), folder.path());
-    let base_config = Config { node: wk_types::NodeId(1001), ..node_config(folder.path(), 16) };
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-6"), dir.path());
+    let base_config = Config { node: wk_types::NodeId(1001), ..node_config(dir.path(), 16) };
     let read_request =
         pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 9, newest: false };
     let conversation_query =
@@ -197,7 +194,7 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
         [(1, 3600, pb::MessageChange::Unspecified), (2, 0, pb::MessageChange::BackendEdit)]
     {
         let node = Node::open_with(
-            folder.path(),
+            dir.path(),
             &Config { feature_raise_delay: Duration::from_secs(feature_raise_delay), ..base_config.clone() },
         )
         .await
@@ -235,10 +232,10 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
 
 #[tokio::test]
 async fn release_0_4_data_opens_and_continues() {
-    let folder = tempfile::tempdir().unwrap();
-    copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8"), folder.path());
-    let config = Config { node: wk_types::NodeId(251), ..node_config(folder.path(), 16) };
-    let node = Node::open_with(folder.path(), &config).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8"), dir.path());
+    let config = Config { node: wk_types::NodeId(251), ..node_config(dir.path(), 16) };
+    let node = Node::open_with(dir.path(), &config).await.unwrap();
     assert_eq!(node.features(), features::LEVEL_DISTRIBUTED);
     let mut client = Client::connect(&node.socket).await;
     let request =
@@ -257,16 +254,16 @@ async fn release_0_4_data_opens_and_continues() {
 /// This node was the only one that remained of its cluster.
 #[tokio::test]
 async fn release_0_4_member_keeps_its_cluster() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8-member");
-    copy_folder(&stored, &folder.path().join("data"));
+    copy_dir(&stored, &dir.path().join("data"));
     let daemon =
-        Daemon::start(folder.path(), "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}");
+        Daemon::start(dir.path(), "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}");
     let mut client = Client::connect(&daemon.socket).await;
     client.append(append_request(&[("new", vec![TestMessage::new(1, "ann", "", b"new")])])).await.unwrap();
     drop(client);
     assert_eq!(daemon.stop().await, 0);
-    let state = DataDb::open_read_only(&folder.path().join("data/cluster/data"), &Options::default()).unwrap();
+    let state = DataDb::open_read_only(&dir.path().join("data/cluster/data"), &Options::default()).unwrap();
     let members = Members::load(&state).unwrap();
     assert_eq!(members.voters(), [wk_types::NodeId(251)]);
     assert!(members.is_removed(wk_types::NodeId(252)));

@@ -139,9 +139,9 @@ impl State {
 }
 
 /// Replaces the file. After an error the limits still apply, until the next restart.
-async fn save(counts: &Counts, folder: &Path) {
-    let file = folder.join(COUNTS_FILE);
-    let draft = folder.join(COUNTS_FILE).with_extension("tmp");
+async fn save(counts: &Counts, dir: &Path) {
+    let file = dir.join(COUNTS_FILE);
+    let draft = dir.join(COUNTS_FILE).with_extension("tmp");
     let write = async {
         tokio::fs::write(&draft, serde_json::to_vec(counts)?).await?;
         tokio::fs::rename(&draft, &file).await

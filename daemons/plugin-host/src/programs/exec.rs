@@ -60,10 +60,10 @@ impl ExecArgs {
         }
         // Lower the priority, so that a busy plugin leaves CPU time for the node.
         nice(PLUGIN_NICE_VALUE).ok();
-        if let Some(folder) = &self.writes
-            && let Err(err) = restrict_writes(folder)
+        if let Some(dir) = &self.writes
+            && let Err(err) = restrict_writes(dir)
         {
-            return format!("write access cannot be limited to {}: {err}", folder.display());
+            return format!("write access cannot be limited to {}: {err}", dir.display());
         }
         let mut args = self.program.into_iter();
         let program = args.next().unwrap_or_default();
@@ -74,11 +74,11 @@ impl ExecArgs {
 
 /// Limits the write access of this process to one folder. If the kernel does not support Landlock, the process can
 /// write wherever its user can.
-fn restrict_writes(folder: &Path) -> Result<(), RulesetError> {
+fn restrict_writes(dir: &Path) -> Result<(), RulesetError> {
     let write_access = AccessFs::from_write(ABI::V3);
     let mut ruleset =
         Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(write_access)?.create()?;
-    for (path, rights) in [(folder, write_access), (Path::new("/dev/null"), AccessFs::WriteFile.into())] {
+    for (path, rights) in [(dir, write_access), (Path::new("/dev/null"), AccessFs::WriteFile.into())] {
         if let Ok(path) = PathFd::new(path) {
             ruleset = ruleset.add_rule(PathBeneath::new(path, rights))?;
         }
@@ -108,8 +108,8 @@ impl SpawnSpec<'_> {
         // This path also works after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command.args(["plugin", "--host", &std::process::id().to_string()]);
-        if let Some(folder) = self.writable_dir {
-            command.arg("--writes").arg(folder);
+        if let Some(dir) = self.writable_dir {
+            command.arg("--writes").arg(dir);
         }
         command.arg("--").arg(self.program).args(["--socket", self.socket, "--sandbox"]).arg(self.data_dir);
         for (name, _) in

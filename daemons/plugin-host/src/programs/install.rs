@@ -117,13 +117,9 @@ impl ProgramSource {
 /// Number of the next temporary file.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
 
-/// Downloads a program into `folder`. The file appears only when it is complete and verified, and then replaces one
+/// Downloads a program into `dir`. The file appears only when it is complete and verified, and then replaces one
 /// with the same name. `env`: environment variables of plugins, which may name a proxy.
-pub(crate) async fn install(
-    source: &ProgramSource,
-    folder: &Path,
-    env: &[(String, String)],
-) -> Result<(), InstallError> {
+pub(crate) async fn install(source: &ProgramSource, dir: &Path, env: &[(String, String)]) -> Result<(), InstallError> {
     let mode = proxy_for(env, source.url.scheme())
         .map_or(ConnectMode::Direct, |(name, _)| ConnectMode::Proxy(name.to_owned()));
     // Remove the URL from the error, because it may contain a secret.
@@ -142,8 +138,8 @@ pub(crate) async fn install(
         return Err(InstallError::Status(response.status()));
     }
     // Each download has its own temporary file, because the same program may be downloaded twice at the same time.
-    let temp_path = folder.join(format!(".{}.{}.tmp", source.name, NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)));
-    let program = AtomicFile::with_temp_path(&folder.join(&source.name), temp_path, MODE_DEFAULT)?;
+    let temp_path = dir.join(format!(".{}.{}.tmp", source.name, NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)));
+    let program = AtomicFile::with_temp_path(&dir.join(&source.name), temp_path, MODE_DEFAULT)?;
     let mut digest = Context::new(&SHA256);
     let mut header = Vec::new();
     let mut size_bytes = 0;

@@ -20,7 +20,7 @@ use super::install::{ProgramSource, install};
 use super::program::Program;
 use super::runner::{ProgramRunner, ProgramsConfig};
 use super::scanner::{FileChange, FileMeta};
-use super::watcher::watch_folder;
+use super::watcher::watch_dir;
 use super::{Programs, proc, scanner};
 use crate::host::Host;
 use crate::limits::{RESTART_TIMEOUT, SIGTERM_TIMEOUT};
@@ -57,7 +57,7 @@ impl ProgramManager {
         }
         let runner = Arc::new(ProgramRunner { config: self.config.clone(), host: host.clone(), socket });
         self.host.set(host).ok();
-        let watch = watch_folder(&self.config.programs_dir, keep_watching, |change| self.apply_change(&runner, change));
+        let watch = watch_dir(&self.config.programs_dir, keep_watching, |change| self.apply_change(&runner, change));
         tokio::join!(watch, self.download_missing(urls));
         std::future::pending().await
     }

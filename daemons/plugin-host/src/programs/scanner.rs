@@ -87,15 +87,15 @@ impl ChangeDetector {
 
 /// Returns the programs in a folder. Names that begin with a dot are ignored: installers write to such a name, and
 /// rename the file when it is complete.
-pub(crate) fn scan(folder: &Path) -> io::Result<BTreeMap<String, FileMeta>> {
+pub(crate) fn scan(dir: &Path) -> io::Result<BTreeMap<String, FileMeta>> {
     let mut found = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let Ok(name) = entry?.file_name().into_string() else { continue };
         if !name.ends_with(PROGRAM_EXTENSION) || name.starts_with('.') {
             continue;
         }
         // The file may just have been removed, or a link may be broken.
-        let Ok(metadata) = fs::metadata(folder.join(&name)) else { continue };
+        let Ok(metadata) = fs::metadata(dir.join(&name)) else { continue };
         if metadata.is_file() {
             let mtime = (metadata.mtime(), metadata.mtime_nsec());
             found.insert(

@@ -22,15 +22,15 @@ const THREAD_STACK_BYTES: usize = 64 << 10;
 
 static SCAN_ERROR_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
 
-/// Calls `on_change` for each existing program in `folder`. If `keep_watching` is true, it then keeps watching, and
+/// Calls `on_change` for each existing program in `dir`. If `keep_watching` is true, it then keeps watching, and
 /// calls `on_change` for every change.
-pub(crate) async fn watch_folder(folder: &Path, keep_watching: bool, on_change: impl Fn(FileChange)) {
-    let notify = spawn_inotify(folder)
-        .inspect_err(|err| tracing::warn!(folder = %folder.display(), %err, "inotify failed: polling the folder"))
+pub(crate) async fn watch_dir(dir: &Path, keep_watching: bool, on_change: impl Fn(FileChange)) {
+    let notify = spawn_inotify(dir)
+        .inspect_err(|err| tracing::warn!(folder = %dir.display(), %err, "inotify failed: polling the folder"))
         .ok();
     let mut detector = ChangeDetector::default();
     loop {
-        let path = folder.to_owned();
+        let path = dir.to_owned();
         // Read the folder on another thread, so that a slow disk does not delay heartbeats.
         let found = tokio::task::spawn_blocking(move || scan(&path)).await.map_err(io::Error::other);
         let is_being_written = match found.and_then(|found| found) {
@@ -41,7 +41,7 @@ pub(crate) async fn watch_folder(folder: &Path, keep_watching: bool, on_change: 
             }
             Err(err) => {
                 if SCAN_ERROR_LOG.check().is_some() {
-                    tracing::error!(folder = %folder.display(), %err, "the folder of plugins cannot be read");
+                    tracing::error!(folder = %dir.display(), %err, "the folder of plugins cannot be read");
                 }
                 false
             }
@@ -60,10 +60,10 @@ pub(crate) async fn watch_folder(folder: &Path, keep_watching: bool, on_change: 
 }
 
 /// Starts a thread that watches a folder with inotify. The returned [`Notify`] is signalled after each change.
-fn spawn_inotify(folder: &Path) -> io::Result<Arc<Notify>> {
+fn spawn_inotify(dir: &Path) -> io::Result<Arc<Notify>> {
     let inotify_fd = inotify::init(CreateFlags::CLOEXEC)?;
     let flags = WatchFlags::CREATE | WatchFlags::MODIFY | WatchFlags::ATTRIB | WatchFlags::MOVE | WatchFlags::DELETE;
-    inotify::add_watch(&inotify_fd, folder, flags)?;
+    inotify::add_watch(&inotify_fd, dir, flags)?;
     let notify = Arc::new(Notify::new());
     let notifier = Arc::clone(&notify);
     let mut buf = [0; 4096];

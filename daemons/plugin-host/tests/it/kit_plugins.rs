@@ -139,11 +139,11 @@ async fn plugin_is_configured_restarted_disabled_and_uninstalled() {
     fixture.wait_for_plugin(plugin_no, |plugin| plugin.status() == pb::Status::Disabled && plugin.pid == 0).await;
     fixture.host.enable(pb::EnableRequest { no: plugin_no.into(), enabled: true }).await.unwrap();
     fixture.wait_for_plugin(plugin_no, is_running).await;
-    let folders = ["plugindata/guest.good", "plugindata/good"].map(|folder| fixture.path(folder));
-    assert!(folders.iter().all(|folder| folder.exists()), "one is named after the plugin_no, one after the file");
+    let dirs = ["plugindata/guest.good", "plugindata/good"].map(|dir| fixture.path(dir));
+    assert!(dirs.iter().all(|dir| dir.exists()), "one is named after the plugin_no, one after the file");
     fixture.host.uninstall(pb::UninstallRequest { no: plugin_no.into(), purge: true }).await.unwrap();
     assert!(fixture.host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins.is_empty());
-    assert!(!folders.iter().any(|folder| folder.exists()));
+    assert!(!dirs.iter().any(|dir| dir.exists()));
 }
 
 #[tokio::test]

@@ -77,7 +77,7 @@ impl BackupPart {
     pub const PARENT: &'static str = "cluster/parts";
 
     /// Folder of the database, below the data folder.
-    pub fn folder(&self) -> String {
+    pub fn dir(&self) -> String {
         format!("{}/{}", Self::PARENT, self.node)
     }
 }

@@ -388,8 +388,8 @@ impl<R: Read> Reader<R> {
 
 /// Creates a new file that only its owner can access.
 fn create_private(path: &Path, executable: bool) -> io::Result<File> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     OpenOptions::new().write(true).create_new(true).mode(if executable { 0o700 } else { 0o600 }).open(path)
 }

@@ -145,11 +145,11 @@ fn resized_files_keep_their_manifest_size() {
     writer.write_file(b"abc".as_slice()).unwrap();
     writer.write_file(b"defg".as_slice()).unwrap();
     assert!(writer.write_file(b"".as_slice()).is_err(), "the manifest lists only two files");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let reader = Reader::new(Cursor::new(writer.finish().unwrap())).unwrap();
-    assert_eq!(reader.read(|file_entry| Some(folder.path().join(&file_entry.name)), |_| true).unwrap().damage, []);
-    assert_eq!(fs::read(folder.path().join("shrunk")).unwrap(), b"abc\0\0");
-    assert_eq!(fs::read(folder.path().join("grown")).unwrap(), b"de");
+    assert_eq!(reader.read(|file_entry| Some(dir.path().join(&file_entry.name)), |_| true).unwrap().damage, []);
+    assert_eq!(fs::read(dir.path().join("shrunk")).unwrap(), b"abc\0\0");
+    assert_eq!(fs::read(dir.path().join("grown")).unwrap(), b"de");
     let unfinished = Writer::new(Vec::new(), manifest(vec![FileEntry::new("a", 1)])).unwrap();
     assert!(unfinished.finish().is_err(), "a file is missing");
 }
@@ -158,9 +158,9 @@ fn resized_files_keep_their_manifest_size() {
 fn restores_content_and_permissions() {
     use std::os::unix::fs::PermissionsExt;
     let files = sample_files();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let backup = write_backup(&files);
-    let destination = |file_entry: &FileEntry| Some(folder.path().join(&file_entry.name));
+    let destination = |file_entry: &FileEntry| Some(dir.path().join(&file_entry.name));
     let mut bytes_read = 0;
     let reader = Reader::new(backup.as_slice()).unwrap();
     reader
@@ -171,7 +171,7 @@ fn restores_content_and_permissions() {
         .unwrap();
     assert_eq!(bytes_read, files.iter().map(|(file_entry, _)| file_entry.bytes).sum::<u64>());
     for (file_entry, content) in &files {
-        let path = folder.path().join(&file_entry.name);
+        let path = dir.path().join(&file_entry.name);
         assert_eq!(&fs::read(&path).unwrap(), content);
         assert_eq!(
             fs::metadata(path).unwrap().permissions().mode() & 0o777,

@@ -285,8 +285,8 @@ fn non_empty_or(text: &str, fallback: impl FnOnce() -> String) -> String {
 mod tests {
     use crate::{Env, Inputs, load};
 
-    fn load_in(folder: &str, text: &str) -> crate::LoadedConfig {
-        let env = Env::from_pairs([("HOME", "/home/im/")]).with_working_dir(folder);
+    fn load_in(dir: &str, text: &str) -> crate::LoadedConfig {
+        let env = Env::from_pairs([("HOME", "/home/im/")]).with_working_dir(dir);
         load(&Inputs { file: Some(("w.yaml", text)), env, ..Inputs::default() }).unwrap()
     }
 

@@ -8,7 +8,7 @@ use crate::file;
 use crate::value::RawValue;
 
 /// Keys with folders of the old machine, in lower case.
-const FOLDER_KEYS: [&str; 8] = [
+const DIR_KEYS: [&str; 8] = [
     "rootdir",
     "datadir",
     "storage.raftdir",
@@ -25,11 +25,11 @@ const BACKEND_LISTENER_KEYS: [&str; 4] = ["httpaddr", "httpsaddr", "manager.addr
 /// The only key of the section `cluster` that is kept, because the layout of the data depends on it.
 const DATA_LAYOUT_KEY: &str = "cluster.slotgroupcount";
 
-/// Returns the text of a configuration file for a restored node that uses `folders`.
+/// Returns the text of a configuration file for a restored node that uses `dirs`.
 /// It has the settings of the old file `bytes`, except those specific to the old machine or its cluster. `None`:
 /// `bytes` cannot be parsed.
 #[must_use]
-pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
+pub fn relocate(bytes: &[u8], dirs: &[(&str, &Path)]) -> Option<String> {
     let (Decoded::Text(text) | Decoded::Lossy(text)) = encoding::decode(bytes).ok()?;
     let parsed = file::parse("", &text);
     if !parsed.problems.is_empty() {
@@ -46,7 +46,7 @@ pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
         let is_listener = CLIENT_LISTENER_KEYS.contains(&lower) || BACKEND_LISTENER_KEYS.contains(&lower);
         let is_advertised = lower.starts_with("external.") || lower.starts_with("intranet.");
         let value = match machine_specific_port(&raw_text) {
-            _ if FOLDER_KEYS.contains(&lower) || (lower.starts_with("cluster.") && lower != DATA_LAYOUT_KEY) => None,
+            _ if DIR_KEYS.contains(&lower) || (lower.starts_with("cluster.") && lower != DATA_LAYOUT_KEY) => None,
             Some(_) if is_advertised => None,
             // Keep the port, but replace the old machine's IP address with the default for this listener.
             Some(port) if is_listener => {
@@ -69,8 +69,8 @@ pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
     if !omitted.is_empty() {
         header += &format!("# Left out, because they belong to the old one: {}\n", omitted.join(", "));
     }
-    let folders = folders.iter().map(|(key, folder)| format!("{key}: {}\n", quote(&folder.display().to_string())));
-    Some(header + &folders.collect::<String>() + &lines)
+    let dirs = dirs.iter().map(|(key, dir)| format!("{key}: {}\n", quote(&dir.display().to_string())));
+    Some(header + &dirs.collect::<String>() + &lines)
 }
 
 /// If the address contains the IP address of a specific machine, returns `Some` with its optional port.

@@ -40,9 +40,9 @@ mod tests {
 
     /// Loads a configuration with the variable `var`, which names a file with `content`.
     fn load_with(var: &str, content: &[u8], more: &[(&str, &str)]) -> Result<LoadedConfig, ConfigError> {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("secret"), content).unwrap();
-        let env = Env::from_pairs([&[(var, "secret")], more].concat()).with_working_dir(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("secret"), content).unwrap();
+        let env = Env::from_pairs([&[(var, "secret")], more].concat()).with_working_dir(dir.path());
         load(&Inputs { file: Some(("w.yaml", "managerToken: of-the-yaml")), env, ..Inputs::default() })
     }
 

@@ -195,7 +195,7 @@ impl Inner {
     async fn recover_single_node(self: &Arc<Self>) {
         let files = self.files.clone();
         let is_intact =
-            move || Ok(files.folder.join(TERM_FILE).exists() && files.protected.find_damage(&files.folder)?.is_empty());
+            move || Ok(files.dir.join(TERM_FILE).exists() && files.protected.find_damage(&files.dir)?.is_empty());
         let deadline = async {
             self.context.wait_activated().await;
             if timeout(SINGLE_NODE_TIMEOUT, self.cluster.ready()).await.is_ok() {
@@ -268,7 +268,7 @@ impl Inner {
 
     fn reconcile(&self, mut contents: BTreeMap<String, Vec<u8>>, level: u32, term: u64) -> io::Result<Stored> {
         let marker = contents.remove(COMPLETE_MARKER);
-        let term_file = self.files.folder.join(TERM_FILE);
+        let term_file = self.files.dir.join(TERM_FILE);
         let is_term_recorded = fs::read_to_string(&term_file).is_ok_and(|recorded| recorded == term.to_string());
         let role = if !marker.as_ref().is_some_and(|marker| self.is_multi_node() || marker == MARKER_AT_LEVEL_10) {
             LogRole::Incomplete

@@ -46,13 +46,13 @@ pub struct ReplicatedFiles {
     /// Daemon that owns the files.
     pub daemon: Daemon,
     /// Folder of the files. Files in its subfolders belong to them, too.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Id of this node.
     pub node: u16,
     /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
     pub append_only: &'static [&'static str],
     /// The files that have checksums, and are also stored in the raft log.
-    pub protected: wk_protected_files::ProtectedFolder,
+    pub protected: wk_protected_files::ProtectedDir,
     /// Name of the file with chart data, which changes all the time.
     /// It is copied only every few minutes, so recent data is lost if the serving node dies.
     pub charts_file: &'static str,
@@ -78,10 +78,8 @@ impl ReplicatedFiles {
     /// Reads all protected files, and returns the names of the damaged ones.
     fn scrub(&self) -> io::Result<Vec<String>> {
         let mut damaged = Vec::new();
-        for name in self.protected.list(&self.folder)? {
-            if let wk_protected_files::State::Damaged(_) =
-                wk_protected_files::extend_checksum(&self.folder.join(&name))?
-            {
+        for name in self.protected.list(&self.dir)? {
+            if let wk_protected_files::State::Damaged(_) = wk_protected_files::extend_checksum(&self.dir.join(&name))? {
                 damaged.push(name);
             }
         }
@@ -90,13 +88,13 @@ impl ReplicatedFiles {
 
     /// Returns all files. A subfolder is listed again only when a file in it was added, removed or replaced.
     fn list(&self, listings: &mut Listings) -> io::Result<FileStates> {
-        let (mut all, folders) = self.list_folder("")?;
-        for (name, changed_ms) in folders {
+        let (mut all, dirs) = self.list_dir("")?;
+        for (name, changed_ms) in dirs {
             let cached = listings.get(&name).filter(|(at_ms, _)| *at_ms == changed_ms);
             let file_states = match cached {
                 Some((_, file_states)) => file_states.clone(),
                 None => {
-                    let file_states = self.list_folder(&format!("{name}/"))?.0;
+                    let file_states = self.list_dir(&format!("{name}/"))?.0;
                     let now_ms = unix_ms();
                     let is_stable = (changed_ms + MTIME_RESOLUTION_MS..).contains(&now_ms);
                     listings.insert(name, (if is_stable { changed_ms } else { 0 }, file_states.clone()));
@@ -109,10 +107,10 @@ impl ReplicatedFiles {
     }
 
     /// Returns the files of one folder, and its subfolders with the time of their last change.
-    fn list_folder(&self, subfolder: &str) -> io::Result<(FileStates, Vec<(String, i64)>)> {
+    fn list_dir(&self, subdir: &str) -> io::Result<(FileStates, Vec<(String, i64)>)> {
         let mut files = FileStates::new();
-        let mut folders = Vec::new();
-        for entry in fs::read_dir(self.folder.join(subfolder))? {
+        let mut dirs = Vec::new();
+        for entry in fs::read_dir(self.dir.join(subdir))? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
             let metadata = match entry.metadata() {
@@ -120,12 +118,12 @@ impl ReplicatedFiles {
                 metadata => metadata?,
             };
             if metadata.is_dir() {
-                folders.push((name, file_state(self.node, &metadata).changed_ns / 1_000_000));
+                dirs.push((name, file_state(self.node, &metadata).changed_ns / 1_000_000));
             } else if !name.ends_with("lock") && !name.ends_with(".new") && !name.starts_with('.') {
-                files.insert(format!("{subfolder}{name}"), file_state(self.node, &metadata));
+                files.insert(format!("{subdir}{name}"), file_state(self.node, &metadata));
             }
         }
-        Ok((files, folders))
+        Ok((files, dirs))
     }
 }
 

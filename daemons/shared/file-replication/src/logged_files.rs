@@ -65,7 +65,7 @@ impl LoggedFiles {
         stored: &BTreeMap<String, Vec<u8>>,
         role: LogRole,
     ) -> io::Result<Self> {
-        let mut names = files.protected.list(&files.folder)?;
+        let mut names = files.protected.list(&files.dir)?;
         names.extend(stored.keys().filter(|name| files.protected.protects(name)).cloned());
         let mut this = Self { files, queue, tracked: BTreeMap::new(), listings: Listings::new() };
         for name in names {
@@ -77,7 +77,7 @@ impl LoggedFiles {
     }
 
     fn reconcile_file(&self, name: &str, stored: Option<&[u8]>, role: LogRole) -> io::Result<Option<Tracked>> {
-        let path = self.files.folder.join(name);
+        let path = self.files.dir.join(name);
         let format = Format::for_file(name);
         let current_state = || fs::metadata(&path).map(|metadata| file_state(self.files.node, &metadata));
         let lock = Lock::acquire(&path)?;
@@ -149,7 +149,7 @@ impl LoggedFiles {
     /// `state` is from before the read, so a concurrent write is found again.
     fn read_replaced(&self, name: &str, state: Option<FileState>, stored_chunks: usize) -> io::Result<Option<Update>> {
         let Inspection { content, state: State::Verified, .. } =
-            wk_protected_files::inspect(&self.files.folder.join(name))?
+            wk_protected_files::inspect(&self.files.dir.join(name))?
         else {
             return Ok(None);
         };
@@ -163,7 +163,7 @@ impl LoggedFiles {
 
     /// `None`: the file does not continue the stored one.
     fn read_appended(&self, name: &str, old: FileState, last_chunk: &[u8]) -> Option<Update> {
-        let file = File::open(self.files.folder.join(name)).ok()?;
+        let file = File::open(self.files.dir.join(name)).ok()?;
         let state = file_state(self.files.node, &file.metadata().ok()?);
         let offset = old.bytes - last_chunk.len() as u64;
         let mut tail = vec![0; usize::try_from(state.bytes.checked_sub(offset)?).ok()?];

@@ -66,7 +66,7 @@ pub(crate) struct FileReceiver {
 
 impl FileReceiver {
     pub(crate) fn new(files: ReplicatedFiles) -> Self {
-        let local_files = match files.list_folder("") {
+        let local_files = match files.list_dir("") {
             Ok((states, _)) if files.delete_extraneous => states,
             _ => BTreeMap::new(),
         };
@@ -89,7 +89,7 @@ impl FileReceiver {
                     tracing::debug!(%err, "replication of files from the serving node failed: retrying soon");
                     if err.raw_os_error().is_some() && let Some(suppressed) = warn_limit.check() {
                         tracing::warn!(
-                            %err, folder = %self.files.folder.display(), suppressed,
+                            %err, folder = %self.files.dir.display(), suppressed,
                             "cannot write replicated files: operators' changes will be missing after a failover"
                         );
                     }
@@ -129,7 +129,7 @@ impl FileReceiver {
     fn forget_damaged(&mut self) -> io::Result<bool> {
         let mut names = self.files.scrub()?;
         for name in self.received.keys() {
-            if self.files.protected.protects(name) && !self.files.folder.join(name).exists() {
+            if self.files.protected.protects(name) && !self.files.dir.join(name).exists() {
                 names.push(name.clone());
             }
         }
@@ -167,7 +167,7 @@ impl FileReceiver {
         };
         let is_complete = part.offset + part.data.len() as u64 == state.bytes;
         if part.offset == 0 {
-            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.files.folder))?;
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.files.dir))?;
             // Discard an incomplete file first, because it may have the same temporary name.
             self.partial = None;
             self.partial = Some((part.name.clone(), AtomicFile::create(&path, MODE_PRIVATE)?));
@@ -205,7 +205,7 @@ impl FileReceiver {
     fn path(&self, name: &str) -> io::Result<PathBuf> {
         let is_inside =
             !name.is_empty() && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
-        if is_inside { Ok(self.files.folder.join(name)) } else { Err(io::ErrorKind::InvalidInput.into()) }
+        if is_inside { Ok(self.files.dir.join(name)) } else { Err(io::ErrorKind::InvalidInput.into()) }
     }
 }
 

@@ -103,7 +103,7 @@ impl FileSender {
         if !self.files.protected.protects(name) {
             return Ok(true);
         }
-        let path = self.files.folder.join(name);
+        let path = self.files.dir.join(name);
         let Inspection { content, checksum, state: verdict } = wk_protected_files::inspect(&path)?;
         // The checksum of an audit log may not cover its last lines, so it can still match after a truncation. The size
         // alone proves nothing, because a deliberate replacement may reuse the inode.
@@ -121,7 +121,7 @@ impl FileSender {
 
     /// Sends the current content of one file.
     async fn send_file(&mut self, name: String, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
-        let file = match File::open(self.files.folder.join(&name)) {
+        let file = match File::open(self.files.dir.join(&name)) {
             // The next round finds that the file is gone or replaced.
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file?,

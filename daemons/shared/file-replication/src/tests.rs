@@ -66,7 +66,7 @@ fn serve(id: u16, data: &Path) -> JoinHandle<()> {
 fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
     ReplicatedFiles {
         daemon: Daemon::Api,
-        folder: data.join("api"),
+        dir: data.join("api"),
         node,
         append_only: &["ledger"],
         protected: wk_protected_files::API,

@@ -105,8 +105,8 @@ impl CrashRecord {
     /// # Errors
     /// The file cannot be opened or created.
     pub fn open(path: &Path) -> io::Result<(Self, PreviousExit)> {
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir)?;
         }
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let mut record = [0; RECORD_BYTES];

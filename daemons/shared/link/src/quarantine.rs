@@ -49,8 +49,8 @@ impl Quarantine {
 
     fn append(&self, line: &str) -> io::Result<()> {
         let _guard = self.write_lock.lock();
-        if let Some(folder) = self.path.parent() {
-            std::fs::create_dir_all(folder)?;
+        if let Some(dir) = self.path.parent() {
+            std::fs::create_dir_all(dir)?;
         }
         let mut file = OpenOptions::new().create(true).append(true).open(&*self.path)?;
         if file.metadata()?.len() >= FILE_BYTES_MAX {

@@ -11,7 +11,7 @@ const HYSTERESIS_DIVISOR: u64 = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The folder, which may not exist yet.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Space that this process can still write. Unit: bytes.
     pub free_bytes: u64,
     /// Space that files use. `used + free` can be less than `total_bytes`, because some space is reserved for root.
@@ -22,22 +22,17 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Reads the space of the disk that contains `folder`. If the folder does not exist, its nearest existing parent is
+    /// Reads the space of the disk that contains `dir`. If the folder does not exist, its nearest existing parent is
     /// used.
     ///
     /// # Errors
     /// The kernel returned an error.
-    pub fn for_folder(folder: &Path) -> io::Result<Self> {
-        let existing = folder.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    pub fn for_dir(dir: &Path) -> io::Result<Self> {
+        let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
         let stat = rustix::fs::statvfs(existing)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         let used_bytes = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
-        Ok(Self {
-            folder: folder.into(),
-            free_bytes: bytes(stat.f_bavail),
-            used_bytes,
-            total_bytes: bytes(stat.f_blocks),
-        })
+        Ok(Self { dir: dir.into(), free_bytes: bytes(stat.f_bavail), used_bytes, total_bytes: bytes(stat.f_blocks) })
     }
 
     /// True when less than `reserve_bytes` bytes are free. `was_full` is the previous result.
@@ -52,7 +47,7 @@ impl DiskSpace {
 
     /// Returns a text for operators about a full disk: which disk, how full, and what to do.
     pub fn full_message(&self, reserve_bytes: u64) -> String {
-        let folder = self.folder.display();
+        let dir = self.dir.display();
         let mb = |bytes: u64| bytes >> 20;
         let small_disk_hint = if self.total_bytes / 2 < reserve_bytes {
             format!(", or lower storage.diskReserve: the whole disk has {} MB", mb(self.total_bytes))
@@ -60,7 +55,7 @@ impl DiskSpace {
             String::new()
         };
         format!(
-            "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored \
+            "the disk of {dir} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored \
              here until {} MB are free. Delete or move files, or enlarge the disk{small_disk_hint}",
             mb(self.free_bytes),
             mb(reserve_bytes),
@@ -80,7 +75,7 @@ mod tests {
     #[test]
     fn full_disk_has_hysteresis_and_advice() {
         let disk_space = |free_mb: u64, total_mb: u64| DiskSpace {
-            folder: "/srv/raft".into(),
+            dir: "/srv/raft".into(),
             free_bytes: free_mb << 20,
             used_bytes: 0,
             total_bytes: total_mb << 20,
@@ -104,9 +99,9 @@ mod tests {
 
     #[test]
     fn missing_folder_uses_its_nearest_parent() {
-        let missing = DiskSpace::for_folder(Path::new("/proc/none/at/all")).unwrap();
-        assert_eq!((missing.folder.as_path(), missing.free_bytes), (Path::new("/proc/none/at/all"), 0));
-        let root = DiskSpace::for_folder(Path::new("/")).unwrap();
+        let missing = DiskSpace::for_dir(Path::new("/proc/none/at/all")).unwrap();
+        assert_eq!((missing.dir.as_path(), missing.free_bytes), (Path::new("/proc/none/at/all"), 0));
+        let root = DiskSpace::for_dir(Path::new("/")).unwrap();
         assert!(root.total_bytes > 0);
         assert!(root.used_bytes + root.free_bytes <= root.total_bytes);
     }

@@ -41,15 +41,15 @@ pub fn replace_unsynced(path: &Path, mode: u32, content: impl AsRef<[u8]>) -> io
 pub fn remove(path: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(path))?;
     // Sync for a missing file too, because an earlier process may have crashed between the two steps.
-    ignore_not_found(sync_folder(parent_folder(path)))
+    ignore_not_found(sync_dir(parent_dir(path)))
 }
 
 /// Syncs a folder, so that its created, renamed and removed entries survive a power failure.
 ///
 /// # Errors
 /// Any I/O error, except that the file system cannot sync folders.
-pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    match File::open(folder)?.sync_all() {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    match File::open(dir)?.sync_all() {
         // Some network folders cannot be synced. Their server is responsible for durability.
         Err(err) if matches!(err.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
         result => result,
@@ -61,7 +61,7 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
 /// # Errors
 /// Any I/O error, except for folders that this process cannot have changed.
 pub fn sync_parents(path: &Path) -> io::Result<()> {
-    std::path::absolute(path)?.ancestors().skip(1).try_for_each(|folder| match sync_folder(folder) {
+    std::path::absolute(path)?.ancestors().skip(1).try_for_each(|dir| match sync_dir(dir) {
         Err(err) if matches!(err.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => Ok(()),
         result => result,
     })
@@ -75,8 +75,8 @@ pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|err| if err.kind() == ErrorKind::NotFound { Ok(()) } else { Err(err) })
 }
 
-fn parent_folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// New content of a file, written in several steps. It replaces the file at the commit, and is discarded if this value
@@ -129,9 +129,9 @@ impl AtomicFile {
     /// Any I/O error. The file then has either its old or its new content.
     pub fn commit(self) -> io::Result<()> {
         self.file.sync_all()?;
-        let folder = parent_folder(&self.path).to_owned();
+        let dir = parent_dir(&self.path).to_owned();
         self.commit_unsynced()?;
-        sync_folder(&folder)
+        sync_dir(&dir)
     }
 
     /// Replaces the file without waiting for the disk; see [`replace_unsynced`].
@@ -171,8 +171,8 @@ mod tests {
 
     use super::*;
 
-    fn entry_count(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
+    fn entry_count(dir: &Path) -> usize {
+        fs::read_dir(dir).unwrap().count()
     }
 
     #[test]
@@ -234,6 +234,6 @@ mod tests {
 
     #[test]
     fn bare_file_name_is_in_the_working_folder() {
-        assert_eq!(parent_folder(Path::new("state")), Path::new("."));
+        assert_eq!(parent_dir(Path::new("state")), Path::new("."));
     }
 }

@@ -14,11 +14,11 @@
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod checksum;
-mod folder;
+mod dir;
 mod format;
 mod protected_file;
 
 pub use checksum::Checksum;
-pub use folder::{API, DamagedFile, FOLDERS, PLUGIN_HOST, ProtectedFolder, check_interval};
+pub use dir::{API, DIRS, DamagedFile, PLUGIN_HOST, ProtectedDir, check_interval};
 pub use format::Format;
 pub use protected_file::{Inspection, Lock, State, extend_checksum, inspect, read, replace};

@@ -139,7 +139,7 @@ pub fn extend_checksum(path: &Path) -> io::Result<State> {
 #[derive(Debug)]
 pub struct Lock<'a> {
     path: &'a Path,
-    _folder: File,
+    _dir: File,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "each method fails with any I/O error")]
@@ -151,9 +151,9 @@ impl<'a> Lock<'a> {
             DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
             file::sync_parents(parent)?;
         }
-        let folder = File::open(parent)?;
-        folder.lock()?;
-        Ok(Self { path, _folder: folder })
+        let dir = File::open(parent)?;
+        dir.lock()?;
+        Ok(Self { path, _dir: dir })
     }
 
     /// Reads and checks the file.

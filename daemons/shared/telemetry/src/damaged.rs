@@ -158,9 +158,9 @@ mod tests {
         assert!(Metrics::new().gather().contains("wk_damaged_data_total{kind=\"item\"} 0\n"));
         assert_eq!("7".parse::<u8>().ok_or_report(Damaged::LinkItem, "number"), Some(7));
         assert_eq!("7".parse::<u8>().ok_or_report_row("number", "ann"), Some(7));
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
-        assert!(read_text_or_report(&folder.join("Cargo.toml")).is_some());
-        assert_eq!(read_text_or_report(&folder.join("missing")), None);
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+        assert!(read_text_or_report(&dir.join("Cargo.toml")).is_some());
+        assert_eq!(read_text_or_report(&dir.join("missing")), None);
         expect_page([0, 0, 0]);
 
         // The rate limit of the warnings does not apply to the counters.

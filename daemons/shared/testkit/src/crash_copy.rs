@@ -7,9 +7,9 @@ use std::{fs, io};
 use tempfile::TempDir;
 
 /// Returns all files below a folder, with their sizes and times.
-fn list_files(folder: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
+fn list_files(dir: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
     let mut files = Vec::new();
-    for file in fs::read_dir(folder)? {
+    for file in fs::read_dir(dir)? {
         let file = file?;
         let meta = file.metadata()?;
         if meta.is_dir() {
@@ -27,15 +27,15 @@ fn list_files(folder: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
 ///
 /// # Errors
 /// The folder cannot be read, or the disk is full.
-pub fn copy_as_if_killed(folder: &Path) -> io::Result<TempDir> {
+pub fn copy_as_if_killed(dir: &Path) -> io::Result<TempDir> {
     let try_copy = |target: &Path| -> io::Result<bool> {
-        let before = list_files(folder)?;
+        let before = list_files(dir)?;
         for (file, ..) in &before {
-            let destination = target.join(file.strip_prefix(folder).map_err(io::Error::other)?);
+            let destination = target.join(file.strip_prefix(dir).map_err(io::Error::other)?);
             destination.parent().map_or(Ok(()), fs::create_dir_all)?;
             fs::copy(file, destination)?;
         }
-        Ok(list_files(folder)? == before)
+        Ok(list_files(dir)? == before)
     };
     loop {
         let target = tempfile::tempdir()?;
@@ -43,7 +43,7 @@ pub fn copy_as_if_killed(folder: &Path) -> io::Result<TempDir> {
             Ok(true) => return Ok(target),
             Ok(false) => {}
             // The file was removed since it was listed.
-            Err(err) if err.kind() == io::ErrorKind::NotFound && folder.is_dir() => {}
+            Err(err) if err.kind() == io::ErrorKind::NotFound && dir.is_dir() => {}
             Err(err) => return Err(err),
         }
     }

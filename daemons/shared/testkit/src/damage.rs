@@ -44,13 +44,13 @@ impl FileFault {
 /// Flips a bit in the rows of the largest table file of a column family, and returns that file.
 ///
 /// # Errors
-/// The database in `folder` has no such file.
-pub fn damage_table(folder: &Path, family: &str) -> io::Result<PathBuf> {
+/// The database in `dir` has no such file.
+pub fn damage_table(dir: &Path, family: &str) -> io::Result<PathBuf> {
     // The properties of a table end the key `rocksdb.column.family.name` with these bytes, followed by the value.
     let property = format!("name{family}");
     let has_property = |bytes: &[u8]| bytes.windows(property.len()).any(|window| window == property.as_bytes());
-    let mut tables = read_files(folder);
-    tables.retain(|path, bytes| path.parent() == Some(folder) && is_table(path) && has_property(bytes));
+    let mut tables = read_files(dir);
+    tables.retain(|path, bytes| path.parent() == Some(dir) && is_table(path) && has_property(bytes));
     let (path, bytes) = tables.into_iter().max_by_key(|(_, bytes)| bytes.len()).ok_or(io::ErrorKind::NotFound)?;
     // The rows come first. What follows them takes most of a small file.
     let offset = if bytes.len() > 16 << 10 { bytes.len() / 2 } else { 10 };
@@ -63,6 +63,6 @@ pub fn is_table(path: &Path) -> bool {
 }
 
 /// Contents of all files below a folder. Files that disappear meanwhile are left out.
-pub fn read_files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    crate::node::list_files(folder).into_iter().filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
+pub fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    crate::node::list_files(dir).into_iter().filter_map(|path| Some((path.clone(), fs::read(path).ok()?))).collect()
 }

@@ -51,8 +51,8 @@ impl EpochFile {
     /// # Errors
     /// The data folder cannot be written.
     pub fn save(&self, epoch: u64) -> io::Result<()> {
-        let folder = self.path.parent().unwrap_or(&self.path);
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        let dir = self.path.parent().unwrap_or(&self.path);
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         file::replace(&self.path, MODE_DEFAULT, format!("{epoch}\n"))
     }
 

@@ -24,9 +24,9 @@ pub enum Shortage {
 }
 
 impl Shortage {
-    /// Checks whether new files with `bytes` can be written in `folder`. A quota shows only in errors.
-    pub fn detect(folder: &Path, bytes: u64) -> Option<Self> {
-        let disk = match rustix::fs::open(folder, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+    /// Checks whether new files with `bytes` can be written in `dir`. A quota shows only in errors.
+    pub fn detect(dir: &Path, bytes: u64) -> Option<Self> {
+        let disk = match rustix::fs::open(dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
             Ok(handle) => rustix::fs::fstatvfs(handle).ok()?,
             Err(Errno::MFILE | Errno::NFILE) => return Some(Self::Descriptors),
             Err(_) => return None,
@@ -55,13 +55,13 @@ impl Shortage {
     }
 
     /// The cause and the remedy, for the operator.
-    pub fn describe(self, folder: &Path) -> Reason {
+    pub fn describe(self, dir: &Path) -> Reason {
         match self {
-            Self::Space => reasons::no_space(folder.display()),
-            Self::Quota => reasons::no_quota(folder.display()),
-            Self::Inodes => reasons::no_inodes(folder.display()),
+            Self::Space => reasons::no_space(dir.display()),
+            Self::Quota => reasons::no_quota(dir.display()),
+            Self::Inodes => reasons::no_inodes(dir.display()),
             Self::Descriptors => reasons::no_descriptors(),
-            Self::ReadOnlyMount => reasons::read_only_mount(folder.display()),
+            Self::ReadOnlyMount => reasons::read_only_mount(dir.display()),
         }
     }
 }

@@ -24,8 +24,8 @@ mod tests {
 
     #[test]
     fn tunnel_sockets_differ_from_those_of_local_processes() {
-        let folder = Path::new("/run/1001/s");
-        assert!(matches(&folder.join(file_name(NodeId(2), "worker.user@0".parse().unwrap()))));
-        assert!(!matches(&folder.join("worker.user@0.2.sock")));
+        let dir = Path::new("/run/1001/s");
+        assert!(matches(&dir.join(file_name(NodeId(2), "worker.user@0".parse().unwrap()))));
+        assert!(!matches(&dir.join("worker.user@0.2.sock")));
     }
 }

@@ -24,7 +24,7 @@ async fn wait_reported(node: &Node, (time_ms, bytes): (u64, u64)) -> anyhow::Res
 #[tokio::test]
 async fn backup_is_reported_by_all_nodes_after_its_node_is_lost() -> anyhow::Result<()> {
     let [first, mut second, mut third] = start_three_nodes_with("auth: {users: ['root:eight-letters:*']}\n").await?;
-    crate::backup::check_shared_folder(&first, &second).await?;
+    crate::backup::check_shared_dir(&first, &second).await?;
     let file = third.dir().join("nightly.tar");
     let result = third.wkctl_ok(&["backup", file.to_str().context("a path")?, "-o", "json"]).await?;
     third.kill_all().await?;

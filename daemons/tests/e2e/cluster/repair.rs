@@ -10,7 +10,7 @@ use super::*;
 use crate::backup::{create_backup, list_backups};
 use crate::damage::{self, GROUPS, MESSAGES_PER_GROUP, SMALL_BUFFERS, count_unreadable, fill_groups, log_files, wkctl};
 
-fn state_folder(node: &Node) -> PathBuf {
+fn state_dir(node: &Node) -> PathBuf {
     node.dir().join("data/cluster/data")
 }
 
@@ -79,7 +79,7 @@ async fn damaged_node_fetches_its_replicas_again() -> anyhow::Result<()> {
         wait_repaired(&nodes).await.context("tables of the log")?;
 
         // The serving node, while it runs. Reads through it are answered by the others.
-        damage_table(&state_folder(&nodes[0]), "msg")?;
+        damage_table(&state_dir(&nodes[0]), "msg")?;
         find_damage(&nodes[0]).await?;
         wait_all_messages(&nodes[0]).await?;
         wait_repaired(&nodes).await.context("a table file")?;
@@ -123,10 +123,10 @@ async fn check_damaged_while_running(nodes: &mut [Node; 3]) -> anyhow::Result<()
     // While the third node hangs, neither gets a permission before the other one has found its damage.
     nodes[0].signal_all(Signal::SIGSTOP)?;
     wait_serving_node([(&nodes[1], 1002), (&nodes[2], 1003)]).await?;
-    let intact = read_files(&state_folder(&nodes[1]));
+    let intact = read_files(&state_dir(&nodes[1]));
     let mut files = Vec::new();
     for node in &nodes[1..] {
-        files.push(damage_table(&state_folder(node), "msg")?);
+        files.push(damage_table(&state_dir(node), "msg")?);
         find_damage(node).await?;
     }
     nodes[0].signal_all(Signal::SIGCONT)?;
@@ -170,8 +170,8 @@ async fn check_damaged_at_start(nodes: &mut [Node; 3]) -> anyhow::Result<()> {
     let mut before = Vec::new();
     for node in &mut nodes[1..] {
         node.kill_all().await?;
-        before.push(read_files(&state_folder(node)));
-        FileFault::Empty.apply(&state_folder(node).join("CURRENT"))?;
+        before.push(read_files(&state_dir(node)));
+        FileFault::Empty.apply(&state_dir(node).join("CURRENT"))?;
     }
     for node in &mut nodes[1..] {
         node.respawn()?;
@@ -179,22 +179,22 @@ async fn check_damaged_at_start(nodes: &mut [Node; 3]) -> anyhow::Result<()> {
     }
     check_backup_without_quorum(&nodes[0]).await?;
     for (node, before) in nodes[1..].iter().zip(&before) {
-        let now = read_files(&state_folder(node));
+        let now = read_files(&state_dir(node));
         ensure!(before.iter().all(|(path, bytes)| !is_table(path) || now.get(path) == Some(bytes)));
     }
-    let current = state_folder(&nodes[1]).join("CURRENT");
+    let current = state_dir(&nodes[1]).join("CURRENT");
     std::fs::write(&current, &before[0][&current])?;
     wait_repaired(nodes).await
 }
 
 async fn check_backup_without_quorum(node: &Node) -> anyhow::Result<()> {
-    let folder = node.dir().join("backups/");
-    let good = list_backups(&folder)?;
-    let backup = ["backup", path_str(&folder)?, "--keep", "1"];
+    let dir = node.dir().join("backups/");
+    let good = list_backups(&dir)?;
+    let backup = ["backup", path_str(&dir)?, "--keep", "1"];
     let (code, output) = wkctl(node, &backup).await?;
-    ensure!(code != Some(0) && output.contains("--rescue") && list_backups(&folder)? == good, "{output}");
+    ensure!(code != Some(0) && output.contains("--rescue") && list_backups(&dir)? == good, "{output}");
     let (code, output) = wkctl(node, &[&backup[..], &["--rescue"]].concat()).await?;
-    let (kept, new): (Vec<_>, Vec<_>) = list_backups(&folder)?.into_iter().partition(|path| good.contains(path));
+    let (kept, new): (Vec<_>, Vec<_>) = list_backups(&dir)?.into_iter().partition(|path| good.contains(path));
     ensure!(code == Some(5) && kept == good && new.len() == 1, "{output}");
     let options = NodeOptions { extra_yaml: format!("cluster:\n  slotGroupCount: {SHARD_COUNT}\n") };
     let restored = Node::start_restored(&[&new[0]], &options).await?;

@@ -30,12 +30,12 @@ impl Copies {
         Ok(dir)
     }
 
-    /// Breaks the largest file in `folder` whose name contains `pattern`. Of the state's tables it takes one with
+    /// Breaks the largest file in `dir` whose name contains `pattern`. Of the state's tables it takes one with
     /// messages.
-    fn break_file(&self, dir: &Path, folder: &str, pattern: &str) -> anyhow::Result<PathBuf> {
-        let mut files = read_files(&dir.join(folder));
+    fn break_file(&self, dir: &Path, subdir: &str, pattern: &str) -> anyhow::Result<PathBuf> {
+        let mut files = read_files(&dir.join(subdir));
         files.retain(|path, _| path.file_name().is_some_and(|name| name.to_string_lossy().contains(pattern)));
-        files.retain(|path, bytes| !is_table(path) || folder != STATE_FOLDER || has_messages(bytes));
+        files.retain(|path, bytes| !is_table(path) || subdir != STATE_DIR || has_messages(bytes));
         let (file, _) = files.into_iter().max_by_key(|(_, bytes)| bytes.len()).context("no such file")?;
         self.disk.break_sector(&file).map(|()| file)
     }
@@ -60,14 +60,14 @@ async fn backup_names_the_file_and_a_rescue_saves_the_rest() -> anyhow::Result<(
         let backup = node.dir().join("node.tar");
         // After these flushes, no compaction of messages finds the damage first. The manifest also gets so long that
         // appends do not touch its bad sector.
-        let state = node.dir().join(STATE_FOLDER);
+        let state = node.dir().join(STATE_DIR);
         let manifest = state.join(fs::read_to_string(state.join("CURRENT"))?.trim());
         while manifest.metadata()?.len() < 9_000 {
             node.api().await?.set_token("ann", &manifest.metadata()?.len().to_string(), 0).await?;
             create_backup(&node, &backup, &[]).await?;
         }
         fs::remove_file(&backup)?;
-        let file = copies.break_file(node.dir(), STATE_FOLDER, pattern)?;
+        let file = copies.break_file(node.dir(), STATE_DIR, pattern)?;
         let (code, output) = wkctl(&node, &["backup", path_str(&backup)?]).await?;
         ensure!(code == INCOMPLETE, "{output}");
         ensure!(output.contains(path_str(&file)?), "{output}");
@@ -89,22 +89,22 @@ async fn backup_names_the_file_and_a_rescue_saves_the_rest() -> anyhow::Result<(
 async fn start_names_the_file_and_a_salvage_saves_the_rest() -> anyhow::Result<()> {
     let copies = Copies::new().await?;
     let cases = [
-        (STATE_FOLDER, ".sst", 1..=10),
-        (STATE_FOLDER, "MANIFEST", 0..=0),
-        (STATE_FOLDER, "CURRENT", 0..=0),
-        (LOG_FOLDER, "MANIFEST", 0..=0),
-        (LOG_FOLDER, ".log", 0..=0),
-        (LOG_FOLDER, ".sst", 0..=0),
+        (STATE_DIR, ".sst", 1..=10),
+        (STATE_DIR, "MANIFEST", 0..=0),
+        (STATE_DIR, "CURRENT", 0..=0),
+        (LOG_DIR, "MANIFEST", 0..=0),
+        (LOG_DIR, ".log", 0..=0),
+        (LOG_DIR, ".sst", 0..=0),
     ];
-    for (folder, pattern, expected_loss) in cases {
+    for (subdir, pattern, expected_loss) in cases {
         let dir = copies.create_dir()?;
-        let file = copies.break_file(dir.path(), folder, pattern)?;
+        let file = copies.break_file(dir.path(), subdir, pattern)?;
         let mut node = spawn(dir)?;
         if node.wait_started().await? {
             wait_reported(&node, &["verify"], &file).await?;
             node.kill_all().await?;
         } else {
-            let name = path_str(file.strip_prefix(node.dir().join(folder))?)?;
+            let name = path_str(file.strip_prefix(node.dir().join(subdir))?)?;
             ensure!(node.log_tail().contains(name), "{}", node.log_tail());
         }
         let (new, report) = salvage(&node).await.with_context(|| format!("{file:?}"))?;
@@ -119,16 +119,15 @@ async fn start_names_the_file_and_a_salvage_saves_the_rest() -> anyhow::Result<(
 async fn files_that_can_be_written_again_need_no_operator() -> anyhow::Result<()> {
     let copies = Copies::new().await?;
     let dir = copies.create_dir()?;
-    for (folder, pattern) in [(STATE_FOLDER, "IDENTITY"), (STATE_FOLDER, "OPTIONS"), ("data/api", "jwt.secret")] {
-        copies.break_file(dir.path(), folder, pattern)?;
+    for (subdir, pattern) in [(STATE_DIR, "IDENTITY"), (STATE_DIR, "OPTIONS"), ("data/api", "jwt.secret")] {
+        copies.break_file(dir.path(), subdir, pattern)?;
     }
     let node = spawn(dir)?;
     node.wait_state("ready").await?;
     let secret = |node: &Node| fs::read(node.dir().join("data/api/jwt.secret"));
     ensure!(secret(&node)? == secret(&copies.original)?);
     node.wkctl_ok(&["verify"]).await?;
-    for file in
-        read_files(&node.dir().join(STATE_FOLDER)).keys().filter(|file| file.to_string_lossy().contains("OPTIONS"))
+    for file in read_files(&node.dir().join(STATE_DIR)).keys().filter(|file| file.to_string_lossy().contains("OPTIONS"))
     {
         copies.disk.break_sector(file)?;
     }

@@ -20,7 +20,7 @@ const CONCURRENT_TRIALS: usize = 3;
 /// A data folder, and what its node has answered.
 struct Original {
     name: &'static str,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     answers: Vec<(String, Value)>,
 }
 
@@ -68,13 +68,13 @@ async fn create_originals() -> anyhow::Result<[Original; 3]> {
     populate(&node.api().await?).await?;
     let data = node.dir().join("data");
     let answers = query_all(&node.api().await?).await?;
-    let killed = Original { name: "killed", folder: copy_as_if_killed(&data)?, answers: answers.clone() };
+    let killed = Original { name: "killed", dir: copy_as_if_killed(&data)?, answers: answers.clone() };
     node.stop().await?;
-    let stopped = Original { name: "stopped", folder: copy_as_if_killed(&data)?, answers };
+    let stopped = Original { name: "stopped", dir: copy_as_if_killed(&data)?, answers };
     let (node, _) = start_aged().await?;
     populate(&node.api().await?).await?;
     let answers = query_all(&node.api().await?).await?;
-    Ok([killed, stopped, Original { name: "aged", folder: copy_as_if_killed(&node.dir().join("data"))?, answers }])
+    Ok([killed, stopped, Original { name: "aged", dir: copy_as_if_killed(&node.dir().join("data"))?, answers }])
 }
 
 impl Trial<'_> {
@@ -83,7 +83,7 @@ impl Trial<'_> {
     fn looks_like_power_failure(&self) -> anyhow::Result<bool> {
         // The largest record of this test is smaller.
         const LAST_RECORD_BYTES_MAX: u64 = 2_000;
-        let bytes = self.original.folder.path().join(&self.file).metadata()?.len();
+        let bytes = self.original.dir.path().join(&self.file).metadata()?.len();
         let is_at_end = match self.fault {
             FileFault::Empty | FileFault::Halve => true,
             FileFault::FlipBit(bit) => bit / 8 % bytes.max(1) + LAST_RECORD_BYTES_MAX > bytes,
@@ -93,7 +93,7 @@ impl Trial<'_> {
     }
 
     fn is_newest_log(&self) -> bool {
-        let files = read_files(&self.original.folder.path().join("raft"));
+        let files = read_files(&self.original.dir.path().join("raft"));
         files.keys().rfind(|file| is_write_ahead_log(file)).is_some_and(|newest| newest.ends_with(&self.file))
     }
 
@@ -132,7 +132,7 @@ impl Trial<'_> {
     }
 
     async fn run(&self) -> anyhow::Result<()> {
-        let dir = Node::create_dir_with_data(self.original.folder.path())?;
+        let dir = Node::create_dir_with_data(self.original.dir.path())?;
         let data = dir.path().join("data");
         let file = dir.path().join("data").join(&self.file);
         self.fault.apply(&file)?;
@@ -159,7 +159,7 @@ impl Trial<'_> {
                 self.check_data(&node, true).await?;
                 node.stop().await?;
             }
-            fs::copy(self.original.folder.path().join(&self.file), &file)?;
+            fs::copy(self.original.dir.path().join(&self.file), &file)?;
             node.restart().await?;
             self.check_data(&node, false).await.context("after the file was put back")
         };
@@ -175,8 +175,8 @@ async fn node_has_correct_data_or_names_the_file() -> anyhow::Result<()> {
     let originals = create_originals().await?;
     let mut trials = Vec::new();
     for original in &originals {
-        for file in read_files(original.folder.path()).into_keys() {
-            let file = file.strip_prefix(original.folder.path())?;
+        for file in read_files(original.dir.path()).into_keys() {
+            let file = file.strip_prefix(original.dir.path())?;
             let flip = FileFault::FlipBit(random((seed, original.name, file)));
             let faults = [FileFault::Remove, FileFault::Empty, FileFault::Halve, flip];
             trials.extend(faults.map(|fault| Trial { original, file: file.into(), fault }));

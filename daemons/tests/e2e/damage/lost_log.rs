@@ -9,13 +9,13 @@ use super::*;
 #[tokio::test]
 async fn salvage_reports_a_log_that_a_start_refuses() -> anyhow::Result<()> {
     let mut node = start_filled("").await?;
-    let old_log = copy_as_if_killed(&node.dir().join(LOG_FOLDER))?;
+    let old_log = copy_as_if_killed(&node.dir().join(LOG_DIR))?;
     ensure!(send(&node.api().await?, "a", MESSAGES_PER_GROUP + 1).await? == 200);
     node.stop().await?;
     node.restart().await?;
     ensure!(send(&node.api().await?, "a", MESSAGES_PER_GROUP + 2).await? == 200);
     node.kill_all().await?;
-    let log = node.dir().join(LOG_FOLDER);
+    let log = node.dir().join(LOG_DIR);
     let salvage_report = async || {
         let (new, report) = salvage(&node).await?;
         fs::remove_dir_all(new)?;
@@ -52,7 +52,7 @@ async fn killed_node_with_several_log_files_is_salvaged_whole() -> anyhow::Resul
     ensure!(report["complete"] == true, "{report}");
     fs::remove_dir_all(new)?;
     // The same without a manifest, while one column family is only in the log files.
-    fs::remove_file(node.dir().join(LOG_FOLDER).join("CURRENT"))?;
+    fs::remove_file(node.dir().join(LOG_DIR).join("CURRENT"))?;
     let (new, report) = salvage(&node).await?;
     ensure!(report["lost_entries"] == 0, "{report}");
     let salvaged = Node::start_with_data(&new, &NodeOptions::default(), &[]).await?;

@@ -47,7 +47,7 @@ async fn start_verify_and_backup_need_no_descriptor_for_each_file() -> anyhow::R
     let mut node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let backup = node.dir().join("node.tar");
-    let state = node.dir().join(STATE_FOLDER);
+    let state = node.dir().join(STATE_DIR);
     api.create_group("late", &["ann"]).await?;
     let mut seq = 0;
     while std::fs::read_dir(&state)?.flatten().filter(|file| is_table(&file.path())).count() as u64 <= files_max {

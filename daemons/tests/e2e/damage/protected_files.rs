@@ -16,7 +16,7 @@ const FILES: [&str; 6] =
 
 pub(crate) type Contents = BTreeMap<&'static str, Vec<u8>>;
 
-fn old_folder(name: &str) -> anyhow::Result<tempfile::TempDir> {
+fn old_dir(name: &str) -> anyhow::Result<tempfile::TempDir> {
     Node::create_dir_with_data(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder").join(name))
 }
 
@@ -50,7 +50,7 @@ fn zero_silently(path: &Path) -> anyhow::Result<()> {
 async fn wait_migrated(node: &Node) -> anyhow::Result<()> {
     let marker = b".complete\x0010";
     wait_until("two markers in the log", async || {
-        let logs = read_files(&node.dir().join(LOG_FOLDER));
+        let logs = read_files(&node.dir().join(LOG_DIR));
         let markers = logs.values().flat_map(|log| log.windows(marker.len())).filter(|bytes| bytes == marker);
         Ok((markers.count() >= 2).then_some(()))
     })
@@ -61,7 +61,7 @@ async fn wait_migrated(node: &Node) -> anyhow::Result<()> {
 async fn single_node_repairs_its_files_from_the_log() -> anyhow::Result<()> {
     let options = NodeOptions { extra_yaml: CONFIG.into() };
     let env = [("WK_FAULT_RAISE_AFTER_MS", "100")];
-    let mut node = Node::spawn_in(old_folder("v2-features-9-operators")?, None, &options, &env)?;
+    let mut node = Node::spawn_in(old_dir("v2-features-9-operators")?, None, &options, &env)?;
     node.wait_state("ready").await?;
     let history = node.api().await?.history("ann", "team", 2).await?;
     ensure!(history.iter().any(|message| message["message_seq"] == 301 && message["client_msg_no"] == "large"));
@@ -89,7 +89,7 @@ async fn single_node_repairs_its_files_from_the_log() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn damage_without_a_good_copy_is_reported_and_replaces_no_backup() -> anyhow::Result<()> {
-    let dir = old_folder("v2-features-9-operators")?;
+    let dir = old_dir("v2-features-9-operators")?;
     let good = read_files(dir.path());
     FILES.iter().try_for_each(|name| zero_silently(&dir.path().join("data").join(name)))?;
     let options = NodeOptions { extra_yaml: CONFIG.into() };
@@ -121,7 +121,7 @@ async fn damage_without_a_good_copy_is_reported_and_replaces_no_backup() -> anyh
 /// This node was the only one that remained of its cluster, so its log has the files at feature level 9.
 #[tokio::test]
 async fn member_of_0_5_repairs_files_that_have_no_checksums() -> anyhow::Result<()> {
-    let dir = old_folder("v2-features-9-member")?;
+    let dir = old_dir("v2-features-9-member")?;
     let file = dir.path().join("data/api/jwt.secret");
     let secret = fs::read(&file)?;
     FileFault::FlipBit(0).apply(&file)?;

@@ -26,14 +26,14 @@ async fn wait_recovered(node: &Node, seq: u64) -> anyhow::Result<()> {
 }
 
 async fn start_on(disk: &ResizableDisk) -> anyhow::Result<Node> {
-    let env = [("WK_DATADIR", &*disk.folder("data")), ("WK_STORAGE_FLUSHEVERY", "10m")];
+    let env = [("WK_DATADIR", &*disk.dir("data")), ("WK_STORAGE_FLUSHEVERY", "10m")];
     let node = Node::start_with_env(&NodeOptions::default(), &env).await?;
     fill_groups(&node.api().await?).await?;
     Ok(node)
 }
 
 fn use_up_inodes(disk: &ResizableDisk) -> anyhow::Result<()> {
-    let stat = nix::sys::statvfs::statvfs(&*disk.folder(""))?;
+    let stat = nix::sys::statvfs::statvfs(&*disk.dir(""))?;
     disk.run_mount(&["-o", &format!("remount,nr_inodes={}", stat.files() - stat.files_free())])
 }
 
@@ -66,7 +66,7 @@ async fn restarted_cluster_daemon_waits_for_its_disk() -> anyhow::Result<()> {
         kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)?;
         wait_until("the end of the daemon", async || Ok((!node.running_pids()?.contains(&pid)).then_some(()))).await?;
         // Otherwise the next process gets the space that RocksDB has allocated in advance.
-        for log in read_files(disk.folder("data").as_ref()).into_keys() {
+        for log in read_files(disk.dir("data").as_ref()).into_keys() {
             let file = fs::File::options().write(true).open(log)?;
             file.set_len(file.metadata()?.len())?;
         }

@@ -26,7 +26,7 @@ pub(crate) struct Log {
     machine: ChannelStateMachine,
     db: DataDb,
     index: u64,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,14 +52,14 @@ pub(crate) struct Cluster<'a> {
 
 impl Log {
     pub(crate) fn open() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let placement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
         let journal_head = tokio::sync::watch::channel(0).0;
         let newest_id = NewestIdTracker::default();
         let machine =
             ChannelStateMachine::new(placement, db.clone(), 16, journal_head, newest_id, ApplyMetrics::unregistered());
-        Self { machine, db, index: 0, _folder: folder }
+        Self { machine, db, index: 0, _dir: dir }
     }
 
     /// Drops the state in memory, as the start of another replica would.

@@ -126,7 +126,7 @@ impl TestCluster {
         with_disks: bool,
         extra_yaml: &str,
     ) -> anyhow::Result<Self> {
-        let folder = Node::create_dir()?;
+        let dir = Node::create_dir()?;
         let addresses = (0..NODE_COUNT).map(|n| node_ip(&network, n)).collect::<Vec<_>>();
         let proxy = match config_style {
             ConfigStyle::OriginalCompose => Some(Proxy::start(network.host_ip(), &addresses).await?),
@@ -135,8 +135,8 @@ impl TestCluster {
         let host_lines = (0..NODE_COUNT)
             .map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n))))
             .collect::<String>();
-        std::fs::write(folder.path().join(HOSTS_FILE), format!("127.0.0.1 localhost\n{host_lines}"))?;
-        let disk = |n: usize| SimulatedDisk::new(&folder.path().join(n.to_string()));
+        std::fs::write(dir.path().join(HOSTS_FILE), format!("127.0.0.1 localhost\n{host_lines}"))?;
+        let disk = |n: usize| SimulatedDisk::new(&dir.path().join(n.to_string()));
         let disk_count = if with_disks { config_style.machine_count() } else { 0 };
         let disks = (0..disk_count).map(disk).collect::<anyhow::Result<_>>()?;
         let mut cluster = Self {
@@ -145,7 +145,7 @@ impl TestCluster {
             config_style,
             extra_yaml: format!("{extra_yaml}\n{}", send_plugin::CONFIG),
             disks,
-            proxy_and_dir: (proxy, folder),
+            proxy_and_dir: (proxy, dir),
             slow_links: Vec::new(),
             throttle: None,
             network,
@@ -190,16 +190,16 @@ impl TestCluster {
             ),
             _ => (machine, Vec::new()),
         };
-        let folder = self
+        let dir = self
             .disks
             .get(n)
             .map_or_else(Node::create_dir, |disk: &SimulatedDisk| Node::create_dir_in(disk.mount_point()))?;
-        send_plugin::install(folder.path())?;
-        env.push(("WK_FAULT_WRITE_DELAY_MS".into(), folder.path().join(WRITE_DELAY_FILE).display().to_string()));
+        send_plugin::install(dir.path())?;
+        env.push(("WK_FAULT_WRITE_DELAY_MS".into(), dir.path().join(WRITE_DELAY_FILE).display().to_string()));
         let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let extra_yaml = format!("{}\n{}", self.extra_yaml, cluster_config(self.config_style, n, &self.network));
         self.apis.push(Api::with_failover([api_url(machine.ip)], PROBE_TIMEOUT)?);
-        self.nodes.push(Node::spawn_in(folder, Some(machine), &NodeOptions { extra_yaml }, &env)?);
+        self.nodes.push(Node::spawn_in(dir, Some(machine), &NodeOptions { extra_yaml }, &env)?);
         Ok(())
     }
 

@@ -153,12 +153,12 @@ fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
 /// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once
 /// per machine.
 fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<Vec<BindMount>> {
-    let tool_home = |variable: &str, folder: &str| -> anyhow::Result<PathBuf> {
+    let tool_home = |variable: &str, dir: &str| -> anyhow::Result<PathBuf> {
         #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
         let [configured, home] = [variable, "HOME"].map(std::env::var_os);
         Ok(match configured {
             Some(path) => path.into(),
-            None => Path::new(&home.context("no HOME")?).join(folder),
+            None => Path::new(&home.context("no HOME")?).join(dir),
         })
     };
     let cargo = tool_home("CARGO_HOME", ".cargo")?;

@@ -171,12 +171,12 @@ fn repack_as_archive(package: &Path, archive: &Path, licences: &Path) -> anyhow:
 }
 
 /// Writes the checksums of files in a folder, for `sha256sum --check`.
-fn write_checksums(folder: &Path, names: &[String]) -> anyhow::Result<()> {
+fn write_checksums(dir: &Path, names: &[String]) -> anyhow::Result<()> {
     let sums: Vec<String> = names
         .iter()
-        .map(|name| anyhow::Ok(format!("{}  {name}\n", sha256(&folder.join(name))?)))
+        .map(|name| anyhow::Ok(format!("{}  {name}\n", sha256(&dir.join(name))?)))
         .collect::<Result<_, _>>()?;
-    Ok(fs::write(folder.join(CHECKSUM_FILE), sums.concat())?)
+    Ok(fs::write(dir.join(CHECKSUM_FILE), sums.concat())?)
 }
 
 /// SHA-256 checksum of a file, in hexadecimal digits.

@@ -24,15 +24,15 @@ pub(super) fn check(bin_dir: &Path, pod_name: &str, pod_spec: &Value, config_map
     let container = &pod_spec["containers"][0];
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {
         let Some(path) = mount["mountPath"].as_str().filter(|path| path.starts_with(MOUNT_ROOT)) else { continue };
-        let folder = Path::new(&relocate(path)).to_owned();
-        fs::create_dir(&folder)?;
+        let dir = Path::new(&relocate(path)).to_owned();
+        fs::create_dir(&dir)?;
         match mount["name"].as_str() {
             Some("config") => {
                 let config = config_map["data"]["wk.yaml"].as_str().context("the ConfigMap has no wk.yaml")?;
-                fs::write(folder.join("wk.yaml"), relocate(config))?;
+                fs::write(dir.join("wk.yaml"), relocate(config))?;
             }
-            Some("tls") => run_quiet(Command::new("openssl").args(OPENSSL_ARGS.split(' ')).current_dir(folder))?,
-            _ => SECRET_KEYS.iter().try_for_each(|key| fs::write(folder.join(key), format!("{key}-0123456789")))?,
+            Some("tls") => run_quiet(Command::new("openssl").args(OPENSSL_ARGS.split(' ')).current_dir(dir))?,
+            _ => SECRET_KEYS.iter().try_for_each(|key| fs::write(dir.join(key), format!("{key}-0123456789")))?,
         }
     }
     let mut command = supervisor(bin_dir);

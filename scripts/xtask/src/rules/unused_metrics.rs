@@ -14,10 +14,10 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     {
         // Search the whole folder of the daemon, such as `daemons/api/`, because it may have several crates.
         let end = file.path.match_indices('/').nth(1);
-        let Some(folder) = end.and_then(|(end, _)| file.path.get(..=end)) else { continue };
+        let Some(dir) = end.and_then(|(end, _)| file.path.get(..=end)) else { continue };
         for name in file.text.lines().filter_map(declared_metric) {
             let access = format!(".{name}");
-            if !sources.iter().any(|source| source.path.starts_with(folder) && source.text.contains(&access)) {
+            if !sources.iter().any(|source| source.path.starts_with(dir) && source.text.contains(&access)) {
                 problems.push(format!("{}: {name} is declared but never used", file.path));
             }
         }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use wk_backup::{Manifest, file_offsets};
 use wk_types::Exit;
 
-use super::folder::{self, BackupFile};
+use super::dir::{self, BackupFile};
 use super::partial_file::io_failure;
 use crate::failure::Failure;
 use crate::restore::{check_increment_base, ensure_file_intact};
@@ -21,7 +21,7 @@ const ID_RECORD_BYTES: usize = 7 + 2 + 1 + 36;
 
 /// Finds the base for an increment of this node, and reads all of it, because it may have been damaged since.
 pub(super) fn find_intact(path: &Path, node: u32) -> Result<BackupFile, Failure> {
-    let base = folder::find_full_backup(path, node)?;
+    let base = dir::find_full_backup(path, node)?;
     ensure_file_intact(&base.path).map_err(|failure| {
         let reason = failure.message.lines().take(2).collect::<Vec<_>>().concat();
         Failure { message: format!("{reason}. Make a new full backup"), ..failure }
@@ -42,8 +42,8 @@ impl BaseCheck {
         check_increment_base(&base.manifest, increment).map_err(|_| mismatch_failure(&base.path))?;
         let in_base = id_offsets(&base.manifest)?;
         let mut ids = Vec::new();
-        for (folder, offset) in id_offsets(increment)?.into_iter().filter(|(folder, _)| is_shared(increment, folder)) {
-            let found = in_base.iter().find(|(other, _)| *other == folder);
+        for (dir, offset) in id_offsets(increment)?.into_iter().filter(|(dir, _)| is_shared(increment, dir)) {
+            let found = in_base.iter().find(|(other, _)| *other == dir);
             let (_, base_offset) = found.ok_or_else(|| mismatch_failure(&base.path))?;
             let mut id = [0; ID_RECORD_BYTES];
             File::open(&base.path)
@@ -66,9 +66,9 @@ impl BaseCheck {
 }
 
 /// Whether the increment needs files of this folder from its base.
-fn is_shared(increment: &Manifest, folder: &Path) -> bool {
+fn is_shared(increment: &Manifest, dir: &Path) -> bool {
     let mut needed = increment.base.iter().flat_map(|base| &base.files);
-    needed.any(|file| Path::new(&file.name).parent() == Some(folder))
+    needed.any(|file| Path::new(&file.name).parent() == Some(dir))
 }
 
 /// Folder of each database in a backup, with the offset of its id.

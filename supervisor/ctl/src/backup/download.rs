@@ -8,7 +8,7 @@ use wk_proto::cluster::v1::BackupPart;
 use wk_types::Exit;
 
 use super::base::BaseCheck;
-use super::folder::BackupFile;
+use super::dir::BackupFile;
 use crate::failure::Failure;
 
 /// Backup whose manifest has arrived.

@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use wk_os::file::sync_folder;
+use wk_os::file::sync_dir;
 use wk_types::Exit;
 
 use crate::failure::Failure;
@@ -82,8 +82,8 @@ impl PartialFile {
         let checked = check(written.map_err(|err| io_failure(&self.path, &err))?)?;
         fs::rename(&self.path, &self.final_path).map_err(|err| io_failure(&self.final_path, &err))?;
         self.is_finished = true;
-        let folder = self.final_path.parent().unwrap_or(Path::new("/"));
-        sync_folder(folder).map_err(|err| io_failure(folder, &err))?;
+        let dir = self.final_path.parent().unwrap_or(Path::new("/"));
+        sync_dir(dir).map_err(|err| io_failure(dir, &err))?;
         Ok(checked)
     }
 }

@@ -62,7 +62,7 @@ async fn only_a_complete_backup_replaces_the_old_file() {
         (completed.manifest.created_at_ms, completed.bytes, partial_path.exists()),
         (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false)
     );
-    assert!(folder::read_backup(&file).unwrap().is_some());
+    assert!(dir::read_backup(&file).unwrap().is_some());
 
     // The part file of a backup that is still running is kept.
     let in_progress = PartialFile::create(&file).unwrap();
@@ -75,11 +75,11 @@ async fn only_a_complete_backup_replaces_the_old_file() {
 async fn folder_target_gets_generated_file_name() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
-    let new_folder = dir.path().join("new/");
-    let Location::File(path) = receive_into(backup_parts(), &new_folder).await.unwrap().location else { panic!() };
-    assert_eq!(path.parent(), Some(new_folder.as_path()));
+    let new_dir = dir.path().join("new/");
+    let Location::File(path) = receive_into(backup_parts(), &new_dir).await.unwrap().location else { panic!() };
+    assert_eq!(path.parent(), Some(new_dir.as_path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(folder::find_full_backup(&new_folder, 0).unwrap().path, path);
+    assert_eq!(dir::find_full_backup(&new_dir, 0).unwrap().path, path);
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn rejects_increment_after_data_rollback() {
 #[tokio::test]
 async fn stale_partial_file_is_removed_first() {
     let dir = tempfile::tempdir().unwrap();
-    let partial_path = dir.path().join(format!("{}.part", folder::file_name(7)));
+    let partial_path = dir.path().join(format!("{}.part", dir::file_name(7)));
     fs::write(&partial_path, "half").unwrap();
     receive_into(backup_parts(), dir.path()).await.unwrap();
     assert!(!partial_path.exists(), "the next backup removes a stale partial file");
@@ -111,7 +111,7 @@ async fn stale_partial_file_is_removed_first() {
 fn rejects_target_that_is_not_a_regular_file() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(BackupTarget::from_arg(Path::new("/dev/null")).unwrap_err().code, Exit::Usage.code());
-    assert_eq!(BackupTarget::from_arg(dir.path()).unwrap(), BackupTarget::Folder(dir.path().to_owned()));
+    assert_eq!(BackupTarget::from_arg(dir.path()).unwrap(), BackupTarget::Dir(dir.path().to_owned()));
     let link = dir.path().join("latest");
     let file = dir.path().join("a.tar");
     fs::write(&file, "").unwrap();

@@ -55,7 +55,7 @@ impl Evidence {
         let mut daemons = Vec::new();
         if rustix::process::geteuid().is_root() || is_own(dir) {
             let scan = self.processes.get_or_init(MarkerScan::scan);
-            for marked_dir in scan.runtime_dirs().into_iter().filter(|marked| is_same_folder(marked, dir)) {
+            for marked_dir in scan.runtime_dirs().into_iter().filter(|marked| is_same_dir(marked, dir)) {
                 for found in scan.for_node(marked_dir).into_iter().filter(|found| found.is_session_leader) {
                     let process = ProcessIds { pid: found.pid, uid: found.uid, gid: found.gid };
                     daemons.push(UnsupervisedDaemon {
@@ -84,12 +84,12 @@ impl Evidence {
     pub(crate) fn running_nodes(&self) -> Vec<RunningNode> {
         let mut nodes = BTreeMap::new();
         for socket in self.sockets() {
-            let Some(folder) = socket.parent() else { continue };
-            if socket.ends_with(NODE_SOCKET) && self.sockets().contains(&folder.join(CONTROL_SOCKET)) {
-                nodes.insert(folder, true);
-            } else if folder.ends_with("h")
+            let Some(socket_dir) = socket.parent() else { continue };
+            if socket.ends_with(NODE_SOCKET) && self.sockets().contains(&socket_dir.join(CONTROL_SOCKET)) {
+                nodes.insert(socket_dir, true);
+            } else if socket_dir.ends_with("h")
                 && supervised_instance(socket).is_some()
-                && let Some(dir) = folder.parent()
+                && let Some(dir) = socket_dir.parent()
             {
                 nodes.entry(dir).or_insert(false);
             }
@@ -119,7 +119,7 @@ pub(super) fn has_supervisor(dir: &Path) -> bool {
 }
 
 /// Whether a supervisor runs whose runtime folder was removed. Waits until it has created its socket again.
-pub(super) fn has_supervisor_without_folder(dir: &Path) -> bool {
+pub(super) fn has_supervisor_without_dir(dir: &Path) -> bool {
     let removed_lock = dir.join("lock (deleted)");
     let owner = owner(dir);
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
@@ -177,8 +177,8 @@ pub(crate) fn runs_a_node(pid: u32) -> bool {
 
 /// User of a runtime folder. One that was removed counts as the caller's.
 pub(super) fn owner(dir: &Path) -> u32 {
-    for folder in dir.ancestors() {
-        match folder.metadata() {
+    for ancestor in dir.ancestors() {
+        match ancestor.metadata() {
             Ok(metadata) => return metadata.uid(),
             Err(err) if err.kind() == io::ErrorKind::PermissionDenied => {}
             Err(_) => break,
@@ -196,7 +196,7 @@ fn is_denied(dir: &Path) -> bool {
     UnixStream::connect(dir.join(CONTROL_SOCKET)).is_err_and(|err| err.kind() == io::ErrorKind::PermissionDenied)
 }
 
-fn is_same_folder(first: &Path, second: &Path) -> bool {
+fn is_same_dir(first: &Path, second: &Path) -> bool {
     first == second
         || fs::canonicalize(first).is_ok_and(|first| fs::canonicalize(second).is_ok_and(|real| real == first))
 }

@@ -32,8 +32,8 @@ impl Selection {
     ) -> Result<Self, Failure> {
         let mut selection = Self::load(&paths, env)?;
         // `wkctl` also takes the runtime folder itself, but the supervisor needs the folder above it.
-        let node_folder = selection.record.runtime_dir.file_name();
-        if let Some(runtime) = paths.runtime.as_mut().filter(|runtime| runtime.file_name() == node_folder) {
+        let node_dir = selection.record.runtime_dir.file_name();
+        if let Some(runtime) = paths.runtime.as_mut().filter(|runtime| runtime.file_name() == node_dir) {
             runtime.pop();
             selection = Self::load(&paths, env)?;
         }

@@ -59,7 +59,7 @@ fn stop_advice(paths: &TargetPaths) -> Option<String> {
         Some(config) => uses_target_data(config),
         None => paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir),
     };
-    if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
+    if let Some(dir) = runtime_dirs(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
         return Some(format!("`wkctl --runtime {} stop --supervisor`", dir.display()));
     }
     if LOCK_FILES.into_iter().any(|lock| is_locked(&paths.data.join(lock))) {
@@ -74,14 +74,14 @@ fn is_locked(path: &Path) -> bool {
 
 /// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have
 /// got theirs from `--runtime` or from other variables.
-fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
-    let mut folders: BTreeSet<PathBuf> =
+fn runtime_dirs(paths: &TargetPaths) -> BTreeSet<PathBuf> {
+    let mut dirs: BTreeSet<PathBuf> =
         paths.runtime_bases.iter().flat_map(|base| dir_entries(base).chain([base.clone()])).collect();
     for process in procfs::process::all_processes().into_iter().flatten().flatten() {
         if process.stat().is_ok_and(|stat| stat.comm == "wksupervisor") {
-            folders.extend(crate::discovery::runtime_dir_of_pid(process.pid().unsigned_abs()));
+            dirs.extend(crate::discovery::runtime_dir_of_pid(process.pid().unsigned_abs()));
         }
-        folders.extend(
+        dirs.extend(
             process
                 .environ()
                 .ok()
@@ -89,7 +89,7 @@ fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
                 .map(PathBuf::from),
         );
     }
-    folders
+    dirs
 }
 
 /// Whether a supervisor or a daemon listens in this runtime folder. `h` has the health sockets of the daemons.

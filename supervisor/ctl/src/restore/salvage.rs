@@ -47,8 +47,8 @@ pub(crate) fn run(
     }
     running_node::ensure_stopped(&old)?;
     new.ensure_empty()?;
-    let old_bytes = folder_bytes(&old.data.join("cluster/data")) + folder_bytes(&raft);
-    if let Some(disk) = DiskSpace::for_folder(&new.data).ok().filter(|disk| disk.free_bytes < old_bytes) {
+    let old_bytes = dir_bytes(&old.data.join("cluster/data")) + dir_bytes(&raft);
+    if let Some(disk) = DiskSpace::for_dir(&new.data).ok().filter(|disk| disk.free_bytes < old_bytes) {
         let needed = format_bytes(old_bytes);
         let free = format_bytes(disk.free_bytes);
         let text = format!("the data take {needed}, and the disk of {} has only {free} free", new.data.display());
@@ -75,8 +75,8 @@ pub(crate) fn run(
     Ok(if report.is_complete() { Exit::Success } else { Exit::Incomplete })
 }
 
-fn folder_bytes(folder: &Path) -> u64 {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+fn dir_bytes(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
@@ -164,9 +164,9 @@ fn render(report: &SalvageReport, old: &TargetPaths, new: &Path, output: OutputF
         lines.push(super::CLUSTER_STEPS.to_owned());
     }
     lines.push("to use it, keep the old data under another name, and start the node:".to_owned());
-    for folder in std::iter::once(&old.data).chain(&old.raft) {
-        let renamed = unused_path(&folder.with_extension("damaged"));
-        lines.push(format!("  mv {} {} &&", folder.display(), renamed.display()));
+    for dir in std::iter::once(&old.data).chain(&old.raft) {
+        let renamed = unused_path(&dir.with_extension("damaged"));
+        lines.push(format!("  mv {} {} &&", dir.display(), renamed.display()));
     }
     lines.push(format!("  mv {} {} &&\n  {}", new.display(), old.data.display(), old.start_command));
     let value = json!({

@@ -52,17 +52,17 @@ impl StagedRestore {
             created_paths: Vec::new(),
         };
         for name in names {
-            let folder = staged.locate(name).0;
-            if !staged.target_dirs.contains(&folder) {
-                staged.target_dirs.push(folder);
+            let dir = staged.locate(name).0;
+            if !staged.target_dirs.contains(&dir) {
+                staged.target_dirs.push(dir);
             }
         }
         // Move the data folder last. Then a restore that is killed cannot leave a node that has its data but not its
         // plugins.
         staged.target_dirs.rotate_left(1);
-        for folder in staged.target_dirs.clone() {
-            staged.create_dirs(&folder)?;
-            let staging_dir = folder.join(RESTORE_TEMP_DIR);
+        for dir in staged.target_dirs.clone() {
+            staged.create_dirs(&dir)?;
+            let staging_dir = dir.join(RESTORE_TEMP_DIR);
             match fs::remove_dir_all(&staging_dir) {
                 Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(io_failure(&staging_dir, &err)),
                 _ => {}
@@ -80,8 +80,8 @@ impl StagedRestore {
     }
 
     /// Creates a folder and its missing parents.
-    fn create_dirs(&mut self, folder: &Path) -> Result<(), Failure> {
-        let missing: Vec<PathBuf> = folder.ancestors().take_while(|path| !path.exists()).map(Path::to_owned).collect();
+    fn create_dirs(&mut self, dir: &Path) -> Result<(), Failure> {
+        let missing: Vec<PathBuf> = dir.ancestors().take_while(|path| !path.exists()).map(Path::to_owned).collect();
         for path in missing.into_iter().rev() {
             DirBuilder::new().mode(0o700).create(&path).map_err(|err| io_failure(&path, &err))?;
             self.created_dirs.push(path);
@@ -99,8 +99,8 @@ impl StagedRestore {
     }
 
     pub(super) fn staging_path(&self, name: &str) -> PathBuf {
-        let (folder, name) = self.locate(name);
-        folder.join(RESTORE_TEMP_DIR).join(name)
+        let (dir, name) = self.locate(name);
+        dir.join(RESTORE_TEMP_DIR).join(name)
     }
 
     /// Writes the marker for the first start.
@@ -114,18 +114,18 @@ impl StagedRestore {
     /// that were restored under another name because the usual one was not empty.
     pub(super) fn commit(mut self, paths: &TargetPaths) -> Result<(Option<PathBuf>, Vec<PathBuf>), Failure> {
         let config_bytes = self.take_config().map_err(|err| io_failure(&self.data, &err))?;
-        for folder in self.target_dirs.clone() {
+        for dir in self.target_dirs.clone() {
             // Change the owner of the folder too, because a new disk belongs to root.
-            chown_and_sync_tree(&folder.join(RESTORE_TEMP_DIR), self.owner)
-                .and_then(|()| chown(&folder, self.owner))
-                .map_err(|err| io_failure(&folder, &err))?;
+            chown_and_sync_tree(&dir.join(RESTORE_TEMP_DIR), self.owner)
+                .and_then(|()| chown(&dir, self.owner))
+                .map_err(|err| io_failure(&dir, &err))?;
         }
-        for folder in self.target_dirs.clone() {
-            self.move_into_place(&folder).map_err(|err| io_failure(&folder, &err))?;
+        for dir in self.target_dirs.clone() {
+            self.move_into_place(&dir).map_err(|err| io_failure(&dir, &err))?;
         }
         let settings_file = config_bytes.map(|config_bytes| self.write_settings(paths, &config_bytes)).transpose()?;
-        for folder in self.created_dirs.iter().rev() {
-            chown(folder, self.owner).and_then(|()| sync_parent(folder)).map_err(|err| io_failure(folder, &err))?;
+        for dir in self.created_dirs.iter().rev() {
+            chown(dir, self.owner).and_then(|()| sync_parent(dir)).map_err(|err| io_failure(dir, &err))?;
         }
         self.created_paths.clear();
         self.created_dirs.clear();
@@ -137,27 +137,27 @@ impl StagedRestore {
 
     /// Moves the unpacked files of a folder into place. `cluster` is last, because the restore only counts as complete
     /// when it exists.
-    fn move_into_place(&mut self, folder: &Path) -> io::Result<()> {
-        let staging_dir = folder.join(RESTORE_TEMP_DIR);
+    fn move_into_place(&mut self, dir: &Path) -> io::Result<()> {
+        let staging_dir = dir.join(RESTORE_TEMP_DIR);
         let mut names: Vec<_> =
             fs::read_dir(&staging_dir)?.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<_, _>>()?;
         names.sort_by_key(|name| name == "cluster");
         for name in names {
-            fs::rename(staging_dir.join(&name), folder.join(&name))?;
-            self.created_paths.push(folder.join(name));
+            fs::rename(staging_dir.join(&name), dir.join(&name))?;
+            self.created_paths.push(dir.join(name));
         }
         fs::remove_dir(staging_dir)?;
-        File::open(folder)?.sync_all()
+        File::open(dir)?.sync_all()
     }
 
     /// Removes the configuration from the unpacked files and returns it. It does not belong into the data folder.
     fn take_config(&self) -> io::Result<Option<Vec<u8>>> {
-        let folder = self.data.join(RESTORE_TEMP_DIR);
-        let text = match fs::read(folder.join(CONFIG_ENTRY)) {
+        let dir = self.data.join(RESTORE_TEMP_DIR);
+        let text = match fs::read(dir.join(CONFIG_ENTRY)) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
-        fs::remove_dir_all(folder.join("config"))?;
+        fs::remove_dir_all(dir.join("config"))?;
         Ok(Some(text))
     }
 
@@ -188,15 +188,15 @@ impl Drop for StagedRestore {
             let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.ok();
         }
-        for folder in self.created_dirs.iter().rev() {
-            fs::remove_dir(folder).ok();
+        for dir in self.created_dirs.iter().rev() {
+            fs::remove_dir(dir).ok();
         }
     }
 }
 
 /// The folder itself, or a new one beside it if it is not empty.
-fn choose_target_dir(folder: &Path) -> Result<PathBuf, Failure> {
-    Ok(if is_empty_dir(folder)? { folder.to_owned() } else { unused_path(&folder.with_extension("restored")) })
+fn choose_target_dir(dir: &Path) -> Result<PathBuf, Failure> {
+    Ok(if is_empty_dir(dir)? { dir.to_owned() } else { unused_path(&dir.with_extension("restored")) })
 }
 
 /// User who gets the files if root runs the restore: the owner of the folder that contains the data, else the user of
@@ -228,8 +228,8 @@ fn chown_and_sync_tree(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()>
     chown(path, owner)
 }
 
-fn sync_parent(folder: &Path) -> io::Result<()> {
-    folder.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+fn sync_parent(dir: &Path) -> io::Result<()> {
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 #[cfg(test)]

@@ -133,8 +133,8 @@ impl TargetPaths {
         ];
         let non_default = non_default
             .into_iter()
-            .filter(|(_, folder, default)| *folder != default)
-            .map(|(key, folder, _)| (key, folder.as_path()));
+            .filter(|(_, dir, default)| *dir != default)
+            .map(|(key, dir, _)| (key, dir.as_path()));
         let raft_dir = self.raft.as_deref().map(|raft| ("storage.raftDir", raft));
         [("rootDir", self.root.as_path()), ("dataDir", &self.data)]
             .into_iter()
@@ -156,7 +156,7 @@ impl TargetPaths {
                 fs::remove_dir_all(self.data.join(name)).map_err(|err| io_failure(&self.data, &err))?;
             }
         }
-        [Some(&self.data), self.raft.as_ref()].into_iter().flatten().try_for_each(|folder| ensure_dir_empty(folder))
+        [Some(&self.data), self.raft.as_ref()].into_iter().flatten().try_for_each(|dir| ensure_dir_empty(dir))
     }
 }
 
@@ -165,10 +165,10 @@ fn has_only_lock(dir: &Path) -> bool {
 }
 
 /// Names in a folder. Empty if the folder does not exist.
-fn list_names(folder: &Path) -> Result<Vec<String>, Failure> {
-    match fs::read_dir(folder) {
+fn list_names(dir: &Path) -> Result<Vec<String>, Failure> {
+    match fs::read_dir(dir) {
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(err) => Err(io_failure(folder, &err)),
+        Err(err) => Err(io_failure(dir, &err)),
         Ok(entries) => {
             let names = entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
             Ok(names.filter(|name| name != LOST_AND_FOUND).collect())
@@ -177,8 +177,8 @@ fn list_names(folder: &Path) -> Result<Vec<String>, Failure> {
 }
 
 /// Whether the folder is empty, except for the leftovers of a killed restore.
-pub(super) fn is_empty_dir(folder: &Path) -> Result<bool, Failure> {
-    Ok(list_names(folder)?.iter().all(|name| name == RESTORE_TEMP_DIR))
+pub(super) fn is_empty_dir(dir: &Path) -> Result<bool, Failure> {
+    Ok(list_names(dir)?.iter().all(|name| name == RESTORE_TEMP_DIR))
 }
 
 /// Returns the first of `path`, `path-2`, `path-3` and so on that does not exist.
@@ -194,15 +194,15 @@ pub(super) fn unused_path(path: &Path) -> PathBuf {
     candidates.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default()
 }
 
-fn ensure_dir_empty(folder: &Path) -> Result<(), Failure> {
-    if is_empty_dir(folder)? {
+fn ensure_dir_empty(dir: &Path) -> Result<(), Failure> {
+    if is_empty_dir(dir)? {
         return Ok(());
     }
-    let display_path = folder.display();
-    let advice = if folder.parent().is_some_and(|parent| device_of(parent) != device_of(folder)) {
+    let display_path = dir.display();
+    let advice = if dir.parent().is_some_and(|parent| device_of(parent) != device_of(dir)) {
         "it is a mount point: move its contents away, or mount an empty disk".to_owned()
     } else {
-        format!("mv {display_path} {}", unused_path(&folder.with_extension("old")).display())
+        format!("mv {display_path} {}", unused_path(&dir.with_extension("old")).display())
     };
     Err(Failure::new(
         Exit::Usage,

@@ -63,15 +63,15 @@ fn run_restore(file: &Path, increment: Option<&Path>, paths: &TargetPaths, salva
 }
 
 /// All files and folders below a folder, by name.
-fn list_files(folder: &Path) -> Vec<String> {
+fn list_files(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(next) = folders.pop() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(next) = dirs.pop() {
         for path in fs::read_dir(next).into_iter().flatten().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
-                folders.push(path)
+                dirs.push(path)
             } else {
-                found.push(path.strip_prefix(folder).unwrap().display().to_string())
+                found.push(path.strip_prefix(dir).unwrap().display().to_string())
             }
         }
     }
@@ -250,16 +250,16 @@ fn rejects_running_node_and_non_empty_raft_folder() {
 /// Daemons that run without a supervisor do not record their data folder.
 #[test]
 fn rejects_restore_while_a_daemon_listens() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("node.tar");
-    let config = dir.path().join("w.yaml");
-    let root = dir.path().display();
+    let temp = tempfile::tempdir().unwrap();
+    let file = temp.path().join("node.tar");
+    let config = temp.path().join("w.yaml");
+    let root = temp.path().display();
     write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
     fs::write(&config, format!("rootDir: {root}/node\nsupervisor: {{runtimeDir: {root}/run}}\n")).unwrap();
     let paths = TargetPaths::resolve(Some(&config), None, &Env::default()).unwrap();
-    let [node_socket, _other] = ["run/1001", "run/1002"].map(|folder| {
-        fs::create_dir_all(dir.path().join(folder)).unwrap();
-        std::os::unix::net::UnixListener::bind(dir.path().join(folder).join("node.sock")).unwrap()
+    let [node_socket, _other] = ["run/1001", "run/1002"].map(|dir| {
+        fs::create_dir_all(temp.path().join(dir)).unwrap();
+        std::os::unix::net::UnixListener::bind(temp.path().join(dir).join("node.sock")).unwrap()
     });
     assert_eq!(run_restore(&file, None, &paths, false).unwrap_err().code, Exit::Temporary.code());
     drop(node_socket);

@@ -51,12 +51,12 @@ pub fn writers(config: &Config, snapshot: &Snapshot) -> Vec<LogWriter> {
 
 /// Reports when a file was removed from a folder or moved away.
 #[derive(Debug)]
-pub(super) struct FolderWatcher {
+pub(super) struct DirWatcher {
     path: PathBuf,
     inotify_fd: Option<OwnedFd>,
 }
 
-impl FolderWatcher {
+impl DirWatcher {
     /// Watches a folder. If the kernel does not support this, changes are never reported.
     pub(super) fn watch(path: &Path) -> Self {
         let inotify_fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
@@ -109,8 +109,8 @@ pub(super) fn is_log_moved(writer: &LogWriter) -> bool {
 
 /// Creates the log at its usual path and gives it to the writer.
 pub(super) fn recreate_log(writer: &LogWriter) -> io::Result<()> {
-    if let Some(folder) = writer.path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(dir) = writer.path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     let log = File::options().create(true).append(true).open(&writer.path)?;
     match &writer.socket {

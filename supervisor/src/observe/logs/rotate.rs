@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{MissedTickBehavior, interval};
 use wk_types::InstanceName;
 
-use super::recreate::{FolderWatcher, LogWriter, is_log_moved, recreate_log};
+use super::recreate::{DirWatcher, LogWriter, is_log_moved, recreate_log};
 use crate::limits::LOG_CHECK_INTERVAL;
 use crate::metrics::Counters;
 use crate::os::blocking::run_blocking;
@@ -26,7 +26,7 @@ pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, wri
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut rotate_warned = BTreeSet::new();
     let mut recreate_warned = BTreeSet::new();
-    let watcher = FolderWatcher::watch(&dir);
+    let watcher = DirWatcher::watch(&dir);
     loop {
         // Both branches are cancel-safe.
         let is_size_check_due = tokio::select! {

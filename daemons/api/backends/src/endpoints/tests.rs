@@ -179,9 +179,9 @@ async fn accepted_dead_letters_are_removed() {
 
 #[tokio::test]
 async fn wkctl_actions_are_recorded_in_the_audit_log() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let (service, ..) = start_service(vec![dead_letter(1, message_at(7))]).await;
-    let audit_log = AuditLog::open(folder.path(), |_| String::new());
+    let audit_log = AuditLog::open(dir.path(), |_| String::new());
     let audited = service.clone().with_audit_log(audit_log.clone());
     let name = || "crm".to_owned();
     for service in [audited, service] {

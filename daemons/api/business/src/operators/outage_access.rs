@@ -18,9 +18,8 @@ impl<'a> OutageAccess<'a> {
     /// `None`: this node has no replica of the key, so nobody can be identified.
     pub fn open(authenticator: &'a Authenticator) -> Option<Self> {
         if authenticator.jwt_secret.is_empty() && authenticator.signing_key.get().is_none() {
-            let secret = wk_protected_files::read(&authenticator.folder.join(SECRET_FILE))
-                .ok()?
-                .filter(|key| !key.is_empty())?;
+            let secret =
+                wk_protected_files::read(&authenticator.dir.join(SECRET_FILE)).ok()?.filter(|key| !key.is_empty())?;
             authenticator.signing_key.get_or_init(|| Key::new(HMAC_SHA256, &secret));
         }
         Some(Self(authenticator))
@@ -71,12 +70,12 @@ mod tests {
 
     #[tokio::test]
     async fn pass_opens_only_the_outage_page() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut config =
-            wk_config::Config { root_dir: folder.path().display().to_string(), ..wk_config::Config::default() };
+            wk_config::Config { root_dir: dir.path().display().to_string(), ..wk_config::Config::default() };
         config.auth.users = vec![Secret::new("ann:right:*")];
         let follower = Authenticator::new(&config, |_| String::new());
-        std::fs::create_dir_all(&follower.folder).unwrap();
+        std::fs::create_dir_all(&follower.dir).unwrap();
         assert!(OutageAccess::open(&follower).is_none(), "only the serving node creates the key");
 
         let serving = Authenticator::open(&config, |_| String::new());

@@ -23,8 +23,8 @@ pub(crate) struct HistoryFile {
 
 impl HistoryFile {
     /// Opens the file. Returns the ring of the last process, or an empty one.
-    pub(super) fn open(folder: &Path) -> (Self, Ring) {
-        let path = folder.join("past");
+    pub(super) fn open(dir: &Path) -> (Self, Ring) {
+        let path = dir.join("past");
         let loaded = fs::read(&path)
             .and_then(|bytes| Ring::parse(bytes).map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err)));
         let (file, ring) = match loaded {
@@ -67,8 +67,8 @@ impl HistoryFile {
     }
 
     fn replace(&self, chunks: &[(u64, Vec<u8>)]) -> io::Result<File> {
-        if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = self.path.parent() {
+            fs::create_dir_all(dir)?;
         }
         let replacement = AtomicFile::create(&self.path, MODE_DEFAULT)?;
         let file = replacement.as_file().try_clone()?;
@@ -104,15 +104,15 @@ mod tests {
 
     #[test]
     fn history_survives_reopen() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("api");
-        let (mut store, mut ring) = HistoryFile::open(&folder);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("api");
+        let (mut store, mut ring) = HistoryFile::open(&dir);
         for (at_s, count) in [(NOW_S, 4.0), (NOW_S + 10, 5.0)] {
             let changed = ring.put(at_s, &clients(count));
             store.write(&store.pending_writes(&ring, &changed));
         }
-        assert_eq!(fs::metadata(folder.join("past")).unwrap().len(), RING_BYTES as u64);
-        let (_, ring) = HistoryFile::open(&folder);
+        assert_eq!(fs::metadata(dir.join("past")).unwrap().len(), RING_BYTES as u64);
+        let (_, ring) = HistoryFile::open(&dir);
         assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, at_s)), [Some(4.0), Some(5.0)]);
     }
 
@@ -128,18 +128,18 @@ mod tests {
 
     #[test]
     fn unwritable_folder_keeps_history_in_memory() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("api");
-        fs::write(&folder, "in the way").unwrap();
-        let (mut store, mut ring) = HistoryFile::open(&folder);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("api");
+        fs::write(&dir, "in the way").unwrap();
+        let (mut store, mut ring) = HistoryFile::open(&dir);
         let changed = ring.put(NOW_S, &clients(4.0));
         store.write(&store.pending_writes(&ring, &changed));
         assert!(store.last_write_failed);
         assert_eq!(clients_at(&ring, NOW_S), Some(4.0));
-        fs::remove_file(&folder).unwrap();
+        fs::remove_file(&dir).unwrap();
         let changed = ring.put(NOW_S + 10, &clients(5.0));
         store.write(&store.pending_writes(&ring, &changed));
-        let (_, ring) = HistoryFile::open(&folder);
+        let (_, ring) = HistoryFile::open(&dir);
         assert_eq!([NOW_S, NOW_S + 10].map(|at_s| clients_at(&ring, at_s)), [Some(4.0), Some(5.0)]);
     }
 

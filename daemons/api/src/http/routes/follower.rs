@@ -183,23 +183,23 @@ mod tests {
 
     /// Creates a port of a node that accepts clients.
     fn test_router(port: Port) -> (tempfile::TempDir, Router) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut config = wk_config::Config::default();
         (config.external.tcp_addr, config.intranet.tcp_addr) = ("10.0.0.1:5100".into(), "192.168.0.1:5100".into());
         NodeLease::write(
             Some(&NodeLease { serving_node: 1001, expires_at_ms: u64::MAX, can_deliver: true, ..NodeLease::default() }),
-            folder.path(),
+            dir.path(),
         )
         .unwrap();
         let registry = Metrics::new();
-        let runtime_dir = Arc::new(folder.path().to_owned());
+        let runtime_dir = Arc::new(dir.path().to_owned());
         let metrics = ApiMetrics::new(&registry);
         let proxy = Proxy::new(metrics.clone());
         let table = NodeTableWatch::from_channel(watch::channel(Arc::default()).1);
         let auth = AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() };
         let instance = "api@0".parse().unwrap();
         (
-            folder,
+            dir,
             router(
                 port,
                 FollowerState { proxy, auth, config: config.into(), runtime_dir, table, instance, metrics, registry },
@@ -211,7 +211,7 @@ mod tests {
     /// not for everybody.
     #[tokio::test]
     async fn client_port_serves_public_route_without_token() {
-        let (_folder, router) = test_router(Port::Clients);
+        let (_dir, router) = test_router(Port::Clients);
         let request =
             Request::get("/route?intranet=1").header("origin", "https://im.example.com").body(Body::empty()).unwrap();
         let response = router.oneshot(request).await.unwrap();
@@ -223,7 +223,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_port_rejects_large_body_before_forwarding() {
-        let (_folder, router) = test_router(Port::Clients);
+        let (_dir, router) = test_router(Port::Clients);
         let request = Request::post("/message/update").body(Body::from(vec![0; CLIENT_EDIT_BYTES_MAX + 1])).unwrap();
         let response = router.oneshot(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
@@ -232,7 +232,7 @@ mod tests {
 
     #[tokio::test]
     async fn route_is_served_locally_and_requires_token() {
-        let (_folder, router) = test_router(Port::Http);
+        let (_dir, router) = test_router(Port::Http);
         let fetch = async |path: &str, body: Option<&'static str>| {
             let method = if body.is_some() { "POST" } else { "GET" };
             let builder = || Request::builder().method(method).uri(path);

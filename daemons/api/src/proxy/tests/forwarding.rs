@@ -210,7 +210,7 @@ async fn follower_serves_route_only_while_accepting_clients() {
     let follower = Follower::for_node(&ServingNode::start(1002, routes()));
     assert_eq!(follower.get("/route").await.0, 200);
     for (can_deliver, expires_at_ms) in [(false, u64::MAX), (true, 0)] {
-        write_serving_lease(follower.folder.path(), can_deliver, expires_at_ms);
+        write_serving_lease(follower.dir.path(), can_deliver, expires_at_ms);
         assert_eq!((follower.get("/route").await.0, follower.get("/readyz").await.0), (503, 503));
     }
 }

@@ -27,8 +27,8 @@ impl RecordOnlyMachine {
         static DB: OnceLock<(DataDb, tempfile::TempDir)> = OnceLock::new();
         static NEXT_GROUP: AtomicU32 = AtomicU32::new(1);
         let open = || {
-            let folder = tempfile::tempdir().unwrap();
-            (DataDb::open(folder.path(), &Options::new(1 << 20)).unwrap(), folder)
+            let dir = tempfile::tempdir().unwrap();
+            (DataDb::open(dir.path(), &Options::new(1 << 20)).unwrap(), dir)
         };
         Self { db: DB.get_or_init(open).0.clone(), group: GroupId(NEXT_GROUP.fetch_add(1, Ordering::Relaxed)) }
     }

@@ -17,8 +17,8 @@ const FILE_NAME: &str = "expiry-clock";
 pub(super) struct ClockFile(PathBuf);
 
 impl ClockFile {
-    pub(super) fn new(folder: &Path) -> Self {
-        Self(folder.join(FILE_NAME))
+    pub(super) fn new(dir: &Path) -> Self {
+        Self(dir.join(FILE_NAME))
     }
 
     /// Reads the clock. Without a valid file, the time is confirmed up to the newest message that was stored before

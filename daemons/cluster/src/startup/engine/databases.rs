@@ -19,7 +19,7 @@ use crate::integrity::DamageRecord;
 use crate::startup::{repair, restore};
 
 /// Subfolder of the log with the files of a damaged log whose loss the operator has accepted.
-const LOST_LOG_FOLDER: &str = "lost";
+const LOST_LOG_DIR: &str = "lost";
 
 /// Result of the first steps of a start.
 pub(super) struct OpenedStorage {
@@ -37,7 +37,7 @@ pub(super) struct OpenedStorage {
 
 /// Takes the lock, and opens both databases. `cluster_id`: id of the cluster that this node has just joined. Blocking.
 pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
-    let lock = DataLock::acquire(&config.folder)?;
+    let lock = DataLock::acquire(&config.dir)?;
     let options = Options::new(config.cache_bytes).with_write_buffers(config.write_buffer_bytes);
     let mut options = options.with_faults(crate::fault::fault_injector(config.write_delay.clone()));
     options.accepted_loss.clone_from(&config.accepted_loss);
@@ -46,9 +46,9 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
     if !options.accepted_loss.is_empty() {
         tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: remove it after this start");
     }
-    backup::remove_temp_files(&config.folder);
-    for folder in [&config.state_folder(), &config.raft_folder] {
-        wk_store::remove_unreadable_identity(folder).map_err(OpenError::Repair)?;
+    backup::remove_temp_files(&config.dir);
+    for dir in [&config.state_dir(), &config.raft_dir] {
+        wk_store::remove_unreadable_identity(dir).map_err(OpenError::Repair)?;
     }
     restore::finish_restore(config, &options, unix_ms())?;
     let damage = Arc::new(DamageRecord::load(config));
@@ -63,7 +63,7 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
     if let LogStatus::LossReplicated(accept_token) = &log_status {
         options.accepted_loss.clone_from(accept_token);
     } else if log_status == LogStatus::Unusable {
-        move_database(&config.raft_folder, &config.raft_folder.join(LOST_LOG_FOLDER)).map_err(OpenError::Repair)?;
+        move_database(&config.raft_dir, &config.raft_dir.join(LOST_LOG_DIR)).map_err(OpenError::Repair)?;
     }
     damage.recheck().map_err(OpenError::Repair)?;
     options.known_damage = damage.list();
@@ -71,22 +71,22 @@ pub(super) fn open(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSt
         let damage = Arc::clone(&damage);
         Arc::new(move |found| damage.add(found))
     };
-    let open_log = || RaftDb::open(&config.raft_folder, &options).map_err(OpenError::from_store);
-    let open_state = || DataDb::open(&config.state_folder(), &options).map_err(OpenError::from_store);
+    let open_log = || RaftDb::open(&config.raft_dir, &options).map_err(OpenError::from_store);
+    let open_state = || DataDb::open(&config.state_dir(), &options).map_err(OpenError::from_store);
     let (raft_db, db) = match log_status {
         LogStatus::Complete => in_parallel(open_state, open_log).and_then(|(db, raft_db)| Ok((raft_db?, db?)))?,
         // The log may have a further loss that is not accepted.
         _ => (open_log()?, open_state()?),
     };
-    Identity::finish_creation(&config.folder)?;
+    Identity::finish_creation(&config.dir)?;
     if !identity.joined && wk_raft::needs_reset(&raft_db, NODE_GROUP).map_err(OpenError::Read)? {
         // This node has discarded its replica of the node group, including the list of members. Without this step the
         // node would believe that it is alone.
-        identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
+        identity = Identity::create_joined(&config.dir, config.node, &identity.cluster_id)?;
     }
     let mut groups = raft_db.groups().map_err(OpenError::Read)?;
     let log_lost = matches!(log_status, LogStatus::LossReplicated(_));
-    let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_folder, &options);
+    let loss_accepted = !log_lost && RaftDb::is_loss_accepted(&config.raft_dir, &options);
     if loss_accepted || log_lost {
         // The groups are taken from the state, because a lost log does not list them.
         groups.extend(db.applied_groups().map_err(OpenError::Read)?);
@@ -106,24 +106,24 @@ fn prepare_new_node(
     options: &Options,
     cluster_id: Option<&str>,
 ) -> Result<Option<Identity>, OpenError> {
-    let folders = [config.state_folder(), config.raft_folder.clone()];
-    if Identity::is_created(&config.folder) || holds_data(&folders[1]) || has_state(&folders[0], options) {
+    let dirs = [config.state_dir(), config.raft_dir.clone()];
+    if Identity::is_created(&config.dir) || holds_data(&dirs[1]) || has_state(&dirs[0], options) {
         return Ok(None);
     }
-    Identity::begin_creation(&config.folder)?;
+    Identity::begin_creation(&config.dir)?;
     let identity = match cluster_id {
-        Some(cluster_id) => Identity::create_joined(&config.folder, config.node, cluster_id)?,
-        None => Identity::load_or_create(&config.folder, config.node, false)?,
+        Some(cluster_id) => Identity::create_joined(&config.dir, config.node, cluster_id)?,
+        None => Identity::load_or_create(&config.dir, config.node, false)?,
     };
-    folders.iter().try_for_each(|folder| remove_database(folder)).map_err(OpenError::Repair)?;
+    dirs.iter().try_for_each(|dir| remove_database(dir)).map_err(OpenError::Repair)?;
     Ok(Some(identity))
 }
 
-fn has_state(folder: &Path, options: &Options) -> bool {
-    if !holds_data(folder) {
+fn has_state(dir: &Path, options: &Options) -> bool {
+    if !holds_data(dir) {
         return false;
     }
-    let Ok(state) = DataDb::open_read_only(folder, options) else { return true };
+    let Ok(state) = DataDb::open_read_only(dir, options) else { return true };
     // A new state has one row with its format.
     !state.applied_groups().is_ok_and(|groups| groups.is_empty())
 }

@@ -14,7 +14,7 @@ use wk_types::NodeId;
 
 use crate::groups::shards::OpenGroupError;
 use crate::salvage::SalvageError;
-use crate::startup::empty_folder::EmptyFolderError;
+use crate::startup::empty_dir::EmptyDirError;
 use crate::startup::restore::RestoreError;
 
 /// Reason why a node did not start. The message names the failed step, and `source` gives the cause.
@@ -38,7 +38,7 @@ pub enum OpenError {
     Restore(#[from] RestoreError),
     /// The data folder is empty, but another folder has data.
     #[error(transparent)]
-    EmptyFolder(#[from] EmptyFolderError),
+    EmptyDir(#[from] EmptyDirError),
     #[error("open a database")]
     Store(#[source] wk_store::OpenError),
     /// The node could not join a cluster.
@@ -65,12 +65,12 @@ pub enum OpenError {
         "the node at {seed} belongs to another cluster than the data in {}. To join that cluster, start \
          with an empty data folder. To serve these data, remove cluster.seed and that entry of \
          cluster.initNodes, or empty that node",
-        folder.display()
+        dir.display()
     )]
     ForeignSeed {
         /// Address of the node that belongs to the other cluster.
         seed: String,
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// An operator has removed this node from the cluster.
     #[error("{}", removed_message(*node))]
@@ -94,13 +94,13 @@ pub enum OpenError {
     Bootstrap(#[source] ProposeError),
     /// `cluster.slotGroupCount` differs from the stored value, which cannot change after bootstrap.
     #[error("cluster.slotGroupCount is {configured}, but the data in {} was made with {found}: it is fixed at \
-        bootstrap, set it back to {found}", folder.display())]
+        bootstrap, set it back to {found}", dir.display())]
     SlotGroupCount {
         /// Value in the configuration.
         configured: u16,
         /// Value in the data.
         found: u16,
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The data were written by a newer program.
     #[error("the cluster uses features of version {found}, this program knows {supported}: upgrade the node")]

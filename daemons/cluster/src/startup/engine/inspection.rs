@@ -30,15 +30,15 @@ pub(super) enum LogStatus {
 
 /// Checks the data of a node that has been started before. Blocking.
 pub(super) fn inspect(config: &Config, options: &Options) -> Result<(Identity, LogStatus), OpenError> {
-    let identity = match Identity::load_or_create(&config.folder, config.node, true) {
+    let identity = match Identity::load_or_create(&config.dir, config.node, true) {
         Err(error @ (IdentityError::Damaged { .. } | IdentityError::Missing { .. })) => {
             return Err(explain_lost_identity(config, options, error));
         }
         identity => identity?,
     };
     let (state, log) = in_parallel(
-        || DataDb::open_read_only(&config.state_folder(), options),
-        || RaftDb::open_read_only(&config.raft_folder, options),
+        || DataDb::open_read_only(&config.state_dir(), options),
+        || RaftDb::open_read_only(&config.raft_dir, options),
     )?;
     let state = state.map_err(OpenError::from_store)?;
     state.scan(Cf::Sys, &[], &[u8::MAX], Direction::Forward, |_, _| true).map_err(OpenError::from_read)?;
@@ -54,15 +54,15 @@ pub(super) fn inspect(config: &Config, options: &Options) -> Result<(Identity, L
     };
     let has_other_voters =
         members.voters().into_iter().any(|voter| voter != config.node) || (identity.joined && state_groups.is_empty());
-    let is_accepted = RaftDb::is_loss_accepted(&config.raft_folder, options);
+    let is_accepted = RaftDb::is_loss_accepted(&config.raft_dir, options);
     let status = match log_error {
         OpenError::Store(wk_store::OpenError::LogLoss { accept_token, .. })
             if is_accepted || accept_token == options.accepted_loss =>
         {
             LogStatus::LossAccepted
         }
-        OpenError::Store(wk_store::OpenError::LogLoss { folder, what, accept_token }) if has_other_voters => {
-            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it \
+        OpenError::Store(wk_store::OpenError::LogLoss { dir, what, accept_token }) if has_other_voters => {
+            tracing::error!(folder = %dir.display(), what, "a part of the raft log is lost: this node fetches it \
                 from the others, and does not count as a replica until then");
             LogStatus::LossReplicated(accept_token)
         }
@@ -124,7 +124,7 @@ fn compare(
             ReplicaError::LogBehindState { .. } => loss = loss.or(Some(error.to_string())),
         }
     }
-    loss.map_or(Ok(()), |what| Err(OpenError::Store(RaftDb::missing_log_error(&config.raft_folder, what))))
+    loss.map_or(Ok(()), |what| Err(OpenError::Store(RaftDb::missing_log_error(&config.raft_dir, what))))
 }
 
 /// Checks that this node is still a member, and is configured as one.
@@ -142,7 +142,7 @@ fn check_membership(config: &Config, members: &Members, identity: &Identity) -> 
 pub(super) fn check_layout(config: &Config, layout: &ClusterLayout, identity: &Identity) -> Result<(), OpenError> {
     if *layout.cluster_id != *identity.cluster_id {
         return Err(OpenError::ClusterIdMismatch {
-            path: Identity::path(&config.folder),
+            path: Identity::path(&config.dir),
             in_identity: identity.cluster_id.clone(),
             in_database: layout.cluster_id.to_string(),
         });
@@ -154,7 +154,7 @@ pub(super) fn check_layout(config: &Config, layout: &ClusterLayout, identity: &I
         return Err(OpenError::SlotGroupCount {
             configured: config.slot_groups,
             found: layout.shard_count,
-            folder: config.folder.clone(),
+            dir: config.dir.clone(),
         });
     }
     Ok(())
@@ -162,7 +162,7 @@ pub(super) fn check_layout(config: &Config, layout: &ClusterLayout, identity: &I
 
 /// Adds the contents that the identity file needs to its error, if the state shows them.
 fn explain_lost_identity(config: &Config, options: &Options, source: IdentityError) -> OpenError {
-    match DataDb::open_read_only(&config.state_folder(), options).map(|state| load_layout_and_members(&state)) {
+    match DataDb::open_read_only(&config.state_dir(), options).map(|state| load_layout_and_members(&state)) {
         Ok(Ok((Some(layout), members))) => {
             let joined = members.serving_node().is_some();
             let identity = Identity { cluster_id: layout.cluster_id.into(), node: config.node, incarnation: 1, joined };
@@ -172,7 +172,7 @@ fn explain_lost_identity(config: &Config, options: &Options, source: IdentityErr
                 ""
             };
             let text = identity.to_text().replace('\n', "\\n");
-            let path = Identity::path(&config.folder);
+            let path = Identity::path(&config.dir);
             OpenError::LostIdentity { problem: source, command: format!("printf '{text}' > {}{note}", path.display()) }
         }
         _ => source.into(),

@@ -23,12 +23,12 @@ const MARKER_FILE: &str = "log-lost";
 
 /// Call it before a part of the log is discarded. Blocking.
 pub(super) fn begin(config: &Config) -> Result<(), OpenError> {
-    file::replace(&config.folder.join(MARKER_FILE), MODE_DEFAULT, "").map_err(OpenError::Repair)
+    file::replace(&config.dir.join(MARKER_FILE), MODE_DEFAULT, "").map_err(OpenError::Repair)
 }
 
 /// Records the loss in all shards, if there is a marker. Call it before the groups open. Blocking.
 pub(super) fn finish(config: &Config, state: &DataDb, log: &RaftDb) -> Result<(), OpenError> {
-    let marker = config.folder.join(MARKER_FILE);
+    let marker = config.dir.join(MARKER_FILE);
     if !marker.exists() {
         return Ok(());
     }

@@ -21,7 +21,7 @@ use crate::control::reconciler;
 use crate::integrity::DamageRecord;
 use crate::limits::STATS_INTERVAL;
 use crate::startup::restore::split_guard::{self, Origin};
-use crate::startup::{empty_folder, repair, restore};
+use crate::startup::{empty_dir, repair, restore};
 
 /// Id of a node until the cluster has assigned one.
 const UNASSIGNED: NodeId = NodeId(0);
@@ -36,7 +36,7 @@ pub(super) async fn open_storage_and_links(
     let (links, cluster_id) = find_cluster(config, on_stage).await?;
     let node = match &links {
         Some(links) => links.node(),
-        None => match Identity::read(&config.folder) {
+        None => match Identity::read(&config.dir) {
             Some(identity) if config.peers.auto_id => identity.node,
             _ => config.node,
         },
@@ -56,7 +56,7 @@ pub(super) async fn open_storage_and_links(
     };
     links.set_cluster_id(&identity.cluster_id);
     let serves_alone = members.voters().iter().all(|voter| *voter == config.node) && !identity.joined;
-    match Origin::read(&config.folder)? {
+    match Origin::read(&config.dir)? {
         Origin::RestoredUnserved => {
             split_guard::wait_for_peers(&links, &config.peers, |reason| on_stage(StartupStage::Waiting(reason))).await;
         }
@@ -82,7 +82,7 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
     for (response, seed) in join_all(queries).await {
         match response {
             Ok(seed_cluster) if !seed_cluster.is_empty() && seed_cluster != local_cluster => {
-                return Err(OpenError::ForeignSeed { seed, folder: config.backup_files.data_dir.clone() });
+                return Err(OpenError::ForeignSeed { seed, dir: config.backup_files.data_dir.clone() });
             }
             Ok(_) => {}
             // The nodes of `cluster.initNodes` often start later.
@@ -98,7 +98,7 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
 /// Completes if a node with `cluster.nodeId: auto` was removed from its cluster before this start, and returns its id.
 /// Its own replicas may never show that, because the other nodes no longer send it anything.
 pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
-    if let Some(identity) = Identity::read(&config.folder)
+    if let Some(identity) = Identity::read(&config.dir)
         && config.peers.auto_id
     {
         match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, UNASSIGNED) }) {
@@ -123,7 +123,7 @@ fn link_settings(config: &Config, node: NodeId) -> LinkSettings {
         init_nodes: peers.init_nodes.clone(),
         seeds: peers.seeds.clone(),
         server_addr: peers.server_addr.clone(),
-        address_file: Some(config.folder.join("places")),
+        address_file: Some(config.dir.join("places")),
     }
 }
 
@@ -146,9 +146,9 @@ async fn find_cluster(
     config: &Config,
     on_stage: &impl Fn(StartupStage),
 ) -> Result<(Option<PeerLinks>, Option<String>), OpenError> {
-    let is_empty = empty_folder::is_fresh(config);
+    let is_empty = empty_dir::is_fresh(config);
     if is_empty {
-        empty_folder::check_no_other_data(&config.backup_files)?;
+        empty_dir::check_no_other_data(&config.backup_files)?;
     }
     if !is_empty || config.peers.other_nodes(config.node).next().is_none() {
         let is_own_seed = is_empty && !config.peers.seeds.is_empty();
@@ -159,7 +159,7 @@ async fn find_cluster(
         // The id is part of every handshake, so the links are opened again when it changes.
         let links = open_links(config, node, "", on_stage)?;
         let on_wait = |reason| on_stage(StartupStage::Waiting(reason));
-        match join::find_cluster(&links, &config.peers, &config.folder, config.slot_groups, on_wait).await? {
+        match join::find_cluster(&links, &config.peers, &config.dir, config.slot_groups, on_wait).await? {
             JoinOutcome::Joined(cluster_id) => return Ok((Some(links), Some(cluster_id))),
             JoinOutcome::Create if node == config.node => return Ok((Some(links), None)),
             JoinOutcome::Create => return Ok((None, None)),
@@ -180,7 +180,7 @@ async fn open_or_repair(
             Err(OpenError::Damaged(damage)) => damage,
             result => return result,
         };
-        let identity = match Identity::read(&config.folder) {
+        let identity = match Identity::read(&config.dir) {
             Some(identity) if config.peers.is_multi_node(config.node) && !restore::is_pending(config) => identity,
             _ => return Err(OpenError::Damaged(damage)),
         };
@@ -194,7 +194,7 @@ async fn open_or_repair(
         match repair::ask(&links, addresses, &identity).await {
             Ok(()) => {
                 record.set_repair_blocker(String::new());
-                let _lock = DataLock::acquire(&config.folder)?;
+                let _lock = DataLock::acquire(&config.dir)?;
                 record.add(&damage);
                 repair::begin(&record).map_err(OpenError::Repair)?;
             }
@@ -213,13 +213,13 @@ async fn open_when_writable(
     cluster_id: Option<&str>,
     on_stage: &impl Fn(StartupStage),
 ) -> Result<OpenedStorage, OpenError> {
-    let folders = [&config.folder, &config.raft_folder];
+    let dirs = [&config.dir, &config.raft_dir];
     let mut backoff = OPEN_RETRY_BACKOFF;
     loop {
-        while let Some(reason) = folders.iter().find_map(|folder| Some(Shortage::detect(folder, 0)?.describe(folder))) {
+        while let Some(reason) = dirs.iter().find_map(|dir| Some(Shortage::detect(dir, 0)?.describe(dir))) {
             // The files of an interrupted backup may be what fills the disk.
-            if let Ok(_lock) = DataLock::acquire(&config.folder) {
-                crate::backup::remove_temp_files(&config.folder);
+            if let Ok(_lock) = DataLock::acquire(&config.dir) {
+                crate::backup::remove_temp_files(&config.dir);
             }
             on_stage(StartupStage::Waiting(reason.text));
             sleep(STATS_INTERVAL).await;
@@ -231,9 +231,9 @@ async fn open_when_writable(
         let cause = opened.as_ref().err().map(|error| wk_os::error::error_chain(error)).unwrap_or_default();
         let Some(shortage) = Shortage::from_error_text(&cause) else { return opened };
         tracing::warn!(cause, "the databases cannot be opened yet");
-        let is_in_log = cause.contains(&*config.raft_folder.to_string_lossy());
-        let folder = if is_in_log { &config.raft_folder } else { &config.folder };
-        on_stage(StartupStage::Waiting(shortage.describe(folder).text));
+        let is_in_log = cause.contains(&*config.raft_dir.to_string_lossy());
+        let dir = if is_in_log { &config.raft_dir } else { &config.dir };
+        on_stage(StartupStage::Waiting(shortage.describe(dir).text));
         sleep(backoff.next_delay()).await;
     }
 }

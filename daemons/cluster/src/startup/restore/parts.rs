@@ -24,14 +24,14 @@ pub(super) fn merge(
     (data_dir, marker): (&Path, &RestoreMarker),
     options: &Options,
 ) -> Result<(), OpenError> {
-    let merged_folder = data_dir.join(BackupPart::PARENT).join("merged");
+    let merged_dir = data_dir.join(BackupPart::PARENT).join("merged");
     for part in &marker.parts {
-        let folder = data_dir.join(part.folder());
-        if !folder.exists() && !salvage::is_interrupted(&folder) {
+        let dir = data_dir.join(part.dir());
+        if !dir.exists() && !salvage::is_interrupted(&dir) {
             continue;
         }
         tracing::info!(node = part.node, shards = part.shards.len(), "merging the messages of another node");
-        let source = open_restored(&folder, marker, options)?;
+        let source = open_restored(&dir, marker, options)?;
         for shard in &part.shards {
             let placement = GroupPlacement { group: channel_group_id(*shard), shard: *shard, shard_count };
             let [from, to] = [&source, db].map(|db| GroupKind::Channel.rows(db, placement));
@@ -39,18 +39,18 @@ pub(super) fn merge(
         }
         drop(source);
         // The folder is renamed first, so that a half-deleted part is never merged again.
-        let discarded = remove_if_present(&merged_folder)
-            .and_then(|()| fs::rename(&folder, &merged_folder))
+        let discarded = remove_if_present(&merged_dir)
+            .and_then(|()| fs::rename(&dir, &merged_dir))
             .and_then(|()| fs::File::open(data_dir.join(BackupPart::PARENT))?.sync_all())
-            .and_then(|()| fs::remove_dir_all(&merged_folder));
-        discarded.map_err(io_error("remove", &folder))?;
+            .and_then(|()| fs::remove_dir_all(&merged_dir));
+        discarded.map_err(io_error("remove", &dir))?;
     }
     let parent = data_dir.join(BackupPart::PARENT);
     Ok(remove_if_present(&parent).map_err(io_error("remove", &parent))?)
 }
 
-fn remove_if_present(folder: &Path) -> std::io::Result<()> {
-    if folder.exists() { fs::remove_dir_all(folder) } else { Ok(()) }
+fn remove_if_present(dir: &Path) -> std::io::Result<()> {
+    if dir.exists() { fs::remove_dir_all(dir) } else { Ok(()) }
 }
 
 /// Replaces the rows of a group in the same way as a snapshot from another node does.

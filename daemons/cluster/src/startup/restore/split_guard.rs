@@ -32,9 +32,9 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    pub(crate) fn read(folder: &Path) -> Result<Self, RestoreError> {
+    pub(crate) fn read(dir: &Path) -> Result<Self, RestoreError> {
         for (name, origin) in [(UNSERVED_FILE, Self::RestoredUnserved), (SERVED_FILE, Self::RestoredServed)] {
-            let path = folder.join(name);
+            let path = dir.join(name);
             if path.try_exists().map_err(io_error("read", &path))? {
                 return Ok(origin);
             }
@@ -43,20 +43,18 @@ impl Origin {
     }
 }
 
-pub(super) fn mark_unserved(folder: &Path) -> Result<(), RestoreError> {
-    let path = folder.join(UNSERVED_FILE);
+pub(super) fn mark_unserved(dir: &Path) -> Result<(), RestoreError> {
+    let path = dir.join(UNSERVED_FILE);
     file::replace(&path, MODE_DEFAULT, "").map_err(io_error("write", &path))
 }
 
 /// Call this before the node says that it is ready.
-pub(crate) fn mark_served(folder: &Path) -> Result<(), RestoreError> {
-    if Origin::read(folder)? != Origin::RestoredUnserved {
+pub(crate) fn mark_served(dir: &Path) -> Result<(), RestoreError> {
+    if Origin::read(dir)? != Origin::RestoredUnserved {
         return Ok(());
     }
-    let path = folder.join(UNSERVED_FILE);
-    fs::rename(&path, folder.join(SERVED_FILE))
-        .and_then(|()| file::sync_folder(folder))
-        .map_err(io_error("rename", &path))
+    let path = dir.join(UNSERVED_FILE);
+    fs::rename(&path, dir.join(SERVED_FILE)).and_then(|()| file::sync_dir(dir)).map_err(io_error("rename", &path))
 }
 
 /// Waits until every configured node that has answered for another cluster is emptied, without a time limit. Nodes that

@@ -285,8 +285,8 @@ mod tests {
 
     #[test]
     fn locks_survive_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
         let mut machine = NodeStateMachine::new(db.clone(), ClusterState::default());
         let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
         let mut apply = |command| machine.apply(&context, vec![Entry { index: 1, term: 1, command }]);

@@ -352,8 +352,8 @@ mod tests {
 
     #[test]
     fn events_are_stored_once_and_the_oldest_are_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
         let entries = [1..=400, 1..=400, 402..=402, 401..=600].map(|seqs| {
             let events = seqs.map(|seq| ClusterEvent { seq, ..ClusterEvent::default() }).collect();
             let command = event_log::encode_command(&ClusterEventLog { events, ..ClusterEventLog::default() });
@@ -369,8 +369,8 @@ mod tests {
 
     #[test]
     fn features_are_raised_once_and_persist() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
         let state = ClusterState::default();
         let mut machine = NodeStateMachine::new(db.clone(), state.clone());
         let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };

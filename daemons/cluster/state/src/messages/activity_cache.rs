@@ -107,8 +107,8 @@ mod tests {
 
     #[test]
     fn entry_is_valid_until_its_row_changes() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let cache = ActivityCache::default();
         let activity = ChannelActivity { last_seq: 7, last_ms: 1_000, changed_ms: 2_500 };
         assert!(!cache.is_unchanged(&db, b"a", 7, 0));

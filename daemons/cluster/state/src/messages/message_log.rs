@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn time_lookup_tolerates_small_timestamp_regressions() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let bucket = Bucket::for_key("g");
         // About one message every 7 s. Each is stored up to a minute after its time was taken.
         let times: Vec<i64> = (1..=300_i64).map(|n| 1_000 + n * 7 - n * n % 61).collect();

@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn key_bounds_cover_the_bucket_and_empty_range_has_no_chunks() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
         let bucket = Bucket::for_key("g");
         assert_eq!(split_key_range(&db, Cf::Msg, key_bounds(bucket, bucket).0, key_bounds(bucket, bucket).1), []);
         let key = wk_store::keys::msg(bucket, wk_store::ChannelNumber(7), 9);

@@ -175,8 +175,8 @@ mod tests {
 
     #[test]
     fn count_newest_combines_stored_and_pending_rows() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let bucket = Bucket::for_key("g");
         // 3,000 deletions, then 10,000 skipped sequence numbers.
         let row = ChannelRow {
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn skipped_seqs_count_only_within_the_range() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let bucket = Bucket::for_key("g");
         let mut batch = Batch::new();
         // Messages: 1, 2, 4, 5, 16, 18 to 20.

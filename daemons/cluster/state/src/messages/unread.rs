@@ -112,8 +112,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
         #[test]
         fn counts_agree_with_the_messages(messages in prop::collection::vec(any::<(bool, bool)>(), 1..80)) {
-            let folder = tempfile::tempdir().unwrap();
-            let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let db = DataDb::open(dir.path(), &Options::default()).unwrap();
             let bucket = Bucket::for_key("g");
             let mut batch = Batch::new();
             let mut row = ChannelRow { channel_number: 7, first_seq: 1, ..ChannelRow::default() };

@@ -396,14 +396,14 @@ mod tests {
     use super::*;
 
     fn db() -> (tempfile::TempDir, DataDb) {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-        (folder, db)
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
+        (dir, db)
     }
 
     #[test]
     fn pages_are_contiguous_in_both_directions() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         for n in 0..300_u32 {
             // Three channels for each second, and as many command channels.
@@ -466,7 +466,7 @@ mod tests {
 
     #[test]
     fn lists_active_restrictions_once_newest_first() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         let now_ms = unix_ms();
         let restriction =
@@ -526,7 +526,7 @@ mod tests {
 
     #[test]
     fn reloads_only_changed_buckets() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         for n in 0..5_000 {
             let row = pb::ChannelInfoRow { created_at_ms: 1 + n, ban: n % 1_000 == 0, ..Default::default() };
@@ -574,7 +574,7 @@ mod tests {
     #[test]
     #[ignore = "a measurement"]
     fn measure_page_cost() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         (0..100_000).for_each(|n| {
             put_channel_info(

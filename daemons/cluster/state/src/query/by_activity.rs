@@ -286,9 +286,9 @@ mod tests {
     use super::*;
 
     fn db() -> (tempfile::TempDir, DataDb) {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
-        (folder, db)
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
+        (dir, db)
     }
 
     /// Stores a message in a group.
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn prefix_with_too_many_channels_is_refused() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         (0..20).for_each(|n| put_message(&mut batch, &format!("g{n:02}"), n));
         db.write(&batch).unwrap();
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn lists_each_channel_once_by_latest_activity() {
-        let (_folder, db) = db();
+        let (_dir, db) = db();
         let mut batch = Batch::new();
         for n in 0..400 {
             put_message(&mut batch, &format!("g{n}"), 10 * n);
@@ -387,7 +387,7 @@ mod tests {
     #[ignore = "a measurement"]
     fn measure_page_cost() {
         for count in [1_000, 100_000] {
-            let (_folder, db) = db();
+            let (_dir, db) = db();
             let mut batch = Batch::new();
             (0..count).for_each(|n| put_message(&mut batch, &format!("group{n}"), n));
             db.write(&batch).unwrap();

@@ -93,8 +93,8 @@ mod tests {
 
     #[test]
     fn pages_are_contiguous_in_both_directions() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
         for n in 0..300_u32 {
             // Three channels for each second, and as many command channels.

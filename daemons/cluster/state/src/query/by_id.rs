@@ -209,8 +209,8 @@ mod tests {
 
     #[test]
     fn partial_pages_return_each_channel_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
         for n in 0..1_000 {
             // One channel in ten has the requested type.

@@ -192,8 +192,8 @@ mod tests {
     const INFO_TABLE: pb::Table = pb::Table::ChannelInfo;
 
     fn db(ids: &[String]) -> (tempfile::TempDir, DataDb) {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
         for id in ids {
             for sub_id in [1, 2] {
@@ -202,7 +202,7 @@ mod tests {
             }
         }
         db.write(&batch).unwrap();
-        (folder, db)
+        (dir, db)
     }
 
     fn rows_request(prefix: &str, limit: u32) -> pb::RowsRequest {
@@ -239,7 +239,7 @@ mod tests {
         let unusual = ["", "u", "u\0", "u\0\0\0\0\u{1}", "U1", "u1 <b>", "群", "群1", "u\u{10ffff}", "v"];
         let mut ids: Vec<String> =
             (0..500).map(|n| format!("u{n}")).chain(unusual.iter().skip(1).map(ToString::to_string)).collect();
-        let (_folder, db) = db(&ids);
+        let (_dir, db) = db(&ids);
         ids.sort_unstable();
         for prefix in ["", "u", "u1", "u49", "u499", "群", "u\0", "x"] {
             let expected: Vec<_> = ids
@@ -258,7 +258,7 @@ mod tests {
     #[ignore = "a measurement"]
     fn measure_page_cost() {
         let ids: Vec<String> = (0..100_000).map(|n| format!("user{n}")).collect();
-        let (_folder, db) = db(&ids);
+        let (_dir, db) = db(&ids);
         for prefix in ["", "u", "user5", "user9999", "user99999", "x"] {
             let started = Instant::now();
             let found = crate::query::list_rows(&db, &rows_request(prefix, 20)).unwrap().rows.len();

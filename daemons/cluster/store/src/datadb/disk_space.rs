@@ -52,8 +52,7 @@ impl DataDb {
         let guard = &self.inner.disk_guard;
         let needed = guard.reserve_bytes.saturating_add(bytes);
         // If the free space is unknown, the snapshot goes on until a write fails.
-        let Some(disk_space) =
-            DiskSpace::for_folder(self.path()).ok().filter(|disk_space| disk_space.free_bytes < needed)
+        let Some(disk_space) = DiskSpace::for_dir(self.path()).ok().filter(|disk_space| disk_space.free_bytes < needed)
         else {
             return Ok(());
         };
@@ -62,7 +61,7 @@ impl DataDb {
             "the disk of {} has no space for its replicas: after {} MB were received, {} MB were free, but {} MB must \
              be free, including storage.diskReserve. Delete or move files, or enlarge the disk. The snapshot is \
              retried every {} minutes",
-            disk_space.folder.display(),
+            disk_space.dir.display(),
             mb(self.inner.staged_bytes.load(Ordering::Relaxed)),
             mb(disk_space.free_bytes),
             mb(needed),
@@ -73,10 +72,10 @@ impl DataDb {
     }
 }
 
-/// Whether hard links to the database files in `db_folder` can be created in `folder`.
-pub fn can_hard_link(db_folder: &Path, folder: &Path) -> bool {
-    let link = folder.join("CURRENT");
-    fs::hard_link(db_folder.join("CURRENT"), &link).and_then(|()| fs::remove_file(link)).is_ok()
+/// Whether hard links to the database files in `db_dir` can be created in `dir`.
+pub fn can_hard_link(db_dir: &Path, dir: &Path) -> bool {
+    let link = dir.join("CURRENT");
+    fs::hard_link(db_dir.join("CURRENT"), &link).and_then(|()| fs::remove_file(link)).is_ok()
 }
 
 #[cfg(test)]
@@ -96,11 +95,11 @@ mod tests {
     #[test]
     fn can_hard_link_probes_with_the_current_file() {
         let root = tempfile::tempdir().unwrap();
-        let [db_folder, folder] = ["data", "backup"].map(|name| root.path().join(name));
-        [&db_folder, &folder].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
-        assert!(!can_hard_link(&db_folder, &folder));
-        fs::write(db_folder.join("CURRENT"), "").unwrap();
-        assert!(can_hard_link(&db_folder, &folder), "the check removes its test link");
-        assert!(can_hard_link(&db_folder, &folder), "the check removes its test link");
+        let [db_dir, dir] = ["data", "backup"].map(|name| root.path().join(name));
+        [&db_dir, &dir].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        assert!(!can_hard_link(&db_dir, &dir));
+        fs::write(db_dir.join("CURRENT"), "").unwrap();
+        assert!(can_hard_link(&db_dir, &dir), "the check removes its test link");
+        assert!(can_hard_link(&db_dir, &dir), "the check removes its test link");
     }
 }

@@ -70,12 +70,12 @@ pub struct GroupRows {
 #[derive(Debug, Default)]
 pub struct StagedSnapshot {
     inline_rows: Vec<u8>,
-    folder: Option<StagingFolder>,
+    dir: Option<StagingDir>,
 }
 
 /// Folder with table files that are not installed yet.
 #[derive(Debug)]
-struct StagingFolder {
+struct StagingDir {
     db: DataDb,
     path: PathBuf,
     bytes: u64,
@@ -83,36 +83,36 @@ struct StagingFolder {
     has_marker: bool,
 }
 
-impl Drop for StagingFolder {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         self.db.inner.staged_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         if !self.has_marker {
-            remove_folder(&self.path);
+            remove_dir(&self.path);
         }
     }
 }
 
 /// Removes a folder. If this fails, the next start tries again.
-fn remove_folder(folder: &Path) {
-    if let Err(err) = fs::remove_dir_all(folder) {
-        tracing::warn!(folder = %folder.display(), %err, "files of a snapshot were not removed");
+fn remove_dir(dir: &Path) {
+    if let Err(err) = fs::remove_dir_all(dir) {
+        tracing::warn!(folder = %dir.display(), %err, "files of a snapshot were not removed");
     }
 }
 
 /// Removes snapshots that an earlier process had received, but not begun to install.
-pub(super) fn remove_orphan_folders(db: &DataDb) -> Result<(), StoreError> {
+pub(super) fn remove_orphan_dirs(db: &DataDb) -> Result<(), StoreError> {
     let first = keys::sys(SysKind::PendingInstall, GroupId(0));
     let markers = db.range(Cf::Sys, first, keys::prefix_end(&first[..1]), Direction::Forward, usize::MAX)?;
     let has_marker = |name: &str| {
         markers
             .iter()
             .filter_map(|(_, marker)| InstallMarker::decode(marker))
-            .any(|marker| marker.folder == name.as_bytes())
+            .any(|marker| marker.dir == name.as_bytes())
     };
     let files = fs::read_dir(db.path()).map_err(|error| StoreError::Read(error.into()))?;
     for file in files.filter_map(Result::ok) {
         if file.file_name().to_str().is_some_and(|name| name.starts_with(STAGING_PREFIX) && !has_marker(name)) {
-            remove_folder(&file.path());
+            remove_dir(&file.path());
         }
     }
     Ok(())
@@ -274,22 +274,22 @@ impl GroupRows {
         let GroupRanges { db, group, .. } = &*self.inner;
         let _guard = db.inner.install_lock.read();
         let mut batch = self.delete_all_batch()?;
-        let StagedSnapshot { inline_rows, folder } = staged;
-        let Some(mut folder) = folder else {
+        let StagedSnapshot { inline_rows, dir } = staged;
+        let Some(mut dir) = dir else {
             self.put_final_rows(&mut batch, &inline_rows, applied_record)?;
             db.write(&batch)?;
             return db.flush();
         };
         let marker = InstallMarker {
-            folder: folder.path.file_name().unwrap_or_default().as_encoded_bytes(),
+            dir: dir.path.file_name().unwrap_or_default().as_encoded_bytes(),
             applied_record,
             inline_rows: &inline_rows,
         };
         batch.put(Cf::Sys, keys::sys(SysKind::PendingInstall, *group), marker.encode());
-        folder.has_marker = true;
+        dir.has_marker = true;
         db.write(&batch)?;
         db.flush()?;
-        self.ingest_tables(&folder.path, &inline_rows, applied_record)
+        self.ingest_tables(&dir.path, &inline_rows, applied_record)
     }
 
     /// Removes the rows of the group and its applied record. Blocks until that is durable.
@@ -325,18 +325,18 @@ impl GroupRows {
     pub fn resume_install(&self) -> Result<(), StoreError> {
         let GroupRanges { db, group, .. } = &*self.inner;
         let Some(marker) = self.read_marker()? else { return Ok(()) };
-        let InstallMarker { folder, applied_record, inline_rows } =
+        let InstallMarker { dir, applied_record, inline_rows } =
             InstallMarker::decode(&marker).ok_or_else(malformed_error)?;
-        let folder = db.path().join(std::str::from_utf8(folder).map_err(|_| malformed_error())?);
-        if !folder.is_dir() {
+        let dir = db.path().join(std::str::from_utf8(dir).map_err(|_| malformed_error())?);
+        if !dir.is_dir() {
             return Err(StoreError::Read(
-                io::Error::other(format!("folder {} with the snapshot of a group is missing", folder.display())).into(),
+                io::Error::other(format!("folder {} with the snapshot of a group is missing", dir.display())).into(),
             ));
         }
         tracing::info!(group = group.0, "resuming the installation of a snapshot of a group");
         db.write(&self.delete_all_batch()?)?;
         db.flush()?;
-        self.ingest_tables(&folder, inline_rows, applied_record)
+        self.ingest_tables(&dir, inline_rows, applied_record)
     }
 
     /// Batch that removes all rows. Empty ranges are skipped, because a range tombstone would slow down the
@@ -370,11 +370,11 @@ impl GroupRows {
         Ok(())
     }
 
-    fn ingest_tables(&self, folder: &Path, inline_rows: &[u8], record: &[u8]) -> Result<(), StoreError> {
+    fn ingest_tables(&self, dir: &Path, inline_rows: &[u8], record: &[u8]) -> Result<(), StoreError> {
         let GroupRanges { db, group, .. } = &*self.inner;
         let write_error = |error: io::Error| StoreError::Write(error.into());
         let paths =
-            fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>());
+            fs::read_dir(dir).and_then(|files| files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>());
         let paths = paths.map_err(write_error)?;
         for cf in Cf::ALL {
             let cf_files: Vec<&PathBuf> =
@@ -398,7 +398,7 @@ impl GroupRows {
         db.write(&batch)?;
         db.inner.counters.bump_channel(None);
         db.flush()?;
-        remove_folder(folder);
+        remove_dir(dir);
         Ok(())
     }
 }
@@ -429,7 +429,7 @@ fn link_or_copy(path: &Path) -> io::Result<PathBuf> {
 /// Marker in the database for a group whose rows are being replaced. It has everything that
 /// [`GroupRows::resume_install`] needs besides the table files.
 struct InstallMarker<'a> {
-    folder: &'a [u8],
+    dir: &'a [u8],
     applied_record: &'a [u8],
     inline_rows: &'a [u8],
 }
@@ -437,7 +437,7 @@ struct InstallMarker<'a> {
 impl<'a> InstallMarker<'a> {
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        for field in [self.folder, self.applied_record, self.inline_rows] {
+        for field in [self.dir, self.applied_record, self.inline_rows] {
             out.put_u32(u32::try_from(field.len()).unwrap_or(u32::MAX));
             out.put_slice(field);
         }
@@ -449,7 +449,7 @@ impl<'a> InstallMarker<'a> {
             return None;
         }
         let marker = Self {
-            folder: read_field(&mut input)?,
+            dir: read_field(&mut input)?,
             applied_record: read_field(&mut input)?,
             inline_rows: read_field(&mut input)?,
         };
@@ -481,10 +481,10 @@ impl<'a> SnapshotStager<'a> {
             |range: &KeyRange| range.cf == row.cf && range.from.as_slice() <= row.key && row.key < range.to.as_slice();
         self.range_index +=
             self.group.key_ranges.iter().skip(self.range_index).position(contains_row).ok_or_else(malformed_error)?;
-        if self.staged.folder.is_none() && self.staged.inline_rows.len() + row.bytes() > self.group.inline_bytes_max {
+        if self.staged.dir.is_none() && self.staged.inline_rows.len() + row.bytes() > self.group.inline_bytes_max {
             self.spill_to_tables()?;
         }
-        if self.staged.folder.is_none() || row.cf == Cf::Sys {
+        if self.staged.dir.is_none() || row.cf == Cf::Sys {
             row.encode(&mut self.staged.inline_rows);
             return Ok(());
         }
@@ -510,7 +510,7 @@ impl<'a> SnapshotStager<'a> {
         let mut names = (0_u32..).map(|suffix| db.path().join(format!("{STAGING_PREFIX}{group}.{suffix}")));
         let path = names.find(|path| !path.exists()).ok_or_else(malformed_error)?;
         fs::create_dir(&path).map_err(|error| StoreError::Write(error.into()))?;
-        self.staged.folder = Some(StagingFolder { db: db.clone(), path, bytes: 0, has_marker: false });
+        self.staged.dir = Some(StagingDir { db: db.clone(), path, bytes: 0, has_marker: false });
         let inline_rows = std::mem::take(&mut self.staged.inline_rows);
         let range_index = std::mem::take(&mut self.range_index);
         for row in decode_rows(&inline_rows) {
@@ -525,10 +525,10 @@ impl<'a> SnapshotStager<'a> {
         group.db.ensure_space_for(SNAPSHOT_TABLE_BYTES as u64)?;
         // The options are in the order of `Cf::ALL`.
         let options = group.db.inner.table_options.get(cf as usize).ok_or_else(malformed_error)?;
-        let folder = self.staged.folder.as_ref().map(|folder| folder.path.as_path()).unwrap_or(group.db.path());
+        let dir = self.staged.dir.as_ref().map(|dir| dir.path.as_path()).unwrap_or(group.db.path());
         self.table_count += 1;
         let writer = SstFileWriter::create(options);
-        let opened = writer.open(folder.join(format!("{:06}.{}", self.table_count, cf.name())));
+        let opened = writer.open(dir.join(format!("{:06}.{}", self.table_count, cf.name())));
         opened.map_err(|error| StoreError::Write(error.into()))?;
         Ok(TableFile { writer, cf, bytes: 0 })
     }
@@ -542,23 +542,23 @@ impl<'a> SnapshotStager<'a> {
 
     /// Updates the size of the received data.
     fn update_staged_bytes(&mut self) {
-        if let Some(folder) = &mut self.staged.folder {
+        if let Some(dir) = &mut self.staged.dir {
             let bytes = self.finished_bytes + self.table.as_ref().map_or(0, |table| table.writer.file_size());
             // The estimated size of an open file may decrease.
-            folder.db.inner.staged_bytes.fetch_add(bytes.saturating_sub(folder.bytes), Ordering::Relaxed);
-            folder.bytes = folder.bytes.max(bytes);
+            dir.db.inner.staged_bytes.fetch_add(bytes.saturating_sub(dir.bytes), Ordering::Relaxed);
+            dir.bytes = dir.bytes.max(bytes);
         }
     }
 
     fn finish(mut self) -> Result<StagedSnapshot, StoreError> {
         self.finish_table()?;
-        if let Some(folder) = &self.staged.folder {
+        if let Some(dir) = &self.staged.dir {
             // Each file was synced when it was completed, but its name was not.
-            let synced = [folder.path.as_path(), self.group.db.path()]
+            let synced = [dir.path.as_path(), self.group.db.path()]
                 .into_iter()
                 .try_for_each(|path| fs::File::open(path)?.sync_all());
             synced.map_err(|error| StoreError::Write(error.into()))?;
-            if !can_hard_link(self.group.db.path(), &folder.path) {
+            if !can_hard_link(self.group.db.path(), &dir.path) {
                 // In this case RocksDB copies the files when it installs them, so more space is needed.
                 self.group.db.ensure_space_for(self.finished_bytes)?;
             }

@@ -30,7 +30,7 @@ fn crash_image(dir: &Path, sizes: &[usize]) -> (PathBuf, Vec<u64>) {
         db.write(&[&write], Durability::Synced).unwrap();
         batch_ends.push(fs::metadata(newest_wal(&live)).unwrap().len());
     }
-    copy_folder(&live, &copy);
+    copy_dir(&live, &copy);
     (copy, batch_ends)
 }
 
@@ -44,7 +44,7 @@ fn payload(index: u64, size: usize) -> Bytes {
     (0..size).map(|_| next()).collect::<Vec<u8>>().into()
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
@@ -52,29 +52,28 @@ fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-fn wal_files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn wal_files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut paths: Vec<PathBuf> = entries.filter(|path| path.extension().is_some_and(|e| e == "log")).collect();
     paths.sort();
     paths
 }
 
-fn newest_wal(folder: &Path) -> PathBuf {
-    wal_files(folder).pop().unwrap()
+fn newest_wal(dir: &Path) -> PathBuf {
+    wal_files(dir).pop().unwrap()
 }
 
-fn read_folder(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    folder::list(folder).unwrap().into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+fn read_dir(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    dir::list(dir).unwrap().into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
 /// Opens the database and returns the number of entries. Checks that each entry has the value that was written, and
 /// that a read-only database has the same result.
-fn count_entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
-    let before = read_folder(folder);
-    let read_only =
-        RaftDb::open_read_only(folder, options).map(|db| db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap());
-    assert!(read_folder(folder) == before, "a read-only database has changed its files");
-    let db = RaftDb::open(folder, options);
+fn count_entries(dir: &Path, options: &Options) -> Result<usize, OpenError> {
+    let before = read_dir(dir);
+    let read_only = RaftDb::open_read_only(dir, options).map(|db| db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap());
+    assert!(read_dir(dir) == before, "a read-only database has changed its files");
+    let db = RaftDb::open(dir, options);
     if options.accepted_loss.is_empty() {
         let writable = db.as_ref().map(|db| db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap());
         assert_eq!(read_only.map_err(|error| error.to_string()), writable.map_err(ToString::to_string));
@@ -87,14 +86,14 @@ fn count_entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
     Ok(entries.len())
 }
 
-/// Copies `folder`, applies `corrupt` to the newest log file, and opens the copy twice. Returns the number of remaining
+/// Copies `dir`, applies `corrupt` to the newest log file, and opens the copy twice. Returns the number of remaining
 /// entries, which must be equal both times.
-fn reopen_after(folder: &Path, corrupt: impl FnOnce(&File)) -> Result<usize, OpenError> {
-    let dir = tempfile::tempdir().unwrap();
-    copy_folder(folder, dir.path());
-    corrupt(&File::options().write(true).open(newest_wal(dir.path())).unwrap());
-    let first = count_entries(dir.path(), &Options::default())?;
-    assert_eq!(count_entries(dir.path(), &Options::default()).unwrap(), first);
+fn reopen_after(dir: &Path, corrupt: impl FnOnce(&File)) -> Result<usize, OpenError> {
+    let temp = tempfile::tempdir().unwrap();
+    copy_dir(dir, temp.path());
+    corrupt(&File::options().write(true).open(newest_wal(temp.path())).unwrap());
+    let first = count_entries(temp.path(), &Options::default())?;
+    assert_eq!(count_entries(temp.path(), &Options::default()).unwrap(), first);
     Ok(first)
 }
 
@@ -104,8 +103,8 @@ fn complete_batches(batch_ends: &[u64], len: u64) -> usize {
 
 /// Result of a thorough check after `corrupt` was applied to the newest log file: the offset of an incomplete end, or
 /// `Err` with the offset of damage.
-fn check_after(folder: &Path, corrupt: impl FnOnce(&mut Vec<u8>)) -> Option<Result<u64, u64>> {
-    let path = newest_wal(folder);
+fn check_after(dir: &Path, corrupt: impl FnOnce(&mut Vec<u8>)) -> Option<Result<u64, u64>> {
+    let path = newest_wal(dir);
     let original = fs::read(&path).unwrap();
     let mut changed = original.clone();
     corrupt(&mut changed);
@@ -133,17 +132,17 @@ fn end_before(batch_ends: &[u64], at: u64) -> u64 {
 
 #[test]
 fn truncated_wal_keeps_every_complete_batch() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, batch_ends) = crash_image(dir.path(), &BATCH_SIZES);
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, batch_ends) = crash_image(temp.path(), &BATCH_SIZES);
     let last = batch_ends[batch_ends.len() - 4];
     let len = batch_ends[batch_ends.len() - 1];
-    assert_eq!(reopen_after(&folder, |_| ()).unwrap(), BATCH_SIZES.len());
+    assert_eq!(reopen_after(&dir, |_| ()).unwrap(), BATCH_SIZES.len());
     let around = |at: u64| at.saturating_sub(9)..(at + 9).min(len);
     // Cuts at every byte of the last batches, and around each end of a batch or block.
     for truncate_at in (last..len).chain(batch_ends.iter().copied().chain((0..len).step_by(32 << 10)).flat_map(around))
     {
         let valid_len = end_before(&batch_ends, truncate_at);
-        let fault = check_after(&folder, |log| log.truncate(usize::try_from(truncate_at).unwrap()));
+        let fault = check_after(&dir, |log| log.truncate(usize::try_from(truncate_at).unwrap()));
         // Up to six bytes at the end of a block are padding.
         let padding = (valid_len..truncate_at).all(|at| at % (32 << 10) > (32 << 10) - 7);
         assert_eq!(fault, (!padding).then_some(Ok(valid_len)), "cut at {truncate_at}");
@@ -160,7 +159,7 @@ fn truncated_wal_keeps_every_complete_batch() {
         len - 1,
     ] {
         assert_eq!(
-            reopen_after(&folder, |log| log.set_len(truncate_at).unwrap()).unwrap(),
+            reopen_after(&dir, |log| log.set_len(truncate_at).unwrap()).unwrap(),
             complete_batches(&batch_ends, truncate_at),
             "cut at {truncate_at}"
         );
@@ -169,11 +168,11 @@ fn truncated_wal_keeps_every_complete_batch() {
 
 #[test]
 fn trailing_zeros_are_torn_write_inner_zeros_are_damage() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, batch_ends) = crash_image(dir.path(), &BATCH_SIZES);
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, batch_ends) = crash_image(temp.path(), &BATCH_SIZES);
     let len = batch_ends[batch_ends.len() - 1];
     let zeros = |from: u64, to: u64| {
-        check_after(&folder, |log| {
+        check_after(&dir, |log| {
             log.resize(log.len().max(usize::try_from(to).unwrap()), 0);
             log[usize::try_from(from).unwrap()..usize::try_from(to).unwrap()].fill(0);
         })
@@ -191,27 +190,27 @@ fn trailing_zeros_are_torn_write_inner_zeros_are_damage() {
     }
     let fill =
         |log: &File, from: u64, to: u64| log.write_all_at(&vec![0; usize::try_from(to - from).unwrap()], from).unwrap();
-    assert_eq!(reopen_after(&folder, |log| fill(log, batch_ends[9] + 3, len + 99)).unwrap(), 9);
+    assert_eq!(reopen_after(&dir, |log| fill(log, batch_ends[9] + 3, len + 99)).unwrap(), 9);
     // RocksDB alone treats these zeros as padding of the block, and continues after them, in every recovery mode.
     assert!(matches!(
-        reopen_after(&folder, |log| fill(log, batch_ends[9], batch_ends[10])),
+        reopen_after(&dir, |log| fill(log, batch_ends[9], batch_ends[10])),
         Err(OpenError::LogLoss { .. })
     ));
 }
 
 #[test]
 fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, batch_ends) = crash_image(dir.path(), &BATCH_SIZES);
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, batch_ends) = crash_image(temp.path(), &BATCH_SIZES);
     for (batch, window) in batch_ends.windows(2).enumerate() {
         let is_last = batch == BATCH_SIZES.len() - 1;
         for at in [window[0], window[0] + 5, window[0] + 6, window[0] + 20, window[1] - 1] {
             let flip = |log: &File| {
                 let mut byte = [0];
-                File::open(newest_wal(&folder)).unwrap().read_exact_at(&mut byte, at).unwrap();
+                File::open(newest_wal(&dir)).unwrap().read_exact_at(&mut byte, at).unwrap();
                 log.write_all_at(&[byte[0] ^ 0x55], at).unwrap();
             };
-            match reopen_after(&folder, flip) {
+            match reopen_after(&dir, flip) {
                 Ok(survivors) => {
                     assert!(is_last, "{survivors} entries with byte {at} changed");
                     assert!(survivors == batch, "{survivors} entries with byte {at} changed");
@@ -224,20 +223,20 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
             }
         }
     }
-    let log = newest_wal(&folder);
+    let log = newest_wal(&dir);
     File::options().write(true).open(&log).unwrap().write_all_at(b"x", batch_ends[5] + 20).unwrap();
     let damaged = fs::read(&log).unwrap();
     let mut options =
         Options { accepted_loss: format!("{}:1", log.file_name().unwrap().display()), ..Options::default() };
-    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &options) else {
+    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&dir, &options) else {
         unreachable!("the token of another position was accepted")
     };
     options.accepted_loss = accept_token;
-    assert_eq!(count_entries(&folder, &options).unwrap(), 5, "entries before the damage are kept");
-    assert!(RaftDb::is_loss_accepted(&folder, &options));
-    assert!(!RaftDb::is_loss_accepted(&folder, &Options::default()));
+    assert_eq!(count_entries(&dir, &options).unwrap(), 5, "entries before the damage are kept");
+    assert!(RaftDb::is_loss_accepted(&dir, &options));
+    assert!(!RaftDb::is_loss_accepted(&dir, &Options::default()));
     assert_eq!(fs::read(format!("{}.lost", log.display())).unwrap(), damaged, "nothing is destroyed");
-    assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 5);
+    assert_eq!(count_entries(&dir, &Options::default()).unwrap(), 5);
 }
 
 /// Creates a log with two files that are both needed: only one column family of the first file was flushed. Also
@@ -261,16 +260,16 @@ fn image_with_two_wals(dir: &Path) -> (PathBuf, Vec<u64>) {
             db.flush_cf(meta_cf).unwrap();
         }
     }
-    copy_folder(&live, &copy);
+    copy_dir(&live, &copy);
     assert_eq!(wal_files(&copy).len(), 2);
     (copy, batch_ends)
 }
 
 #[test]
 fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, batch_ends) = image_with_two_wals(dir.path());
-    let [first, second] = wal_files(&folder).try_into().unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, batch_ends) = image_with_two_wals(temp.path());
+    let [first, second] = wal_files(&dir).try_into().unwrap();
     let second_start = format!("{}:0", second.file_name().unwrap().display());
     type Corruption<'a> = &'a dyn Fn(&Path);
     let truncate_to = |at: u64| move |log: &Path| File::options().write(true).open(log).unwrap().set_len(at).unwrap();
@@ -286,7 +285,7 @@ fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
     ];
     for (case, corrupt, position, survivors) in cases {
         let copy = tempfile::tempdir().unwrap();
-        copy_folder(&folder, copy.path());
+        copy_dir(&dir, copy.path());
         corrupt(&copy.path().join(first.file_name().unwrap()));
         for start in ["first", "second"] {
             let error = count_entries(copy.path(), &Options::default()).unwrap_err();
@@ -299,35 +298,35 @@ fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
         assert_eq!(count_entries(copy.path(), &options).unwrap(), survivors, "{case}");
         assert_eq!(count_entries(copy.path(), &Options::default()).unwrap(), survivors, "{case}, and later");
     }
-    assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 8, "the original two files are complete");
+    assert_eq!(count_entries(&dir, &Options::default()).unwrap(), 8, "the original two files are complete");
 }
 
 #[test]
 fn missing_newest_wal_is_refused_until_loss_is_accepted() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, _) = image_with_two_wals(dir.path());
-    fs::remove_file(newest_wal(&folder)).unwrap();
-    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &Options::default()) else {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, _) = image_with_two_wals(temp.path());
+    fs::remove_file(newest_wal(&dir)).unwrap();
+    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&dir, &Options::default()) else {
         unreachable!("the loss is not found")
     };
-    assert_eq!(count_entries(&folder, &Options { accepted_loss: accept_token, ..Options::default() }).unwrap(), 5);
-    assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 5);
+    assert_eq!(count_entries(&dir, &Options { accepted_loss: accept_token, ..Options::default() }).unwrap(), 5);
+    assert_eq!(count_entries(&dir, &Options::default()).unwrap(), 5);
 }
 
 #[test]
 fn damaged_table_file_leaves_the_wal_untouched() {
-    let dir = tempfile::tempdir().unwrap();
-    let (folder, _) = image_with_two_wals(dir.path());
-    let table = fs::read_dir(&folder)
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, _) = image_with_two_wals(temp.path());
+    let table = fs::read_dir(&dir)
         .unwrap()
         .map(|e| e.unwrap().path())
         .find(|path| path.extension().is_some_and(|e| e == "sst"))
         .unwrap();
     fs::write(&table, b"no table").unwrap();
-    let logs_before: Vec<_> = wal_files(&folder).iter().map(|log| fs::read(log).unwrap()).collect();
-    let error = count_entries(&folder, &Options::default()).unwrap_err();
+    let logs_before: Vec<_> = wal_files(&dir).iter().map(|log| fs::read(log).unwrap()).collect();
+    let error = count_entries(&dir, &Options::default()).unwrap_err();
     assert!(matches!(&error, OpenError::Damaged(damage) if damage.file == table), "{error}");
-    assert_eq!(wal_files(&folder).iter().map(|log| fs::read(log).unwrap()).collect::<Vec<_>>(), logs_before);
+    assert_eq!(wal_files(&dir).iter().map(|log| fs::read(log).unwrap()).collect::<Vec<_>>(), logs_before);
 }
 
 #[test]

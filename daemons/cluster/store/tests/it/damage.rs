@@ -17,14 +17,14 @@ fn write_rows(db: &DataDb, cf: Cf, keys: impl Iterator<Item = u32>) {
 }
 
 /// Creates a database with [`ROWS`] rows in one table file of [`Cf::Meta`], and one row in [`Cf::Chan`].
-fn create(folder: &Path) {
-    let db = DataDb::open(folder, &Options::default()).unwrap();
+fn create(dir: &Path) {
+    let db = DataDb::open(dir, &Options::default()).unwrap();
     write_rows(&db, Cf::Chan, 0..1);
     write_rows(&db, Cf::Meta, 0..ROWS);
 }
 
-fn tables(folder: &Path) -> impl Iterator<Item = (PathBuf, Vec<u8>)> {
-    read_files(folder).into_iter().filter(|(path, _)| is_table(path))
+fn tables(dir: &Path) -> impl Iterator<Item = (PathBuf, Vec<u8>)> {
+    read_files(dir).into_iter().filter(|(path, _)| is_table(path))
 }
 
 fn count_rows(db: &DataDb, cf: Cf) -> Result<u32, StoreError> {
@@ -63,15 +63,15 @@ fn every_changed_byte_of_a_table_is_found() {
 
 #[test]
 fn tables_of_all_releases_and_sizes_are_intact() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let db = DataDb::open(temp.path(), &Options::default()).unwrap();
     // Enough for several partitions of the index and the filter.
     write_rows(&db, Cf::Idx, 0..50_000);
-    for folder in [dir.path(), &Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/folder")] {
-        assert!(tables(folder).count() > 0);
-        assert!(tables(folder).all(|(_, table)| is_intact(&table)));
+    for dir in [temp.path(), &Path::new(env!("CARGO_MANIFEST_DIR")).join("../testdata/folder")] {
+        assert!(tables(dir).count() > 0);
+        assert!(tables(dir).all(|(_, table)| is_intact(&table)));
     }
-    let (_, mut table) = tables(dir.path()).max_by_key(|(_, table)| table.len()).unwrap();
+    let (_, mut table) = tables(temp.path()).max_by_key(|(_, table)| table.len()).unwrap();
     for offset in (table.len() - 80_000..table.len()).step_by(1_999) {
         table[offset] ^= 1;
         assert!(!is_intact(&table), "byte {offset} of {}", table.len());
@@ -130,13 +130,13 @@ fn salvage_after(damage: impl FnOnce(&Path) -> PathBuf) -> u32 {
 
 #[test]
 fn salvage_loses_only_the_rows_that_cannot_be_read() {
-    let kept = salvage_after(|folder| damage_table(folder, "meta").unwrap());
+    let kept = salvage_after(|dir| damage_table(dir, "meta").unwrap());
     assert!((ROWS - 100..ROWS).contains(&kept), "one block is lost: {kept}");
     for fault in [FileFault::Remove, FileFault::Empty, FileFault::Halve] {
         let damage = |file: PathBuf| fault.apply(&file).map(|()| file).unwrap();
-        assert_eq!(salvage_after(|folder| damage(damage_table(folder, "meta").unwrap())), 0, "{fault:?}");
-        assert_eq!(salvage_after(|folder| damage(folder.join("CURRENT"))), ROWS, "{fault:?}");
-        let manifest = |folder: &Path| folder.join(fs::read_to_string(folder.join("CURRENT")).unwrap().trim());
-        assert_eq!(salvage_after(|folder| damage(manifest(folder))), ROWS, "{fault:?}");
+        assert_eq!(salvage_after(|dir| damage(damage_table(dir, "meta").unwrap())), 0, "{fault:?}");
+        assert_eq!(salvage_after(|dir| damage(dir.join("CURRENT"))), ROWS, "{fault:?}");
+        let manifest = |dir: &Path| dir.join(fs::read_to_string(dir.join("CURRENT")).unwrap().trim());
+        assert_eq!(salvage_after(|dir| damage(manifest(dir))), ROWS, "{fault:?}");
     }
 }

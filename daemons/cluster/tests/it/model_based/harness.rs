@@ -28,7 +28,7 @@ struct FakeGroup {
 
 /// A slot group and a channel group of the same shard.
 pub(super) struct Harness {
-    folder: TempDir,
+    dir: TempDir,
     pub(super) db: DataDb,
     groups: [FakeGroup; 2],
     /// Number of restores so far.
@@ -44,7 +44,7 @@ pub(super) const RESTORE_SEQ_GAP: u32 = 10_100;
 
 /// The files of a backup, and the next log index of each group.
 pub(super) struct Backup {
-    folder: TempDir,
+    dir: TempDir,
     next_indexes: [u64; 2],
 }
 
@@ -99,10 +99,10 @@ impl FakeGroup {
 
 impl Harness {
     pub(super) fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
+        let dir = tempfile::tempdir().expect("a folder");
+        let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
         let groups = machines(&db).map(FakeGroup::new);
-        Self { folder, db, groups, restores: 0 }
+        Self { dir, db, groups, restores: 0 }
     }
 
     fn propose(&mut self, group: usize, command: Bytes) -> u64 {
@@ -137,8 +137,8 @@ impl Harness {
 
     /// Simulates a move to another node: installs snapshots of both groups in a new database.
     pub(super) fn move_to_new_node(&mut self) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
+        let dir = tempfile::tempdir().expect("a folder");
+        let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
         for (group, mut machine) in self.groups.iter_mut().zip(machines(&db)) {
             let index = group.entries.get(group.applied).map_or(group.next_index, |entry| entry.index) - 1;
             let mut frames = Vec::new();
@@ -154,7 +154,7 @@ impl Harness {
             machine.on_snapshot_installed().expect("its new rows");
             group.machine = machine;
         }
-        (self.folder, self.db) = (folder, db);
+        (self.dir, self.db) = (dir, db);
         self.flush();
     }
 
@@ -168,16 +168,16 @@ impl Harness {
 
     /// Makes a backup of everything that is applied.
     pub(super) fn backup(&mut self) -> Backup {
-        let folder = tempfile::tempdir().expect("a folder");
-        self.db.checkpoint(&folder.path().join("data")).expect("a copy");
-        Backup { folder, next_indexes: self.groups.each_ref().map(|group| group.next_index) }
+        let dir = tempfile::tempdir().expect("a folder");
+        self.db.checkpoint(&dir.path().join("data")).expect("a copy");
+        Backup { dir, next_indexes: self.groups.each_ref().map(|group| group.next_index) }
     }
 
     /// Restores a backup.
     pub(super) fn restore(&mut self, backup: &Backup) {
-        let folder = tempfile::tempdir().expect("a folder");
-        crate::upgrade::copy_folder(&backup.folder.path().join("data"), folder.path());
-        let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
+        let dir = tempfile::tempdir().expect("a folder");
+        crate::upgrade::copy_dir(&backup.dir.path().join("data"), dir.path());
+        let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
         self.restores += 1;
         let restored_at_ms = RESTORE_START_MS + i64::from(self.restores);
         let mut restores = RestoreHistory::load(&db, GroupId(2)).expect("a row");
@@ -194,7 +194,7 @@ impl Harness {
         for ((group, machine), next_index) in self.groups.iter_mut().zip(machines(&db)).zip(backup.next_indexes) {
             *group = FakeGroup { next_index, ..FakeGroup::new(machine) };
         }
-        (self.folder, self.db) = (folder, db);
+        (self.dir, self.db) = (dir, db);
     }
 
     /// Simulates a crash: continues with a copy of the database files, which lacks all unflushed data.
@@ -205,13 +205,13 @@ impl Harness {
         for (group, machine) in self.groups.iter_mut().zip(machines(&self.db)) {
             group.restart(machine);
         }
-        self.folder = copy;
+        self.dir = copy;
     }
 
     fn open_crash_image(&self) -> Option<(TempDir, DataDb)> {
         let copy = tempfile::tempdir().ok()?;
         for file in
-            std::fs::read_dir(self.folder.path()).ok()?.filter_map(Result::ok).filter(|file| file.file_name() != "LOCK")
+            std::fs::read_dir(self.dir.path()).ok()?.filter_map(Result::ok).filter(|file| file.file_name() != "LOCK")
         {
             std::fs::copy(file.path(), copy.path().join(file.file_name())).ok()?;
         }

@@ -122,9 +122,9 @@ fn headers_use_the_shortest_length_encoding() {
 /// Runs the corpus of the fuzz target, whole and in pieces.
 #[test]
 fn fuzz_corpus_replays() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/ws");
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/ws");
     let mut files = 0;
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let bytes = std::fs::read(entry.unwrap().path()).unwrap();
         let unsplit = decode_all([bytes.as_slice()]);
         let chunked = decode_all(bytes.chunks(3));

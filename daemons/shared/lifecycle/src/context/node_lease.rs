@@ -374,34 +374,34 @@ mod tests {
 
     #[test]
     fn lease_file_round_trips_and_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(NodeLease::read(folder.path()), None);
-        NodeLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
-        assert_eq!(NodeLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
-        NodeLease::write(None, folder.path()).unwrap();
-        NodeLease::write(None, folder.path()).unwrap();
-        assert_eq!(NodeLease::read(folder.path()), None);
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(NodeLease::read(dir.path()), None);
+        NodeLease::write(Some(&new_lease(1001, 3, 9)), dir.path()).unwrap();
+        assert_eq!(NodeLease::read(dir.path()), Some(new_lease(1001, 3, 9)));
+        NodeLease::write(None, dir.path()).unwrap();
+        NodeLease::write(None, dir.path()).unwrap();
+        assert_eq!(NodeLease::read(dir.path()), None);
     }
 
     #[test]
     fn revoked_lease_is_invalid_and_still_names_the_serving_node() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let lease = new_lease(1001, 3, u64::MAX);
-        NodeLease::write(Some(&lease), folder.path()).unwrap();
-        lease.revoke(folder.path()).unwrap();
-        assert_eq!(NodeLease::read(folder.path()), Some(NodeLease { serving_node: 1001, ..NodeLease::default() }));
+        NodeLease::write(Some(&lease), dir.path()).unwrap();
+        lease.revoke(dir.path()).unwrap();
+        assert_eq!(NodeLease::read(dir.path()), Some(NodeLease { serving_node: 1001, ..NodeLease::default() }));
     }
 
     #[test]
     fn lease_file_is_compatible_with_earlier_release() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let earlier_text = "1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n3\n9\n0\n1\n";
-        fs::write(folder.path().join(LEASE_FILE), earlier_text).unwrap();
-        assert_eq!(NodeLease::read(folder.path()), Some(new_lease(1001, 3, 9)));
+        fs::write(dir.path().join(LEASE_FILE), earlier_text).unwrap();
+        assert_eq!(NodeLease::read(dir.path()), Some(new_lease(1001, 3, 9)));
         let lease = NodeLease { is_distributed: true, can_answer: true, is_catching_up: true, ..new_lease(1001, 3, 9) };
-        NodeLease::write(Some(&lease), folder.path()).unwrap();
-        assert_eq!(NodeLease::read(folder.path()), Some(lease));
-        let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
+        NodeLease::write(Some(&lease), dir.path()).unwrap();
+        assert_eq!(NodeLease::read(dir.path()), Some(lease));
+        let text = fs::read_to_string(dir.path().join(LEASE_FILE)).unwrap();
         assert!(text.starts_with(earlier_text), "the older format is a prefix: {text}");
     }
 
@@ -423,13 +423,13 @@ mod tests {
 
     #[tokio::test]
     async fn daemon_works_only_while_its_node_serves() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         (config.cluster.node_id.id, config.cluster.token) = (7, ClusterTokens::new(["sixteen letters."]));
-        let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), folder.path()).unwrap();
+        let launch = Launch::in_dir("api@0".parse().unwrap(), Arc::new(config), dir.path()).unwrap();
         let context = Context::new(launch, &[], None);
         context.activate_and_allow_clients().await;
-        let write_lease = |lease: &NodeLease| NodeLease::write(Some(lease), folder.path()).unwrap();
+        let write_lease = |lease: &NodeLease| NodeLease::write(Some(lease), dir.path()).unwrap();
         let valid_until = monotonic_ms() + 60_000;
 
         write_lease(&new_lease(8, 1, 0));
@@ -451,11 +451,11 @@ mod tests {
         write_lease(&new_lease(7, 2, valid_until + 1));
         sleep(3 * POLL_INTERVAL).await;
         assert!(!superseded.is_finished(), "the lease was extended");
-        fs::remove_file(folder.path().join(LEASE_FILE)).unwrap();
-        fs::create_dir(folder.path().join(LEASE_FILE)).unwrap();
+        fs::remove_file(dir.path().join(LEASE_FILE)).unwrap();
+        fs::create_dir(dir.path().join(LEASE_FILE)).unwrap();
         sleep(3 * POLL_INTERVAL).await;
         assert!(!superseded.is_finished(), "an unreadable lease file is ignored");
-        fs::remove_dir(folder.path().join(LEASE_FILE)).unwrap();
+        fs::remove_dir(dir.path().join(LEASE_FILE)).unwrap();
         write_lease(&new_lease(7, 4, valid_until));
         assert_eq!(superseded.await.unwrap(), "the serving node has changed");
     }

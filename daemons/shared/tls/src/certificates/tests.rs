@@ -72,19 +72,19 @@ fn now_s() -> u64 {
 /// folder.
 #[tokio::test(start_paused = true)]
 async fn follows_symlink_renewal_and_skips_mismatched_pair() {
-    let dir = tempfile::tempdir().unwrap();
-    let folder = |name: &str, key: &str| {
-        let folder = dir.path().join(name);
-        fs::create_dir(&folder).unwrap();
-        write_pair(&folder, key, [1, 91]).unwrap();
-        folder
+    let temp = tempfile::tempdir().unwrap();
+    let dir = |name: &str, key: &str| {
+        let dir = temp.path().join(name);
+        fs::create_dir(&dir).unwrap();
+        write_pair(&dir, key, [1, 91]).unwrap();
+        dir
     };
-    let old = folder("1", KEYS[0]);
-    let new = folder("2", KEYS[1]);
-    let live = dir.path().join("live");
+    let old = dir("1", KEYS[0]);
+    let new = dir("2", KEYS[1]);
+    let live = temp.path().join("live");
     fs::create_dir(&live).unwrap();
-    let link = |folder: &Path, name: &str| {
-        symlink(folder.join(name), live.join("next")).unwrap();
+    let link = |dir: &Path, name: &str| {
+        symlink(dir.join(name), live.join("next")).unwrap();
         fs::rename(live.join("next"), live.join(name)).unwrap();
     };
     link(&old, "chain.pem");

@@ -13,9 +13,9 @@ use super::{Client, KEY_COUNT, Login};
 
 /// Returns the sockets that lead to node 1001, with the times of their creation.
 async fn sockets_to_first_node(node: &Node) -> anyhow::Result<BTreeMap<PathBuf, SystemTime>> {
-    let folder = PathBuf::from(node.status().await?.runtime_dir).join("s");
+    let dir = PathBuf::from(node.status().await?.runtime_dir).join("s");
     let mut sockets = BTreeMap::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("1001.") {
             sockets.insert(entry.path(), entry.metadata()?.modified()?);

@@ -51,10 +51,10 @@ impl Bench {
 
 /// Copies plugins into the folder in which the node finds them.
 fn install(programs: &Path, dir: &Path, names: &[&str]) -> anyhow::Result<()> {
-    let folder = dir.join("plugins");
-    fs::create_dir_all(&folder)?;
+    let plugins_dir = dir.join("plugins");
+    fs::create_dir_all(&plugins_dir)?;
     for name in names {
-        fs::copy(programs.join(name), folder.join(format!("{name}.wkp")))
+        fs::copy(programs.join(name), plugins_dir.join(format!("{name}.wkp")))
             .with_context(|| format!("copy the plugin {name}"))?;
     }
     Ok(())

@@ -80,8 +80,8 @@ impl Operation {
     fn run(self, cluster: &mut BenchCluster<'_>) -> anyhow::Result<()> {
         match self {
             Self::Backup => {
-                let folder = tempfile::tempdir()?;
-                let file = folder.path().join("node.tar");
+                let dir = tempfile::tempdir()?;
+                let file = dir.path().join("node.tar");
                 cluster.wkctl(&["backup", &file.to_string_lossy()])?;
             }
             Self::Roll => {

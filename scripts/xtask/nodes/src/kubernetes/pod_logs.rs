@@ -25,13 +25,13 @@ pub(super) fn keep() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the logs in `folder` by the kept ones.
-pub(super) fn copy_to(folder: &Path) -> anyhow::Result<()> {
+/// Replaces the logs in `dir` by the kept ones.
+pub(super) fn copy_to(dir: &Path) -> anyhow::Result<()> {
     keep()?;
-    fs::create_dir_all(folder)?;
-    entries(folder).filter(|path| path.extension().is_some_and(|ext| ext == "log")).try_for_each(fs::remove_file)?;
+    fs::create_dir_all(dir)?;
+    entries(dir).filter(|path| path.extension().is_some_and(|ext| ext == "log")).try_for_each(fs::remove_file)?;
     for log in entries(Path::new(KEPT_DIR)) {
-        fs::copy(&log, folder.join(log.strip_prefix(KEPT_DIR)?))?;
+        fs::copy(&log, dir.join(log.strip_prefix(KEPT_DIR)?))?;
     }
     Ok(())
 }
@@ -65,8 +65,8 @@ fn count_json_lines(log: &str) -> anyhow::Result<usize> {
 }
 
 /// Entries of a folder. A folder that the kubelet has just deleted has none.
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 #[cfg(test)]

@@ -48,8 +48,8 @@ texts! {
     plugin_calls = "Calls", "调用";
     plugin_failed = "Failed", "失败";
     plugin_p99 = "p99", "99% 耗时";
-    plugin_folder(folder) = "Put a program (.wkp) into {folder}, or install one from a URL.",
-        "将程序（.wkp）放入 {folder}，或通过地址安装。";
+    plugin_folder(dir) = "Put a program (.wkp) into {dir}, or install one from a URL.",
+        "将程序（.wkp）放入 {dir}，或通过地址安装。";
     plugin_install = "Install…", "安装…";
     plugin_install_title = "Install a plugin", "安装插件";
     plugin_install_help =

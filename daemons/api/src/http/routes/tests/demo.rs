@@ -10,19 +10,19 @@ struct DemoFixture {
     request_gate: RequestGate,
     router: Router,
     demo: Demo,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl DemoFixture {
     fn new(can_kill: bool) -> Self {
         let server = test_server(test_config());
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let addr = "127.0.0.1:5200".parse().unwrap();
         let config =
             wk_business::config::DemoConfig { addr, allow_kill: can_kill, gateway: addr, needs_proxy_header: false };
         let request_gate = server.api.request_gate.clone();
-        let demo = Demo::new(server.api, config, folder.path(), folder.path());
-        Self { node: server.node, request_gate, router: demo.clone().router(), demo, _folder: folder }
+        let demo = Demo::new(server.api, config, dir.path(), dir.path());
+        Self { node: server.node, request_gate, router: demo.clone().router(), demo, _dir: dir }
     }
 
     async fn request(

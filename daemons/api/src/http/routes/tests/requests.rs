@@ -225,14 +225,14 @@ async fn gzip_body_error_names_the_encoding() {
 #[tokio::test]
 async fn whole_copy_is_required_only_on_request() {
     let mut server = test_server(test_config());
-    let folder = tempfile::tempdir().unwrap();
-    server.api.runtime_dir = folder.path().into();
+    let dir = tempfile::tempdir().unwrap();
+    server.api.runtime_dir = dir.path().into();
     server.router = validated_business_router(server.api.clone());
     let statuses = async || [server.get("/readyz").await.0, server.get("/readyz?copy=whole").await.0];
     assert_eq!(statuses().await, [200, 200], "a single node");
     for (is_catching_up, expected) in [(true, [200, 503]), (false, [200, 200])] {
         let lease = wk_lifecycle::NodeLease { is_catching_up, ..Default::default() };
-        wk_lifecycle::NodeLease::write(Some(&lease), folder.path()).unwrap();
+        wk_lifecycle::NodeLease::write(Some(&lease), dir.path()).unwrap();
         assert_eq!(statuses().await, expected);
     }
     for unknown in ["/readyz?copy=half", "/readyz?copy=", "/readyz?copy"] {

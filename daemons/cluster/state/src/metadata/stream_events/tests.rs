@@ -30,16 +30,16 @@ fn change(revision: u64, writer: u64, keys: Vec<pb::EventKey>, pieces: &[(&str, 
 }
 
 struct Fixture {
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     db: DataDb,
     overlay: Overlay,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &wk_store::Options::default()).unwrap();
-        Self { _folder: folder, db, overlay: Overlay::default() }
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();
+        Self { _dir: dir, db, overlay: Overlay::default() }
     }
 
     /// Saves events as the state machine does. `None`: they were already stored.

@@ -41,8 +41,8 @@ fn write_log(db: &DataDb, ids: &[i64]) -> ChannelRow {
 }
 
 fn with_log(ids: &[i64], test: impl FnOnce(MessageLog<'_>)) {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let row = write_log(&db, ids);
     test(MessageLog { db: &db, bucket: Bucket::for_key("g"), row });
 }

@@ -10,15 +10,15 @@ const START_S: i64 = 1_700_000_000;
 
 struct Fixture {
     db: DataDb,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Fixture {
     /// Stores the logs of the groups `g0`, `g1`, … A message is its time after [`START_S`] and its payload. Its id is
     /// 1,000 times the number of its group, plus its sequence.
     fn new(logs: &[Vec<(i64, String)>]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let db = DataDb::open(dir.path(), &Options::default()).unwrap();
         let mut batch = Batch::new();
         for (channel_number, log) in (0..).zip(logs) {
             let id = format!("g{channel_number}");
@@ -46,7 +46,7 @@ impl Fixture {
             batch.put(Cf::Chan, keys::chan(bucket, 2, id.as_bytes()), row.encode());
         }
         db.write(&batch).unwrap();
-        Self { db, _folder: folder }
+        Self { db, _dir: dir }
     }
 
     fn page(&self, request: &pb::TextSearchRequest) -> pb::TextSearchReply {

@@ -75,7 +75,7 @@ fn transfer(from: &GroupRows, to: &GroupRows) -> (StagedSnapshot, Bytes) {
     (to.stage_frames(|| frames.next()).unwrap(), record.unwrap().unwrap())
 }
 
-fn staging_folder_count(path: &Path) -> usize {
+fn staging_dir_count(path: &Path) -> usize {
     fs::read_dir(path)
         .unwrap()
         .filter(|file| file.as_ref().unwrap().file_name().to_string_lossy().starts_with(STAGING_PREFIX))
@@ -98,12 +98,12 @@ fn snapshot_replaces_only_its_own_group() {
         let channel_version = target.channel_version(b"any");
         let (staged, record) = transfer(&from, &to);
         assert_eq!(
-            (staging_folder_count(target.path()), record.as_ref()),
+            (staging_dir_count(target.path()), record.as_ref()),
             (usize::from(inline_bytes_max < usize::MAX), &b"new at 3000"[..])
         );
         // One file for each column family, whatever the number of buckets: with too many new files RocksDB stops all
         // writes.
-        let tables = staged.folder.as_ref().map_or(0, |folder| fs::read_dir(&folder.path).unwrap().count());
+        let tables = staged.dir.as_ref().map_or(0, |dir| fs::read_dir(&dir.path).unwrap().count());
         assert_eq!(tables, if inline_bytes_max < usize::MAX { 3 } else { 0 });
         assert_eq!(target.stats().files_bytes < target.stored_and_staged_bytes(), inline_bytes_max < usize::MAX);
         to.install(staged, &record).unwrap();
@@ -112,7 +112,7 @@ fn snapshot_replaces_only_its_own_group() {
         assert!(target.list_version(ListKind::ChannelLogs, Bucket::from_index(1).unwrap()) > list_version);
         assert!(target.channel_version(b"any") > channel_version, "every channel may have changed");
         assert_eq!(
-            (staging_folder_count(target.path()), target.stats().files_bytes),
+            (staging_dir_count(target.path()), target.stats().files_bytes),
             (0, target.stored_and_staged_bytes())
         );
         fill(&target, GROUP, "old", 4_000);
@@ -121,16 +121,16 @@ fn snapshot_replaces_only_its_own_group() {
 
 #[test]
 fn install_is_atomic_across_a_crash_at_any_step() {
-    let source_folder = tempfile::tempdir().unwrap();
-    let source = DataDb::open(source_folder.path(), &Options::default()).unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
+    let source = DataDb::open(source_dir.path(), &Options::default()).unwrap();
     fill(&source, GROUP, "new", 1_000);
     let new = export_all(&group_rows(&source, GROUP, 0));
     for inline_bytes_max in [0, usize::MAX] {
         let mut outcomes = Vec::new();
         for step in 0.. {
-            let folder = tempfile::tempdir().unwrap();
+            let dir = tempfile::tempdir().unwrap();
             let faults = Arc::new(FailAfter { remaining: AtomicUsize::new(usize::MAX) });
-            let target = DataDb::open(folder.path(), &Options::default().with_faults(faults.clone())).unwrap();
+            let target = DataDb::open(dir.path(), &Options::default().with_faults(faults.clone())).unwrap();
             fill(&target, GROUP, "old", 2_000);
             fill(&target, OTHER, "ours", 10);
             target.flush().unwrap();
@@ -142,7 +142,7 @@ fn install_is_atomic_across_a_crash_at_any_step() {
             let is_installed = to.install(staged, &record).is_ok();
 
             // `resume_install` may also be interrupted at any step. Testing this for one value of `step` is enough.
-            let mut crash_image = copy_as_if_killed(folder.path()).unwrap();
+            let mut crash_image = copy_as_if_killed(dir.path()).unwrap();
             for resume_step in (if step == 3 { 0 } else { 99 }).. {
                 let faults = Arc::new(FailAfter { remaining: AtomicUsize::new(resume_step) });
                 let target = DataDb::open(crash_image.path(), &Options::default().with_faults(faults)).unwrap();
@@ -158,7 +158,7 @@ fn install_is_atomic_across_a_crash_at_any_step() {
                 "neither the old nor the new state after step {step}"
             );
             assert!(export_all(&group_rows(&target, OTHER, 0)) == others);
-            assert_eq!(staging_folder_count(crash_image.path()), 0, "a staging folder is left after step {step}");
+            assert_eq!(staging_dir_count(crash_image.path()), 0, "a staging folder is left after step {step}");
             outcomes.push(found == new);
             if is_installed {
                 break;
@@ -177,8 +177,8 @@ fn install_is_atomic_across_a_crash_at_any_step() {
 
 #[test]
 fn invalid_frames_are_refused_and_leave_no_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let rows = group_rows(&db, GROUP, 0);
     let row = |cf, key: &[u8]| {
         let mut out = Vec::new();
@@ -195,7 +195,7 @@ fn invalid_frames_are_refused_and_leave_no_files() {
     ] {
         let mut frames = [valid.clone(), invalid].into_iter().map(Bytes::from);
         assert!(rows.stage_frames(|| frames.next()).is_err());
-        assert_eq!(staging_folder_count(folder.path()), 0);
+        assert_eq!(staging_dir_count(dir.path()), 0);
     }
 }
 
@@ -226,7 +226,7 @@ fn snapshot_is_refused_when_disk_reserve_is_reached() {
     assert!(reason.as_ref().is_some_and(|reason| reason.contains("storage.diskReserve")), "{reason:?}");
     assert!(frames_read > 0, "{reason:?}");
     assert_eq!(
-        (staging_folder_count(target.path()), target.snapshot_refusal()),
+        (staging_dir_count(target.path()), target.snapshot_refusal()),
         (0, reason.clone()),
         "the refused copy leaves no files"
     );
@@ -236,11 +236,10 @@ fn snapshot_is_refused_when_disk_reserve_is_reached() {
 /// A later release must be able to resume an installation that this release has begun.
 #[test]
 fn install_marker_format_is_stable() {
-    let marker = InstallMarker { folder: b"copy-3.0", applied_record: b"r", inline_rows: b"" }.encode();
+    let marker = InstallMarker { dir: b"copy-3.0", applied_record: b"r", inline_rows: b"" }.encode();
     assert_eq!(marker, b"\x01\0\0\0\x08copy-3.0\0\0\0\x01r\0\0\0\0");
     assert!(
-        InstallMarker::decode(&marker)
-            .is_some_and(|marker| marker.folder == b"copy-3.0" && marker.applied_record == b"r")
+        InstallMarker::decode(&marker).is_some_and(|marker| marker.dir == b"copy-3.0" && marker.applied_record == b"r")
     );
     assert!(InstallMarker::decode(&marker[..9]).is_none());
     assert!(InstallMarker::decode(&[&marker[..], b"1"].concat()).is_none());
@@ -248,8 +247,8 @@ fn install_marker_format_is_stable() {
 
 #[test]
 fn concurrent_trim_does_not_change_the_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
-    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let db = DataDb::open(dir.path(), &Options::default()).unwrap();
     let bucket = Bucket::from_index(1).unwrap();
     let channel = keys::ChannelNumber(1);
     let index_key = keys::idx_client_msg_no(bucket, channel, keys::ClientMsgHash { msg_no_hash: 1, payload_hash: 1 });

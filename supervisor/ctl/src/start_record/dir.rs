@@ -19,7 +19,7 @@ const STARTS_FILE: &str = "last-start.json";
 const ATTEMPT_FILE: &str = "last-attempt.json";
 
 #[derive(Debug, Clone)]
-pub struct RecordFolder(PathBuf);
+pub struct RecordDir(PathBuf);
 
 #[derive(Serialize, Deserialize)]
 struct StartsFile {
@@ -30,11 +30,11 @@ struct StartsFile {
     earlier: Vec<StartRecord>,
 }
 
-impl RecordFolder {
+impl RecordDir {
     /// `None`: this user has no home folder. Source: XDG Base Directory Specification.
     pub fn of_user(env: &Env) -> Option<Self> {
-        let folder = |name| env.get(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let state_dir = folder("XDG_STATE_HOME").or_else(|| Some(folder("HOME")?.join(".local/state")))?;
+        let dir = |name| env.get(name).map(PathBuf::from).filter(|path| path.is_absolute());
+        let state_dir = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")))?;
         Some(Self(state_dir.join("wukongim")))
     }
 
@@ -103,8 +103,8 @@ fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
     ensure_trusted(path)?;
-    if let Some(folder) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
     // Several supervisors may start at the same time.
     let file = AtomicFile::with_temp_path(path, path.with_extension(std::process::id().to_string()), MODE_PRIVATE)?;
@@ -143,25 +143,25 @@ mod tests {
     fn reads_the_first_format() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(STARTS_FILE), include_str!("../../testdata/last-start/v1.json")).unwrap();
-        let [record] = RecordFolder(dir.path().into()).starts().unwrap().try_into().unwrap();
+        let [record] = RecordDir(dir.path().into()).starts().unwrap().try_into().unwrap();
         assert_eq!(record.paths.to_args(), ["--config", "/srv/im/wukongim.yaml"]);
         assert_eq!(record.stored_variables().collect::<Vec<_>>(), [("WK_MODE", "release")]);
     }
 
     #[test]
     fn keeps_one_start_for_each_data_folder_and_no_attempt_among_them() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = RecordFolder(dir.path().join("state"));
-        let real = record(&format!("dataDir: {}", dir.path().display()), &[("WK_MANAGERTOKEN", "secret")]);
+        let temp = tempfile::tempdir().unwrap();
+        let dir = RecordDir(temp.path().join("state"));
+        let real = record(&format!("dataDir: {}", temp.path().display()), &[("WK_MANAGERTOKEN", "secret")]);
         let trial = record("dataDir: /", &[]);
-        folder.record_success(&real).unwrap();
-        folder.record_attempt(&trial).unwrap();
-        assert_eq!(folder.starts().unwrap(), std::slice::from_ref(&real));
-        folder.record_success(&trial).unwrap();
-        assert_eq!(folder.attempt(), None);
-        folder.record_success(&real).unwrap();
-        assert_eq!(folder.starts().unwrap(), [real.clone(), trial]);
+        dir.record_success(&real).unwrap();
+        dir.record_attempt(&trial).unwrap();
+        assert_eq!(dir.starts().unwrap(), std::slice::from_ref(&real));
+        dir.record_success(&trial).unwrap();
+        assert_eq!(dir.attempt(), None);
+        dir.record_success(&real).unwrap();
+        assert_eq!(dir.starts().unwrap(), [real.clone(), trial]);
         // 0.6 reads the file as one record.
-        assert_eq!(read(&folder.starts_path()).unwrap(), Some(real));
+        assert_eq!(read(&dir.starts_path()).unwrap(), Some(real));
     }
 }

@@ -25,11 +25,11 @@ pub(crate) struct BackupFile {
 }
 
 /// Creates a folder and its parents. Calls `sync` for each folder with a new entry, so that a power cut keeps it.
-pub(super) fn create(folder: &Path, sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
-    let folder = std::path::absolute(folder)?;
-    let missing_count = folder.ancestors().take_while(|path| !path.exists()).count();
-    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-    folder.ancestors().skip(1).take(missing_count).try_for_each(sync)
+pub(super) fn create(dir: &Path, sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing_count = dir.ancestors().take_while(|path| !path.exists()).count();
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    dir.ancestors().skip(1).take(missing_count).try_for_each(sync)
 }
 
 /// Name for a backup of this time, in UTC.
@@ -60,8 +60,8 @@ pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Op
 }
 
 /// Complete backups in a folder, newest first. Those of a rescue do not count, and are never deleted.
-fn list_backups(folder: &Path) -> io::Result<Vec<BackupFile>> {
-    let mut found: Vec<BackupFile> = fs::read_dir(folder)?
+fn list_backups(dir: &Path) -> io::Result<Vec<BackupFile>> {
+    let mut found: Vec<BackupFile> = fs::read_dir(dir)?
         .flatten()
         .filter(is_backup_file)
         .filter_map(|entry| read_backup(&entry.path()).ok()?)
@@ -113,8 +113,8 @@ fn usage_failure(text: String) -> Failure {
 }
 
 /// Deletes incomplete files of killed runs.
-pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)?.flatten() {
+pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)?.flatten() {
         if entry.file_name().to_str().and_then(|name| name.strip_suffix(PARTIAL_SUFFIX)).is_some_and(is_backup_name) {
             remove_abandoned(&entry.path())?;
         }
@@ -124,10 +124,10 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
 
 /// Deletes incomplete files of killed runs. Then deletes old backups of the same node as `newest`, so that
 /// `keep_count` are left. Returns the deleted backups.
-pub(super) fn prune(folder: &Path, newest: &Path, keep_count: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
-    remove_partial_files(folder).map_err(|err| delete_failure(newest, folder, &err))?;
+pub(super) fn prune(dir: &Path, newest: &Path, keep_count: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
+    remove_partial_files(dir).map_err(|err| delete_failure(newest, dir, &err))?;
     let Some(keep_count) = keep_count else { return Ok(Vec::new()) };
-    let found = list_backups(folder).map_err(|err| delete_failure(newest, folder, &err))?;
+    let found = list_backups(dir).map_err(|err| delete_failure(newest, dir, &err))?;
     let origin = |backup: &BackupFile| (backup.manifest.cluster.clone(), backup.manifest.node);
     let Some(own) = found.iter().find(|backup| backup.path == newest).map(origin) else { return Ok(Vec::new()) };
     let mut backups: Vec<BackupFile> = found.into_iter().filter(|backup| origin(backup) == own).collect();
@@ -175,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    fn write_backup(folder: &Path, cluster_id: &str, created_at_ms: u64, since: Option<u64>) -> PathBuf {
+    fn write_backup(dir: &Path, cluster_id: &str, created_at_ms: u64, since: Option<u64>) -> PathBuf {
         let since = since.map(|created_at_ms| BaseBackup { created_at_ms, files: Vec::new() });
         let manifest = Manifest {
             format: FORMAT_VERSION,
@@ -184,14 +184,14 @@ mod tests {
             base: since,
             ..Manifest::default()
         };
-        let path = folder.join(file_name(created_at_ms));
+        let path = dir.join(file_name(created_at_ms));
         Writer::new(File::create(&path).unwrap(), manifest).unwrap().finish().unwrap();
         path
     }
 
-    fn file_names(folder: &Path) -> Vec<String> {
+    fn file_names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> =
-            fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+            fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }
@@ -226,24 +226,24 @@ mod tests {
 
     #[test]
     fn prune_deletes_oldest_and_keeps_foreign_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
         let others = ["wukongim-old.tar", "notes.txt", "wukongim-2001-01-01T000000.000Z.tar", "a.part"];
-        others.iter().for_each(|name| fs::write(folder.join(name), "mine").unwrap());
-        let other_cluster = write_backup(folder, "other", 1, None);
-        let backups: Vec<PathBuf> = (2..6).map(|day| write_backup(folder, "c", day, None)).collect();
-        let partial = folder.join(format!("{}.part", file_name(7)));
+        others.iter().for_each(|name| fs::write(dir.join(name), "mine").unwrap());
+        let other_cluster = write_backup(dir, "other", 1, None);
+        let backups: Vec<PathBuf> = (2..6).map(|day| write_backup(dir, "c", day, None)).collect();
+        let partial = dir.join(format!("{}.part", file_name(7)));
         fs::write(&partial, "half").unwrap();
 
-        assert_eq!(prune(folder, &backups[3], Some(2)).unwrap(), [backups[1].clone(), backups[0].clone()]);
+        assert_eq!(prune(dir, &backups[3], Some(2)).unwrap(), [backups[1].clone(), backups[0].clone()]);
         let mut expected: Vec<String> = others.map(str::to_owned).into();
         expected.extend(
             [&other_cluster, &backups[2], &backups[3]]
                 .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()),
         );
         expected.sort();
-        assert_eq!(file_names(folder), expected);
-        assert!(prune(folder, &backups[3], Some(2)).unwrap().is_empty());
+        assert_eq!(file_names(dir), expected);
+        assert!(prune(dir, &backups[3], Some(2)).unwrap().is_empty());
     }
 
     #[test]
@@ -259,17 +259,17 @@ mod tests {
 
     #[test]
     fn prune_keeps_base_of_retained_increment() {
-        let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path();
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
         let [old, full, new, newer] = [(1, None), (2, None), (3, Some(2)), (4, Some(2))]
-            .map(|(time_ms, since)| write_backup(folder, "c", time_ms, since));
-        assert_eq!(prune(folder, &newer, Some(1)).unwrap(), [new, old]);
-        assert_eq!(super::find_full_backup(folder, 0).unwrap().path, full);
+            .map(|(time_ms, since)| write_backup(dir, "c", time_ms, since));
+        assert_eq!(prune(dir, &newer, Some(1)).unwrap(), [new, old]);
+        assert_eq!(super::find_full_backup(dir, 0).unwrap().path, full);
         assert!(super::find_full_backup(&newer, 0).unwrap_err().message.contains("full backup"));
         fs::remove_file(&full).unwrap();
-        let next = write_backup(folder, "c", 5, None);
-        assert!(prune(folder, &next, Some(2)).unwrap().is_empty(), "an orphaned increment does not count as kept");
-        assert_eq!(prune(folder, &next, Some(1)).unwrap(), [newer]);
+        let next = write_backup(dir, "c", 5, None);
+        assert!(prune(dir, &next, Some(2)).unwrap().is_empty(), "an orphaned increment does not count as kept");
+        assert_eq!(prune(dir, &next, Some(1)).unwrap(), [newer]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::config::{Config, ExtraFiles};
 
 /// Reason why no new node is created in the empty folder.
 #[derive(Debug, thiserror::Error)]
-pub enum EmptyFolderError {
+pub enum EmptyDirError {
     /// Another folder has data. `rootDir: DIR` stores them in `DIR/data`, but `--data DIR` stores them in `DIR`.
     #[error(
         "the data folder {} is empty, but {} has the data of a node: start it with `dataDir: {}`, or move these data \
@@ -26,45 +26,43 @@ pub enum EmptyFolderError {
     },
     /// A restore was interrupted before it moved the data to their place.
     #[error("a restore into {} was interrupted: call `wkctl restore` again, or remove {RESTORE_TEMP_DIR} there to \
-        begin a new node", folder.display())]
+        begin a new node", dir.display())]
     RestoreInterrupted {
         /// The data folder.
-        folder: PathBuf,
+        dir: PathBuf,
     },
 }
 
 /// Whether there was never a node in this folder.
 pub(crate) fn is_fresh(config: &Config) -> bool {
-    !has_data(&config.backup_files.data_dir)
-        && !Identity::exists(&config.folder)
-        && !config.folder.join("data").exists()
+    !has_data(&config.backup_files.data_dir) && !Identity::exists(&config.dir) && !config.dir.join("data").exists()
 }
 
 /// Refuses a new node if a folder has data that a slightly different configuration would use.
-pub(crate) fn check_no_other_data(paths: &ExtraFiles) -> Result<(), EmptyFolderError> {
+pub(crate) fn check_no_other_data(paths: &ExtraFiles) -> Result<(), EmptyDirError> {
     let ExtraFiles { data_dir, root_dir, .. } = paths;
     if data_dir.join(RESTORE_TEMP_DIR).exists() {
-        return Err(EmptyFolderError::RestoreInterrupted { folder: data_dir.clone() });
+        return Err(EmptyDirError::RestoreInterrupted { dir: data_dir.clone() });
     }
     // If `rootDir` is not set, only the subfolder `data_dir` of the data folder is checked.
     let root_candidates = Some(root_dir)
         .filter(|root_dir| !root_dir.as_os_str().is_empty())
         .map(|root_dir| [root_dir.clone(), root_dir.join("data")]);
     let mut candidates = std::iter::once(data_dir.join("data")).chain(root_candidates.into_iter().flatten());
-    match candidates.find(|folder| folder != data_dir && has_data(folder) && !is_in_use(folder)) {
-        Some(found) => Err(EmptyFolderError::DataElsewhere { empty: data_dir.clone(), found }),
+    match candidates.find(|dir| dir != data_dir && has_data(dir) && !is_in_use(dir)) {
+        Some(found) => Err(EmptyDirError::DataElsewhere { empty: data_dir.clone(), found }),
         None => Ok(()),
     }
 }
 
 /// Whether a folder has a database, or restored data that were not started yet.
-fn has_data(folder: &Path) -> bool {
-    folder.join("cluster/data/CURRENT").exists() || folder.join(RestoreMarker::PATH).exists()
+fn has_data(dir: &Path) -> bool {
+    dir.join("cluster/data/CURRENT").exists() || dir.join(RestoreMarker::PATH).exists()
 }
 
 /// Whether another node is running on this folder.
-fn is_in_use(folder: &Path) -> bool {
-    File::open(folder.join("cluster/lock")).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+fn is_in_use(dir: &Path) -> bool {
+    File::open(dir.join("cluster/lock")).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 #[cfg(test)]
@@ -73,9 +71,9 @@ mod tests {
 
     use super::*;
 
-    fn create_node_data(folder: &Path) {
-        fs::create_dir_all(folder.join("cluster/data")).unwrap();
-        fs::write(folder.join("cluster/data/CURRENT"), "").unwrap();
+    fn create_node_data(dir: &Path) {
+        fs::create_dir_all(dir.join("cluster/data")).unwrap();
+        fs::write(dir.join("cluster/data/CURRENT"), "").unwrap();
     }
 
     fn paths_for(yaml: &str) -> ExtraFiles {

@@ -10,34 +10,34 @@ use crate::protected_file::{State, inspect};
 
 /// Folder of a daemon, in the data folder.
 #[derive(Debug, Clone, Copy)]
-pub struct ProtectedFolder {
+pub struct ProtectedDir {
     /// Name of the folder.
     pub name: &'static str,
     /// Whether the file with this relative path is protected.
     selects: fn(&str) -> bool,
     /// Prefixes of the paths in which such files are.
-    subfolders: &'static [&'static str],
+    subdirs: &'static [&'static str],
 }
 
 /// Operators, secrets, the audit log and erasures.
-pub const API: ProtectedFolder = ProtectedFolder {
+pub const API: ProtectedDir = ProtectedDir {
     name: "api",
     selects: |name| {
         matches!(name, "operators" | "password" | "jwt.secret" | "ledger" | "ledger.1")
             || (name.starts_with("erased/") && name.ends_with(".json"))
     },
-    subfolders: &["", "erased/"],
+    subdirs: &["", "erased/"],
 };
 
 /// Records of plugins, with their settings.
-pub const PLUGIN_HOST: ProtectedFolder = ProtectedFolder {
+pub const PLUGIN_HOST: ProtectedDir = ProtectedDir {
     name: "plugin-host",
     selects: |name| !name.contains('/') && (name.ends_with(".json") || name.ends_with(".leaving")),
-    subfolders: &[""],
+    subdirs: &[""],
 };
 
 /// All folders with protected files.
-pub const FOLDERS: [ProtectedFolder; 2] = [API, PLUGIN_HOST];
+pub const DIRS: [ProtectedDir; 2] = [API, PLUGIN_HOST];
 
 /// A protected file that is missing, or was not written like this.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,40 +48,40 @@ pub struct DamagedFile {
     pub cause: &'static str,
 }
 
-impl ProtectedFolder {
+impl ProtectedDir {
     /// Whether the file with this relative path is protected.
     pub fn protects(self, name: &str) -> bool {
         Path::new(name).components().all(is_visible) && (self.selects)(name)
     }
 
-    /// Relative paths of the protected files in `folder`, including those of which only the checksum is left.
+    /// Relative paths of the protected files in `dir`, including those of which only the checksum is left.
     ///
     /// # Errors
     /// A folder exists, and cannot be read.
-    pub fn list(self, folder: &Path) -> io::Result<BTreeSet<String>> {
+    pub fn list(self, dir: &Path) -> io::Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
-        for subfolder in self.subfolders {
-            let entries = match fs::read_dir(folder.join(subfolder)) {
+        for subdir in self.subdirs {
+            let entries = match fs::read_dir(dir.join(subdir)) {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
                 entries => entries?,
             };
             for entry in entries {
                 let Ok(name) = entry?.file_name().into_string() else { continue };
-                names.insert(format!("{subfolder}{}", checksum::covered_name(&name).unwrap_or(&name)));
+                names.insert(format!("{subdir}{}", checksum::covered_name(&name).unwrap_or(&name)));
             }
         }
         names.retain(|name| self.protects(name));
         Ok(names)
     }
 
-    /// Reads all protected files in `folder`, and returns the damaged ones.
+    /// Reads all protected files in `dir`, and returns the damaged ones.
     ///
     /// # Errors
     /// A file cannot be read, for another reason than damage.
-    pub fn find_damage(self, folder: &Path) -> io::Result<Vec<DamagedFile>> {
+    pub fn find_damage(self, dir: &Path) -> io::Result<Vec<DamagedFile>> {
         let mut damaged = Vec::new();
-        for name in self.list(folder)? {
-            let path = folder.join(name);
+        for name in self.list(dir)? {
+            let path = dir.join(name);
             if let State::Damaged(cause) = inspect(&path)?.state {
                 damaged.push(DamagedFile { path, cause });
             }

@@ -11,38 +11,34 @@ use wk_os::disk::DiskSpace;
 use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};
 use crate::config::Config;
+use crate::dirs;
 use crate::engine::store_links;
-use crate::folders;
 
 /// Reports a full disk. A node can start with a full disk, but cannot store anything.
 pub(super) fn check_disk_space(config: &Config) -> Option<Finding> {
     let reserve = config.settings.storage.disk_reserve.0;
     let disk_space = [&config.data_dir, &config.raft_dir]
         .into_iter()
-        .filter_map(|folder| DiskSpace::for_folder(folder).ok())
+        .filter_map(|dir| DiskSpace::for_dir(dir).ok())
         .min_by_key(|disk_space| disk_space.free_bytes)?;
     if disk_space.is_full(reserve, true) {
-        return Some(warning(
-            "disk",
-            disk_space.full_message(reserve),
-            format!("df -h {}", disk_space.folder.display()),
-        ));
+        return Some(warning("disk", disk_space.full_message(reserve), format!("df -h {}", disk_space.dir.display())));
     }
-    Some(passed("disk", format!("{} MB free for {}", disk_space.free_bytes >> 20, disk_space.folder.display())))
+    Some(passed("disk", format!("{} MB free for {}", disk_space.free_bytes >> 20, disk_space.dir.display())))
 }
 
 /// Checks all folders that the supervisor and the daemons write. A folder inside another one is only reported if it has
 /// an error of its own.
-pub(super) fn check_folders(config: &Config, run_as: &RunAs) -> Vec<Finding> {
+pub(super) fn check_dirs(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let runtime_base = config.runtime_dir.parent().unwrap_or(&config.runtime_dir);
-    let own_folders =
+    let own_dirs =
         [("data folder", &*config.data_dir), ("log folder", &config.logs_dir), ("runtime folder", runtime_base)];
-    let check = |label, path: &Path| check_folder(run_as, &config.env, label, path);
+    let check = |label, path: &Path| check_dir(run_as, &config.env, label, path);
     let mut checked: Vec<(PathBuf, Finding)> =
-        own_folders.into_iter().map(|(label, path)| (path.to_owned(), check(label, path))).collect();
+        own_dirs.into_iter().map(|(label, path)| (path.to_owned(), check(label, path))).collect();
     let stale_link = store_links::stale_raft_link(config);
-    let daemon_folders = config.spec.daemons.keys().flat_map(|daemon| folders::of_daemon(config, *daemon));
-    for (key, path) in daemon_folders.chain([("dataDir", config.data_dir.join("supervisor"))]) {
+    let daemon_dirs = config.spec.daemons.keys().flat_map(|daemon| dirs::of_daemon(config, *daemon));
+    for (key, path) in daemon_dirs.chain([("dataDir", config.data_dir.join("supervisor"))]) {
         let mut finding = check(key, &path);
         // Plugins run from a read-only folder too. Only their installation fails.
         if key == "plugin.dir" && path.is_dir() {
@@ -61,7 +57,7 @@ pub(super) fn check_folders(config: &Config, run_as: &RunAs) -> Vec<Finding> {
 }
 
 /// Checks that a folder exists or can be created, and that no other user can replace its content.
-pub(super) fn check_folder(run_as: &RunAs, env: &Env, label: &'static str, path: &Path) -> Finding {
+pub(super) fn check_dir(run_as: &RunAs, env: &Env, label: &'static str, path: &Path) -> Finding {
     let existing = existing_ancestor(path);
     let display_path = path.display();
     let name = &run_as.account.name;

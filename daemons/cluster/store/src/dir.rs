@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rocksdb::{ErrorKind, LiveFile};
-use wk_os::file::{sync_folder, sync_parents};
+use wk_os::file::{sync_dir, sync_parents};
 
 use crate::damage::{Damage, Database};
 use crate::error::OpenError;
@@ -19,8 +19,8 @@ pub(crate) const MANIFEST_PREFIX: &str = "MANIFEST-";
 const TABLE_SUFFIX: &str = ".sst";
 
 /// Files in a folder, sorted by name. A missing folder has none.
-pub(crate) fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(folder) {
+pub(crate) fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
@@ -38,21 +38,21 @@ pub(crate) fn is_table(path: &Path) -> bool {
     file_name(path).ends_with(TABLE_SUFFIX)
 }
 
-pub(crate) fn table_path(folder: &Path, table: &LiveFile) -> PathBuf {
-    folder.join(table.name.trim_start_matches('/'))
+pub(crate) fn table_path(dir: &Path, table: &LiveFile) -> PathBuf {
+    dir.join(table.name.trim_start_matches('/'))
 }
 
 /// The first table file in an error message of RocksDB.
-pub(crate) fn table_named_in(message: &str, folder: &Path) -> Option<PathBuf> {
+pub(crate) fn table_named_in(message: &str, dir: &Path) -> Option<PathBuf> {
     message.match_indices(TABLE_SUFFIX).find_map(|(end, _)| {
         let number = message.get(..end)?.rsplit(|c: char| !c.is_ascii_digit()).next()?;
-        if number.is_empty() { None } else { Some(folder.join(format!("{number}{TABLE_SUFFIX}"))) }
+        if number.is_empty() { None } else { Some(dir.join(format!("{number}{TABLE_SUFFIX}"))) }
     })
 }
 
 /// Whether a folder has files with rows. If it cannot be read, it may have some.
-pub fn holds_data(folder: &Path) -> bool {
-    list(folder).map_or(true, |files| files.iter().any(|path| has_rows(path)))
+pub fn holds_data(dir: &Path) -> bool {
+    list(dir).map_or(true, |files| files.iter().any(|path| has_rows(path)))
 }
 
 fn has_rows(path: &Path) -> bool {
@@ -63,8 +63,8 @@ fn has_rows(path: &Path) -> bool {
 ///
 /// # Errors
 /// The folder cannot be read, or a file cannot be removed.
-pub fn remove_database(folder: &Path) -> io::Result<()> {
-    database_files(folder)?.iter().try_for_each(fs::remove_file)
+pub fn remove_database(dir: &Path) -> io::Result<()> {
+    database_files(dir)?.iter().try_for_each(fs::remove_file)
 }
 
 /// Removes RocksDB's file `IDENTITY` if the disk cannot read it. RocksDB would refuse the database, although it writes
@@ -72,8 +72,8 @@ pub fn remove_database(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The file cannot be removed.
-pub fn remove_unreadable_identity(folder: &Path) -> io::Result<()> {
-    let file = folder.join("IDENTITY");
+pub fn remove_unreadable_identity(dir: &Path) -> io::Result<()> {
+    let file = dir.join("IDENTITY");
     if fs::read(&file).is_err_and(|error| wk_sst::is_media_error(&error)) { fs::remove_file(file) } else { Ok(()) }
 }
 
@@ -81,14 +81,14 @@ pub fn remove_unreadable_identity(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// A file cannot be moved.
-pub fn move_database(folder: &Path, target: &Path) -> io::Result<()> {
+pub fn move_database(dir: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    database_files(folder)?.iter().try_for_each(|file| fs::rename(file, target.join(file_name(file))))?;
-    [target, folder].into_iter().try_for_each(sync_folder)
+    database_files(dir)?.iter().try_for_each(|file| fs::rename(file, target.join(file_name(file))))?;
+    [target, dir].into_iter().try_for_each(sync_dir)
 }
 
-pub(crate) fn database_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut files = list(folder)?;
+pub(crate) fn database_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = list(dir)?;
     files.retain(|path| {
         is_table(path)
             || wal::is_wal(path)
@@ -100,25 +100,25 @@ pub(crate) fn database_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Prepares the folder of a database that may have to be created. Returns whether it may: RocksDB would delete all
 /// table files that a new database finds.
-pub(crate) fn prepare(folder: &Path) -> Result<bool, OpenError> {
-    if holds_data(folder) {
+pub(crate) fn prepare(dir: &Path) -> Result<bool, OpenError> {
+    if holds_data(dir) {
         return Ok(false);
     }
     // The supervisor or a restore may have created the folders without a sync.
-    let created = fs::create_dir_all(folder).and_then(|()| sync_parents(folder));
-    created.map(|()| true).map_err(|source| OpenError::CreateFolder { path: folder.into(), source })
+    let created = fs::create_dir_all(dir).and_then(|()| sync_parents(dir));
+    created.map(|()| true).map_err(|source| OpenError::CreateDir { path: dir.into(), source })
 }
 
 /// The manifest that `CURRENT` names. `None`: that file is damaged.
-pub(crate) fn manifest(folder: &Path) -> Option<PathBuf> {
-    let text = fs::read_to_string(folder.join(CURRENT)).ok()?;
+pub(crate) fn manifest(dir: &Path) -> Option<PathBuf> {
+    let text = fs::read_to_string(dir.join(CURRENT)).ok()?;
     let number = text.strip_prefix(MANIFEST_PREFIX)?.strip_suffix('\n')?;
-    number.parse::<u64>().ok().map(|_| folder.join(text.trim_end()))
+    number.parse::<u64>().ok().map(|_| dir.join(text.trim_end()))
 }
 
 /// Whether the manifest ends within a record. RocksDB ignores that record, because a power failure may leave one.
-pub(crate) fn has_torn_manifest(folder: &Path) -> bool {
-    manifest(folder).is_some_and(|path| wal::check(&[path], CheckDepth::Checksums).is_ok_and(|log| log.fault.is_some()))
+pub(crate) fn has_torn_manifest(dir: &Path) -> bool {
+    manifest(dir).is_some_and(|path| wal::check(&[path], CheckDepth::Checksums).is_ok_and(|log| log.fault.is_some()))
 }
 
 /// Table files that the manifest does not list. RocksDB deletes them when the database is opened for writing.
@@ -153,32 +153,32 @@ pub(crate) fn is_failed_read(error: &rocksdb::Error) -> bool {
 
 /// Finds the file because of which RocksDB refuses a database. A failed write, missing permissions and the
 /// like are no damage, although the error may name a file that is incomplete.
-pub(crate) fn diagnose(database: Database, folder: &Path, error: rocksdb::Error) -> OpenError {
+pub(crate) fn diagnose(database: Database, dir: &Path, error: rocksdb::Error) -> OpenError {
     if error.as_ref().contains("IO error") && !is_failed_read(&error) {
-        return OpenError::Engine { path: folder.into(), source: error.into() };
+        return OpenError::Engine { path: dir.into(), source: error.into() };
     }
-    match find_damaged_file(folder, &error) {
+    match find_damaged_file(dir, &error) {
         Some((file, cause)) => OpenError::Damaged(Damage { database, file, cause }),
-        None => OpenError::Engine { path: folder.into(), source: error.into() },
+        None => OpenError::Engine { path: dir.into(), source: error.into() },
     }
 }
 
 /// Returns the file that explains why a database does not open, and what is wrong with it.
-fn find_damaged_file(folder: &Path, error: &rocksdb::Error) -> Option<(PathBuf, String)> {
-    let manifest = manifest(folder);
-    let is_creation = !holds_data(folder) && manifest.is_none() && !error.as_ref().contains(CURRENT);
-    if !is_creation && let Some(damage) = damage_in(&folder.join(CURRENT)) {
+fn find_damaged_file(dir: &Path, error: &rocksdb::Error) -> Option<(PathBuf, String)> {
+    let manifest = manifest(dir);
+    let is_creation = !holds_data(dir) && manifest.is_none() && !error.as_ref().contains(CURRENT);
+    if !is_creation && let Some(damage) = damage_in(&dir.join(CURRENT)) {
         return Some(damage);
     }
     if let Some(manifest) = &manifest {
         if let Some(damage) = damage_in(manifest) {
             return Some(damage);
         }
-        if has_torn_manifest(folder) {
+        if has_torn_manifest(dir) {
             return Some((manifest.clone(), error.to_string()));
         }
     }
-    if let Some(table) = table_named_in(error.as_ref(), folder)
+    if let Some(table) = table_named_in(error.as_ref(), dir)
         && let Some(damage) = damage_in(&table)
     {
         return Some(damage);
@@ -187,7 +187,7 @@ fn find_damaged_file(folder: &Path, error: &rocksdb::Error) -> Option<(PathBuf, 
     if !matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument) {
         return None;
     }
-    let files = list(folder).ok()?;
+    let files = list(dir).ok()?;
     if let Some(damage) = files.iter().filter(|path| is_table(path)).find_map(|table| damage_in(table)) {
         return Some(damage);
     }

@@ -1,6 +1,6 @@
 //! Tracks which slots own the *buckets* of a pool, the partitions of its work. `slots` is the wanted number of owners,
-//! and the *owner count* is the published number. [`wk_topology::assignment`] decides when that count changes. This file
-//! tells that module which daemons have acknowledged the current *epoch* (version) of the node table.
+//! and the *owner count* is the published number. [`wk_topology::assignment`] decides when that count changes. This
+//! file tells that module which daemons have acknowledged the current *epoch* (version) of the node table.
 
 use wk_topology::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
 use wk_types::{Daemon, InstanceName};

@@ -1,6 +1,6 @@
-//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor ([`wk_topology::probe`]).
-//! If it does not answer, it is killed, and systemd restarts it. SIGABRT comes first, because it leaves a core file.
-//! SIGKILL follows if necessary.
+//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor
+//! ([`wk_topology::probe`]). If it does not answer, it is killed, and systemd restarts it. SIGABRT comes first, because
+//! it leaves a core file. SIGKILL follows if necessary.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

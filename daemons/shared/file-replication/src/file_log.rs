@@ -1,9 +1,9 @@
 //! Stores the protected files of the serving node in the raft log, so that neither a failover nor damage loses an
 //! acknowledged change.
 //!
-//! The daemon reads and writes its files through `wk-protected-files`, and calls [`FileLog::commit`] before it answers. A node
-//! that begins to serve first makes its files equal to the stored ones. The first commit migrates the existing files,
-//! and stores [`COMPLETE_MARKER`] last. That needs feature level 9, or 10 on a single node.
+//! The daemon reads and writes its files through `wk-protected-files`, and calls [`FileLog::commit`] before it answers.
+//! A node that begins to serve first makes its files equal to the stored ones. The first commit migrates the existing
+//! files, and stores [`COMPLETE_MARKER`] last. That needs feature level 9, or 10 on a single node.
 //!
 //! Without that marker the files count. Their deliberate changes also count in the term that `.term` names, the last
 //! one in which this node served. For backups, the files are also copied to all nodes in the background.

@@ -277,8 +277,8 @@ impl AgeCache {
     /// Passes the cached channels with messages, and those with settings, to `read_lists`.
     ///
     /// # Errors
-    /// [`RequestRefusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case,
-    /// the next request continues the update.
+    /// [`RequestRefusal`]: there are too many channels, or the time ran out while the cache was updated. In the second
+    /// case, the next request continues the update.
     pub(super) fn with_channel_lists<T>(
         &self,
         db: &DataDb,

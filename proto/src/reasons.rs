@@ -296,6 +296,14 @@ codes! {
              backup, or delete it, and delete its checksum `.NAME.sum` in the same folder",
             "如果 raft 日志或服务节点有完好的副本，节点会自行修复。否则请从备份恢复或删除该文件，\
              并删除同一目录中的校验和文件 `.NAME.sum`";
+        files_repaired(dir, files) =
+            "files in {dir} were missing or changed within the last hour, and are restored from the raft log: {files}. \
+             If nobody has touched them, check the disk",
+            "最近一小时内 {dir} 中有文件丢失或被更改，已从 raft 日志恢复：{files}。如果无人改动过这些文件，请检查磁盘";
+        sessions_survive() =
+            "the sessions and tokens of operators are still valid. To end them all, set a new jwt.secret in the \
+             configuration of every node, and run `wkctl reload --apply`",
+            "管理员的会话和令牌仍然有效。如需全部终止，请在每个节点的配置中设置新的 jwt.secret，并运行 `wkctl reload --apply`";
         no_space(dir) = "the disk of {dir} is full. The node continues by itself when it has free space",
             "{dir} 所在的磁盘已满。有可用空间后节点会自动恢复";
         no_quota(dir) = "the disk quota for {dir} is used up. The node continues by itself when it has free space",

@@ -303,7 +303,7 @@ codes! {
         sessions_survive() =
             "the sessions and tokens of operators are still valid. To end them all, set a new jwt.secret in the \
              configuration of every node, and run `wkctl reload --apply`",
-            "管理员的会话和令牌仍然有效。如需全部终止，请在每个节点的配置中设置新的 jwt.secret，并运行 `wkctl reload --apply`";
+            "操作员的会话和令牌仍然有效。如需全部终止，请在每个节点的配置中设置新的 jwt.secret，并运行 `wkctl reload --apply`";
         no_space(dir) = "the disk of {dir} is full. The node continues by itself when it has free space",
             "{dir} 所在的磁盘已满。有可用空间后节点会自动恢复";
         no_quota(dir) = "the disk quota for {dir} is used up. The node continues by itself when it has free space",

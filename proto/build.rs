@@ -117,6 +117,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".wk.supervisor.v1.Event.details", "#[serde(skip_serializing)]")
         .type_attribute(".wk.supervisor.v1.EventDetails", DESERIALIZE_ATTRIBUTES)
         .type_attribute(".wk.supervisor.v1.Caller", DESERIALIZE_ATTRIBUTES)
+        // The last crash of each instance is stored beside its log.
+        .type_attribute(".wk.supervisor.v1.Crash", DESERIALIZE_ATTRIBUTES)
+        .type_attribute(".wk.supervisor.v1.CoreDump", DESERIALIZE_ATTRIBUTES)
         .compile_fds(files)?;
     Ok(())
 }

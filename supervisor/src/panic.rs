@@ -3,14 +3,10 @@
 
 use std::panic;
 
-/// Installs a panic hook that prints the usual text, writes a line to the log, calls `report` with the same text, and
-/// aborts.
+/// Installs a panic hook that logs the panic with a backtrace, calls `report` with its place and text, and aborts.
 pub fn abort_on_panic(report: impl Fn(String) + Send + Sync + 'static) {
-    let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        default_hook(info);
-        tracing::error!(%info, "panic");
-        report(info.to_string());
+        report(wk_telemetry::log_fatal_panic(info));
         std::process::abort();
     }));
 }
@@ -18,7 +14,7 @@ pub fn abort_on_panic(report: impl Fn(String) + Send + Sync + 'static) {
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::ExitStatusExt;
-    use std::process::{Command, Stdio};
+    use std::process::Command;
 
     use wk_config::Env;
 
@@ -36,13 +32,11 @@ mod tests {
         }
         let name = "panic::tests::fault_33_a_panic_in_any_thread_ends_the_process";
         let mut command = Command::new(std::env::current_exe().unwrap());
-        let status = command
-            .args(["--exact", name])
-            .env(PANIC_ENV_VAR, "1")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .status()
-            .unwrap();
-        assert_eq!(status.signal(), Some(libc::SIGABRT));
+        let output =
+            command.args(["--exact", name]).env(PANIC_ENV_VAR, "1").env_remove("RUST_BACKTRACE").output().unwrap();
+        assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+        let log = String::from_utf8_lossy(&output.stderr);
+        assert!(log.contains("as told"), "{log}");
+        assert!(log.contains(&format!(": wk_supervisor::{name}")), "the backtrace names the function:\n{log}");
     }
 }

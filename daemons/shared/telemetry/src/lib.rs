@@ -11,6 +11,7 @@ mod invariant;
 mod log;
 mod merge;
 mod metrics;
+mod panic;
 mod process;
 mod rate_limit;
 pub mod trace;
@@ -22,6 +23,7 @@ pub use merge::{daemon_labels, merge_metrics};
 pub use metrics::{
     CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
 };
+pub use panic::{log_caught_panic, log_fatal_panic};
 pub use prometheus::local::LocalHistogram;
 pub use prometheus::{Histogram, IntCounter, IntGauge, IntGaugeVec};
 pub use rate_limit::LogRateLimiter;

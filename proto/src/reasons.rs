@@ -77,6 +77,17 @@ codes! {
             "健康检查由其他进程应答：{detail}";
         ended_by(cause, exit) = "{cause}, ended by {exit}", "{cause}，结束方式：{exit}";
 
+        // Why a daemon runs its previous program.
+        fallback(version, cause) = "runs its previous program ({version}), because {cause}",
+            "正在运行之前的程序（{version}），原因：{cause}";
+        fallback_failed_roll(cause) = "the installed one failed a roll: {cause}", "已安装的程序在滚动升级中失败：{cause}";
+        fallback_other_failed(name) = "{name} failed in the same roll", "{name} 在同一次滚动升级中失败";
+        fallback_never_ready(count, cause) = "the installed one ended {count} times before it was ready: {cause}",
+            "已安装的程序在就绪前退出了 {count} 次：{cause}";
+        fallback_crashed(count, cause) = "the installed one crashed {count} times: {cause}",
+            "已安装的程序崩溃了 {count} 次：{cause}";
+        fallback_given_up(cause) = "the installed one has failed for good: {cause}", "已安装的程序无法运行：{cause}";
+
         // Why a process is not ready.
         next_try(cause, seconds) = "{cause}; next try in {seconds} s", "{cause}；{seconds} 秒后重试";
         crash_loop(cause) = "{cause}; crash loop", "{cause}；反复崩溃";

@@ -245,6 +245,7 @@ supervisor:
   startRetries: 0
   # Number of processes that start in parallel, each after its dependencies are ready; 0: start all at once.
   startParallelism: 0
+  fallback: true                  # if a newly installed program fails, its daemon runs the previous program again
   cgroup: auto                    # control groups for the daemons: auto (what systemd delegates), off, or a folder of the tree
   journal: auto                   # events also go to the systemd journal: auto, off, or the path of its socket
   sandbox: true                   # daemons may write only where they have to (Landlock); turn it off to get core files

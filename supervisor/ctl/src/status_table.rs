@@ -502,7 +502,8 @@ mod tests {
         let v1_3 = golden(include_str!("../testdata/status/v1.3.json"));
         let v1_4 = golden(include_str!("../testdata/status/v1.4.json"));
         let v1_5 = golden(include_str!("../testdata/status/v1.5.json"));
-        let latest = golden(include_str!("../testdata/status/v1.6.json"));
+        let v1_6 = golden(include_str!("../testdata/status/v1.6.json"));
+        let latest = golden(include_str!("../testdata/status/v1.7.json"));
         let mut status = snapshot();
         status.ops = vec![pb::OpSummary {
             op: 3,
@@ -523,6 +524,7 @@ mod tests {
         assert!(is_subset(&v1_2, &v1_3), "a field of an earlier schema version is missing");
         assert!(is_subset(&v1_3, &v1_4), "a field of an earlier schema version is missing");
         assert!(is_subset(&v1_4, &v1_5), "a field of an earlier schema version is missing");
-        assert!(is_subset(&v1_5, &latest), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_5, &v1_6), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_6, &latest), "a field of an earlier schema version is missing");
     }
 }

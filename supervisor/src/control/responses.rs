@@ -106,6 +106,7 @@ impl ControlState {
             waits_for: view.waits_for.map_or_else(String::new, |name| name.to_string()),
             next_attempt_ms: view.next_attempt.map(|d| millis(d.saturating_sub(age))),
             waits_for_nodes: view.waits_externally,
+            fallback: String::new(),
         }
     }
 

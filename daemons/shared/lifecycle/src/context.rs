@@ -368,6 +368,8 @@ impl Context {
             reexec_result,
             supports_reexec,
             fixed_settings,
+            version: env!("CARGO_PKG_VERSION").into(),
+            previous_program_fd: self.inner.reexec_state.previous_program_fd(),
         }
     }
 

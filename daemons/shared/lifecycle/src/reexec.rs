@@ -70,14 +70,12 @@ impl Handover {
     /// Finds the descriptors that the environment names. `None`: there was no reexec, or its data cannot be used and
     /// are closed.
     pub fn from_env(env: &Env, mut fds: UnnamedFds) -> Option<Self> {
+        set_process_name();
         let Some((reexec_number, state, rollback)) = Self::parse_env(env, &mut fds) else {
             fds.close();
             return None;
         };
         let rollback_reason = env.get(ROLLBACK_REASON_VAR).map(str::to_owned);
-        if rollback_reason.is_some() {
-            set_process_name();
-        }
         Some(Self { state, fds, reexec_number, rollback_reason, rollback })
     }
 
@@ -117,7 +115,8 @@ impl Handover {
     }
 }
 
-/// Sets the process name. A program that was executed through a descriptor would have the number as its name.
+/// Sets the process name. After a rollback or a fallback, the program was executed through a descriptor, and would have
+/// the number as its name.
 fn set_process_name() {
     let name = std::env::args_os().next().map(PathBuf::from);
     let name = name.as_deref().and_then(Path::file_name).and_then(|name| CString::new(name.as_encoded_bytes()).ok());
@@ -150,7 +149,12 @@ pub fn exec_with_state(
     let dups = [rustix::io::dup(&file)?, rustix::io::dup(&current_exe)?, rustix::io::dup(&current_config)?];
     let numbers = dups.each_ref().map(|fd| fd.as_raw_fd().to_string()).join(":");
     let vars = [(HANDOVER_VAR, format!("{reexec_number}:{numbers}"))];
-    let error = exec_program(program.as_os_str(), program.as_os_str(), &vars, named_fds, &sealed_memfd(config)?);
+    let name = if program.starts_with("/proc/self/fd") {
+        std::env::args_os().next().unwrap_or_default()
+    } else {
+        program.as_os_str().to_owned()
+    };
+    let error = exec_program(program.as_os_str(), &name, &vars, named_fds, &sealed_memfd(config)?);
     named_fds.replace("config", &current_config)?;
     named_fds.set_inheritable(false)?;
     Err(error)
@@ -185,8 +189,9 @@ impl Context {
     /// result for operators. Returns the remaining open descriptors. `None`: there was no reexec.
     #[must_use]
     pub fn complete_reexec(&self, text: &str) -> Option<UnnamedFds> {
-        let Handover { state: _, fds, reexec_number, rollback_reason, rollback: _ } =
+        let Handover { state: _, fds, reexec_number, rollback_reason, rollback } =
             self.inner.reexec_state.handover.lock().take()?;
+        *self.inner.reexec_state.previous_program.lock() = rollback.map(|rollback| rollback.program);
         tracing::info!(reexec_number, rollback_reason, text, "reexec complete");
         *self.inner.last_reexec.lock() = (reexec_number, rollback_reason.unwrap_or_else(|| text.to_owned()));
         Some(fds)

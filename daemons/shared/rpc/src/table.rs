@@ -17,6 +17,8 @@ pub use wk_proto::node::v1::State as RowState;
 
 /// Name of the table's socket inside the runtime folder.
 pub const NODE_SOCKET: &str = "node.sock";
+/// Name of the file in the runtime folder in which the cluster daemon tells the supervisor the feature level.
+pub const FEATURE_LEVEL_FILE: &str = "feature-level";
 
 /// Processes with their sockets, and the owners of buckets. It is the table of this node, merged with data of the
 /// cluster if there are other nodes. A table is a snapshot, and a newer one replaces it.

@@ -36,7 +36,7 @@ impl PoolAssignment {
     }
 }
 
-/// Builds the table, with rows sorted by name and the slots of each pool. The host adds the settings.
+/// Builds the table, with rows sorted by name and the slots of each pool. The host adds settings and fallbacks.
 pub fn build(
     header: TableHeader,
     rows: impl IntoIterator<Item = pb::Instance>,
@@ -59,6 +59,7 @@ pub fn build(
         pools: pools.collect(),
         client_addrs: None,
         settings: Vec::new(),
+        fallbacks: Vec::new(),
     }
 }
 

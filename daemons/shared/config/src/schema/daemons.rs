@@ -306,6 +306,8 @@ section! {
         /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it
         /// requires are ready. 0: all start at once.
         start_parallelism: u16 = 0, "startParallelism", 0..=1000 => LIVE;
+        /// True: if a newly installed program fails, its daemon runs the previous program again.
+        fallback: bool = true, "fallback" => LIVE;
         /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the
         /// control group tree.
         cgroup: String = "auto".into(), "cgroup" => pinned(NO_DAEMON);

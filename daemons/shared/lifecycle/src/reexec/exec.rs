@@ -34,6 +34,8 @@ pub struct ReexecState {
     pub(crate) named_fds: Mutex<Option<NamedFds>>,
     /// Data of the previous program, until this program serves.
     pub(crate) handover: Mutex<Option<Handover>>,
+    /// The program that ran before the last reexec. It stays open, so that the supervisor can ask for a return to it.
+    pub(crate) previous_program: Mutex<Option<OwnedFd>>,
 }
 
 impl ReexecState {
@@ -43,7 +45,8 @@ impl ReexecState {
         let timeout_rx = handover.as_mut().and_then(|handover| handover.rollback.as_mut()?.timeout_rx.take());
         let state_bytes = handover.as_ref().and_then(|handover| handover.state.metadata().ok()).map_or(0, |m| m.len());
         let timeout = SERVE_TIMEOUT + reexec_extra_time(state_bytes / STATE_BYTES_PER_SOCKET);
-        let state = Arc::new(Self { named_fds: Mutex::new(named_fds), handover: Mutex::new(handover) });
+        let state =
+            Arc::new(Self { named_fds: Mutex::new(named_fds), handover: Mutex::new(handover), ..Self::default() });
         let Some(timeout_rx) = timeout_rx else { return state };
         let shared = Arc::clone(&state);
         panic::set_fatal_hook(move |reason| shared.roll_back(reason));
@@ -57,6 +60,11 @@ impl ReexecState {
             tracing::warn!(%err, "the reexec has no timeout: cannot start its thread");
         }
         state
+    }
+
+    /// Number of the descriptor of the previous program. 0: there is none.
+    pub(crate) fn previous_program_fd(&self) -> u32 {
+        self.previous_program.lock().as_ref().map_or(0, |program| program.as_raw_fd().unsigned_abs())
     }
 
     /// Executes the previous program again, if there is one and this program does not serve yet. Returns only when that

@@ -20,7 +20,7 @@ mod certificate;
 mod config_file;
 mod deadlines;
 mod dirs;
-mod elf;
+pub(crate) mod elf;
 mod finding;
 mod io_uring;
 mod kernel;

@@ -29,13 +29,15 @@ use crate::process_table::{self, CommandRefusal, NodeState, OpKind, State, sever
 use crate::roles::Actor;
 use responses::is_selected;
 use state::BoxStream;
-use upgrade_check::check_data_compat;
+use upgrade_check::{check_data_compat, check_reload, check_request};
 
 mod ancestry;
 mod forward;
 mod metrics_page;
 mod node_service;
 mod peer;
+mod program_trial;
+mod release;
 mod responses;
 mod settings;
 mod state;
@@ -103,9 +105,7 @@ impl ControlState {
     ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
         let request = process_table::Request { kind, params: request.into_inner() };
-        if let Err(refusal) =
-            check_data_compat(&self.config, &self.latest_snapshot(), kind, &request.params.names).await
-        {
+        if let Err(refusal) = check_request(self, &request, &actor).await? {
             return Ok(op_stream(Err(refusal)));
         }
         self.call_engine(move |engine| engine.begin_and_subscribe(request, &actor)).await.map(op_stream)
@@ -220,6 +220,7 @@ impl Supervisor for ControlService {
     }
 
     async fn plan(&self, request: Request<pb::PlanRequest>) -> Result<Response<pb::PlanReply>, Status> {
+        let actor = peer::actor(&request);
         let pb::PlanRequest { kind, op, scale } = request.into_inner();
         let op = op.unwrap_or_default();
         let request = match kind.as_str() {
@@ -233,11 +234,10 @@ impl Supervisor for ControlService {
         let planned = match request {
             Err(refusal) => Err(refusal),
             Ok((kind, params)) => {
-                match check_data_compat(&self.0.config, &self.0.latest_snapshot(), kind, &params.names).await {
+                let request = process_table::Request { kind, params };
+                match check_request(&self.0, &request, &actor).await? {
                     Err(refusal) => Err(refusal),
-                    Ok(()) => {
-                        self.0.call_engine(move |engine| engine.plan(&process_table::Request { kind, params })).await?
-                    }
+                    Ok(()) => self.0.call_engine(move |engine| engine.plan(&request)).await?,
                 }
             }
         };
@@ -314,6 +314,9 @@ impl Supervisor for ControlService {
     async fn reload(&self, request: Request<pb::ReloadRequest>) -> Result<Response<pb::ReloadReply>, Status> {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
+        if apply && let Err(refusal) = check_reload(&self.0, &actor).await? {
+            return Ok(Response::new(responses::reload_response(Err(refusal))));
+        }
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
         let loaded = self.0.call_engine(|engine| engine.config()).await?.reload();
         let problems = match &loaded {
@@ -372,7 +375,7 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade
         // could not be completed.
-        if let Err(refusal) = check_data_compat(&self.0.config, &self.0.latest_snapshot(), OpKind::Roll, &[]).await {
+        if let Err(refusal) = check_data_compat(&self.0.config, &self.0.latest_snapshot(), &[]).await {
             return Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }));
         }
         let (refusal_tx, refusal_rx) = oneshot::channel();

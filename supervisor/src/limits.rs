@@ -119,6 +119,13 @@ pub const SPAWN_INTENT_TIMEOUT: Duration = Duration::from_millis(500);
 pub const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout of the trial run of a new supervisor binary.
 pub const REEXEC_TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the trials of all programs before a roll, which is refused then. It is below the 5 s for which `wkctl`
+/// waits for a response.
+pub const PROGRAM_TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Size of each output of a trial. Further writes of the program fail. Unit: bytes.
+pub const TRIAL_OUTPUT_BYTES_MAX: u64 = 64 << 10;
+/// Part of the output of a trial that a refusal quotes. Unit: characters.
+pub const TRIAL_QUOTE_CHARS_MAX: usize = 4096;
 /// Timeout for the reexec of a daemon: a trial of 5 s, 5 s for temporary obstacles, and the reexec itself.
 pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Steps of a reexec that take longer with more sockets: freeze, save, load, and load again after a rollback.

@@ -7,3 +7,4 @@ pub mod orphans;
 pub(crate) mod proc;
 pub mod process;
 pub(crate) mod sys;
+pub(crate) mod trial;

@@ -18,7 +18,12 @@ use wk_testkit::node::{Node, NodeOptions, bin_dir};
 /// Programs that the supervisor starts.
 pub(crate) const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 pub(crate) const WORKER_POOLS: [&str; 3] = ["worker.user", "worker.channel", "worker.push"];
-const FAILING_SCRIPT: &str = "#!/bin/sh\nexit 3\n";
+/// Passes the trial before a roll, and fails as a daemon.
+const FAILING_SCRIPT: &str = concat!(
+    "#!/bin/sh\ncase $1 in --version) echo wk-worker ",
+    env!("CARGO_PKG_VERSION"),
+    ";; --check-config) ;; *) exit 3;; esac\n"
+);
 
 fn two_workers_per_pool() -> NodeOptions {
     NodeOptions { extra_yaml: "workers:\n  user: 2\n  channel: 2\n  push: 2".into() }

@@ -197,7 +197,8 @@ pub(crate) enum Command {
     },
     /// Restarts daemons one by one while clients stay connected
     ///
-    /// Stops at the first new process that fails (exit code 8).
+    /// Tries the installed programs first, and stops nothing if one cannot run. Stops at the first new
+    /// process that fails. In both cases the exit code is 8.
     Roll {
         /// Daemons or instances
         names: Vec<String>,

@@ -101,6 +101,10 @@ async fn follow_operation(
     let mut steps = Vec::new();
     if output == OutputFormat::Table && matches!(operation, Operation::Restart { .. } | Operation::Roll(_)) {
         let plan = client.plan(operation.clone().into_plan_request()).await?.into_inner();
+        // A program has failed its trial. The roll would only repeat that, which may take seconds.
+        if plan.code == u32::from(Exit::RollStopped.code()) {
+            return Err(Failure::with_code(plan.code, plan.message));
+        }
         if let Some(text) = report::disconnect_warning(&plan) {
             let tip = if restarts_all {
                 "\n`wkctl roll` restarts the daemons one by one, and clients stay connected"

@@ -12,7 +12,7 @@ const PT_INTERP: usize = 3;
 ///
 /// # Errors
 /// The file is not a program, is for another machine, or its loader is missing.
-pub(super) fn check_executable(path: &Path) -> Result<(), String> {
+pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
     let program = read_header(path)?;
     let current_exe = read_header(Path::new("/proc/self/exe"))?;
     if program.starts_with(b"#!") {

@@ -89,6 +89,11 @@ impl Engine {
         Ok(pb::PlanReply { disconnects: Some(disconnects.to_owned()), ..plan })
     }
 
+    /// Whether a waiting, running or finished operation has this idempotency key.
+    pub(crate) fn knows_key(&self, key: &str) -> bool {
+        self.operations.has_idempotency_key(key)
+    }
+
     /// Cancels an operation. Returns a text that says what happens now.
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, CommandRefusal> {
         let result = self.process_table.cancel(self.now(), op, &actor.to_string());
@@ -272,6 +277,12 @@ impl Engine {
     /// The instances that need a restart to get the present configuration, each with its settings if they are known.
     pub(crate) fn stale_settings(&self) -> Vec<(InstanceName, Option<Arc<wk_config::Config>>)> {
         reload::stale_settings(self.config.get(), &self.process_table)
+    }
+
+    /// Configuration and roll to which `reload --apply` would lead. `None`: it would be refused, or roll nothing.
+    pub(crate) fn preview_reload(&self, loaded: Config) -> Option<(Config, Request)> {
+        let (config, report) = self.config.prepare_reload(self.now(), loaded, &self.process_table, true).ok()?;
+        Some((config, report.roll_request()?))
     }
 
     /// Reads the configuration again on a separate thread. The result comes as a message.

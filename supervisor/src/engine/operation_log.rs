@@ -124,6 +124,10 @@ impl OperationLog {
         Some((tx, rx))
     }
 
+    pub(super) fn has_idempotency_key(&self, key: &str) -> bool {
+        !key.is_empty() && self.entries.iter().any(|(_, entry)| entry.request.params.idempotency_key == key)
+    }
+
     /// Finished operation with this idempotency key.
     pub(super) fn find_by_idempotency_key(&self, key: &str) -> Option<u64> {
         if key.is_empty() {

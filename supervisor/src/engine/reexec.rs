@@ -4,12 +4,9 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::process::ExitStatus;
 
-use tokio::io::AsyncReadExt;
-use tokio::process::{Child, Command};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::Instant;
 use wk_types::Exit;
 
 use super::Msg;
@@ -20,7 +17,9 @@ use super::ports::Ports;
 use super::state_files::StateFiles;
 use crate::config::Config;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
+use crate::os::trial::{Trial, TrialError};
 use crate::process_table::CommandRefusal;
+use crate::process_table::cause::ProcessExit;
 use crate::takeover::reexec::{Handover, HandoverSources, ReexecContext};
 
 /// Source of a request for a reexec.
@@ -86,17 +85,16 @@ impl Reexec {
         state_files: &StateFiles,
         ports: &Ports,
         children: &Children,
-    ) -> Result<Child, CommandRefusal> {
+    ) -> Result<Trial, CommandRefusal> {
         self.write_handover(config, state_files, ports, children, |fd| Ok(fd.as_raw_fd()))
-            .and_then(|handover| {
-                Command::from(self.context.invocation.trial_command(handover, config)).kill_on_drop(true).spawn()
-            })
+            .map_err(TrialError::Setup)
+            .and_then(|handover| Trial::spawn(self.context.invocation.trial_command(handover, config)))
             .map_err(|err| CommandRefusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")))
     }
 
     /// Waits for the trial in the background. Its result comes as [`Msg::TrialFinished`].
-    pub(super) fn watch_trial(&mut self, trial: Child, caller: ReexecCaller, inbox: &mut Inbox) {
-        self.trial = Some((trial.id().unwrap_or(0), caller));
+    pub(super) fn watch_trial(&mut self, trial: Trial, caller: ReexecCaller, inbox: &mut Inbox) {
+        self.trial = Some((trial.pid(), caller));
         inbox.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
     }
 
@@ -166,34 +164,20 @@ impl Reexec {
 }
 
 /// Result of a trial.
-async fn evaluate_trial(trial: Child) -> Result<(), CommandRefusal> {
-    let text = match timeout(REEXEC_TRIAL_TIMEOUT, wait_for_trial(trial)).await {
-        Ok(Ok((status, _))) if status.success() => return Ok(()),
-        Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
+async fn evaluate_trial(trial: Trial) -> Result<(), CommandRefusal> {
+    let text = match trial.finish(Instant::now() + REEXEC_TRIAL_TIMEOUT).await {
+        Ok(_) => return Ok(()),
+        Err(TrialError::Failed { exit, stderr }) if exit == ProcessExit::Code(Exit::BadConfig.code().into()) => {
             return Err(CommandRefusal::new(
                 Exit::BadConfig,
-                format!("{text}; correct it and try again; the old supervisor keeps running"),
+                format!("{stderr}; correct it and try again; the old supervisor keeps running"),
             ));
         }
-        Ok(Ok((status, text))) => format!("{status} {text}"),
-        Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("no answer within {} s", REEXEC_TRIAL_TIMEOUT.as_secs()),
+        Err(TrialError::Timeout) => format!("no answer within {} s", REEXEC_TRIAL_TIMEOUT.as_secs()),
+        Err(error) => error.to_string(),
     };
     Err(CommandRefusal::new(
         Exit::RolledBack,
         format!("the new binary was tried and refused: {text}; the old one keeps running"),
     ))
-}
-
-/// Exit status of a trial, and its error text if it failed.
-async fn wait_for_trial(mut trial: Child) -> io::Result<(ExitStatus, String)> {
-    let status = trial.wait().await?;
-    // Read only what is already in the pipe, and not to its end, because a process that the trial started may hold the
-    // pipe open.
-    let mut bytes = vec![0; 4096];
-    let count = match &mut trial.stderr {
-        Some(stderr) if !status.success() => stderr.read(&mut bytes).await?,
-        _ => 0,
-    };
-    Ok((status, String::from_utf8_lossy(bytes.get(..count).unwrap_or_default()).trim().to_owned()))
 }

@@ -33,6 +33,15 @@ pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<
     }
 }
 
+/// Rules of a trial before a roll. It cannot touch the data of the running daemon, and no folder is created for it.
+pub(crate) fn ruleset_for_trial(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>> {
+    if config.settings.supervisor.sandbox {
+        build_ruleset(std::slice::from_ref(&config.runtime_dir), &writable_files(daemon))
+    } else {
+        Ok(None)
+    }
+}
+
 /// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*crash records*) in which
 /// each daemon records the item that it is handling.
 fn writable_dirs(config: &Config, daemon: Daemon) -> Vec<PathBuf> {

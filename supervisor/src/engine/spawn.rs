@@ -28,6 +28,9 @@ use crate::os::sys::{EXEC_STEP, LaunchError, Program};
 use crate::process_table::cause::FailureCause;
 use crate::spec::DaemonSpec;
 
+/// When memory runs out, the kernel kills a trial before any daemon.
+const TRIAL_OOM_SCORE: i16 = 1000;
+
 /// A process that was just started.
 #[derive(Debug)]
 pub struct SpawnedProcess {
@@ -129,6 +132,37 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, FailureCau
     let started_at = Instant::now();
     let (pid, pidfd) = program.launch().map_err(|e| launch_error(&exe, &e))?;
     Ok(SpawnedProcess { pid, pidfd, log_start, exec_time: started_at.elapsed() })
+}
+
+/// Prepares a trial of `exe` with a flag such as `--check-config`. It gets the arguments, environment and configuration
+/// of the daemon, but none of its sockets, locks and logs.
+pub(crate) fn trial_program(config: &Config, daemon: Daemon, exe: &Path, flag: &str) -> io::Result<Program> {
+    let spec = config.spec.daemons.get(&daemon).ok_or_else(|| io::Error::other("not part of this node"))?;
+    let marker = EnvMarker { name: InstanceName { daemon, slot: 0 }, generation: 0, incarnation: nonce()? };
+    let request = SpawnRequest {
+        config,
+        marker: &marker,
+        slots: 1,
+        last_was_killed: false,
+        listeners: Vec::new(),
+        cgroups: None,
+    };
+    // A daemon requires the descriptor `health`, but does not use it for the check.
+    let fds = [("config".into(), sealed_memfd(&config.json)?), ("health".into(), File::open("/dev/null")?.into())];
+    let argv = [spec.binary, flag].into_iter().chain(spec.args.iter().copied());
+    let env = environment(&request, &fds);
+    let stdin = (0, File::open("/dev/null")?.into());
+    Ok(Program {
+        path: CString::new(exe.as_os_str().as_bytes())?,
+        args: argv.map(CString::new).collect::<Result<_, _>>()?,
+        env: env.iter().map(|pair| CString::new(pair.as_bytes())).collect::<Result<_, _>>()?,
+        fds: (3..).zip(fds.map(|(_, fd)| fd)).chain([stdin]).collect(),
+        cgroup_procs: None,
+        landlock_ruleset: sandbox::ruleset_for_trial(config, daemon)?,
+        files_max: spec.policy.files_max,
+        oom_score: TRIAL_OOM_SCORE,
+        parent_pid: Some(rustix::process::getpid()),
+    })
 }
 
 /// Environment as `KEY=value`: inherited variables, and those that every daemon expects from its supervisor.

@@ -53,7 +53,7 @@ impl Invocation {
     pub fn trial_command(&self, handover: File, config: &Config) -> Command {
         let mut command = Command::new(&self.binary);
         command.env_clear().envs(variables(&config.env)).arg("reexec-trial").args(config.source.to_args());
-        command.stdin(Stdio::from(handover)).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.stdin(Stdio::from(handover));
         command
     }
 

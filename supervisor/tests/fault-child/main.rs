@@ -1,6 +1,7 @@
 //! A daemon that misbehaves on request, for tests. It implements all services of a daemon (health, lifecycle, admin).
 //! It reads its faults from `$WK_FAULTS/<instance>`, as words separated by blanks, and writes the requests that it
-//! receives to `$WK_FAULTS/events`, one per line.
+//! receives to `$WK_FAULTS/events`, one per line. It passes the trial before a roll, with the version in
+//! `$WK_FAULTS/version` if that file exists.
 //!
 //! | word | effect |
 //! |---|---|
@@ -327,6 +328,16 @@ fn read_faults(faults_dir: &std::path::Path, instance: &str, generation: &str) -
 fn main() -> anyhow::Result<()> {
     let env = Env::from_process();
     let var = |name: &str| env.get(name).map(str::to_owned).ok_or_else(|| anyhow::anyhow!("{name} is missing"));
+    match std::env::args().nth(1).as_deref() {
+        Some("--version") => {
+            let version = fs::read_to_string(PathBuf::from(var("WK_FAULTS")?).join("version"));
+            let version = version.as_deref().unwrap_or(env!("CARGO_PKG_VERSION"));
+            return Ok(writeln!(std::io::stdout(), "wk-fault-child {version}")?);
+        }
+        // This daemon has no data, so it names no feature level.
+        Some("--check-config" | "--features") => return Ok(()),
+        _ => {}
+    }
     let mut fds = NamedFds::inherit(&var("WK_LISTEN_FDS")?, &var("WK_LISTEN_FDNAMES")?)?;
     let identity = var("WK_INSTANCE")?;
     let mut parts = identity.split('/').map(str::to_owned);

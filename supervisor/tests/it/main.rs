@@ -32,4 +32,5 @@ mod start;
 mod stop;
 mod systemd;
 mod terminal;
+mod trial;
 mod unsupervised;

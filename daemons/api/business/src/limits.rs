@@ -272,6 +272,8 @@ pub const SIGN_IN_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 /// Time that a page waits for other processes of the node. After it the page is shown without their data.
 pub const MANAGER_PAGE_DEADLINE: Duration = Duration::from_secs(2);
+/// Time that a page waits for the supervisor to plan or begin a roll. It tries the programs first, for up to 4 s.
+pub const MANAGER_ROLL_DEADLINE: Duration = Duration::from_secs(6);
 /// Time that a node waits for its processes when it writes a report.
 pub const REPORT_DEADLINE: Duration = Duration::from_millis(1500);
 const _: () = assert!(

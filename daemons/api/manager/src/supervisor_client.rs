@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -11,7 +12,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use wk_business::limits::MANAGER_PAGE_DEADLINE;
+use wk_business::limits::{MANAGER_PAGE_DEADLINE, MANAGER_ROLL_DEADLINE};
 use wk_business::operators::Operator;
 use wk_proto::Reason;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
@@ -113,9 +114,21 @@ impl SupervisorConnection {
 
 /// Waits for the answer to a call, at most for [`MANAGER_PAGE_DEADLINE`].
 pub async fn call_with_timeout<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
-    let result = timeout(MANAGER_PAGE_DEADLINE, call)
-        .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    call_within(MANAGER_PAGE_DEADLINE, call).await
+}
+
+/// Makes a call for which the supervisor tries the installed programs: a roll, its plan, or a reload.
+pub(crate) async fn call_with_trial<T>(
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, Status> {
+    call_within(MANAGER_ROLL_DEADLINE, call).await
+}
+
+async fn call_within<T>(
+    deadline: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, Status> {
+    let result = timeout(deadline, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
     result.map(tonic::Response::into_inner)
 }
 

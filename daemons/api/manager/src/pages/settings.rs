@@ -20,7 +20,7 @@ use super::Pages;
 use super::context::{PageContext, PostedForm, shorten};
 use super::route::{FormRetry, Route};
 use crate::lang::{Lang, texts};
-use crate::supervisor_client::{call_with_timeout, describe_error};
+use crate::supervisor_client::{call_with_timeout, call_with_trial, describe_error};
 use state::{Change, Heading, SupervisorReplies, daemons_to_restart};
 
 texts! {
@@ -177,15 +177,14 @@ async fn reload(State(pages): State<Pages>, form: PostedForm) -> Response {
     }
     let t = form.ctx.t;
     let apply = form.field("apply") == "1";
-    let reply = call_supervisor(
-        t,
+    let reply = call_with_trial(
         pages.supervisor.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false }),
     )
     .await;
     let message = match reply {
         Ok(reply) if reply.code == 0 => t.settings_reloaded().to_owned(),
         Ok(reply) => t.settings_failed(shorten(&reply.message)),
-        Err(reason) => t.settings_failed(reason),
+        Err(status) => t.settings_failed(describe_error(t, &status)),
     };
     form.audit_and_redirect(&Action::ReadConfiguration {}, &message)
 }

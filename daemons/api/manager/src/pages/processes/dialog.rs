@@ -7,7 +7,7 @@ use wk_types::{Daemon, InstanceName, Pool};
 use crate::lang::Lang;
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
-use crate::supervisor_client::{Supervisor, call_with_timeout, describe_error};
+use crate::supervisor_client::{Supervisor, call_with_timeout, call_with_trial, describe_error};
 
 /// The open dialog.
 #[derive(Debug, Default)]
@@ -52,8 +52,7 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
     match ctx.query_param("ask").as_str() {
         "restart" => {
             let Ok(instance) = name.parse::<InstanceName>() else { return Dialog::Closed };
-            if instance.daemon == Daemon::Gateway && keeps_connections(supervisor, "restart", vec![name.clone()]).await
-            {
+            if instance.daemon == Daemon::Gateway && keeps_connections(supervisor, vec![name.clone()]).await {
                 return Dialog::Restart { impact: t.impact_gateway_reexec().to_owned(), name };
             }
             let clients = if instance.daemon == Daemon::Gateway {
@@ -80,7 +79,7 @@ fn pool_size(status: &Snapshot, pool: Pool) -> (&'static str, u32) {
 }
 
 async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status: &Snapshot) -> UpgradePlan {
-    let stays_connected = keeps_connections(supervisor.clone(), "roll", outdated_processes(status, true)).await;
+    let stays_connected = keeps_connections(supervisor.clone(), outdated_processes(status, true)).await;
     let would_disconnect = !stays_connected && outdated_processes(status, true).iter().any(|name| is_gateway(name));
     let gateway_clients =
         if would_disconnect { Some(t.count(super::read_client_counters(pages, status).await.online)) } else { None };
@@ -89,7 +88,7 @@ async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status
         return UpgradePlan { gateway_clients, ..UpgradePlan::default() };
     }
     let op = Some(OpRequest { names, ..OpRequest::default() });
-    let plan = match call_with_timeout(supervisor.plan(PlanRequest { kind: "roll".into(), op, scale: None })).await {
+    let plan = match call_with_trial(supervisor.plan(PlanRequest { kind: "roll".into(), op, scale: None })).await {
         Ok(plan) => plan,
         Err(status) => return UpgradePlan { refusal: describe_error(t, &status), ..UpgradePlan::default() },
     };
@@ -103,10 +102,11 @@ async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status
     UpgradePlan { steps, duration: format_us(plan.total_us), refusal, gateway_clients }
 }
 
-/// Returns whether clients stay connected when these processes are replaced.
-pub(super) async fn keeps_connections(mut supervisor: Supervisor, kind: &str, names: Vec<String>) -> bool {
+/// Returns whether clients stay connected when these processes are replaced. That is the same for a roll and a restart,
+/// and the plan of a restart tries no programs.
+pub(super) async fn keeps_connections(mut supervisor: Supervisor, names: Vec<String>) -> bool {
     let op = Some(OpRequest { names, ..OpRequest::default() });
-    let plan = call_with_timeout(supervisor.plan(PlanRequest { kind: kind.into(), op, scale: None })).await;
+    let plan = call_with_timeout(supervisor.plan(PlanRequest { kind: "restart".into(), op, scale: None })).await;
     plan.is_ok_and(|plan| plan.code == 0 && plan.disconnects.as_deref() == Some(""))
 }
 

@@ -20,7 +20,7 @@ use super::{can_kill, dialog, read_client_counters, roll};
 use crate::lang::Lang;
 use crate::pages::Pages;
 use crate::pages::context::PostedForm;
-use crate::supervisor_client::{Supervisor, call_with_timeout, describe_error};
+use crate::supervisor_client::{Supervisor, call_with_timeout, call_with_trial, describe_error};
 
 /// SIGKILL.
 const SIGKILL: i32 = 9;
@@ -101,7 +101,7 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
         }
     };
     let include_gateway = form.field("gateway") == "1"
-        || dialog::keeps_connections(supervisor.clone(), "roll", dialog::outdated_processes(&status, true)).await;
+        || dialog::keeps_connections(supervisor.clone(), dialog::outdated_processes(&status, true)).await;
     let names = dialog::outdated_processes(&status, include_gateway);
     let before = read_client_counters(pages, &status).await;
     if names.is_empty() {
@@ -109,7 +109,7 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
     }
     let canary = u32::from(form.field("first") == "1");
     let request = OpRequest { names, canary, ..OpRequest::default() };
-    let op = match call_with_timeout(supervisor.roll(request)).await {
+    let op = match call_with_trial(supervisor.roll(request)).await {
         Ok(stream) => first_event(t, stream).await,
         Err(status) => Err(describe_error(t, &status)),
     };

@@ -147,18 +147,8 @@ fn find_log_loss(dir: &Path, state: &DataDb, shard_count: u16, node: Option<Node
     })
 }
 
-fn describe(wk_store::LostFile { damage, family, blocks }: wk_store::LostFile) -> LostFile {
-    let contents = match (damage.database, family.as_deref()) {
-        (Database::Log, _) => "the newest changes",
-        (_, Some("msg")) => "messages",
-        (_, Some("chan")) => "the newest sequences of channels",
-        (_, Some("idx")) => "indexes, which detect repeated messages",
-        (_, Some("jrnl")) => "events that webhooks and plugins may not have got yet",
-        (_, Some("meta")) => "users, tokens, members, bans and conversations",
-        (_, Some(_)) => "positions of webhooks and plugins",
-        (_, None) => "",
-    };
-    LostFile { path: damage.file, cause: damage.cause, contents: contents.to_owned(), blocks }
+fn describe(lost: wk_store::LostFile) -> LostFile {
+    LostFile { contents: lost.contents(), path: lost.damage.file, cause: lost.damage.cause, blocks: lost.blocks }
 }
 
 /// Replaces the state in `dir` with its readable rows. It can be repeated after a crash. Blocking.
@@ -171,7 +161,8 @@ pub(crate) fn salvage_in_place(dir: &Path, options: &Options) -> Result<(), Salv
         fs::rename(&old, dir)?;
     }
     for lost in salvage(Database::State, dir, &new, options, &mut |_| {})? {
-        tracing::warn!(file = %lost.damage.file.display(), cause = lost.damage.cause, "rows of a file are lost");
+        let LostFile { path, cause, contents, .. } = describe(lost);
+        tracing::warn!(file = %path.display(), cause, contents, "rows of a file are lost");
     }
     fs::create_dir_all(dir)?;
     fs::rename(dir, &old)?;

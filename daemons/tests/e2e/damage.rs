@@ -246,7 +246,12 @@ fn has_messages(table: &[u8]) -> bool {
 /// Appending to a channel reads rows of these column families.
 #[tokio::test]
 async fn writes_that_need_a_damaged_block_are_refused() -> anyhow::Result<()> {
-    for family in ["chan", "idx", "meta"] {
+    let families: [(&str, &[&str]); 3] = [
+        ("chan", &["sequences"]),
+        ("idx", &["reactions", "mentions", "unread counts", "disappearing messages", "repeated messages"]),
+        ("meta", &["tokens", "members", "conversations", "retention limits", "streamed texts", "dead letters"]),
+    ];
+    for (family, kinds_of_data) in families {
         let mut node = start_filled("").await?;
         let file = restart_damaged(&mut node, family).await?;
         let mut acknowledged = Vec::new();
@@ -268,7 +273,10 @@ async fn writes_that_need_a_damaged_block_are_refused() -> anyhow::Result<()> {
             ensure!(node.wait_started().await?, "{family}: {}", node.log_tail());
         }
         node.stop().await?;
-        let salvaged = Node::start_with_data(&salvage(&node).await?.0, &NodeOptions::default(), &[]).await?;
+        let (new, report) = salvage(&node).await?;
+        let contents = report["files"][0]["contents"].as_str().context("the contents of the file")?;
+        ensure!(kinds_of_data.iter().all(|kind| contents.contains(kind)), "{family}: {report}");
+        let salvaged = Node::start_with_data(&new, &NodeOptions::default(), &[]).await?;
         let api = salvaged.api().await?;
         for (group, seq) in acknowledged {
             api.create_group(group, &["ann"]).await?;

@@ -229,7 +229,7 @@ pub(super) type LimitOverrides = BTreeMap<(u8, String), RetentionLimits>;
 
 /// Reads the limits of single channels in a bucket.
 pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrides, StoreError> {
-    let prefix = keys::table_prefix(bucket, pb::Table::Retention);
+    let prefix = keys::table_prefix(bucket, store_keys::MetaTable::Retention);
     let mut overrides = LimitOverrides::new();
     let mut outcome = Ok(());
     db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {

@@ -1,5 +1,7 @@
 //! Column families of `datadb`.
 
+use crate::keys::{IdxKind, MetaTable, SysKind};
+
 /// Column family of [`crate::DataDb`]. Contents: [`crate::keys`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Cf {
@@ -31,5 +33,24 @@ impl Cf {
             Self::Jrnl => "jrnl",
             Self::Meta => "meta",
         }
+    }
+
+    /// Names all kinds of data in the family, for an operator.
+    pub(crate) fn contents(self) -> String {
+        let names = match self {
+            Self::Sys => SysKind::CONTENTS,
+            Self::Chan => &["the names and newest sequences of channels"],
+            Self::Msg => &["messages"],
+            Self::Idx => IdxKind::CONTENTS,
+            Self::Jrnl => &["events that webhooks and plugins may not have got yet"],
+            Self::Meta => MetaTable::CONTENTS,
+        };
+        let mut distinct = Vec::new();
+        for name in names {
+            if !distinct.contains(name) {
+                distinct.push(*name);
+            }
+        }
+        distinct.join(", ")
     }
 }

@@ -5,9 +5,14 @@
 //! require. No key contains a node id. Golden vectors: `testdata/keys/v2`. In format 1 the key by `client_msg_no` had
 //! no payload hash. No release wrote format 1, so such a database is refused.
 
+mod kinds;
+
 use wk_types::Bucket;
 pub use wk_types::hash::hash_payload;
 use wk_types::hash::mix;
+
+pub(crate) use kinds::IdxKind;
+pub use kinds::{MetaTable, SysKind};
 
 /// Version of the key format. It is stored once in `datadb`, and checked when the database is opened.
 pub const FORMAT_VERSION: u32 = 2;
@@ -47,71 +52,6 @@ impl ClientMsgHash {
         hash64(&[from_uid.as_bytes(), client_msg_no.as_bytes()])
     }
 }
-
-/// Kinds of `sys` rows. The numbers are on disk, so they must never be reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum SysKind {
-    /// Key format of the database (group 0).
-    Format = 0,
-    /// Applied log id and membership of a group.
-    Applied = 1,
-    /// Next channel number of a channel group.
-    NextChannelNumber = 2,
-    /// Saved cursors of a group's journal consumers.
-    Cursors = 3,
-    /// Identity of the node and the cluster (group 0).
-    Identity = 4,
-    /// Marker of an unfinished installation of a snapshot.
-    PendingInstall = 5,
-    /// Members of the cluster (group 0).
-    Members = 6,
-    /// Newest journal row of each bucket of a group.
-    JournalHeads = 7,
-    /// Largest sequence number of the channels that a group has removed.
-    RemovedSeqMax = 8,
-    /// Restores of a channel group.
-    Restores = 9,
-    /// Table of named locks (group 0).
-    Locks = 10,
-    /// Highest message id that a channel group has refused.
-    RefusedIdMax = 11,
-    /// History of the cluster (group 0).
-    Events = 12,
-}
-
-impl SysKind {
-    fn from_byte(byte: u8) -> Option<Self> {
-        let group_kinds = [
-            Self::Applied,
-            Self::NextChannelNumber,
-            Self::Cursors,
-            Self::JournalHeads,
-            Self::RemovedSeqMax,
-            Self::Restores,
-            Self::RefusedIdMax,
-        ];
-        group_kinds
-            .into_iter()
-            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members, Self::Locks, Self::Events])
-            .find(|kind| *kind as u8 == byte)
-    }
-}
-
-/// Index kinds of the `idx` column family.
-const IDX_MESSAGE_ID: u8 = 1;
-const IDX_CLIENT_MSG_NO: u8 = 2;
-const IDX_SENDER_SEQ: u8 = 4;
-const IDX_TOMBSTONE: u8 = 5;
-const IDX_EDITED: u8 = 6;
-const IDX_SILENT_RUN: u8 = 7;
-const IDX_REFUSAL: u8 = 8;
-const IDX_MENTION: u8 = 9;
-const IDX_MENTION_TARGETS: u8 = 10;
-const IDX_REACTION: u8 = 11;
-const IDX_REACTION_CHANGE: u8 = 12;
-const IDX_EXPIRY: u8 = 13;
-const IDX_EXPIRY_BACKFILLED: u8 = 14;
 
 /// Length of the common prefix of all keys with one `client_msg_no`: bucket, kind, channel number, hash of sender and
 /// number. Unit: bytes.
@@ -173,19 +113,14 @@ pub fn msg_decode(key: &[u8]) -> Option<(Bucket, ChannelNumber, u64)> {
 /// one.
 pub fn idx_message_id(bucket: Bucket, message_id: i64) -> [u8; 11] {
     let mut key = [0; 11];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_MESSAGE_ID).u64(message_id.cast_unsigned());
+    Writer(&mut key).idx(bucket, IdxKind::MessageId).u64(message_id.cast_unsigned());
     key
 }
 
 /// Key of the index row (sender, client message number, payload) → sequence number.
 pub fn idx_client_msg_no(bucket: Bucket, channel: ChannelNumber, hash: ClientMsgHash) -> [u8; IDX_CLIENT_MSG_NO_BYTES] {
     let mut key = [0; IDX_CLIENT_MSG_NO_BYTES];
-    Writer(&mut key)
-        .u16(bucket.index())
-        .u8(IDX_CLIENT_MSG_NO)
-        .u64(channel.0)
-        .u64(hash.msg_no_hash)
-        .u64(hash.payload_hash);
+    Writer(&mut key).idx(bucket, IdxKind::ClientMsgNo).u64(channel.0).u64(hash.msg_no_hash).u64(hash.payload_hash);
     key
 }
 
@@ -196,7 +131,7 @@ pub fn idx_client_msg_no_prefix(
     msg_no_hash: u64,
 ) -> [u8; IDX_CLIENT_MSG_PREFIX_BYTES] {
     let mut key = [0; IDX_CLIENT_MSG_PREFIX_BYTES];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_MSG_NO).u64(channel.0).u64(msg_no_hash);
+    Writer(&mut key).idx(bucket, IdxKind::ClientMsgNo).u64(channel.0).u64(msg_no_hash);
     key
 }
 
@@ -204,7 +139,7 @@ pub fn idx_client_msg_no_prefix(
 /// `sender_hash`: [`hash_uid`].
 pub fn idx_sender_seq(bucket: Bucket, channel: ChannelNumber, sender_hash: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_SENDER_SEQ).u64(channel.0).u64(sender_hash);
+    Writer(&mut key).idx(bucket, IdxKind::SenderSeq).u64(channel.0).u64(sender_hash);
     key
 }
 
@@ -212,7 +147,7 @@ pub fn idx_sender_seq(bucket: Bucket, channel: ChannelNumber, sender_hash: u64) 
 /// The value shows whether the row also covers earlier numbers.
 pub fn idx_tombstone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_TOMBSTONE).u64(channel.0).u64(seq);
+    Writer(&mut key).idx(bucket, IdxKind::Tombstone).u64(channel.0).u64(seq);
     key
 }
 
@@ -220,7 +155,7 @@ pub fn idx_tombstone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 1
 /// such row. `time_ms` is in ms since 1970, and differs for each message of the channel.
 pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_EDITED).u64(channel.0).u64(time_ms.cast_unsigned());
+    Writer(&mut key).idx(bucket, IdxKind::Edited).u64(channel.0).u64(time_ms.cast_unsigned());
     key
 }
 
@@ -228,7 +163,7 @@ pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 
 /// value is that of the first.
 pub fn idx_silent_run(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_SILENT_RUN).u64(channel.0).u64(seq);
+    Writer(&mut key).idx(bucket, IdxKind::SilentRun).u64(channel.0).u64(seq);
     key
 }
 
@@ -236,68 +171,68 @@ pub fn idx_silent_run(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 
 /// of the sender.
 pub fn idx_mention(bucket: Bucket, channel: ChannelNumber, target: u64, seq: u64) -> [u8; 27] {
     let mut key = [0; 27];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_MENTION).u64(channel.0).u64(target).u64(seq);
+    Writer(&mut key).idx(bucket, IdxKind::Mention).u64(channel.0).u64(target).u64(seq);
     key
 }
 
 /// Key of the index row that lists the targets of a message's [`idx_mention`] rows.
 pub fn idx_mention_targets(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_MENTION_TARGETS).u64(channel.0).u64(seq);
+    Writer(&mut key).idx(bucket, IdxKind::MentionTargets).u64(channel.0).u64(seq);
     key
 }
 
 /// Key of the row with a user's reaction to the message `seq`. `uid_hash`: [`hash_uid`].
 pub fn idx_reaction(bucket: Bucket, channel: ChannelNumber, seq: u64, uid_hash: u64) -> [u8; 27] {
     let mut key = [0; 27];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_REACTION).u64(channel.0).u64(seq).u64(uid_hash);
+    Writer(&mut key).idx(bucket, IdxKind::Reaction).u64(channel.0).u64(seq).u64(uid_hash);
     key
 }
 
 /// Key of the index row for the last change of a reaction. The value is `seq` and `uid_hash` of its [`idx_reaction`].
 pub fn idx_reaction_change(bucket: Bucket, channel: ChannelNumber, reaction_seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_REACTION_CHANGE).u64(channel.0).u64(reaction_seq);
+    Writer(&mut key).idx(bucket, IdxKind::ReactionChange).u64(channel.0).u64(reaction_seq);
     key
 }
 
 /// Key of the index row for a message with `expire`. `deadline_ms` is in ms since 1970. The value names the channel.
 pub fn idx_expiry(bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq: u64) -> [u8; 27] {
     let mut key = [0; 27];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_EXPIRY).u64(deadline_ms.max(0).cast_unsigned()).u64(channel.0).u64(seq);
+    Writer(&mut key).idx(bucket, IdxKind::Expiry).u64(deadline_ms.max(0).cast_unsigned()).u64(channel.0).u64(seq);
     key
 }
 
 /// Key of an empty row which says that [`idx_expiry`] also covers the bucket's messages from before feature level 10.
 pub fn idx_expiry_backfilled(bucket: Bucket) -> [u8; 3] {
     let mut key = [0; 3];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_EXPIRY_BACKFILLED);
+    Writer(&mut key).idx(bucket, IdxKind::ExpiryBackfilled);
     key
 }
 
 /// Key of the row with the highest refused id among the messages that hash to `table_index`.
 pub fn idx_refusal(bucket: Bucket, table_index: u16) -> [u8; 5] {
     let mut key = [0; 5];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_REFUSAL).u16(table_index);
+    Writer(&mut key).idx(bucket, IdxKind::Refusal).u16(table_index);
     key
 }
 
 /// Prefixes of all index rows of a channel, except those by message id and by expiry.
 pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 9] {
     let kinds = [
-        IDX_CLIENT_MSG_NO,
-        IDX_SENDER_SEQ,
-        IDX_TOMBSTONE,
-        IDX_EDITED,
-        IDX_SILENT_RUN,
-        IDX_MENTION,
-        IDX_MENTION_TARGETS,
-        IDX_REACTION,
-        IDX_REACTION_CHANGE,
+        IdxKind::ClientMsgNo,
+        IdxKind::SenderSeq,
+        IdxKind::Tombstone,
+        IdxKind::Edited,
+        IdxKind::SilentRun,
+        IdxKind::Mention,
+        IdxKind::MentionTargets,
+        IdxKind::Reaction,
+        IdxKind::ReactionChange,
     ];
     kinds.map(|kind| {
         let mut key = [0; 11];
-        Writer(&mut key).u16(bucket.index()).u8(kind).u64(channel.0);
+        Writer(&mut key).idx(bucket, kind).u64(channel.0);
         key
     })
 }
@@ -391,9 +326,9 @@ pub enum IdxKey {
 pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
     let mut key = Reader(key);
     let bucket = key.bucket()?;
-    let fields = match key.u8()? {
-        IDX_MESSAGE_ID => IdxKey::MessageId { bucket, message_id: key.u64()?.cast_signed() },
-        IDX_CLIENT_MSG_NO => {
+    let fields = match IdxKind::from_byte(key.u8()?)? {
+        IdxKind::MessageId => IdxKey::MessageId { bucket, message_id: key.u64()?.cast_signed() },
+        IdxKind::ClientMsgNo => {
             let channel = ChannelNumber(key.u64()?);
             IdxKey::ClientMsgNo {
                 bucket,
@@ -401,27 +336,31 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
                 hash: ClientMsgHash { msg_no_hash: key.u64()?, payload_hash: key.u64()? },
             }
         }
-        IDX_SENDER_SEQ => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
-        IDX_TOMBSTONE => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
-        IDX_SILENT_RUN => IdxKey::SilentRun { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
-        IDX_MENTION => {
+        IdxKind::SenderSeq => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
+        IdxKind::Tombstone => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IdxKind::SilentRun => IdxKey::SilentRun { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
+        IdxKind::Mention => {
             IdxKey::Mention { bucket, channel: ChannelNumber(key.u64()?), target: key.u64()?, seq: key.u64()? }
         }
-        IDX_MENTION_TARGETS => IdxKey::MentionTargets { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
-        IDX_REACTION => {
+        IdxKind::MentionTargets => {
+            IdxKey::MentionTargets { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? }
+        }
+        IdxKind::Reaction => {
             IdxKey::Reaction { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()?, uid_hash: key.u64()? }
         }
-        IDX_REACTION_CHANGE => {
+        IdxKind::ReactionChange => {
             IdxKey::ReactionChange { bucket, channel: ChannelNumber(key.u64()?), reaction_seq: key.u64()? }
         }
-        IDX_EXPIRY => IdxKey::Expiry {
+        IdxKind::Expiry => IdxKey::Expiry {
             bucket,
             deadline_ms: key.u64()?.cast_signed(),
             channel: ChannelNumber(key.u64()?),
             seq: key.u64()?,
         },
-        IDX_EDITED => IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() },
-        _ => return None,
+        IdxKind::Edited => {
+            IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() }
+        }
+        IdxKind::Refusal | IdxKind::ExpiryBackfilled => return None,
     };
     key.finish(fields)
 }
@@ -442,10 +381,10 @@ pub fn jrnl_decode(key: &[u8]) -> Option<(GroupId, u64)> {
 
 /// Key of a `meta` row: bucket, table, primary key.
 #[must_use]
-pub fn meta(bucket: Bucket, table: u8, primary_key: &[u8]) -> Vec<u8> {
+pub fn meta(bucket: Bucket, table: MetaTable, primary_key: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(3 + primary_key.len());
     key.extend_from_slice(&bucket.index().to_be_bytes());
-    key.push(table);
+    key.push(table as u8);
     key.extend_from_slice(primary_key);
     key
 }
@@ -522,6 +461,11 @@ pub fn hash_uid(uid: &str) -> u64 {
 struct Writer<'a>(&'a mut [u8]);
 
 impl<'a> Writer<'a> {
+    /// Writes the start of an `idx` key.
+    fn idx(self, bucket: Bucket, kind: IdxKind) -> Writer<'a> {
+        self.u16(bucket.index()).u8(kind as u8)
+    }
+
     fn u8(self, value: u8) -> Writer<'a> {
         self.fixed(value.to_be_bytes())
     }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DBRecoveryMode, FlushOptions, Options as DbOptions, WaitForCompactOptions, WriteBatch, WriteOptions};
 use wk_sst::{TableError, is_media_error};
 
+use crate::cf::Cf;
 use crate::damage::{Damage, Database};
 use crate::error::{EngineError, OpenError};
 use crate::limits::WRITER_BATCH_BYTES_MAX;
@@ -32,6 +33,20 @@ pub struct LostFile {
     pub family: Option<String>,
     /// Number of damaged blocks in a table file whose other blocks were copied.
     pub blocks: Option<usize>,
+}
+
+impl LostFile {
+    /// Names the kinds of data that the file may have had, for an operator. Empty: it had no rows.
+    pub fn contents(&self) -> String {
+        if self.damage.database == Database::Log {
+            return "the newest changes".to_owned();
+        }
+        match Cf::ALL.into_iter().find(|cf| self.family.as_deref() == Some(cf.name())) {
+            Some(cf) => cf.contents(),
+            None if dir::is_table(&self.damage.file) => "data of an unknown kind".to_owned(),
+            None => String::new(),
+        }
+    }
 }
 
 /// Creates a database in `target` with all rows that can be read in `source`. A database that is there is replaced.

@@ -7,10 +7,10 @@ use prost::Message;
 use wk_link::codec::Reader;
 use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{meta, prefix_end};
+use wk_store::keys::{MetaTable, meta, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 
-use super::keys::{TABLE_COUNTS, bucket};
+use super::keys::bucket;
 use super::overlay::Overlay;
 use super::state_machine::ApplyError;
 use crate::error::RequestRefusal;
@@ -18,7 +18,7 @@ use crate::limits::{
     CONSUMER_NAME_BYTES_MAX, DEAD_LETTER_BYTES_MAX, DEAD_LETTERS_MAX, RESPONSE_BYTES_MAX, SPOOL_ROW_BYTES_MAX,
 };
 
-const TABLE: u8 = 0x26;
+const TABLE: MetaTable = MetaTable::DeadLetters;
 const VERSION: u8 = 1;
 /// Maximum number of rows in one answer.
 const ROWS_MAX: u32 = 1_000;
@@ -86,7 +86,7 @@ fn endpoint_prefix(endpoint: &str) -> Result<Vec<u8>, RequestRefusal> {
 }
 
 fn counter_key(endpoint: &str) -> Vec<u8> {
-    meta(bucket(endpoint), TABLE_COUNTS, &[&[TABLE], endpoint.as_bytes()].concat())
+    meta(bucket(endpoint), MetaTable::Counts, &[&[TABLE as u8], endpoint.as_bytes()].concat())
 }
 
 /// Encodes the value of a row, without the fields that are in its key.

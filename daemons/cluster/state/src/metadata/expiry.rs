@@ -3,20 +3,19 @@
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Membership;
-use wk_store::keys::{meta, meta_decode, prefix_end};
+use wk_store::keys::{MetaTable, meta, meta_decode, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_types::channel::{Recipients, recipients};
 use wk_types::{Bucket, ChannelType};
 
 use super::conversation::ConversationRow;
-use super::keys::{TABLE_CONVERSATIONS, TABLE_MEMBER_CHANGES};
 use super::{member_changes, read};
 use crate::error::RequestRefusal;
 use crate::limits::EXPIRED_ROWS_MAX;
 
 /// Commands that remove the changes of members from before `before_ms`.
 pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, RequestRefusal> {
-    scan(db, bucket, TABLE_MEMBER_CHANGES, |key, value| {
+    scan(db, bucket, MetaTable::MemberChanges, |key, value| {
         let (time_ms, change) = member_changes::decode(value)?;
         if time_ms >= before_ms {
             return Ok(None);
@@ -28,7 +27,7 @@ pub fn member_changes(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec
 /// Commands that remove the conversations of non-members that last changed before `before_ms`: tombstones, and rows
 /// that earlier releases have left behind. Rows that have only an ended mute are removed too.
 pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<pb::Command>, RequestRefusal> {
-    scan(db, bucket, TABLE_CONVERSATIONS, |key, value| {
+    scan(db, bucket, MetaTable::Conversations, |key, value| {
         let row = ConversationRow::decode(value)?;
         if row.updated_at_ms >= before_ms || matches!(row.membership, Membership::Member | Membership::Denied) {
             return Ok(None);
@@ -44,8 +43,8 @@ pub fn conversations(db: &DataDb, bucket: Bucket, before_ms: i64) -> Result<Vec<
 
 /// Checks that a command names a row of this bucket that can expire.
 pub(super) fn check(expire: &pb::ExpireRow, bucket: Bucket) -> Result<(), RequestRefusal> {
-    match meta_decode(&expire.key) {
-        Some((row_bucket, TABLE_CONVERSATIONS | TABLE_MEMBER_CHANGES, _)) if row_bucket == bucket => Ok(()),
+    match meta_decode(&expire.key).map(|(bucket, table, _)| (bucket, MetaTable::from_byte(table))) {
+        Some((row_bucket, Some(MetaTable::Conversations | MetaTable::MemberChanges))) if row_bucket == bucket => Ok(()),
         _ => Err(RequestRefusal::rejected("row cannot expire, or does not belong to the routing id")),
     }
 }
@@ -76,7 +75,7 @@ fn expire_command(routing_id: &str, key: &[u8], expected_value: Option<&[u8]>) -
 fn scan(
     db: &DataDb,
     bucket: Bucket,
-    table: u8,
+    table: MetaTable,
     to_command: impl Fn(&[u8], &[u8]) -> Result<Option<pb::Command>, RequestRefusal>,
 ) -> Result<Vec<pb::Command>, RequestRefusal> {
     let prefix = meta(bucket, table, &[]);

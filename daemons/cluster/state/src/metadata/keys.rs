@@ -2,7 +2,7 @@
 //! Golden vectors: `testdata/rows/v1`.
 
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{meta, meta_decode};
+use wk_store::keys::{MetaTable, meta, meta_decode};
 use wk_store::{ListKind, StoreError};
 use wk_types::Bucket;
 use wk_types::channel::strip_cmd_suffix;
@@ -11,20 +11,6 @@ use wk_types::limits::ID_BYTES_MAX;
 use crate::error::RequestRefusal;
 use crate::limits::CHANNEL_ID_BYTES_MAX;
 use crate::messages::read::channel_type;
-
-/// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
-pub(super) const TABLE_COUNTS: u8 = 0x30;
-/// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
-/// tables are 0x11..=0x14, 0x27 for plugin bindings, and 0x28 for open streams.
-const LIST_TABLE_BASE: u8 = 0x10;
-/// Conversations of a user. Key: uid, channel type, channel id.
-pub(super) const TABLE_CONVERSATIONS: u8 = 0x20;
-/// Pending conversation changes of a channel. Key: type, id, log index.
-const TABLE_PENDING_UPDATES: u8 = 0x23;
-/// Unacknowledged syncs of offline commands of a user. Key: uid.
-const TABLE_COMMAND_SYNCS: u8 = 0x24;
-/// Recent changes of a channel's members. Key: type, id, sum of both last sequence numbers, log index.
-pub(super) const TABLE_MEMBER_CHANGES: u8 = 0x31;
 
 /// Bucket of a routing id.
 pub fn bucket(routing_id: &str) -> Bucket {
@@ -36,19 +22,44 @@ pub fn bucket(routing_id: &str) -> Bucket {
 /// # Errors
 /// The table is unknown, or the id is empty or too long.
 pub fn row(key: &pb::RowKey) -> Result<Vec<u8>, RequestRefusal> {
-    let table = match key.table() {
-        pb::Table::Unspecified | pb::Table::Restricted => return Err(RequestRefusal::rejected("unknown table")),
-        table => u8::try_from(i32::from(table)).map_err(|_| RequestRefusal::rejected("unknown table"))?,
-    };
+    let table = row_table(key.table())?;
     let mut primary_key = Vec::with_capacity(6 + key.id.len());
     put_id(&mut primary_key, &key.id)?;
     primary_key.extend_from_slice(&key.sub.to_be_bytes());
     Ok(meta(bucket(&key.id), table, &primary_key))
 }
 
+/// Stored table with the rows of a table of the protocol.
+///
+/// # Errors
+/// The table has no rows of its own.
+pub fn row_table(table: pb::Table) -> Result<MetaTable, RequestRefusal> {
+    match table {
+        pb::Table::Unspecified | pb::Table::Restricted => Err(RequestRefusal::rejected("unknown table")),
+        pb::Table::User => Ok(MetaTable::Users),
+        pb::Table::Device => Ok(MetaTable::Devices),
+        pb::Table::ChannelInfo => Ok(MetaTable::ChannelInfo),
+        pb::Table::System => Ok(MetaTable::System),
+        pb::Table::Retention => Ok(MetaTable::Retention),
+        pb::Table::Stream => Ok(MetaTable::Streams),
+    }
+}
+
+fn list_table(list: pb::List) -> Result<MetaTable, RequestRefusal> {
+    match list {
+        pb::List::Unspecified => Err(RequestRefusal::rejected("unknown list")),
+        pb::List::Subscribers => Ok(MetaTable::Subscribers),
+        pb::List::Deny => Ok(MetaTable::DenyList),
+        pb::List::Allow => Ok(MetaTable::AllowList),
+        pb::List::SystemUids => Ok(MetaTable::SystemUids),
+        pb::List::Plugins => Ok(MetaTable::PluginBindings),
+        pb::List::OpenStreams => Ok(MetaTable::OpenStreams),
+    }
+}
+
 /// Prefix of the keys of a table's rows in one bucket.
-pub fn table_prefix(bucket: Bucket, table: pb::Table) -> Vec<u8> {
-    meta(bucket, table as u8, &[])
+pub fn table_prefix(bucket: Bucket, table: MetaTable) -> Vec<u8> {
+    meta(bucket, table, &[])
 }
 
 /// Table of a list that can be sorted by age. `None`: its rows are in another column family.
@@ -86,13 +97,15 @@ pub fn stored_channel_type(value: u32) -> Result<u8, StoreError> {
 
 /// Prefix of the keys of subscriber counts in one bucket. After it come channel type, length of the id, and id.
 pub fn subscriber_counts_prefix(bucket: Bucket) -> Vec<u8> {
-    meta(bucket, TABLE_COUNTS, &[pb::List::Subscribers as u8])
+    meta(bucket, MetaTable::Counts, &[pb::List::Subscribers as u8])
 }
 
 /// Keys of a list: bucket, list, channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListKeys {
     bucket: Bucket,
+    table: MetaTable,
+    /// Number of the list in the protocol.
     list: u8,
     encoded_channel: Vec<u8>,
 }
@@ -103,10 +116,8 @@ impl ListKeys {
     /// # Errors
     /// The list is unknown, or the channel is invalid.
     pub fn new(key: &pb::ListKey) -> Result<Self, RequestRefusal> {
-        let list = match key.list() {
-            pb::List::Unspecified => return Err(RequestRefusal::rejected("unknown list")),
-            list => u8::try_from(i32::from(list)).map_err(|_| RequestRefusal::rejected("unknown list"))?,
-        };
+        let table = list_table(key.list())?;
+        let list = u8::try_from(key.list).map_err(|_| RequestRefusal::rejected("unknown list"))?;
         let channel = key.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("list has no channel"))?;
         let mut bytes = Vec::with_capacity(3 + channel.id.len());
         bytes.push(channel_type(channel)?);
@@ -115,7 +126,7 @@ impl ListKeys {
         } else {
             put_id(&mut bytes, &channel.id)?;
         }
-        Ok(Self { bucket: bucket(&channel.id), list, encoded_channel: bytes })
+        Ok(Self { bucket: bucket(&channel.id), table, list, encoded_channel: bytes })
     }
 
     pub fn bucket(&self) -> Bucket {
@@ -124,7 +135,7 @@ impl ListKeys {
 
     /// Prefix of the members' keys. The key of a member is the prefix and its uid.
     pub fn members_prefix(&self) -> Vec<u8> {
-        meta(self.bucket, LIST_TABLE_BASE + self.list, &self.encoded_channel)
+        meta(self.bucket, self.table, &self.encoded_channel)
     }
 
     /// Key of a member.
@@ -141,7 +152,7 @@ impl ListKeys {
     pub fn count_key(&self) -> Vec<u8> {
         let mut primary_key = vec![self.list];
         primary_key.extend_from_slice(&self.encoded_channel);
-        meta(self.bucket, TABLE_COUNTS, &primary_key)
+        meta(self.bucket, MetaTable::Counts, &primary_key)
     }
 }
 
@@ -150,7 +161,7 @@ impl ListKeys {
 /// # Errors
 /// The uid is empty or too long.
 pub fn conversations_prefix(uid: &str) -> Result<Vec<u8>, RequestRefusal> {
-    uid_key(TABLE_CONVERSATIONS, uid)
+    uid_key(MetaTable::Conversations, uid)
 }
 
 /// Key of one conversation. A command channel shares the conversation of its base channel.
@@ -169,12 +180,12 @@ pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Requ
 /// # Errors
 /// The uid is empty or too long.
 pub fn unacked_command_syncs(uid: &str) -> Result<Vec<u8>, RequestRefusal> {
-    uid_key(TABLE_COMMAND_SYNCS, uid)
+    uid_key(MetaTable::CommandSyncs, uid)
 }
 
 /// Prefix of the keys of all pending conversation changes in a bucket.
 pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
-    meta(bucket, TABLE_PENDING_UPDATES, &[])
+    meta(bucket, MetaTable::PendingUpdates, &[])
 }
 
 /// Key of a channel's pending conversation changes from the log entry `index`.
@@ -182,11 +193,15 @@ pub fn pending_updates_prefix(bucket: Bucket) -> Vec<u8> {
 /// # Errors
 /// The channel is invalid.
 pub fn pending_update(channel: &pb::ChannelRef, index: u64) -> Result<Vec<u8>, RequestRefusal> {
-    channel_key(TABLE_PENDING_UPDATES, channel, &[index])
+    channel_key(MetaTable::PendingUpdates, channel, &[index])
 }
 
 /// Key that consists of a base channel and numbers.
-pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) -> Result<Vec<u8>, RequestRefusal> {
+pub(super) fn channel_key(
+    table: MetaTable,
+    channel: &pb::ChannelRef,
+    numbers: &[u64],
+) -> Result<Vec<u8>, RequestRefusal> {
     let id = strip_cmd_suffix(&channel.id);
     let mut primary_key = vec![channel_type(channel)?];
     put_id(&mut primary_key, id)?;
@@ -194,7 +209,7 @@ pub(super) fn channel_key(table: u8, channel: &pb::ChannelRef, numbers: &[u64]) 
     Ok(meta(bucket(id), table, &primary_key))
 }
 
-fn uid_key(table: u8, uid: &str) -> Result<Vec<u8>, RequestRefusal> {
+fn uid_key(table: MetaTable, uid: &str) -> Result<Vec<u8>, RequestRefusal> {
     check_uid(uid)?;
     let mut primary_key = Vec::with_capacity(2 + uid.len());
     put_id(&mut primary_key, uid)?;
@@ -224,4 +239,21 @@ fn check_id(id: &str) -> Result<&str, RequestRefusal> {
         return Err(RequestRefusal::rejected("id is empty"));
     }
     if id.len() > CHANNEL_ID_BYTES_MAX { Err(RequestRefusal::too_large("id is too long")) } else { Ok(id) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_tables_follow_the_numbers_of_the_protocol() {
+        for number in 0..=u8::MAX {
+            if let Ok(Ok(table)) = pb::Table::try_from(i32::from(number)).map(row_table) {
+                assert_eq!(table as u8, number, "{table:?}");
+            }
+            if let Ok(Ok(table)) = pb::List::try_from(i32::from(number)).map(list_table) {
+                assert_eq!(table as u8, 0x10 + number, "{table:?}");
+            }
+        }
+    }
 }

@@ -3,11 +3,11 @@
 
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::prefix_end;
+use wk_store::keys::{MetaTable, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_types::channel::CMD_SUFFIX;
 
-use super::keys::{TABLE_MEMBER_CHANGES, channel_key};
+use super::keys::channel_key;
 use crate::error::RequestRefusal;
 use crate::limits::MEMBER_CHANGES_BYTES_MAX;
 
@@ -17,7 +17,7 @@ const VERSION: u8 = 1;
 pub(super) fn key(change: &pb::MemberChange, index: u64) -> Result<Vec<u8>, RequestRefusal> {
     let channel = change.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("change has no channel"))?;
     let position = u64::from(change.last_seq) + u64::from(change.last_command_seq);
-    channel_key(TABLE_MEMBER_CHANGES, channel, &[position, index])
+    channel_key(MetaTable::MemberChanges, channel, &[position, index])
 }
 
 /// Encodes a row: version, time in ms since 1970, change.
@@ -36,8 +36,8 @@ pub(super) fn decode(value: &[u8]) -> Result<(i64, pb::MemberChange), StoreError
 pub(super) fn read_after(db: &DataDb, message: &pb::Position) -> Result<Vec<pb::MemberChange>, RequestRefusal> {
     let channel = message.channel.as_ref().ok_or_else(|| RequestRefusal::rejected("position has no channel"))?;
     let is_command = channel.id.ends_with(CMD_SUFFIX);
-    let from = channel_key(TABLE_MEMBER_CHANGES, channel, &[message.seq.into()])?;
-    let to = prefix_end(&channel_key(TABLE_MEMBER_CHANGES, channel, &[])?);
+    let from = channel_key(MetaTable::MemberChanges, channel, &[message.seq.into()])?;
+    let to = prefix_end(&channel_key(MetaTable::MemberChanges, channel, &[])?);
     let is_later =
         |change: &pb::MemberChange| message.seq <= if is_command { change.last_command_seq } else { change.last_seq };
     let mut changes = Vec::new();

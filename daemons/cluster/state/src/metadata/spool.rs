@@ -2,18 +2,18 @@
 //! number. Each queue has a counter with its size in bytes.
 
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{meta, prefix_end};
+use wk_store::keys::{MetaTable, meta, prefix_end};
 use wk_store::{Batch, Cf, DataDb, Direction, ScanStep, StoreError};
 use wk_types::{Bucket, NodeId};
 
-use super::keys::{TABLE_COUNTS, bucket};
+use super::keys::bucket;
 use super::overlay::Overlay;
 use super::state_machine::ApplyError;
 use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, SPOOL_NAME_BYTES_MAX, SPOOL_ROW_BYTES_MAX};
 use crate::messages::rows::{decode_number, encode_number};
 
-const TABLE: u8 = 0x25;
+const TABLE: MetaTable = MetaTable::Spool;
 /// Maximum number of rows in one answer.
 const ROWS_MAX: u32 = 1_000;
 
@@ -36,7 +36,7 @@ fn queue_prefix(name: &str) -> Result<Vec<u8>, RequestRefusal> {
 }
 
 fn counter_key(name: &str) -> Vec<u8> {
-    meta(bucket(name), TABLE_COUNTS, &[&[TABLE], name.as_bytes()].concat())
+    meta(bucket(name), MetaTable::Counts, &[&[TABLE as u8], name.as_bytes()].concat())
 }
 
 /// Checks a row, and returns its queue.

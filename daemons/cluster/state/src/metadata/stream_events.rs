@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use prost::Message;
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{meta, prefix_end};
+use wk_store::keys::{MetaTable, meta, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
 use wk_types::Bucket;
 use wk_types::limits::ID_BYTES_MAX;
@@ -21,7 +21,7 @@ use super::overlay::Overlay;
 use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_KEYS_MAX};
 
-const TABLE: u8 = 0x21;
+const TABLE: MetaTable = MetaTable::StreamEvents;
 const VERSION: u8 = 1;
 
 /// Kind of a row. It comes after the name of the stream in the key.

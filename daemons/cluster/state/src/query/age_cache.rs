@@ -62,7 +62,7 @@ impl BucketEntries {
         let mut cached = Self { list_version: Some(db.list_version(list_kind, bucket)), ..Self::default() };
         let mut result = Ok(());
         let (cf, prefix) = match keys::table_of_list(list_kind) {
-            Some(table) => (Cf::Meta, keys::table_prefix(bucket, table)),
+            Some(table) => (Cf::Meta, keys::table_prefix(bucket, keys::row_table(table)?)),
             None => row_kind_prefix(bucket, ROW_KIND_LOG),
         };
         db.scan(cf, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {

@@ -73,7 +73,7 @@ pub(super) fn row_kind_prefix(bucket: Bucket, row_kind: u8) -> (Cf, Vec<u8>) {
     match row_kind {
         ROW_KIND_LOG => (Cf::Chan, bucket.index().to_be_bytes().to_vec()),
         ROW_KIND_SUBSCRIBER_COUNT => (Cf::Meta, keys::subscriber_counts_prefix(bucket)),
-        _ => (Cf::Meta, keys::table_prefix(bucket, pb::Table::ChannelInfo)),
+        _ => (Cf::Meta, keys::table_prefix(bucket, store_keys::MetaTable::ChannelInfo)),
     }
 }
 
@@ -125,13 +125,11 @@ fn has_subscribers(db: &DataDb, channel_type: u8, id: &str) -> Result<bool, Requ
 /// Rows of a table in one bucket.
 pub fn list_rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply, RequestRefusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
-    if matches!(request.table(), pb::Table::Unspecified | pb::Table::Restricted) {
-        return Err(RequestRefusal::rejected("unknown table"));
-    }
+    let table = keys::row_table(request.table())?;
     if request.last_bucket.is_some() || !request.prefix.is_empty() {
         return sorted_scan::list_rows(db, request, &BucketRange::new(bucket, request.last_bucket)?, limit);
     }
-    let prefix = keys::table_prefix(bucket, request.table());
+    let prefix = keys::table_prefix(bucket, table);
     let from = match &request.after {
         Some(key) => [&keys::row(&pb::RowKey { table: request.table, ..key.clone() })?[..], &[0]].concat(),
         None => prefix.clone(),

@@ -38,11 +38,12 @@ pub(super) fn list_rows(
     buckets: &BucketRange,
     limit: usize,
 ) -> Result<pb::RowsReply, RequestRefusal> {
+    let table = keys::row_table(request.table())?;
     let after = request.after.as_ref().map(|key| (key.id.clone(), key.sub));
     let mut page = PageCollector::new(limit, after, &request.prefix);
     let layout = KeyLayout {
         cf: Cf::Meta,
-        bucket_prefix: &|bucket| keys::table_prefix(bucket, request.table()),
+        bucket_prefix: &|bucket| keys::table_prefix(bucket, table),
         header_bytes: 2,
         suffix_bytes: SUB_ID_BYTES,
         timeout: LIST_PAGE_TIMEOUT,

@@ -19,7 +19,7 @@ fn encodes_the_golden_keys() {
         ("idx_message_id", idx_message_id(bucket(5), -2).to_vec()),
         ("idx_client_no", idx_client_msg_no(bucket(5), channel, hash).to_vec()),
         ("jrnl", jrnl(GroupId(2), 0x0102_0304_0506_0708).to_vec()),
-        ("meta", meta(bucket(0), 4, b"\0pk")),
+        ("meta", meta(bucket(0), MetaTable::System, b"\0pk")),
         ("log", log(GroupId(33), 1).to_vec()),
         ("rmeta", raft_meta(GroupId(33), 2).to_vec()),
         ("hash64", hash.msg_no_hash.to_be_bytes().to_vec()),
@@ -69,7 +69,7 @@ fn keys_round_trip() {
     assert_eq!(chan_decode(&chan(bucket(3), 2, b"x")), Some((bucket(3), 2, b"x".as_slice())));
     assert_eq!(msg_decode(&msg(bucket(3), channel, 4)), Some((bucket(3), channel, 4)));
     assert_eq!(jrnl_decode(&jrnl(GroupId(1), 2)), Some((GroupId(1), 2)));
-    assert_eq!(meta_decode(&meta(bucket(3), 1, b"")), Some((bucket(3), 1, b"".as_slice())));
+    assert_eq!(meta_decode(&meta(bucket(3), MetaTable::Users, b"")), Some((bucket(3), 1, b"".as_slice())));
     assert_eq!(raft_meta_decode(&raft_meta(GroupId(1), 3)), Some((GroupId(1), 3)));
     let message_id = IdxKey::MessageId { bucket: bucket(1), message_id: -1 };
     assert_eq!(idx_decode(&idx_message_id(bucket(1), -1)), Some(message_id));

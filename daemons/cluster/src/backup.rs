@@ -1,10 +1,11 @@
 //! Online backups: a snapshot of the state database and other files of the node, streamed to the caller as one archive.
 //!
 //! [`Backups`] makes one backup at a time, in a [`workspace`]. [`files`] lists the files, [`remote`] adds those of
-//! other nodes, and [`part_writer`] limits the speed. The crate `wk-backup` defines the format.
-//! [`crate::startup::restore`] handles the first start after a restore.
+//! other nodes, [`part_writer`] limits the speed, and [`disk_guard`] the use of the disk. The crate `wk-backup` defines
+//! the format. [`crate::startup::restore`] handles the first start after a restore.
 
 mod checkpoint;
+mod disk_guard;
 mod files;
 mod part_writer;
 mod remote;
@@ -37,9 +38,10 @@ use crate::dispatch::Dispatcher;
 use crate::integrity::protected_files;
 use crate::last_backup::LastBackup;
 
+use disk_guard::DiskGuard;
 use files::SourceFile;
 pub use part_writer::PartResult;
-use part_writer::{DiskGuard, PartSink, PartWriter};
+use part_writer::{PartSink, PartWriter};
 use remote::{RemoteCheckpoint, RemoteFiles};
 pub use workspace::remove_temp_files;
 use workspace::{Checkpoint, Workspace};
@@ -159,8 +161,8 @@ impl Backups {
         tokio::task::spawn_blocking(move || if path.is_file() { None } else { Some(path) }).await.ok()?
     }
 
-    fn disk_guard(&self) -> DiskGuard {
-        DiskGuard { dir: self.dir.clone(), reserve_bytes: self.reserve_bytes }
+    fn disk_guard(&self, rescue: bool) -> DiskGuard {
+        DiskGuard::start(&self.dir, self.reserve_bytes, rescue)
     }
 
     /// Makes the checkpoints of a backup. Returns the receiver of its bytes, and the future that sends them. That ends
@@ -177,7 +179,7 @@ impl Backups {
         stop: CancellationToken,
     ) -> Result<(mpsc::Receiver<PartResult>, impl Future<Output = ()> + use<>), BackupError> {
         let permit = Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| BackupError::Busy)?;
-        let workspace = Workspace::for_local_backup(self.disk_guard(), permit)?;
+        let workspace = Workspace::for_local_backup(self.disk_guard(request.rescue), permit)?;
         let shards = &dispatcher.shards;
         if !request.base_cluster.is_empty() && *request.base_cluster != *shards.layout().cluster_id {
             return Err(BackupError::ForeignBase);
@@ -284,8 +286,13 @@ impl Backups {
         dispatcher: &Arc<Dispatcher>,
         stop: &CancellationToken,
     ) {
-        let workspace = Workspace::for_other_node(self.disk_guard(), number);
-        let serving = remote::serve(&mut conn, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
+        let request = match stop.run_until_cancelled(remote::receive_request(&mut conn)).await {
+            Some(Ok(request)) => request,
+            Some(Err(err)) => return tracing::warn!(%err, "another node has not said what its backup needs"),
+            None => return,
+        };
+        let workspace = Workspace::for_other_node(self.disk_guard(request.rescue), number);
+        let serving = remote::serve(&mut conn, request, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
         if let Some(Err(err)) = stop.run_until_cancelled(serving).await {
             tracing::warn!(%err, "the backup of another node did not get the messages of this node");
         }

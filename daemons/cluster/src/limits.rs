@@ -94,6 +94,12 @@ pub const GROUP_SAMPLE_TTL: Duration = Duration::from_millis(400);
 pub const MEMBER_CHANGE_CONCURRENCY: usize = 16;
 /// Longest time that a stopping cluster daemon waits until the other nodes know whether to fail over.
 pub const ANNOUNCE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Account writes and rescue backups leave 1/4 of the disk reserve, for flushes and for deletions.
+pub const UNTOUCHED_RESERVE_DIVISOR: u64 = 4;
+/// A backup stops when the free space exceeds the disk reserve by less than 1/4.
+pub const BACKUP_MARGIN_DIVISOR: u64 = 4;
+/// A backup that begins near or below that margin stops when it has used 1/8 of the disk reserve.
+pub const BACKUP_SHARE_DIVISOR: u64 = 8;
 /// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because
 /// there may be no other node left to confirm this.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -26,15 +26,13 @@ use wk_types::features::LEVEL_SINGLE_NODE_AUTO;
 
 use crate::dispatch::Dispatcher;
 use crate::groups::append::WriteGate;
-use crate::limits::STATS_INTERVAL;
+use crate::limits::{STATS_INTERVAL, UNTOUCHED_RESERVE_DIVISOR};
 use crate::metrics::Metrics;
 
 /// Interval at which the size of the unflushed state is checked.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the next attempt to raise the features.
 const RAISE_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Account writes leave 1/4 of the disk reserve, for flushes and for deletions.
-const UNTOUCHED_RESERVE_DIVISOR: u64 = 4;
 
 /// Work that is done once a second.
 #[derive(Debug)]

@@ -1,4 +1,5 @@
 //! Sign-outs, bans, tokens and read marks may use a part of the disk reserve. A sign-out that is not stored says so.
+//! Backups continue on a full disk, unless they make it fuller.
 
 use std::process::Command;
 
@@ -11,6 +12,7 @@ use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 
+use crate::backup::create_backup;
 use crate::cluster::start_three_nodes_with_env;
 
 const CONFIG: &str = "tokenAuthOn: true\nauth: {users: ['admin:secret:*']}\n";
@@ -93,6 +95,12 @@ async fn wait_until_full(nodes: &[Node], free_mb: std::ops::Range<u64>) -> anyho
     Ok(())
 }
 
+async fn back_up_elsewhere(node: &Node) -> anyhow::Result<()> {
+    let file = node.dir().join("node.tar");
+    create_backup(node, &file, &[]).await?;
+    node.wkctl_ok(&["restore", "--check", file.to_str().context("a path")?]).await.map(drop)
+}
+
 async fn fill_and_free(disk: &ResizableDisk, nodes: &[Node]) -> anyhow::Result<()> {
     let last = nodes.last().context("a node")?;
     let api = last.api().await?;
@@ -115,6 +123,7 @@ async fn fill_and_free(disk: &ResizableDisk, nodes: &[Node]) -> anyhow::Result<(
     api.post_ok("/conversations/clearUnread", &chat("ben")).await?;
     assert_eq!(api.post_ok("/conversation/sync", &json!({"uid": "ben", "msg_count": 1})).await?[0]["unread"], 0);
     kicked.push(sign_in(last, "eve").await?);
+    back_up_elsewhere(last).await?;
 
     disk.set_free_mib(200)?;
     wait_until_full(nodes, 0..256).await?;
@@ -134,6 +143,7 @@ async fn fill_and_free(disk: &ResizableDisk, nodes: &[Node]) -> anyhow::Result<(
     for client in &mut kicked {
         client.wait_closed().await?;
     }
+    back_up_elsewhere(last).await?;
 
     disk.set_free_mib(4096)?;
     POLL.retry(async || api.post_ok("/message/send", &message()).await).await?;
@@ -157,6 +167,24 @@ async fn account_writes_use_the_reserve_when_all_disks_fill() -> anyhow::Result<
     let envs = dirs.each_ref().map(|dir| [("WK_DATADIR", dir.as_str())]);
     let nodes = start_three_nodes_with_env(CONFIG, envs.each_ref().map(|env| env.as_slice())).await?;
     fill_and_free(&disk, &nodes).await.with_context(|| nodes[0].log_tail())
+}
+
+#[tokio::test]
+async fn backup_stops_before_it_fills_the_disk_and_a_rescue_goes_further() -> anyhow::Result<()> {
+    let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
+    let options = NodeOptions { extra_yaml: "storage: {diskReserve: 64MB}".into() };
+    let node = Node::start_with_env(&options, &[("WK_DATADIR", &disk.dir("data"))]).await?;
+    let plugin_data = node.dir().join("plugins/plugindata");
+    std::fs::create_dir_all(&plugin_data)?;
+    std::fs::write(plugin_data.join("large"), vec![7; 24 << 20])?;
+    disk.set_free_mib(60)?;
+
+    let same_disk = disk.dir("node.tar");
+    let refused = node.wkctl(&["backup", &same_disk]).await?;
+    ensure!(!refused.status.success());
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("--rescue` may use more"), "{refused:?}");
+    node.wkctl_ok(&["backup", "--rescue", &same_disk]).await?;
+    node.wkctl_ok(&["restore", "--check", &same_disk]).await.map(drop)
 }
 
 #[tokio::test]

@@ -1,16 +1,15 @@
-//! Sends a backup in parts, with a rate limit. Files that the node removes during a backup stay on disk until its end.
-//! So the backup stops when the disk gets too full.
+//! Sends a backup in parts, with a rate limit, as long as the [`DiskGuard`] allows it.
 
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use wk_os::disk::DiskSpace;
 use wk_proto::cluster::v1 as pb;
+
+use super::disk_guard::DiskGuard;
 
 /// Minimum size of a part. Unit: bytes.
 const PART_BYTES_MIN: usize = 256 << 10;
@@ -51,65 +50,6 @@ impl PartSink {
 #[expect(clippy::disallowed_methods, reason = "a thread that does nothing else")]
 fn blocking_sleep(duration: Duration) {
     std::thread::sleep(duration);
-}
-
-/// Checks the free space on the disk of the database.
-#[derive(Debug, Clone)]
-pub(super) struct DiskGuard {
-    pub(super) dir: PathBuf,
-    /// Messages are refused when less disk space is free. Unit: bytes.
-    pub(super) reserve_bytes: u64,
-}
-
-impl DiskGuard {
-    /// Checks that enough disk space is free to continue. The limit is higher than the one for refusing messages.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::StorageFull`], with a text for the operator.
-    pub(super) fn check(&self) -> io::Result<()> {
-        match DiskSpace::for_dir(&self.dir) {
-            Ok(disk) if disk.free_bytes < self.free_bytes_min() => {
-                let dir = self.dir.display();
-                let free_mb = disk.free_bytes >> 20;
-                let reserve_mb = self.reserve_bytes >> 20;
-                let text = format!(
-                    "the disk of {dir} has {free_mb} MB left. Deleted files keep using space during a backup, so \
-                     the backup stops early: below {reserve_mb} MB (storage.diskReserve) messages would be refused. \
-                     Free some disk space"
-                );
-                Err(io::Error::new(io::ErrorKind::StorageFull, text))
-            }
-            // If the free space cannot be read, the backup continues. The maintenance task also monitors the disk.
-            _ => Ok(()),
-        }
-    }
-
-    /// Like [`Self::check`], but also requires space for a copy of the database. `db_bytes`: size of the database.
-    ///
-    /// # Errors
-    /// See [`Self::check`].
-    pub(super) fn check_for_copy(&self, db_bytes: u64) -> io::Result<()> {
-        let needed = self.free_bytes_min().saturating_add(db_bytes);
-        match DiskSpace::for_dir(&self.dir) {
-            Ok(disk) if disk.free_bytes < needed => {
-                let dir = self.dir.display();
-                let free_mb = disk.free_bytes >> 20;
-                let needed = needed >> 20;
-                let text = format!(
-                    "the disk of {dir} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be \
-                     copied first, because its files cannot be linked here. Free some disk space, or set \
-                     supervisor.sandbox to false (on Linux 5.13 to 5.18 it forbids links)"
-                );
-                Err(io::Error::new(io::ErrorKind::StorageFull, text))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Free disk space below which a backup stops. Unit: bytes.
-    fn free_bytes_min(&self) -> u64 {
-        self.reserve_bytes.saturating_add(self.reserve_bytes / 4)
-    }
 }
 
 /// Writer that sends the bytes of a backup.
@@ -182,7 +122,7 @@ mod tests {
     fn parts_are_rate_limited_and_first_has_total_size() {
         let dir = tempfile::tempdir().unwrap();
         let (sink, mut parts) = new_sink();
-        let disk_guard = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: 0 };
+        let disk_guard = DiskGuard::with_floor(dir.path(), 0);
         let started = Instant::now();
         let bytes = vec![7; PART_BYTES_MIN];
         let mut writer = PartWriter::new(&sink, 600_000, 4 << 20, &disk_guard);
@@ -199,7 +139,7 @@ mod tests {
     #[test]
     fn stops_on_disconnect_shutdown_or_full_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let disk_guard = |reserve_bytes| DiskGuard { dir: dir.path().to_owned(), reserve_bytes };
+        let disk_guard = |floor_bytes| DiskGuard::with_floor(dir.path(), floor_bytes);
         let write_error_kind = |sink: &PartSink, disk_guard: &DiskGuard| {
             // Slow: the second part would have to wait for an hour.
             let mut writer = PartWriter::new(sink, 1, 100, disk_guard);
@@ -221,19 +161,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (tx, _parts) = mpsc::channel(1);
         let sink = PartSink { tx, stop: CancellationToken::new() };
-        let full_disk = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: u64::MAX };
+        let full_disk = DiskGuard::with_floor(dir.path(), u64::MAX);
         let writer = PartWriter::new(&sink, 1, 0, &full_disk);
         assert!(writer.throttle().is_ok());
         assert!(sink.send(Ok(pb::BackupPart::default())));
         assert_eq!(writer.throttle().unwrap_err().kind(), io::ErrorKind::StorageFull);
-    }
-
-    #[test]
-    fn database_copy_needs_additional_disk_space() {
-        let dir = tempfile::tempdir().unwrap();
-        let disk_guard = DiskGuard { dir: dir.path().to_owned(), reserve_bytes: 0 };
-        assert!(disk_guard.check().is_ok());
-        assert!(disk_guard.check_for_copy(0).is_ok());
-        assert_eq!(disk_guard.check_for_copy(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

@@ -140,15 +140,19 @@ impl Read for RemoteFiles {
     }
 }
 
+/// Reads the first request of another node.
+pub(super) async fn receive_request(conn: &mut BackupConn) -> io::Result<CheckpointRequest> {
+    timeout(SNAPSHOT_STALL_TIMEOUT, conn.receive()).await?
+}
+
 /// Makes a checkpoint for another node, and sends its files until that node closes the connection.
 /// `workspace` may be the reason why there is none.
 pub(super) async fn serve(
     conn: &mut BackupConn,
+    CheckpointRequest { shards, rescue }: CheckpointRequest,
     workspace: Result<&Workspace, String>,
     dispatcher: &Dispatcher,
 ) -> io::Result<()> {
-    let request: CheckpointRequest = timeout(SNAPSHOT_STALL_TIMEOUT, conn.receive()).await??;
-    let CheckpointRequest { shards, rescue } = request;
     let prepare = async {
         let workspace = workspace?;
         let checkpoint = workspace.checkpoint(dispatcher, to_shards(&shards), rescue).await;

@@ -10,8 +10,8 @@ use wk_cluster_state::group::shard_of_group;
 use wk_store::can_hard_link;
 
 use super::checkpoint::{self, LogTail};
+use super::disk_guard::DiskGuard;
 use super::files::{self, SourceFile};
-use super::part_writer::DiskGuard;
 use super::{BackupError, file_error};
 use crate::dispatch::Dispatcher;
 use crate::limits::CATCH_UP_TIMEOUT;
@@ -70,7 +70,6 @@ impl Workspace {
     }
 
     fn open(dir: PathBuf, disk_guard: DiskGuard, permit: Option<OwnedSemaphorePermit>) -> Result<Self, BackupError> {
-        disk_guard.check().map_err(file_error("write", &disk_guard.dir))?;
         let pool = ReadPool::start(1, Priority::Low).map_err(file_error("start a thread for", &dir))?;
         Ok(Self { pool, disk_guard, dir, permit, is_removed: false })
     }

@@ -438,8 +438,6 @@ async fn backups_are_exclusive_and_clean_up_when_aborted() {
 
     let full_disk_config = Config { disk_reserve_bytes: u64::MAX, ..config };
     let node = Node::open_with(dir.path(), &full_disk_config).await.unwrap();
-    let error = backup(&node.socket, pb::BackupRequest::default()).await.unwrap_err();
-    assert!(error.code() == Code::Aborted, "{error:?}");
-    assert!(error.message().contains("storage.diskReserve"), "{error:?}");
+    backup(&node.socket, pb::BackupRequest::default()).await.expect("a full disk allows a backup");
     node.close().await;
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use wk_proto::supervisor::v1 as pb;
-use wk_topology::password::PasswordFile;
+use wk_topology::password::{InitialPassword, PasswordFile};
 use wk_types::InstanceName;
 
 pub use output::Output;
@@ -30,7 +30,7 @@ pub struct Console {
     dropped_lines: u64,
     detach_pipe: Option<File>,
     /// Thread that creates the operator's first password.
-    password_thread: Option<JoinHandle<io::Result<Option<String>>>>,
+    password_thread: Option<JoinHandle<io::Result<Option<InitialPassword>>>>,
 }
 
 impl Console {
@@ -51,23 +51,24 @@ impl Console {
     }
 
     /// Creates the operator's first password, if there is none, in parallel with the start of the node. It is shown
-    /// once, with the addresses.
+    /// once, with the addresses, unless the api has found an earlier one in the raft log.
     pub fn generate_password(&mut self, file: PasswordFile) {
         let thread = thread::Builder::new().name("password".into()).spawn(move || file.create_initial());
         self.password_thread = thread.inspect_err(|err| tracing::warn!(%err, "no thread for the first password")).ok();
     }
 
     fn show_password(&mut self) {
-        match self.password_thread.take().map(JoinHandle::join) {
-            Some(Ok(Ok(Some(password)))) => {
+        let Some(Ok(created)) = self.password_thread.take().map(JoinHandle::join) else { return };
+        match created.and_then(|initial| initial.map_or(Ok(None), InitialPassword::if_current)) {
+            Ok(Some(password)) => {
                 let password = self.paint.bold(&password);
                 self.print_line(&format!(
                     "\nsign in to the manager as admin with {password} (shown once; `wkctl manager password` makes \
                      another)"
                 ));
             }
-            Some(Ok(Err(err))) => self.print_line(&format!("warning: no first password for the manager: {err}")),
-            _ => {}
+            Ok(None) => {}
+            Err(err) => self.print_line(&format!("warning: no first password for the manager: {err}")),
         }
     }
 

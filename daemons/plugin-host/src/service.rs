@@ -93,7 +93,7 @@ async fn run(context: Context, metrics: PluginMetrics) -> Result<(), Failure> {
     let manager = Arc::new(ProgramManager::new(programs_config(context.config())));
     let cluster = context.cluster_client();
     let file_log = FileLog::new(replicated_files(&context), &context, &cluster);
-    if shutdown.run_until_cancelled(file_log.recover()).await.is_none() {
+    if shutdown.run_until_cancelled(file_log.recover(Vec::new())).await.is_none() {
         return Ok(());
     }
     let host = create_host(&context, &manager, cluster, file_log, metrics)?;

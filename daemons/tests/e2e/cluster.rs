@@ -50,7 +50,7 @@ fn node_options(id: u16, port: u16, extra_yaml: &str) -> NodeOptions {
 }
 
 /// Changes the configuration file of a node, like an operator.
-fn edit_config(node: &Node, from: &str, to: &str) -> anyhow::Result<()> {
+pub(crate) fn edit_config(node: &Node, from: &str, to: &str) -> anyhow::Result<()> {
     let file = node.dir().join("wukongim.yaml");
     let text = std::fs::read_to_string(&file)?;
     ensure!(text.contains(from), "{from} is missing in {text}");

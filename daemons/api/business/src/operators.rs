@@ -365,6 +365,18 @@ impl Authenticator {
     }
 }
 
+/// Names of the files that a node with this configuration generates if they are missing.
+pub fn generated_files(config: &wk_config::Config) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    if config.jwt.secret.is_empty() {
+        names.push(SECRET_FILE);
+    }
+    if config.needs_initial_password() {
+        names.push(password::FILE_NAME);
+    }
+    names
+}
+
 fn parse_configured_operator(entry: &Secret) -> Option<ConfiguredOperator> {
     let mut parts = entry.expose().splitn(3, ':');
     let name = parts.next()?;
@@ -407,7 +419,8 @@ mod tests {
     async fn password_change_invalidates_sessions_and_tokens() {
         let data_dir = tempfile::tempdir().unwrap();
         let config = config(data_dir.path());
-        let initial_password = PasswordFile::in_data_dir(&config.data_path()).create_initial().unwrap().unwrap();
+        let initial = PasswordFile::in_data_dir(&config.data_path()).create_initial().unwrap().unwrap();
+        let initial_password = initial.if_current().unwrap().unwrap();
         let auth = Authenticator::open(&config, |_| String::new());
         let admin = auth.sign_in(LOCALHOST, ADMIN, &initial_password).await.unwrap();
         assert_eq!(admin.rights, Rights::all());

@@ -10,6 +10,7 @@ use wk_business::events::idle::end_idle_streams;
 use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::EndpointMetrics;
 use wk_business::node::owners::Owners;
+use wk_business::operators::generated_files;
 use wk_journal::ConsumerRegistry;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
 use wk_manager::alerts::ProblemSource;
@@ -40,7 +41,7 @@ pub(super) async fn start(
         follower.local_routes.init(components.business_router.clone(), components.client_router.clone(), token);
         follower.run_until_serving(context, &components.request_gate).await;
     }
-    components.api.file_log.recover().await;
+    components.api.file_log.recover(generated_files(context.config())).await;
     components.api.authenticator.load_signing_key();
     components.serving.cancel();
     context.wait_activated().await;

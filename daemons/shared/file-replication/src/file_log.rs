@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wk_os::clock::until_next_tick;
 use wk_os::error::error_chain;
 use wk_os::file::{self, MODE_PRIVATE};
+use wk_protected_files::State;
 use wk_proto::FILE_QUEUE_PREFIX;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::limits::RECONNECT_BACKOFF;
@@ -108,12 +109,14 @@ impl FileLog {
 
     /// Replaces outdated and damaged files with the stored ones, and begins to store changes. Call it once, when this
     /// node serves, and before the files are used. In a cluster, it retries until it succeeds.
-    pub async fn recover(&self) {
+    ///
+    /// `generated`: the files that get a new content if they are missing. It must not replace a stored one.
+    pub async fn recover(&self, generated: Vec<&'static str>) {
         let Some(inner) = &self.0 else { return };
         if inner.is_multi_node() {
             inner.load_with_retries().await;
         } else {
-            inner.recover_single_node().await;
+            inner.recover_single_node(generated).await;
         }
         let stop = inner.context.shutdown_token();
         inner.context.tasks().spawn(stop.run_until_cancelled_owned(Arc::clone(inner).maintain()));
@@ -192,17 +195,15 @@ impl Inner {
 
     /// A single node must also start while its log cannot be read. So it waits only if its files may need a repair,
     /// and only for a limited time.
-    async fn recover_single_node(self: &Arc<Self>) {
+    async fn recover_single_node(self: &Arc<Self>, generated: Vec<&'static str>) {
         let files = self.files.clone();
-        let is_intact =
-            move || Ok(files.dir.join(TERM_FILE).exists() && files.protected.find_damage(&files.dir)?.is_empty());
         let deadline = async {
             self.context.wait_activated().await;
             if timeout(SINGLE_NODE_TIMEOUT, self.cluster.ready()).await.is_ok() {
                 sleep(SINGLE_NODE_TIMEOUT).await;
             }
         };
-        if !blocking(is_intact).await.unwrap_or(false) {
+        if !blocking(move || is_intact(&files, &generated)).await.unwrap_or(false) {
             // Cancel-safe: the next commit reads the log again.
             tokio::select! {
                 () = self.load_with_retries() => {}
@@ -337,6 +338,16 @@ impl Inner {
         }
         self.check_term().map(drop)
     }
+}
+
+/// Whether nothing suggests that the log has better files. Blocking.
+fn is_intact(files: &ReplicatedFiles, generated: &[&str]) -> io::Result<bool> {
+    for name in generated {
+        if wk_protected_files::inspect(&files.dir.join(name))?.state != State::Verified {
+            return Ok(false);
+        }
+    }
+    Ok(files.dir.join(TERM_FILE).exists() && files.protected.find_damage(&files.dir)?.is_empty())
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {

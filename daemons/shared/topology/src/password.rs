@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use wk_os::file::{self, MODE_PRIVATE};
+use wk_protected_files::{Lock, State};
+
+/// Name of the [`PasswordFile`] in the folder of the api.
+pub const FILE_NAME: &str = "password";
 
 /// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal
 /// probability.
@@ -19,10 +24,33 @@ pub struct PasswordFile {
     path: PathBuf,
 }
 
+/// A first password that was written to its file.
+pub struct InitialPassword {
+    password: String,
+    hash: String,
+    file: PasswordFile,
+}
+
+impl std::fmt::Debug for InitialPassword {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("InitialPassword").field("file", &self.file).finish_non_exhaustive()
+    }
+}
+
+impl InitialPassword {
+    /// Returns the password. `None`: another one has replaced it, such as the copy in the raft log.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is damaged.
+    pub fn if_current(self) -> io::Result<Option<String>> {
+        Ok(if self.file.read_hash()? == Some(self.hash) { Some(self.password) } else { None })
+    }
+}
+
 impl PasswordFile {
     /// Returns the file of a node with this data folder.
     pub fn in_data_dir(data_dir: &Path) -> Self {
-        Self { path: data_dir.join("api").join("password") }
+        Self { path: data_dir.join("api").join(FILE_NAME) }
     }
 
     /// Returns the hash. `None`: there is no password yet.
@@ -33,19 +61,24 @@ impl PasswordFile {
         Ok(wk_protected_files::read(&self.path)?.map(|hash| String::from_utf8_lossy(&hash).trim().to_owned()))
     }
 
-    /// Creates the first password and returns it. `None`: there is one already, even if its file needs a repair.
+    /// Creates the first password. `None`: there is one already, even if its file needs a repair.
+    ///
+    /// The file may only be lost. So it gets no checksum, and is no deliberate write: the api replaces it with the copy
+    /// in the raft log, and accepts it only if there is none.
     ///
     /// # Errors
     /// The data folder cannot be written.
-    pub fn create_initial(&self) -> io::Result<Option<String>> {
-        match self.read_hash() {
-            Ok(None) => {}
-            Err(err) if err.kind() != io::ErrorKind::InvalidData => return Err(err),
-            _ => return Ok(None),
+    pub fn create_initial(&self) -> io::Result<Option<InitialPassword>> {
+        let lock = Lock::acquire(&self.path)?;
+        let existing = lock.inspect()?;
+        if existing.content.is_some() || matches!(existing.state, State::Damaged(_)) {
+            return Ok(None);
         }
         let password = generate()?;
-        self.set(&password)?;
-        Ok(Some(password))
+        let hash = hash_password(&password)?;
+        lock.remove_checksum()?;
+        file::replace(&self.path, MODE_PRIVATE, format!("{hash}\n"))?;
+        Ok(Some(InitialPassword { password, hash, file: self.clone() }))
     }
 
     /// Replaces the password.
@@ -91,9 +124,9 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let file = PasswordFile::in_data_dir(data_dir.path());
         assert_eq!(file.read_hash().unwrap(), None);
-        let first = file.create_initial().unwrap().unwrap();
+        let first = file.create_initial().unwrap().unwrap().if_current().unwrap().unwrap();
         assert_eq!(first.len(), 19);
-        assert_eq!(file.create_initial().unwrap(), None, "the initial password is returned only once");
+        assert!(file.create_initial().unwrap().is_none(), "the initial password is returned only once");
         let hash = file.read_hash().unwrap().unwrap();
         assert!(verify(&hash, &first));
         assert!(!verify(&hash, "k7fm"));
@@ -104,5 +137,15 @@ mod tests {
         assert!(!verify(&hash, &first));
         assert!(!verify("", "my own"));
         assert!(!verify("damaged", "my own"));
+    }
+
+    #[test]
+    fn initial_password_yields_to_a_repair() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let file = PasswordFile::in_data_dir(data_dir.path());
+        let initial = file.create_initial().unwrap().unwrap();
+        assert_eq!(wk_protected_files::inspect(&file.path).unwrap().state, State::Unverified);
+        file.set("from the log").unwrap();
+        assert_eq!(initial.if_current().unwrap(), None);
     }
 }

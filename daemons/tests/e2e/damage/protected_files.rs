@@ -87,6 +87,42 @@ async fn single_node_repairs_its_files_from_the_log() -> anyhow::Result<()> {
     node.wkctl_ok(&["verify"]).await.map(drop)
 }
 
+/// The first passwords that the supervisor has shown.
+fn shown_passwords(node: &Node) -> anyhow::Result<Vec<String>> {
+    let output = fs::read_to_string(node.dir().join("supervisor.out"))?;
+    let lines = output.lines().filter_map(|line| line.strip_prefix("sign in to the manager as admin with "));
+    Ok(lines.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
+}
+
+#[tokio::test]
+async fn lost_password_and_signing_key_are_not_generated_again() -> anyhow::Result<()> {
+    // The node has data before it needs a first password.
+    let extra_yaml = "manager:\n  addr: 127.0.0.1:0\n  password: eight-letters".to_owned();
+    let mut node = Node::start(&NodeOptions { extra_yaml }).await?;
+    node.stop().await?;
+    crate::cluster::edit_config(&node, "password: eight-letters", "")?;
+    node.restart().await?;
+    let password = wait_until("a first password", async || Ok(shown_passwords(&node)?.pop())).await?;
+    let session = ManagerSession::sign_in(&node, "admin", &password).await?.context("the first password")?;
+    let files = ["api/password", "api/jwt.secret"];
+    let read_all = |node: &Node| files.map(|name| fs::read(data_file(node, name)).ok());
+    let good = read_all(&node);
+    // The change is acknowledged when the log has all files.
+    session.submit("/web/operators/make", "name=ann&password=eight-letters").await?;
+
+    for lost in [&["api"][..], &["api/password", "api/.password.sum"], &["api/jwt.secret", "api/.jwt.secret.sum"]] {
+        node.stop().await?;
+        for path in lost.iter().map(|name| data_file(&node, name)) {
+            if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
+        }
+        node.restart().await?;
+        ensure!(read_all(&node) == good, "{lost:?}");
+        ensure!(ManagerSession::sign_in(&node, "admin", &password).await?.is_some(), "{lost:?}");
+        ensure!(shown_passwords(&node)?.iter().all(|shown| *shown == password), "{lost:?}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn damage_without_a_good_copy_is_reported_and_replaces_no_backup() -> anyhow::Result<()> {
     let dir = old_dir("v2-features-9-operators")?;

@@ -35,6 +35,8 @@ use link_socket::serve_links;
 use running::{RunningTasks, stop};
 use serving::{serve, start};
 
+/// Health name of the protected files.
+const FILES_COMPONENT: &str = "wk.api.files";
 /// Health name of the business port.
 const HTTP_COMPONENT: &str = "wk.api.http";
 /// Health name of imports from another server.
@@ -52,6 +54,7 @@ const WEBHOOK_COMPONENT: &str = "wk.api.webhook";
 pub const SPEC: DaemonSpec = DaemonSpec {
     daemon: Daemon::Api,
     components: &[
+        FILES_COMPONENT,
         HTTP_COMPONENT,
         IMPORT_COMPONENT,
         LOAD_COMPONENT,

@@ -40,11 +40,14 @@ use crate::programs::{ProgramManager, Programs};
 use crate::socket::SocketAddress;
 use crate::{persist_hook, programs, requests};
 
+/// Health name of the protected files.
+const FILES_COMPONENT: &str = "wk.plugin-host.files";
 /// Health name of the plugin registry.
 const REGISTRY_COMPONENT: &str = "wk.plugin-host.registry";
 
 /// Description of this daemon.
-pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::PluginHost, components: &[REGISTRY_COMPONENT] };
+pub const SPEC: DaemonSpec =
+    DaemonSpec { daemon: Daemon::PluginHost, components: &[FILES_COMPONENT, REGISTRY_COMPONENT] };
 
 /// Backoff after an accept error such as EMFILE, so that the loop does not use a whole CPU.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
@@ -92,7 +95,7 @@ async fn run(context: Context, metrics: PluginMetrics) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let manager = Arc::new(ProgramManager::new(programs_config(context.config())));
     let cluster = context.cluster_client();
-    let file_log = FileLog::new(replicated_files(&context), &context, &cluster);
+    let file_log = FileLog::new(replicated_files(&context), &context, FILES_COMPONENT, &cluster);
     if shutdown.run_until_cancelled(file_log.recover(Vec::new())).await.is_none() {
         return Ok(());
     }

@@ -153,7 +153,12 @@ impl Components {
             authenticator: Arc::new(Authenticator::new(context.config(), action_text::in_english)),
             metrics_history: History::default(),
             erasures: Erasures::open(&context.config().data_path()),
-            file_log: wk_file_replication::FileLog::new(super::replicated_files(context), context, &cluster),
+            file_log: wk_file_replication::FileLog::new(
+                super::replicated_files(context),
+                context,
+                super::FILES_COMPONENT,
+                &cluster,
+            ),
         });
         let business_router = routes::business_router(api.clone());
         let client_threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;

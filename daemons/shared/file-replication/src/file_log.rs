@@ -28,7 +28,7 @@ use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_RECOVERY};
 
 use crate::logged_files::{LoggedFiles, Update};
 use crate::reconcile::LogRole;
-use crate::{ReplicatedFiles, chunks};
+use crate::{ReplicatedFiles, chunks, repairs};
 use wk_lifecycle::Context;
 
 /// File that exists only in the log. Without it, the log lacks files.
@@ -78,6 +78,8 @@ struct Inner {
     files: ReplicatedFiles,
     queue: String,
     context: Context,
+    /// Health component that shows repairs.
+    component: &'static str,
     cluster: ClusterDataClient,
     /// Not set: this process has not begun to serve.
     serving_term: OnceLock<u64>,
@@ -95,12 +97,18 @@ struct Stored {
 }
 
 impl FileLog {
-    /// Does nothing until [`Self::recover`] is called.
-    pub fn new(files: ReplicatedFiles, context: &Context, cluster: &ClusterDataClient) -> Self {
+    /// Does nothing until [`Self::recover`] is called. Repairs are shown in the status of `component`.
+    pub fn new(
+        files: ReplicatedFiles,
+        context: &Context,
+        component: &'static str,
+        cluster: &ClusterDataClient,
+    ) -> Self {
         Self(Some(Arc::new(Inner {
             queue: format!("{FILE_QUEUE_PREFIX}{}", files.daemon),
             files,
             context: context.clone(),
+            component,
             cluster: cluster.clone(),
             serving_term: OnceLock::new(),
             stored: Mutex::default(),
@@ -222,9 +230,9 @@ impl Inner {
             drop(self.commit(COMMIT_TIMEOUT).await);
             let started = Instant::now();
             if started >= next_scrub {
-                let files = self.files.clone();
+                let this = Arc::clone(&self);
                 // The cluster daemon reads the same files, and reports the error.
-                let damaged = blocking(move || files.scrub()).await.ok();
+                let damaged = blocking(move || this.scrub()).await.ok();
                 next_scrub = started + wk_protected_files::check_interval(started.elapsed());
                 let is_outdated =
                     |stored: &mut Stored| damaged.is_some_and(|names| !stored.files.is_known_damage(&names));
@@ -234,6 +242,17 @@ impl Inner {
             }
             sleep(until_next_tick(COMMIT_INTERVAL)).await;
         }
+    }
+
+    /// Returns the names of the damaged files, and ends an old note about repairs. Blocking.
+    fn scrub(&self) -> io::Result<Vec<String>> {
+        self.show_repairs();
+        self.files.scrub()
+    }
+
+    /// Blocking.
+    fn show_repairs(&self) {
+        self.context.set_component_status(self.component, true, repairs::note(&self.files.dir));
     }
 
     async fn commit(self: &Arc<Self>, limit: Duration) -> Result<(), CommitError> {
@@ -279,6 +298,12 @@ impl Inner {
             LogRole::Authority
         };
         let files = LoggedFiles::reconcile(self.files.clone(), self.queue.clone(), &contents, role)?;
+        if !files.repaired().is_empty() {
+            if let Err(err) = repairs::record(&self.files.dir, files.repaired()) {
+                tracing::warn!(%err, "the status cannot show the repair");
+            }
+            self.show_repairs();
+        }
         if !is_term_recorded {
             let _lock = wk_protected_files::Lock::acquire(&term_file)?;
             file::replace(&term_file, MODE_PRIVATE, term.to_string())?;

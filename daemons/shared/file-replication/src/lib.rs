@@ -12,6 +12,7 @@ mod file_log;
 mod logged_files;
 mod receiver;
 mod reconcile;
+mod repairs;
 mod sender;
 
 use std::collections::{BTreeMap, HashMap};

@@ -55,6 +55,8 @@ pub(crate) struct LoggedFiles {
     queue: String,
     tracked: BTreeMap<String, Tracked>,
     listings: Listings,
+    /// Names of the files that the reconciliation has repaired.
+    repaired: Vec<String>,
 }
 
 impl LoggedFiles {
@@ -67,7 +69,7 @@ impl LoggedFiles {
     ) -> io::Result<Self> {
         let mut names = files.protected.list(&files.dir)?;
         names.extend(stored.keys().filter(|name| files.protected.protects(name)).cloned());
-        let mut this = Self { files, queue, tracked: BTreeMap::new(), listings: Listings::new() };
+        let mut this = Self { files, queue, tracked: BTreeMap::new(), listings: Listings::new(), repaired: Vec::new() };
         for name in names {
             if let Some(tracked) = this.reconcile_file(&name, stored.get(&name).map(Vec::as_slice), role)? {
                 this.tracked.insert(name, tracked);
@@ -76,7 +78,7 @@ impl LoggedFiles {
         Ok(this)
     }
 
-    fn reconcile_file(&self, name: &str, stored: Option<&[u8]>, role: LogRole) -> io::Result<Option<Tracked>> {
+    fn reconcile_file(&mut self, name: &str, stored: Option<&[u8]>, role: LogRole) -> io::Result<Option<Tracked>> {
         let path = self.files.dir.join(name);
         let format = Format::for_file(name);
         let current_state = || fs::metadata(&path).map(|metadata| file_state(self.files.node, &metadata));
@@ -98,6 +100,10 @@ impl LoggedFiles {
                 if role == LogRole::Replica {
                     Damaged::File.increment();
                     tracing::warn!(file = %path.display(), "a damaged file was repaired from the raft log");
+                    // An intact audit log only lacks lines, as after a restore or a power failure.
+                    if format != Format::AuditLog || matches!(local.state, State::Damaged(_)) {
+                        self.repaired.push(name.to_owned());
+                    }
                 }
                 content
             }
@@ -109,6 +115,10 @@ impl LoggedFiles {
         } else {
             Tracked::Outdated(bytes)
         }))
+    }
+
+    pub(crate) fn repaired(&self) -> &[String] {
+        &self.repaired
     }
 
     /// Whether these are exactly the files that could not be repaired.

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 
 use wk_testkit::damage::FileFault;
 use wk_testkit::manager::ManagerSession;
+use wk_testkit::poll::Poller;
 
 use super::*;
 
@@ -120,6 +121,33 @@ async fn lost_password_and_signing_key_are_not_generated_again() -> anyhow::Resu
         ensure!(ManagerSession::sign_in(&node, "admin", &password).await?.is_some(), "{lost:?}");
         ensure!(shown_passwords(&node)?.iter().all(|shown| *shown == password), "{lost:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn repair_of_the_signing_key_says_how_to_end_all_sessions() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions { extra_yaml: "auth: {users: ['root:eight-letters:*']}".into() }).await?;
+    let root = ManagerSession::sign_in(&node, "root", "eight-letters").await?.context("root")?;
+    root.submit("/web/operators/make", "name=ann&password=eight-letters").await?;
+    let advice = "set a new jwt.secret";
+    let is_advised = async || anyhow::Ok(node.wkctl_ok(&["status"]).await?.contains(advice));
+    ensure!(!is_advised().await?);
+
+    fs::remove_file(data_file(&node, "api/jwt.secret"))?;
+    Poller::DEFAULT.until_true("the note", is_advised).await?;
+    node.wkctl_ok(&["restart", "api"]).await?;
+    Poller::DEFAULT.until_true("the note after a restart", is_advised).await?;
+    let is_shown = async || anyhow::Ok(root.get_in("zh-CN", "/web/").await?.contains("设置新的 jwt.secret"));
+    Poller::DEFAULT.until_true("the note in the manager", is_shown).await?;
+
+    crate::cluster::edit_config(
+        &node,
+        "auth: {users",
+        "jwt: {secret: a-key-that-nobody-has-seen-before}\nauth: {users",
+    )?;
+    node.wkctl_ok(&["reload", "--apply"]).await?;
+    let refusal = root.get("/web/").await.err().context("the session has survived")?;
+    ensure!(refusal.to_string().contains("303"), "{refusal}");
     Ok(())
 }
 

@@ -58,7 +58,8 @@ mod storage;
 /// message ids needs only the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartupStage {
-    /// The start waits for other nodes or for its disk, for this reason. May be reported several times.
+    /// The start waits for other nodes or for its disk, for this reason. May be reported several times. The text
+    /// begins with "waits", because readers put a subject before it. Empty: the wait has ended.
     Waiting(String),
     /// The port for other nodes is open, or this node needs none.
     PeerPort,

@@ -38,6 +38,7 @@ impl WaitStatus {
 
     /// Tells operators why the start waits. Empty: it no longer waits.
     pub(crate) fn set_reason(&self, reason: String) {
+        debug_assert!(reason.is_empty() || reason.starts_with("waits"), "it must continue a sentence: {reason}");
         if !reason.is_empty() && *self.reason.borrow() != reason {
             tracing::warn!(reason, "startup is waiting");
         }

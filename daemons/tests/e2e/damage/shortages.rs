@@ -73,6 +73,7 @@ async fn restarted_cluster_daemon_waits_for_its_disk() -> anyhow::Result<()> {
         Poller::DEFAULT.retry(async || apply(&disk)).await?;
         node.signal_all(Signal::SIGCONT)?;
         wait_output(&node, &["status"], cause).await?;
+        wait_output(&node, &["nodes"], "this node has not started yet: it waits: the disk of").await?;
         release(&disk)?;
         wait_recovered(&node, seq).await.context(cause)?;
     }

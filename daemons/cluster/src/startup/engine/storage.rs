@@ -200,7 +200,7 @@ async fn open_or_repair(
             }
             Err(blocker) => {
                 record.set_repair_blocker(blocker);
-                on_stage(StartupStage::Waiting(format!("{damage}. {}", record.remedy())));
+                on_stage(StartupStage::Waiting(format!("waits for a repair: {damage}. {}", record.remedy())));
                 sleep(RECONCILE_INTERVAL).await;
             }
         }
@@ -221,7 +221,7 @@ async fn open_when_writable(
             if let Ok(_lock) = DataLock::acquire(&config.dir) {
                 crate::backup::remove_temp_files(&config.dir);
             }
-            on_stage(StartupStage::Waiting(reason.text));
+            on_stage(StartupStage::Waiting(format!("waits: {reason}")));
             sleep(STATS_INTERVAL).await;
         }
         let owned_config = config.clone();
@@ -233,7 +233,7 @@ async fn open_when_writable(
         tracing::warn!(cause, "the databases cannot be opened yet");
         let is_in_log = cause.contains(&*config.raft_dir.to_string_lossy());
         let dir = if is_in_log { &config.raft_dir } else { &config.dir };
-        on_stage(StartupStage::Waiting(shortage.describe(dir).text));
+        on_stage(StartupStage::Waiting(format!("waits: {}", shortage.describe(dir))));
         sleep(backoff.next_delay()).await;
     }
 }

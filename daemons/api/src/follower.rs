@@ -29,8 +29,8 @@ use crate::{demo, service};
 /// The ports and tasks of a follower.
 pub(crate) struct Follower {
     pub(crate) local_routes: LocalRoutes,
-    /// Routes of the manager port.
-    pub(crate) manager_router: Router,
+    /// Routes of the open ports.
+    pub(crate) routers: Vec<(Port, Router)>,
     proxy: Proxy,
     upstream_task: JoinHandle<Infallible>,
     /// `None`: the files are no longer followed.
@@ -60,8 +60,7 @@ impl Follower {
         let files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
         let local_routes = LocalRoutes::default();
         let stop = CancellationToken::new();
-        let port_router = |port| local_routes.wrap(port, router(port, state.clone()));
-        let manager_router = with_outage_page(port_router(Port::Manager), context, metrics);
+        let mut routers = Vec::new();
         let mut ports = Vec::new();
         let mut shared_tls_config: Option<Arc<ServerConfig>> = None;
         for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
@@ -73,7 +72,11 @@ impl Follower {
             } else {
                 None
             };
-            let router = if port == Port::Manager { manager_router.clone() } else { port_router(port) };
+            let mut router = local_routes.wrap(port, router(port, state.clone()));
+            if port == Port::Manager {
+                router = with_outage_page(router, context, metrics);
+            }
+            routers.push((port, router.clone()));
             let connections = metrics.connections.clone();
             let timeouts = port.timeouts(context.config());
             let (server, shutdown) = listen::serve(&listener, tls_config, router, connections, timeouts, stop.clone())
@@ -93,7 +96,7 @@ impl Follower {
         }
         let tracking_proxy = proxy.clone();
         let upstream_task = tokio::spawn(async move { tracking_proxy.track_upstream(table).await });
-        Ok(Self { local_routes, manager_router, proxy, upstream_task, files: Some(files), stop, ports })
+        Ok(Self { local_routes, routers, proxy, upstream_task, files: Some(files), stop, ports })
     }
 
     /// Like [`Context::wait_in_standby`]. A removed node stays here, because its daemons restart and get no lease.

@@ -86,7 +86,9 @@ async fn stand_by_and_work(context: Context, metrics: ApiMetrics, early_probes: 
         || (context.config().cluster.is_multi_node() && context.wait_until_serving().now_or_never().is_none());
     let follower = if is_follower { Some(Follower::start(&context, &metrics)?) } else { None };
     if let Some(follower) = &follower {
-        early_probes.hand_over(follower.manager_router.clone());
+        for (port, router) in &follower.routers {
+            early_probes.hand_over(*port, router.clone());
+        }
     }
     match follower {
         Some(follower) if is_standby && !follower.wait_in_standby(&context).await => {
@@ -141,7 +143,7 @@ async fn work(
     };
     // After a shutdown the start may be incomplete, and this node may not be the serving node.
     if started.is_ok() && !shutdown.is_cancelled() {
-        serve(&context, &components, &mut running).await?;
+        serve(&context, &components, &mut running, early_probes).await?;
     }
     stop(&components, running).await;
     link_task.abort();

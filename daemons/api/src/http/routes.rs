@@ -223,12 +223,14 @@ pub fn business_router(api: Api) -> Router {
     router.layer(middleware::from_fn_with_state(api, layers::serve_backend))
 }
 
-/// The probes of the manager port, before this process can answer anything else.
-pub(crate) fn starting_router() -> Router {
-    Router::new()
-        .route("/healthz", axum::routing::get(system::healthz))
-        .route("/readyz", axum::routing::get(system::readyz_starting))
-        .layer(middleware::from_fn(layers::cors))
+/// The probes of a port, before this process can answer anything else.
+pub(crate) fn starting_router(port: crate::proxy::Port) -> Router {
+    let router = Router::new().route("/healthz", axum::routing::get(system::healthz));
+    if port == crate::proxy::Port::Clients {
+        let readyz = axum::routing::get(system::readyz_starting_brief);
+        return router.route("/readyz", readyz).layer(middleware::from_fn(clients::add_client_headers));
+    }
+    router.route("/readyz", axum::routing::get(system::readyz_starting)).layer(middleware::from_fn(layers::cors))
 }
 
 /// The manager port. Metrics and probes are open to everybody who can reach it. The pages have their own sign-in. All

@@ -1,11 +1,15 @@
-//! Answers the probes on the manager port from the start of the process, also while the node waits for other nodes.
-//! Other requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start
-//! gives browsers the page about an outage.
+//! Answers the probes while the process starts, also while the node waits for other nodes or for its disk. Other
+//! requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start gives
+//! browsers the page about an outage.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Router};
+use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tower::ServiceExt as _;
@@ -13,54 +17,88 @@ use wk_business::error::ApiError;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
 use wk_manager::pages::outage::{Unanswered, is_page_request};
+use wk_os::clock::unix_s;
+use wk_tls::{CertFiles, Certificates};
 
 use super::port::RunningPort;
 use crate::http::auth::PROBE_PATHS;
 use crate::http::outage::with_outage_page;
 use crate::http::routes::starting_router;
-use crate::limits::PROXY_TIMEOUT;
-use crate::listen::Timeouts;
+use crate::limits::{EARLY_ACCEPT_DELAY, PROXY_TIMEOUT};
 use crate::proxy::Port;
 
-/// The manager port before its real routes exist.
+/// The ports before their real routes exist.
 pub(super) struct EarlyProbes {
+    ports: Vec<EarlyPort>,
+}
+
+struct EarlyPort {
+    port: Port,
     routes: watch::Sender<Option<Router>>,
-    /// `None`: the manager is off.
-    port: Option<RunningPort>,
+    running: RunningPort,
 }
 
 impl EarlyProbes {
     pub(super) fn start(context: &Context, metrics: &ApiMetrics) -> Result<Self, Failure> {
-        let (routes, routes_rx) = watch::channel(None);
-        let probes = starting_router();
-        let is_multi_node = context.config().cluster.is_multi_node();
-        let page_deadline = is_multi_node.then(|| Instant::now() + PROXY_TIMEOUT);
-        let mut router =
-            Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), page_deadline, request));
-        if is_multi_node {
-            router = with_outage_page(router, context, metrics);
+        let mut ports = Vec::new();
+        for port in [Port::Manager, Port::Http, Port::Https, Port::Clients] {
+            ports.extend(EarlyPort::start(port, context, metrics)?);
         }
-        let Some(listener) = context.dup_listener(Port::Manager.name()).or_exit(Exit::Temporary)? else {
-            return Ok(Self { routes, port: None });
-        };
-        let port = RunningPort::serve(Timeouts::default(), &listener, None, router, metrics.connections.clone())?;
-        Ok(Self { routes, port: Some(port) })
+        Ok(Self { ports })
     }
 
-    /// Stops accepting connections, because another server does that now. Its `routes` answer the open ones.
-    pub(super) fn hand_over(&self, routes: Router) {
-        self.routes.send_replace(Some(routes));
-        self.port.iter().for_each(RunningPort::begin_stop);
+    /// Stops accepting connections on a port, because another server does that now. Its `routes` answer the open ones.
+    /// Returns their handle, for the drain. `None`: the port is off.
+    pub(super) fn hand_over(&self, port: Port, routes: Router) -> Option<RunningPort> {
+        let early = self.ports.iter().find(|early| early.port == port)?;
+        early.routes.send_replace(Some(routes));
+        early.running.begin_stop();
+        Some(early.running.clone())
     }
 
     /// Refuses the requests that still wait, and waits for those in flight.
     pub(super) async fn shut_down(self) {
-        drop(self.routes);
-        if let Some(port) = self.port {
-            port.begin_stop();
+        let running: Vec<RunningPort> = self.ports.into_iter().map(|early| early.running).collect();
+        running.iter().for_each(RunningPort::begin_stop);
+        for port in running {
             port.tasks.wait().await;
         }
     }
+}
+
+impl EarlyPort {
+    /// `None`: the port is off.
+    fn start(port: Port, context: &Context, metrics: &ApiMetrics) -> Result<Option<Self>, Failure> {
+        let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { return Ok(None) };
+        let config = context.config();
+        let (routes, routes_rx) = watch::channel(None);
+        let probes = starting_router(port);
+        let has_outage_page = port == Port::Manager && config.cluster.is_multi_node();
+        let page_deadline = has_outage_page.then(|| Instant::now() + PROXY_TIMEOUT);
+        let mut router =
+            Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), page_deadline, request));
+        if has_outage_page {
+            router = with_outage_page(router, context, metrics);
+        }
+        let tls_config = port.has_tls(config).then(|| load_tls_config(config));
+        let delay = if port == Port::Manager { Duration::ZERO } else { EARLY_ACCEPT_DELAY };
+        let connections = metrics.connections.clone();
+        let running = RunningPort::serve_after(
+            delay,
+            port.timeouts(config),
+            &listener,
+            tls_config.as_ref(),
+            router,
+            connections,
+        )?;
+        Ok(Some(Self { port, routes, running }))
+    }
+}
+
+/// Reads the certificate once. Reloads and the health of the certificate belong to the real ports.
+fn load_tls_config(config: &wk_config::Config) -> Arc<ServerConfig> {
+    let (certificate, key) = config.tls_files();
+    Certificates::open(CertFiles { certificate, key }, unix_s()).server_config(&["http/1.1"])
 }
 
 async fn dispatch(

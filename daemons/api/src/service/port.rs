@@ -2,9 +2,11 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use rustls::ServerConfig;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_lifecycle::{Context, Exit, Failure};
@@ -35,7 +37,8 @@ pub(super) fn take_public_listeners(context: &Context) -> Result<Vec<PublicListe
         .collect())
 }
 
-/// A port that is being served.
+/// A port that is being served. Clones are handles of the same port.
+#[derive(Clone)]
 pub(super) struct RunningPort {
     stop: CancellationToken,
     pub(super) tasks: TaskTracker,
@@ -51,11 +54,27 @@ impl RunningPort {
         router: Router,
         connection_gauge: IntGauge,
     ) -> std::io::Result<Self> {
+        Self::serve_after(Duration::ZERO, timeouts, listener, tls_config, router, connection_gauge)
+    }
+
+    /// Like [`Self::serve`], but accepts no connection before `delay` has passed.
+    pub(super) fn serve_after(
+        delay: Duration,
+        timeouts: listen::Timeouts,
+        listener: &TcpListener,
+        tls_config: Option<&Arc<ServerConfig>>,
+        router: Router,
+        connection_gauge: IntGauge,
+    ) -> std::io::Result<Self> {
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
         let (server, shutdown) =
             listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
+        let delayed = stop.clone().run_until_cancelled_owned(sleep(delay));
         tasks.spawn(async move {
+            if !delay.is_zero() {
+                delayed.await;
+            }
             if let Err(err) = server.await {
                 tracing::error!(%err, "http server ended");
             }

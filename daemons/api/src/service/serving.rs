@@ -91,7 +91,7 @@ pub(super) async fn start(
     if let Some(listener) = &components.manager_listener {
         let router = routes::manager_router(components.api.clone(), context.runtime_dir());
         components.proxy_server.set_router(proxy::Port::Manager, router.clone());
-        early_probes.hand_over(router.clone());
+        early_probes.hand_over(proxy::Port::Manager, router.clone());
         running.ports.push(RunningPort::serve(
             listen::Timeouts::default(),
             listener,
@@ -177,6 +177,7 @@ pub(super) async fn serve(
     context: &Context,
     components: &Components,
     running: &mut RunningTasks,
+    early_probes: &EarlyProbes,
 ) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let mut allow_clients = context.on_allow_clients();
@@ -218,6 +219,7 @@ pub(super) async fn serve(
                         running.ports.push(RunningPort::serve(port.timeouts(context.config()), listener,
                             tls_config.as_ref(), router.clone(), connections)?);
                     }
+                    running.ports.extend(early_probes.hand_over(port, router.clone()));
                     components.proxy_server.set_router(port, router.clone());
                 }
                 components.imports.resume();

@@ -125,6 +125,19 @@ async fn failed_store_returns_an_error() {
 }
 
 #[tokio::test]
+async fn business_port_answers_probes_before_clients_are_allowed() {
+    let mut process = ApiProcess::start("").await;
+    let http = process.http.clone();
+    let waiting = tokio::spawn(async move { http.get("/route").await.unwrap().0 });
+    assert_eq!(process.http.get("/readyz").await.unwrap().0, 503);
+    assert_eq!(process.http.get("/healthz").await.unwrap().0, 200);
+    assert!(!waiting.is_finished());
+    process.allow_clients().await;
+    assert_eq!(waiting.await.unwrap(), 200);
+    assert_eq!(process.http.get("/readyz").await.unwrap().0, 200);
+}
+
+#[tokio::test]
 async fn internal_request_succeeds_once_clients_are_allowed() {
     let mut process = ApiProcess::start("").await;
     let api = process.internal_client();

@@ -11,6 +11,7 @@ use super::*;
 use crate::alerts::{ALERT_EVENT, receiver_config};
 
 const TITLE: &str = "The nodes belong to different clusters";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const STEPS: &str = "stop all other nodes";
 
 #[derive(Debug, PartialEq)]
@@ -157,6 +158,10 @@ async fn old_machine_stops_a_restored_node_only_until_that_has_served() -> anyho
     restored.kill_all().await?;
     restored.respawn()?;
     ensure!(start_outcome(&restored).await? == Start::WaitsForOtherCluster, "after a restart");
+    for port in [restored.api().await?, restored.manager_api().await?] {
+        ensure!(timeout(PROBE_TIMEOUT, port.get("/readyz")).await??.0 == 503, "{}", port.base_url());
+        ensure!(timeout(PROBE_TIMEOUT, port.get("/healthz")).await??.0 == 200, "{}", port.base_url());
+    }
     ensure!(!reports_split(&old).await?, "the old node does not list the restored one");
 
     // The old machine hangs. Three unanswered probes take longer than a start waits for a silent node.

@@ -73,10 +73,16 @@ pub(super) async fn readyz(State(api): State<Api>, query: ReadyQuery) -> Respons
 
 /// Answers `/readyz` while this process starts. The query is only checked.
 pub(super) async fn readyz_starting(_: ReadyQuery) -> Response {
-    json_response(
-        StatusCode::SERVICE_UNAVAILABLE,
-        &Readiness::starting(Daemon::Api, "waits for other daemons or other nodes: see `wkctl status`"),
-    )
+    json_response(StatusCode::SERVICE_UNAVAILABLE, &starting())
+}
+
+/// Like [`readyz_starting`], but without details, for unauthenticated callers.
+pub(super) async fn readyz_starting_brief(_: ReadyQuery) -> Response {
+    brief_readiness_response(&starting())
+}
+
+fn starting() -> Readiness {
+    Readiness::starting(Daemon::Api, "waits for other daemons or other nodes: see `wkctl status`")
 }
 
 /// Query of `/readyz`.

@@ -33,6 +33,7 @@ mod limits;
 mod locks;
 mod message_ids;
 mod mobile_sync;
+mod needed_keys;
 mod openapi;
 mod overload;
 mod pipeline_settings;

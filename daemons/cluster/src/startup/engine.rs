@@ -112,7 +112,12 @@ fn start_dispatcher(
     let remover =
         Remover::new(shards.clone(), slow_read_pool.clone(), forwarder.clone(), &config.retention, &metrics.retention);
     let dispatcher = Arc::new(Dispatcher {
-        appender: Appender::new(shards.clone(), Arc::clone(write_gate), metrics.clone()),
+        appender: Appender::new(
+            shards.clone(),
+            Arc::clone(write_gate),
+            config.retention.enforce_expire,
+            metrics.clone(),
+        ),
         mark_queues: (0..shards.shard_count()).map(|_| Default::default()).collect(),
         id_service,
         read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,

@@ -110,6 +110,8 @@ pub struct Client {
     pub auto_ack: bool,
     /// Setting byte of each SEND. Default: no bit is set.
     pub setting: Setting,
+    /// Field `expire` of each SEND. Default: 0. Unit: s.
+    pub expire_s: u32,
 }
 
 impl Client {
@@ -187,6 +189,7 @@ impl Client {
             connack,
             auto_ack: true,
             setting: Setting::NONE,
+            expire_s: 0,
         };
         client.connack = client.read_connack().await?;
         if client.connack.reason.is_success() && !client.connack.server_key.is_empty() {
@@ -278,7 +281,7 @@ impl Client {
             stream_no: "",
             channel_id: channel.0,
             channel_type: ChannelType(channel.1),
-            expire: 0,
+            expire: self.expire_s,
             msg_key: "",
             topic: "",
             payload,

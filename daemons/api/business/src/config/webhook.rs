@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_config::signing;
+use wk_telemetry::NeededKey;
+use wk_types::ChannelType;
 
 use super::{ConfigError, validate_url};
 use crate::limits::{WEBHOOK_REPLAY_WINDOW, WEBHOOK_RETENTION_MAX};
@@ -122,6 +124,22 @@ impl WebhookConfig {
             }),
         })
     }
+
+    /// Returns the key without which a mute in this type of channel stops no push. `None`: no endpoint gets
+    /// `msg.offline` for the type, or one of them gets `muted_uids`. The others may have nothing to do with pushes.
+    pub fn key_needed_by_mute(&self, channel_type: ChannelType) -> Option<NeededKey> {
+        // Messages of agent channels cause no `msg.offline`.
+        if channel_type == ChannelType::AGENT {
+            return None;
+        }
+        let gets_offline =
+            |endpoint: &&Endpoint| endpoint.wants_offline && endpoint.channel_types.contains(channel_type.0);
+        if self.endpoints.iter().filter(gets_offline).any(|endpoint| endpoint.wants_muted_uids) {
+            return None;
+        }
+        let first = self.endpoints.iter().find(gets_offline)?;
+        Some(if first.name == DEFAULT_ENDPOINT { NeededKey::MutedUids } else { NeededKey::EndpointMutedUids })
+    }
 }
 
 /// Returns the endpoint of `webhook.httpAddr` or `webhook.grpcAddr`.
@@ -239,6 +257,24 @@ mod tests {
         assert!(default_endpoint.channel_types.contains(11));
         assert!(extra.channel_types.contains(2));
         assert!(!extra.channel_types.contains(1));
+    }
+
+    #[test]
+    fn mute_needs_a_key_only_if_it_could_stop_a_push() {
+        let key_for_group = |config: &WebhookConfig| config.key_needed_by_mute(ChannelType::GROUP);
+        assert_eq!(key_for_group(&webhook("", "", &[], &[]).unwrap()), None);
+        assert_eq!(key_for_group(&webhook("http://b", "", &["msg.notify"], &[]).unwrap()), None);
+
+        let only_groups = webhook("", "", &[], &["http://b"]).unwrap();
+        assert_eq!(key_for_group(&only_groups), Some(NeededKey::EndpointMutedUids));
+        assert_eq!(only_groups.key_needed_by_mute(ChannelType::PERSON), None);
+
+        let mut both = webhook("http://a", "", &[], &["http://b"]).unwrap();
+        assert_eq!(key_for_group(&both), Some(NeededKey::MutedUids));
+        assert_eq!(both.key_needed_by_mute(ChannelType::AGENT), None);
+        both.endpoints[1].wants_muted_uids = true;
+        assert_eq!(key_for_group(&both), None);
+        assert_eq!(both.key_needed_by_mute(ChannelType::PERSON), Some(NeededKey::MutedUids));
     }
 
     #[test]

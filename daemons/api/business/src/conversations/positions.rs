@@ -7,6 +7,7 @@ use serde::Serialize;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
+use wk_telemetry::NeededKey;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::unread::{ReadPosition, read_seq_for_unread};
@@ -103,16 +104,16 @@ async fn move_read_position(
     let uid = request.uid.as_str();
     let unread = u32::try_from(request.unread.max(0)).unwrap_or(u32::MAX);
     let (head, row) = read_head_and_row(node, uid, channel, unread).await?;
-    let read_seq = match request.read_to_msg_seq {
-        Some(seen_seq) => seen_seq.min(head.last),
-        None if node.status().exact_conversations && unread > 0 => head.newest_start_seq.saturating_sub(1),
-        None => read_seq_for_unread(&head, request.unread),
-    };
+    let is_exact = node.status().exact_conversations;
+    let read_seq = requested_read_seq(request, &head, is_exact);
     let Some(mode) = merge_mode(node, uid, channel, row.as_ref(), caller).await? else { return Ok(None) };
     let mut row = row.unwrap_or_default();
     let mut change = pb::ConversationChange { read: Some(read_seq), ..Default::default() };
-    let may_raise = request.mark_unread && node.status().exact_conversations;
-    if may_raise && read_seq < ReadPosition::from(&row).reported_read_seq(&head) {
+    let wants_raise = request.mark_unread
+        && requested_read_seq(request, &head, true) < ReadPosition::from(&row).reported_read_seq(&head);
+    if wants_raise && !is_exact {
+        NeededKey::ExactConversations.report();
+    } else if wants_raise {
         require_chat_state_level(node, "mark_unread")?;
         change.mark =
             Some(pb::UnreadMark { expected_read: row.read, expected_mark_count: row.mark_count, last_seq: head.last });
@@ -126,6 +127,15 @@ async fn move_read_position(
     propose(node, uid, channel, mode, change).await?;
     row.read = row.read.max(read_seq);
     Ok(Some(row))
+}
+
+/// Returns the read position that a request asks for. `is_exact`: by the rules of `conversation.exact`.
+fn requested_read_seq(request: &SetUnread, head: &pb::Head, is_exact: bool) -> u32 {
+    match request.read_to_msg_seq {
+        Some(seen_seq) => seen_seq.min(head.last),
+        None if is_exact && request.unread > 0 => head.newest_start_seq.saturating_sub(1),
+        None => read_seq_for_unread(head, request.unread),
+    }
 }
 
 /// Decides whether a change may create the chat. `None`: the user has no conversation to change.

@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn each_problem_names_its_node() {
         let status = Some(gateway(State::Ready, reasons::certificate_expiring("renew it", "a.pem", "2027-01-02")));
-        let reports = vec![NodeHealth { node: 2, status, free_bytes: Some(3 << 30), risks: Vec::new() }];
+        let reports = vec![NodeHealth { node: 2, status, free_bytes: Some(3 << 30), ..NodeHealth::default() }];
         let sample = HealthSample { reports, ..HealthSample::default() };
         let list = |t, status| list_all(t, 1, status, &sample, Some(&two_nodes()));
         let stopped = gateway(State::Down, reasons::stopped());

@@ -16,12 +16,13 @@ use wk_business::node::report::metric_sum;
 use wk_config::OnTimeout;
 use wk_os::clock::{millis_i64, unix_ms};
 use wk_proto::Reason;
-use wk_proto::api::v1::ReportRequest;
+use wk_proto::api::v1::{NodeReport, ReportRequest};
 use wk_proto::cluster::v1::{ClusterEvent, NodesReply};
 use wk_proto::node::v1::State;
 use wk_proto::plugin::v1 as plugin;
 use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest};
 use wk_rpc::{InstanceRow, Table};
+use wk_telemetry::NeededKey;
 use wk_types::{Daemon, NodeId};
 
 use super::Sources;
@@ -65,6 +66,8 @@ pub(crate) struct NodeHealth {
     pub(crate) status: Option<Snapshot>,
     /// Settings that are unsafe in production.
     pub(crate) risks: Vec<Reason>,
+    /// Keys that are off, although a request has needed them.
+    pub(crate) needed_keys: Vec<NeededKey>,
     pub(crate) free_bytes: Option<u64>,
 }
 
@@ -333,9 +336,11 @@ async fn failing_plugins(sources: &Sources) -> Vec<FailingPlugin> {
 }
 
 async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
+    let mut metrics = NeededKey::ALL.map(NeededKey::series_name).to_vec();
+    metrics.push(DISK_FREE_METRIC.into());
     let request = ReportRequest {
-        daemons: vec![Daemon::Cluster.name().into()],
-        metrics: vec![DISK_FREE_METRIC.into()],
+        daemons: vec![Daemon::Cluster.name().into(), Daemon::Api.name().into()],
+        metrics,
         status: true,
         ..ReportRequest::default()
     };
@@ -344,10 +349,15 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         node: node.0.into(),
         // The gauge is 0 until the daemon has measured it.
         free_bytes: metric_sum(&report, DISK_FREE_METRIC).filter(|bytes| *bytes > 0),
+        needed_keys: needed_keys(&report),
         risks: report.status.as_ref().map_or(report.risks, |status| status.risks.clone()),
         status: report.status,
     });
     Some(reports.collect())
+}
+
+fn needed_keys(report: &NodeReport) -> Vec<NeededKey> {
+    NeededKey::ALL.into_iter().filter(|key| metric_sum(report, &key.series_name()).is_some()).collect()
 }
 
 async fn fetch_cluster_events(sources: &Sources) -> Option<Arc<[ClusterEvent]>> {

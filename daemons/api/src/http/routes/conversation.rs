@@ -92,7 +92,13 @@ pub(super) async fn change_settings(
 ) -> HandlerResult {
     let change = SettingsChange::new(&request)?;
     let view = authorize_channel_read(&api, &request.uid, &request.channel_id, request.channel_type).await?;
-    ok(&change.apply(&*api.node, &api.read_permits, &view.channel).await?)
+    let settings = change.apply(&*api.node, &api.read_permits, &view.channel).await?;
+    // The response has 0 if the request has ended the mute, or has a time in the past.
+    let is_mute = request.muted_until.is_some() && settings.muted_until != 0;
+    if is_mute && let Some(key) = api.config.webhook.key_needed_by_mute(view.channel.kind) {
+        key.report();
+    }
+    ok(&settings)
 }
 
 /// All chats that a user has muted or pinned.

@@ -7,9 +7,10 @@ use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::HEADER_BYTES;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_messages};
 use wk_link::codec::Reader;
-use wk_link::record::ChannelBatch;
+use wk_link::record::{ChannelBatch, is_refusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
+use wk_telemetry::NeededKey;
 use wk_types::Bucket;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
@@ -28,18 +29,28 @@ pub struct Appender {
     shards: Shards,
     fences: Fences,
     write_gate: Arc<WriteGate>,
+    /// Value of `retention.enforceExpire`.
+    enforce_expire: bool,
     metrics: Metrics,
 }
 
 /// Frame of one channel in a request, with the result of its check.
 struct CheckedFrame {
     frame: Bytes,
-    check_result: Result<(Bucket, usize), RequestRefusal>,
+    check_result: Result<ValidBatch, RequestRefusal>,
+}
+
+/// Summary of a batch that has passed the check.
+struct ValidBatch {
+    bucket: Bucket,
+    message_count: usize,
+    /// Number of messages that have `expire`, without proposed refusals.
+    expiring_count: usize,
 }
 
 impl Appender {
-    pub fn new(shards: Shards, write_gate: Arc<WriteGate>, metrics: Metrics) -> Self {
-        Self { shards, fences: Fences::default(), write_gate, metrics }
+    pub fn new(shards: Shards, write_gate: Arc<WriteGate>, enforce_expire: bool, metrics: Metrics) -> Self {
+        Self { shards, fences: Fences::default(), write_gate, enforce_expire, metrics }
     }
 
     /// Decides whether this node accepts writes, of messages and of other data.
@@ -68,7 +79,12 @@ impl Appender {
         let pending = Arc::new(PendingAppend::new(frames.len(), response));
         for (index, checked) in frames.into_iter().enumerate() {
             match self.check_owner(checked.check_result, request.owner.as_ref()) {
-                Ok((bucket, message_count)) => {
+                Ok(ValidBatch { bucket, message_count, expiring_count }) => {
+                    if !self.enforce_expire {
+                        for _ in 0..expiring_count {
+                            NeededKey::EnforceExpire.report();
+                        }
+                    }
                     let reply_to = ReplyTo::Append(Arc::clone(&pending), index);
                     self.shards.started_channel_group(bucket).push(Item {
                         frame: checked.frame,
@@ -95,13 +111,12 @@ impl Appender {
 
     fn check_owner(
         &self,
-        check_result: Result<(Bucket, usize), RequestRefusal>,
+        check_result: Result<ValidBatch, RequestRefusal>,
         owner: Option<&pb::Owner>,
-    ) -> Result<(Bucket, usize), RequestRefusal> {
-        let (bucket, message_count) =
-            check_result.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
-        owner.map_or(Ok(()), |owner| self.claim_bucket(bucket, owner))?;
-        Ok((bucket, message_count))
+    ) -> Result<ValidBatch, RequestRefusal> {
+        let batch = check_result.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
+        owner.map_or(Ok(()), |owner| self.claim_bucket(batch.bucket, owner))?;
+        Ok(batch)
     }
 }
 
@@ -128,10 +143,12 @@ fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, Reques
     Ok(frames)
 }
 
-fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<(Bucket, usize), RequestRefusal> {
+fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<ValidBatch, RequestRefusal> {
     if HEADER_BYTES + frame_bytes > ENTRY_BYTES_MAX {
         return Err(RequestRefusal::too_large("batch of the channel is larger than an entry"));
     }
     let bucket = check_channel_id(batch.channel_id)?;
-    Ok((bucket, check_messages(batch)?.len()))
+    let messages = check_messages(batch)?;
+    let expiring = messages.iter().filter(|(message, bytes)| message.expire != 0 && !is_refusal(message, bytes));
+    Ok(ValidBatch { bucket, message_count: messages.len(), expiring_count: expiring.count() })
 }

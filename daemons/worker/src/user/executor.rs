@@ -139,7 +139,7 @@ impl PoolHandler for UserPool {
         if item.kind == Kind::Online {
             return self.links.on_settled(&[item.token]);
         }
-        self.worker.refuse_forwarded(item.kind, &item.body, item.token, &mut self.links);
+        self.worker.on_poisoned(item.kind, &item.body, item.token, &mut self.links);
     }
 
     /// Ignores callers that have given up.

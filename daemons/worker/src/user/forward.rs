@@ -145,6 +145,16 @@ impl UserWorker {
         HandleOutcome::Done
     }
 
+    /// Ends the wait for an item that has crashed two channel workers or two gateways.
+    pub(super) fn on_poisoned(&mut self, kind: Kind, body: &[u8], token: u64, output: &mut impl Output) {
+        if matches!(kind, Kind::ChannelSend | Kind::RefusedSend) {
+            self.refuse_forwarded(kind, body, token, output);
+        } else if let Some(settle_token) = SettleToken::from_raw(token) {
+            // A CONNACK or a SENDACK. Its client has lost the connection in the crash.
+            output.settle(settle_token);
+        }
+    }
+
     /// Refuses a SEND that was taken back from the link: it has crashed two channel workers, or reached none in time.
     pub fn refuse_forwarded(&mut self, kind: Kind, body: &[u8], token: u64, output: &mut impl Output) {
         let reason = forwarded_reason(kind, body).unwrap_or_else(|| {

@@ -600,3 +600,15 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
     fixture.deliver(Kind::Send, send(conn_id(1), "ann", person), false);
     assert_eq!(fixture.out.take_actions(), [refused()], "the older connection without a token stays restricted");
 }
+
+#[test]
+fn poisoned_item_for_a_gateway_settles_what_waits_and_refuses_no_send() {
+    let Fixture { mut worker, mut out, .. } = Fixture::new(Rules::default());
+    let token = |position| SettleToken::new(PeerId(1), position).to_raw();
+    let ack = Sendack { message_id: 7, stored_id: 7, message_seq: 1, reason: Reason::SUCCESS };
+    worker.on_poisoned(Kind::Sendack, &Encoder::default().encode(&ack), token(1), &mut out);
+    worker.on_poisoned(Kind::Connack, &[], token(2), &mut out);
+    worker.on_poisoned(Kind::Kick, &[], 0, &mut out);
+    assert_eq!(out.take_actions(), [Action::Settle(1), Action::Settle(2)]);
+    assert_eq!(worker.counts.refused_sends, 0);
+}

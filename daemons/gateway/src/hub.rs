@@ -205,8 +205,7 @@ impl Hub {
             Kind::SessionUp | Kind::Subscribe | Kind::Unsubscribe => {
                 match PushToken::from_raw(item.token, self.shared.last_sub_id()) {
                     Some(PushToken::Session(conn)) => self.close(conn, CloseReason::Refused),
-                    // The SUB gets no response. The client either repeats it, or gets no messages from that channel.
-                    Some(PushToken::Sub(sub)) => drop(self.pending_subacks.remove(&sub)),
+                    Some(PushToken::Sub(sub)) => self.abandon_sub(sub),
                     None => {}
                 }
             }

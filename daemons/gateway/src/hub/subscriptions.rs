@@ -1,6 +1,7 @@
 //! SUB and UNSUB of data channels (client.md §6.8). The response waits until the push worker of the user has received
 //! the subscription. So the client misses no message after the response.
 
+use bytes::Bytes;
 use wk_link::{Kind, item};
 use wk_telemetry::report_broken_invariant;
 use wk_types::Reason;
@@ -65,6 +66,15 @@ impl Hub {
     pub(super) fn complete_sub(&mut self, sub: SubId) {
         if let Some((location, frame)) = self.pending_subacks.remove(&sub) {
             self.commands.push(Command::Suback(location, frame));
+        }
+    }
+
+    /// Ends a SUB without a response. The client either repeats it, or gets no messages from that channel. Does nothing
+    /// if it belongs to another hub.
+    pub(super) fn abandon_sub(&mut self, sub: SubId) {
+        if let Some((location, _)) = self.pending_subacks.remove(&sub) {
+            // The connection counts the SUB as pending until it gets this command.
+            self.commands.push(Command::Suback(location, Bytes::new()));
         }
     }
 }

@@ -95,6 +95,25 @@ fn visitor_without_token_cannot_subscribe() {
 }
 
 #[test]
+fn poisoned_sub_is_no_longer_pending_and_gets_no_response() {
+    let mut fixture = Fixture::new();
+    fixture.open_session(5, false);
+    let sub = wk_wire::Sub {
+        setting: wk_wire::Setting::NONE,
+        sub_no: "n".into(),
+        channel_id: "prices".into(),
+        channel_type: ChannelType::DATA,
+        action: wk_wire::SubAction::SUBSCRIBE,
+        param: String::new(),
+    };
+    fixture.hub.on_event(Event::Sub(Box::new(crate::messages::SubEvent { location: LOCATION, sub, id: None })));
+    let (kind, body, token) = fixture.uplink.0.lock().push_items.last().cloned().unwrap();
+    fixture.hub.on_poison(&PoisonedItem { slot: 0, kind, bucket: Bucket::for_key("ann"), body, token });
+    let Some(Command::Suback(LOCATION, frame)) = fixture.take_commands().pop_front() else { panic!("still pending") };
+    assert!(frame.is_empty());
+}
+
+#[test]
 fn restore_writes_ready_subacks_and_reports_lost_conns() {
     let mut fixture = Fixture::new();
     fixture.open_session(5, false);

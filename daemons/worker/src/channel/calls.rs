@@ -14,6 +14,7 @@ use super::activation::Activation;
 use super::executor::Control;
 use super::registry::ChannelIndex;
 use super::stream::completion::{self, CompletedMessage, StreamEnd};
+use super::stream::handler::StreamId;
 use super::stream::store::{self, StoredStream};
 use crate::conversations::cluster::{MemberHistory, read_member_history, read_members};
 use crate::fault::InjectedBug;
@@ -37,10 +38,10 @@ pub enum Call {
     Activate(u64, Vec<u16>),
     /// Cursors to save.
     SaveCursors(Vec<pb::Cursor>),
-    /// Streams to read, each with its index in memory.
-    LoadStreams(Vec<(usize, pb::StreamRef)>),
-    /// Index of a stream in memory, and the text for its message.
-    CompleteMessage(usize, StreamEnd),
+    /// Streams to read, each with its id.
+    LoadStreams(Vec<(StreamId, pb::StreamRef)>),
+    /// A stream, and the text for its message.
+    CompleteMessage(StreamId, StreamEnd),
     /// Id of a request, and commands that save streams.
     SaveStreams(usize, Vec<pb::Command>),
 }
@@ -60,10 +61,10 @@ pub enum Reply {
     ConversationsCreated(usize, bool),
     /// The cursors, and whether they are saved.
     CursorsSaved(Vec<pb::Cursor>, bool),
-    /// Indexes of streams, and their stored state or an error.
-    StreamsLoaded(Vec<usize>, Result<Vec<StoredStream>, Code>),
-    /// Index of a stream, and the result of [`completion::complete_message`].
-    MessageCompleted(usize, Result<Option<CompletedMessage>, Code>),
+    /// Streams, and their stored state or an error.
+    StreamsLoaded(Vec<StreamId>, Result<Vec<StoredStream>, Code>),
+    /// A stream, and the result of [`completion::complete_message`].
+    MessageCompleted(StreamId, Result<Option<CompletedMessage>, Code>),
     /// Id of the request, and the error if the streams are not saved.
     StreamsSaved(usize, Result<(), Code>),
     /// An activation has ended. It reported its steps through the inbox.
@@ -149,19 +150,19 @@ impl ClusterCaller {
                 Reply::CursorsSaved(cursors, saved.is_ok())
             }),
             Call::LoadStreams(streams) => Box::pin(async move {
-                let (indexes, streams) = streams.into_iter().unzip();
+                let (ids, streams) = streams.into_iter().unzip();
                 let stored = store::load_streams(&cluster, streams).await;
                 Reply::StreamsLoaded(
-                    indexes,
+                    ids,
                     stored.inspect_err(|err| tracing::debug!(%err, "cannot read streams")).map_err(|err| err.code()),
                 )
             }),
-            Call::CompleteMessage(stream_index, stream_end) => Box::pin(async move {
+            Call::CompleteMessage(stream_id, stream_end) => Box::pin(async move {
                 let completed = completion::complete_message(&cluster, &stream_end).await;
                 let completed = completed.inspect_err(
                     |err| tracing::debug!(%err, "cannot write the final text of a stream into its message"),
                 );
-                Reply::MessageCompleted(stream_index, completed.map_err(|err| error_code(&err)))
+                Reply::MessageCompleted(stream_id, completed.map_err(|err| error_code(&err)))
             }),
             Call::SaveStreams(request_id, commands) => Box::pin(async move {
                 let saved =

@@ -10,7 +10,7 @@ use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
 use wk_types::{Bucket, ChannelKey, ChannelType};
 
 use super::completion::{CompletedMessage, StreamEnd};
-use super::handler::Output;
+use super::handler::{Output, StreamId};
 use crate::channel::calls::{Call, Reply};
 use crate::channel::executor::ChannelPool;
 use crate::channel::handler::{self, ChannelWorker};
@@ -58,12 +58,12 @@ impl Output for PoolOutput<'_> {
         self.worker.enqueue_event(channel, body, self.now);
     }
 
-    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>) {
+    fn load_streams(&mut self, streams: Vec<(StreamId, pb::StreamRef)>) {
         self.links.calls.push(Call::LoadStreams(streams));
     }
 
-    fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd) {
-        self.links.calls.push(Call::CompleteMessage(stream_index, stream_end));
+    fn complete_message(&mut self, stream_id: StreamId, stream_end: StreamEnd) {
+        self.links.calls.push(Call::CompleteMessage(stream_id, stream_end));
     }
 
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>) {
@@ -119,12 +119,12 @@ impl ChannelPool {
     pub(in crate::channel) fn on_stream_reply(&mut self, reply: Reply, now: Now) {
         let Self { streams, worker, links, .. } = self;
         match reply {
-            Reply::StreamsLoaded(indexes, Err(pb::Code::Damaged)) => {
-                streams.on_load_damaged(indexes, &mut PoolOutput { links, worker, now })
+            Reply::StreamsLoaded(ids, Err(pb::Code::Damaged)) => {
+                streams.on_load_damaged(ids, &mut PoolOutput { links, worker, now })
             }
-            Reply::StreamsLoaded(indexes, stored) => streams.on_loaded(indexes, stored.ok(), now),
-            Reply::MessageCompleted(stream_index, completed) => {
-                streams.on_completed(stream_index, completed, now, &mut PoolOutput { links, worker, now })
+            Reply::StreamsLoaded(ids, stored) => streams.on_loaded(ids, stored.ok(), now),
+            Reply::MessageCompleted(stream_id, completed) => {
+                streams.on_completed(stream_id, completed, now, &mut PoolOutput { links, worker, now })
             }
             Reply::StreamsSaved(request_id, saved) => {
                 streams.on_save_reply(request_id, saved, now, &mut PoolOutput { links, worker, now })

@@ -1,7 +1,6 @@
 //! Decisions about streams: no I/O, no clocks. Resulting actions go to an [`Output`].
 
 use hashbrown::{Equivalent, HashMap};
-use slab::Slab;
 use wk_link::Delivery;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 use wk_os::clock::millis;
@@ -31,9 +30,9 @@ pub trait Output {
     /// Sends an event to all receivers of the channel, behind the messages that are being distributed.
     fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>);
     /// Reads the stored state of these streams. The result is passed to [`Streams::on_loaded`].
-    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>);
+    fn load_streams(&mut self, streams: Vec<(StreamId, pb::StreamRef)>);
     /// Writes the text of an ending stream into its message. [`Streams::on_completed`] gets the result.
-    fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd);
+    fn complete_message(&mut self, stream_id: StreamId, stream_end: StreamEnd);
     /// Sends one save request to the cluster. [`Streams::on_save_reply`] gets the result.
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>);
     /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others
@@ -83,15 +82,20 @@ impl Equivalent<StreamKey> for StreamKeyRef<'_> {
     }
 }
 
+/// Names a stream while it is in memory. No id is used twice, so afterwards it names no stream.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct StreamId(u64);
+
 /// Streams of a channel worker. A stream that has refused its events is idle, and can leave memory while a retry or a
-/// request still has its index. These are then ignored.
+/// request still has its id. These are then ignored.
 #[derive(Debug, Default)]
 pub struct Streams {
     pub(super) incarnation: Incarnation,
-    pub(super) active_streams: Slab<ActiveStream>,
-    indexes: HashMap<StreamKey, usize>,
+    pub(super) active_streams: HashMap<StreamId, ActiveStream>,
+    ids: HashMap<StreamKey, StreamId>,
+    last_id: StreamId,
     /// Streams that the next flush processes.
-    pub(super) dirty: Vec<usize>,
+    pub(super) dirty: Vec<StreamId>,
     pub(super) saves: SaveQueue,
     last_sweep_ms: u64,
     pub(super) counts: Counts,
@@ -123,7 +127,7 @@ impl Streams {
 
     /// True when no event of the matching buckets waits or is unsaved.
     pub fn is_idle(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
-        !self.active_streams.iter().any(|(_, stream)| !stream.is_idle() && is_match(stream.bucket()))
+        !self.active_streams.values().any(|stream| !stream.is_idle() && is_match(stream.bucket()))
     }
 
     /// Current state of a stream; `None`: the stored state is current.
@@ -133,8 +137,8 @@ impl Streams {
         channel_type: ChannelType,
         client_msg_no: &str,
     ) -> Option<pb::Events> {
-        let index = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no })?;
-        self.active_streams.get(*index)?.current_state()
+        let id = self.ids.get(&StreamKeyRef { channel_id, channel_type, client_msg_no })?;
+        self.active_streams.get(id)?.current_state()
     }
 
     /// Handles one [`Event`].
@@ -145,7 +149,7 @@ impl Streams {
             return output.fail(settle_token);
         };
         self.counts.events += 1;
-        let Some(index) = self.get_or_insert(&event, now) else {
+        let Some((id, stream)) = self.get_or_insert(&event, now) else {
             let refusal = Some(EventRefusal::Busy);
             let response = EventDone {
                 api_incarnation: api.incarnation,
@@ -161,69 +165,73 @@ impl Streams {
         };
         let replay = delivery.attempt.is_replay();
         let item = EventItem { settle_token, api, replay, responded: false, body: delivery.body.clone() };
-        self.active_streams[index].push(item, now.mono_ms);
-        self.mark_dirty(index);
+        stream.push(item, now.mono_ms);
+        self.mark_dirty(id);
     }
 
-    /// Returns the index of an event's stream. Creates the stream if it is new; `None`: the limit is reached.
-    fn get_or_insert(&mut self, event: &Event<'_>, now: Now) -> Option<usize> {
-        let channel_id = event.channel_id;
-        let channel_type = event.channel_type;
-        let client_msg_no = event.client_msg_no;
-        if let Some(index) = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no }) {
-            return Some(*index);
-        }
+    /// Returns the stream of an event. Creates it if it is new; `None`: the limit is reached.
+    fn get_or_insert(&mut self, event: &Event<'_>, now: Now) -> Option<(StreamId, &mut ActiveStream)> {
+        let Event { channel_id, channel_type, client_msg_no, .. } = *event;
+        let id = match self.ids.get(&StreamKeyRef { channel_id, channel_type, client_msg_no }) {
+            Some(id) => *id,
+            None => self.insert(ChannelKey::new(channel_id, channel_type), client_msg_no, now)?,
+        };
+        Some((id, self.active_streams.get_mut(&id)?))
+    }
+
+    fn insert(&mut self, channel: ChannelKey, client_msg_no: &str, now: Now) -> Option<StreamId> {
         if self.active_streams.len() >= STREAMS_MAX {
             self.evict_oldest(STREAMS_MAX / 16);
         }
         if self.active_streams.len() >= STREAMS_MAX {
             return None;
         }
-        let channel = ChannelKey::new(channel_id, channel_type);
-        let index = self.active_streams.insert(ActiveStream::new(channel.clone(), client_msg_no, now.mono_ms));
-        self.indexes.insert(StreamKey { channel, client_msg_no: client_msg_no.into() }, index);
-        Some(index)
+        self.last_id.0 += 1;
+        let id = self.last_id;
+        self.active_streams.insert(id, ActiveStream::new(channel.clone(), client_msg_no, now.mono_ms));
+        self.ids.insert(StreamKey { channel, client_msg_no: client_msg_no.into() }, id);
+        Some(id)
     }
 
     /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
     pub fn on_messages_deleted(&mut self, deleted: &MessagesDeleted<'_>) {
-        for (index, stream) in &mut self.active_streams {
+        for (id, stream) in &mut self.active_streams {
             if *stream.channel.id == *deleted.channel_id
                 && stream.channel.kind == deleted.channel_type
                 && !stream.is_ended_by_backend()
             {
                 stream.stale = true;
                 if !std::mem::replace(&mut stream.dirty, true) {
-                    self.dirty.push(index);
+                    self.dirty.push(*id);
                 }
             }
         }
     }
 
     /// Marks a stream, so that the next flush processes it.
-    pub(super) fn mark_dirty(&mut self, index: usize) {
-        if let Some(stream) = self.active_streams.get_mut(index)
+    pub(super) fn mark_dirty(&mut self, id: StreamId) {
+        if let Some(stream) = self.active_streams.get_mut(&id)
             && !std::mem::replace(&mut stream.dirty, true)
         {
-            self.dirty.push(index);
+            self.dirty.push(id);
         }
     }
 
     /// Processes all streams that changed since the last flush.
     pub fn flush(&mut self, now: Now, output: &mut impl Output) {
         let mut loads = Vec::new();
-        while let Some(index) = self.dirty.pop() {
-            let Some(stream) = self.active_streams.get_mut(index) else {
+        while let Some(id) = self.dirty.pop() {
+            let Some(stream) = self.active_streams.get_mut(&id) else {
                 report_broken_invariant("a changed stream stays in memory until the flush");
                 continue;
             };
             stream.dirty = false;
             if stream.begin_load() {
-                loads.push((index, stream.storage_key()));
+                loads.push((id, stream.storage_key()));
                 continue;
             }
             self.saves.events_since_batch += stream.apply_queued(now, output);
-            self.schedule_save(index);
+            self.schedule_save(id);
         }
         if !loads.is_empty() {
             output.load_streams(loads);
@@ -233,31 +241,31 @@ impl Streams {
     }
 
     /// Handles the stored states of some streams; `None`: they cannot be read, and the next tick tries again.
-    pub fn on_loaded(&mut self, indexes: Vec<usize>, stored: Option<Vec<StoredStream>>, now: Now) {
-        let Some(stored) = stored.filter(|stored| stored.len() == indexes.len()) else {
-            for index in indexes {
-                if let Some(stream) = self.active_streams.get_mut(index) {
+    pub fn on_loaded(&mut self, ids: Vec<StreamId>, stored: Option<Vec<StoredStream>>, now: Now) {
+        let Some(stored) = stored.filter(|stored| stored.len() == ids.len()) else {
+            for id in ids {
+                if let Some(stream) = self.active_streams.get_mut(&id) {
                     stream.load_state = LoadState::NotLoaded;
                 }
-                self.saves.delay(now.mono_ms, index);
+                self.saves.delay(now.mono_ms, id);
             }
             return;
         };
-        for (index, mut stored) in indexes.into_iter().zip(stored) {
+        for (id, mut stored) in ids.into_iter().zip(stored) {
             if self.bug == Some(InjectedBug::EventsAppliedTwice) {
                 stored.events.last_applied.clear();
             }
-            if let Some(stream) = self.active_streams.get_mut(index) {
+            if let Some(stream) = self.active_streams.get_mut(&id) {
                 stream.on_loaded(stored);
             }
-            self.mark_dirty(index);
+            self.mark_dirty(id);
         }
     }
 
     /// Refuses the events of streams that were read together with a damaged one. A retry would fail in the same way.
-    pub fn on_load_damaged(&mut self, indexes: Vec<usize>, output: &mut impl Output) {
-        for index in indexes {
-            if let Some(stream) = self.active_streams.get_mut(index) {
+    pub fn on_load_damaged(&mut self, ids: Vec<StreamId>, output: &mut impl Output) {
+        for id in ids {
+            if let Some(stream) = self.active_streams.get_mut(&id) {
                 stream.refuse_all(EventRefusal::Damaged, output);
             }
         }
@@ -272,7 +280,7 @@ impl Streams {
         self.last_sweep_ms = now.mono_ms;
         let is_unused = |stream: &ActiveStream, ttl| now.mono_ms >= stream.last_used_ms.saturating_add(millis(ttl));
         self.evict(|stream| is_unused(stream, if stream.has_ended() { STREAM_ENDED_TTL } else { STREAM_IDLE_TTL }));
-        let bytes: usize = self.active_streams.iter().map(|(_, stream)| stream.size_bytes()).sum();
+        let bytes: usize = self.active_streams.values().map(ActiveStream::size_bytes).sum();
         if bytes > STREAM_TEXTS_BYTES_MAX.get() {
             self.evict_oldest(self.active_streams.len() / 2);
         }
@@ -285,13 +293,13 @@ impl Streams {
 
     /// Drops matching streams that are saved and idle.
     fn evict(&mut self, predicate: impl Fn(&ActiveStream) -> bool) {
-        let indexes = &mut self.indexes;
+        let ids = &mut self.ids;
         self.active_streams.retain(|_, stream| {
             let keep = stream.dirty || stream.in_next_batch || !stream.is_idle() || !predicate(stream);
             if !keep {
                 let channel_id = &*stream.channel.id;
                 let channel_type = stream.channel.kind;
-                indexes.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &stream.client_msg_no });
+                ids.remove(&StreamKeyRef { channel_id, channel_type, client_msg_no: &stream.client_msg_no });
             }
             keep
         });
@@ -299,7 +307,7 @@ impl Streams {
 
     /// Drops the least recently used streams, up to about `count`.
     fn evict_oldest(&mut self, count: usize) {
-        let mut use_times: Vec<u64> = self.active_streams.iter().map(|(_, stream)| stream.last_used_ms).collect();
+        let mut use_times: Vec<u64> = self.active_streams.values().map(|stream| stream.last_used_ms).collect();
         if use_times.is_empty() {
             return;
         }

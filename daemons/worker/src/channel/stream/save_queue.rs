@@ -12,7 +12,7 @@ use wk_telemetry::report_broken_invariant;
 
 use super::active_stream::ActiveStream;
 use super::completion::CompletedMessage;
-use super::handler::{Output, Streams};
+use super::handler::{Output, StreamId, Streams};
 use crate::limits::{
     APPEND_BACKOFF, STREAM_COMPLETIONS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX, STREAM_SAVE_INTERVAL,
     STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,
@@ -23,17 +23,17 @@ use crate::types::Now;
 #[derive(Debug, Default)]
 pub(super) struct SaveQueue {
     /// Streams that are saved with the next batch.
-    next_batch: Vec<usize>,
+    next_batch: Vec<StreamId>,
     /// Streams whose save does not wait for a batch.
-    due: VecDeque<usize>,
+    due: VecDeque<StreamId>,
     /// Streams that are ending. The text of each is written into its message before the stream is saved.
     /// `completions_in_flight`: number of these writes in flight.
-    to_complete: VecDeque<usize>,
+    to_complete: VecDeque<StreamId>,
     completions_in_flight: usize,
     /// Streams to process again at this time.
-    delayed: Vec<(u64, usize)>,
+    delayed: Vec<(u64, StreamId)>,
     /// Streams of each request in flight.
-    in_flight: Slab<Vec<usize>>,
+    in_flight: Slab<Vec<StreamId>>,
     /// Events since the last batch.
     pub events_since_batch: usize,
     /// Time of the last batch.
@@ -47,8 +47,8 @@ pub(super) struct SaveQueue {
 
 impl SaveQueue {
     /// Processes a stream again after a delay.
-    pub(super) fn delay(&mut self, due_ms: u64, index: usize) {
-        self.delayed.push((due_ms, index));
+    pub(super) fn delay(&mut self, due_ms: u64, id: StreamId) {
+        self.delayed.push((due_ms, id));
     }
 }
 
@@ -65,25 +65,25 @@ impl Streams {
     }
 
     /// Queues a stream for the save that it needs.
-    pub(super) fn schedule_save(&mut self, index: usize) {
-        let Some(stream) = self.active_streams.get_mut(index) else { return };
+    pub(super) fn schedule_save(&mut self, id: StreamId) {
+        let Some(stream) = self.active_streams.get_mut(&id) else { return };
         match stream.save_can_wait() {
             None => {}
-            Some(false) if stream.needs_completion(self.incarnation) => self.saves.to_complete.push_back(index),
-            Some(false) => self.saves.due.push_back(index),
+            Some(false) if stream.needs_completion(self.incarnation) => self.saves.to_complete.push_back(id),
+            Some(false) => self.saves.due.push_back(id),
             Some(true) if std::mem::replace(&mut stream.in_next_batch, true) => {}
-            Some(true) => self.saves.next_batch.push(index),
+            Some(true) => self.saves.next_batch.push(id),
         }
     }
 
     /// Writes the texts of ended streams into their messages, at most [`STREAM_COMPLETIONS_IN_FLIGHT`] at a time.
     pub(super) fn start_completions(&mut self, output: &mut impl Output) {
         while self.saves.completions_in_flight < STREAM_COMPLETIONS_IN_FLIGHT
-            && let Some(index) = self.saves.to_complete.pop_front()
+            && let Some(id) = self.saves.to_complete.pop_front()
         {
-            if let Some(stream_end) = self.active_streams.get_mut(index).and_then(ActiveStream::begin_completion) {
+            if let Some(stream_end) = self.active_streams.get_mut(&id).and_then(ActiveStream::begin_completion) {
                 self.saves.completions_in_flight += 1;
-                output.complete_message(index, stream_end);
+                output.complete_message(id, stream_end);
             }
         }
     }
@@ -92,20 +92,20 @@ impl Streams {
     /// clients wait.
     pub fn on_completed(
         &mut self,
-        index: usize,
+        id: StreamId,
         reply: Result<Option<CompletedMessage>, Code>,
         now: Now,
         output: &mut impl Output,
     ) {
         self.saves.completions_in_flight -= 1;
-        let Some(stream) = self.active_streams.get_mut(index) else { return };
+        let Some(stream) = self.active_streams.get_mut(&id) else { return };
         match reply {
             Ok(completed) => {
                 stream.on_completed(completed);
-                self.mark_dirty(index);
+                self.mark_dirty(id);
             }
-            Err(code) if code.is_retryable() => self.schedule_retry(index, false, now),
-            Err(code) => self.on_save_refused(index, code, now, output),
+            Err(code) if code.is_retryable() => self.schedule_retry(id, false, now),
+            Err(code) => self.on_save_refused(id, code, now, output),
         }
     }
 
@@ -121,39 +121,39 @@ impl Streams {
             if !saves.next_batch.is_empty() {
                 (saves.last_batch_ms, saves.events_since_batch) = (now.mono_ms, 0);
             }
-            for index in saves.next_batch.drain(..) {
-                match self.active_streams.get_mut(index) {
+            for id in saves.next_batch.drain(..) {
+                match self.active_streams.get_mut(&id) {
                     Some(stream) => stream.in_next_batch = false,
                     None => report_broken_invariant("a stream stays in memory until its batch is saved"),
                 }
-                saves.due.push_back(index);
+                saves.due.push_back(id);
             }
         }
         while !self.saves.due.is_empty() && self.saves.in_flight.len() < STREAM_SAVES_IN_FLIGHT {
-            let mut indexes = Vec::new();
+            let mut ids = Vec::new();
             let mut commands = Vec::new();
             let mut bytes = 0;
-            while indexes.len() < STREAMS_PER_SAVE_MAX
+            while ids.len() < STREAMS_PER_SAVE_MAX
                 && bytes < STREAM_SAVE_BYTES_MAX
-                && let Some(index) = self.saves.due.pop_front()
+                && let Some(id) = self.saves.due.pop_front()
             {
-                let Some(stream) = self.active_streams.get_mut(index) else { continue };
-                if stream.save_alone && !indexes.is_empty() {
-                    self.saves.due.push_front(index);
+                let Some(stream) = self.active_streams.get_mut(&id) else { continue };
+                if stream.save_alone && !ids.is_empty() {
+                    self.saves.due.push_front(id);
                     break;
                 }
                 let Some(save) = stream.begin_save(self.incarnation) else { continue };
                 let is_isolated = stream.save_alone;
-                indexes.push(index);
+                ids.push(id);
                 bytes += save.iter().map(Message::encoded_len).sum::<usize>();
                 commands.extend(save);
                 if is_isolated {
                     break;
                 }
             }
-            if !indexes.is_empty() {
+            if !ids.is_empty() {
                 self.counts.saves += 1;
-                let request_id = self.saves.in_flight.insert(indexes);
+                let request_id = self.saves.in_flight.insert(ids);
                 output.save_streams(request_id, commands);
             }
         }
@@ -161,19 +161,19 @@ impl Streams {
 
     /// Handles the reply to a save request; `Err`: some of its saves may not be stored.
     pub fn on_save_reply(&mut self, request_id: usize, reply: Result<(), Code>, now: Now, output: &mut impl Output) {
-        let Some(indexes) = self.saves.in_flight.try_remove(request_id) else {
+        let Some(ids) = self.saves.in_flight.try_remove(request_id) else {
             return report_broken_invariant("each request to save streams gets one reply");
         };
-        let is_batch = indexes.len() > 1;
-        for index in indexes {
-            let Some(stream) = self.active_streams.get_mut(index) else { continue };
+        let is_batch = ids.len() > 1;
+        for id in ids {
+            let Some(stream) = self.active_streams.get_mut(&id) else { continue };
             match reply {
                 Ok(()) => {
                     stream.save_alone = false;
                     stream.on_saved(output);
                 }
                 Err(code) if code.is_retryable() => {
-                    self.schedule_retry(index, code == Code::UnknownOutcome, now);
+                    self.schedule_retry(id, code == Code::UnknownOutcome, now);
                     continue;
                 }
                 // One bad save makes the cluster refuse all, so each is sent alone. A full disk is different: it
@@ -183,38 +183,38 @@ impl Streams {
                     stream.on_save_failed(true);
                 }
                 Err(code) => {
-                    self.on_save_refused(index, code, now, output);
+                    self.on_save_refused(id, code, now, output);
                     continue;
                 }
             }
-            self.mark_dirty(index);
+            self.mark_dirty(id);
         }
     }
 
     /// Plans another attempt of a save. `outcome_unknown`: the failed attempt may have been stored.
-    fn schedule_retry(&mut self, index: usize, outcome_unknown: bool, now: Now) {
-        let Some(stream) = self.active_streams.get_mut(index) else { return };
+    fn schedule_retry(&mut self, id: StreamId, outcome_unknown: bool, now: Now) {
+        let Some(stream) = self.active_streams.get_mut(&id) else { return };
         let attempts = stream.on_save_failed(outcome_unknown);
         let backoff_ms = millis(APPEND_BACKOFF.delay_after(attempts));
-        self.saves.delay(now.mono_ms.saturating_add(backoff_ms), index);
+        self.saves.delay(now.mono_ms.saturating_add(backoff_ms), id);
     }
 
     /// Handles a save that was refused permanently.
-    fn on_save_refused(&mut self, index: usize, code: Code, now: Now, output: &mut impl Output) {
-        let Some(stream) = self.active_streams.get_mut(index) else { return };
+    fn on_save_refused(&mut self, id: StreamId, code: Code, now: Now, output: &mut impl Output) {
+        let Some(stream) = self.active_streams.get_mut(&id) else { return };
         stream.save_alone = false;
         match code {
             Code::Fenced => {
                 self.counts.conflicts += 1;
                 stream.reload();
-                self.mark_dirty(index);
+                self.mark_dirty(id);
             }
             Code::DiskFull => {
                 if !stream.may_be_saved() {
                     stream.abandon_save(EventRefusal::DiskFull, output);
                 }
                 stream.on_save_failed(false);
-                self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL)), index);
+                self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL)), id);
             }
             code => {
                 tracing::error!(?code, channel = ?stream.channel,
@@ -231,8 +231,8 @@ impl Streams {
             .into_iter()
             .partition::<Vec<_>, _>(|(due_ms, _)| *due_ms <= now.mono_ms);
         self.saves.delayed = later;
-        for (_, index) in due {
-            self.mark_dirty(index);
+        for (_, id) in due {
+            self.mark_dirty(id);
         }
     }
 }

@@ -15,7 +15,7 @@ use wk_proto::cluster::v1::{Code, EventStatus};
 use wk_types::{Bucket, ChannelKey, ChannelType, Daemon, ProcessAddr};
 
 use super::completion::{CompletedMessage, StreamEnd};
-use super::handler::{Output, Streams};
+use super::handler::{Output, StreamId, Streams};
 use super::store::StoredStream;
 use crate::fault::InjectedBug;
 use crate::types::{Now, PeerId, SenderInfo, SettleToken};
@@ -115,10 +115,10 @@ struct FakeOutput {
     /// Number, refusal, sequence, status, sender.
     responses: Vec<(u64, Option<EventRefusal>, u64, String, String)>,
     pushed: Vec<(String, String)>,
-    loads: Vec<Vec<(usize, pb::StreamRef)>>,
+    loads: Vec<Vec<(StreamId, pb::StreamRef)>>,
     saves: Vec<(usize, Vec<pb::Command>)>,
     /// Streams whose messages wait for their text.
-    completing: Vec<usize>,
+    completing: Vec<StreamId>,
     /// All these texts.
     final_texts: Vec<String>,
     /// Messages with their complete text.
@@ -149,11 +149,11 @@ impl Output for FakeOutput {
         assert_eq!(&*channel.id, "g");
         self.pushed.push((event.kind.into(), String::from_utf8(event.data.to_vec()).expect("JSON")));
     }
-    fn load_streams(&mut self, streams: Vec<(usize, pb::StreamRef)>) {
+    fn load_streams(&mut self, streams: Vec<(StreamId, pb::StreamRef)>) {
         self.loads.push(streams);
     }
-    fn complete_message(&mut self, stream_index: usize, stream_end: StreamEnd) {
-        self.completing.push(stream_index);
+    fn complete_message(&mut self, stream_id: StreamId, stream_end: StreamEnd) {
+        self.completing.push(stream_id);
         self.final_texts.push(stream_end.text);
     }
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>) {
@@ -244,11 +244,7 @@ impl Fixture {
                 stream_row: self.cluster.stream_row.clone(),
                 in_other_channel: false,
             };
-            self.streams.on_loaded(
-                load.iter().map(|(index, _)| *index).collect(),
-                Some(vec![stored; load.len()]),
-                self.now,
-            );
+            self.streams.on_loaded(load.iter().map(|(id, _)| *id).collect(), Some(vec![stored; load.len()]), self.now);
             self.flush();
         }
     }
@@ -265,8 +261,8 @@ impl Fixture {
     }
 
     fn respond_completions(&mut self, reply: &Result<Option<CompletedMessage>, Code>) {
-        for stream_index in std::mem::take(&mut self.out.completing) {
-            self.streams.on_completed(stream_index, reply.clone(), self.now, &mut self.out);
+        for stream_id in std::mem::take(&mut self.out.completing) {
+            self.streams.on_completed(stream_id, reply.clone(), self.now, &mut self.out);
         }
         self.flush();
     }
@@ -424,6 +420,24 @@ fn disk_full_refuses_close_but_keeps_deltas() {
         (fixture.cluster.main_key().text.as_str(), fixture.cluster.main_key().status()),
         ("ab", EventStatus::Open)
     );
+}
+
+#[test]
+fn retry_of_an_evicted_stream_reaches_no_other_stream() {
+    let mut fixture = Fixture::new();
+    fixture.cluster.disk_full = true;
+    fixture.send(event(0, "custom", "1"));
+    fixture.respond_saves();
+    fixture.streams.retain_owned(|_| false);
+    assert!(fixture.streams.is_empty(), "the stream has refused its event, and only its retry is left");
+
+    fixture.advance_time(900);
+    fixture.send(Event { client_msg_no: "other", ..event(0, "stream.delta", &delta_payload("a")) });
+    fixture.respond_saves();
+    fixture.advance_time(100);
+    assert_eq!(fixture.out.saves.len(), 0, "only the retry of the evicted stream is due");
+    fixture.advance_time(900);
+    assert_eq!(fixture.out.saves.len(), 1);
 }
 
 #[test]

@@ -9,6 +9,7 @@ pub mod catch_up;
 mod client_admission;
 pub mod cpu_probe;
 pub mod failover;
+pub(crate) mod fallback;
 pub(crate) mod foreign_peers;
 mod group_sampler;
 pub mod local_node;

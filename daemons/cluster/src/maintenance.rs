@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wk_cluster_control::limits::{SLOW_SYNC_THRESHOLD, STORAGE_STALL_TIMEOUT};
@@ -262,21 +263,29 @@ fn set_gauge(gauge: &IntGauge, value: u64) {
 }
 
 /// Enables new features after an upgrade, once this program has run for `initial_delay`. This happens only on a single
-/// node. In a cluster the operator must enable them, because another node may still run an older program.
+/// node. In a cluster the operator must enable them, because another node may still run an older program. While a
+/// daemon runs its previous program (`fallbacks`), nothing is enabled, and afterwards the delay begins again.
 pub async fn raise_features(
     group: Group,
     cluster_state: ClusterState,
     db: DataDb,
     initial_delay: Duration,
+    mut fallbacks: watch::Receiver<Vec<String>>,
     stop: CancellationToken,
 ) {
     let mut delay = initial_delay;
     while cluster_state.members().serving_node().is_none()
         && cluster_state.layout().is_some_and(|layout| layout.features < LEVEL_SINGLE_NODE_AUTO)
     {
-        // Cancel-safe: both only wait.
+        let has_fallback = !fallbacks.borrow_and_update().is_empty();
+        // Cancel-safe: all only wait.
         tokio::select! {
-            () = tokio::time::sleep(delay) => {}
+            biased;
+            Ok(()) = fallbacks.changed() => {
+                delay = initial_delay;
+                continue;
+            }
+            () = tokio::time::sleep(delay), if !has_fallback => {}
             () = stop.cancelled() => return,
         }
         match group.propose(ClusterLayout::raise_features_command(LEVEL_SINGLE_NODE_AUTO)).await {

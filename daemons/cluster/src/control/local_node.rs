@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use wk_cluster_control::replicas::report_members;
 use wk_cluster_state::cluster::state_machine::ClusterState;
 use wk_cluster_state::group::channel_group_id;
@@ -33,6 +34,8 @@ pub struct LocalNode {
     pub damage: Arc<DamageRecord>,
     pub last_backup: Arc<LastBackup>,
     pub replica_sampler: Arc<GroupSampler<ReplicaSample>>,
+    /// Daemons of this node that run their previous program.
+    pub fallbacks: watch::Sender<Vec<String>>,
 }
 
 impl LocalNode {
@@ -67,6 +70,7 @@ impl LocalNode {
             backup_bytes,
             damaged: damaged.text,
             features: features::LEVEL_NEWEST,
+            fallbacks: self.fallbacks.borrow().clone(),
             version,
             unix_ms,
             applied,

@@ -41,8 +41,8 @@ use wk_rpc::table::{NODE_SOCKET, follow_local_table};
 use wk_types::NodeId;
 
 use super::refusal_status;
-use crate::control::Reconciler;
 use crate::control::local_node::LocalNode;
+use crate::control::{Reconciler, fallback};
 
 use events::EventRecorder;
 use preconditions::{failover_blocker, first_unreachable, quorum_blocker, slow_node_reconnect};
@@ -173,6 +173,11 @@ impl NodesService {
         }
     }
 
+    /// Exchanges fallbacks and the feature level with the supervisor, until the streams end.
+    pub async fn sync_with_supervisor(self, runtime_dir: PathBuf) {
+        self.stop_streams.run_until_cancelled(fallback::sync_with_supervisor(&self.local, &runtime_dir)).await;
+    }
+
     /// Ends all streams with processes on other nodes.
     pub fn end_streams(&self) {
         self.stop_streams.cancel();
@@ -196,6 +201,23 @@ impl NodesService {
             };
         }
         self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
+    }
+
+    /// Refuses to raise the feature level while a daemon of any node runs its previous program.
+    fn refuse_during_fallback(&self, members: &Members) -> Result<(), tonic::Status> {
+        // A node that is alone has no list of members.
+        for node in members.list().iter().map(|member| member.id).chain([self.local.node]) {
+            if let Some(state) = self.peer_status(node).last_state
+                && !state.fallbacks.is_empty()
+            {
+                return Err(tonic::Status::failed_precondition(format!(
+                    "node {node} has fallen back to the previous program of {}, which may not know the new data: \
+                     install a working release there, and run `wkctl roll`",
+                    state.fallbacks.join(", ")
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn replica_view(&self) -> ReplicaView {
@@ -326,6 +348,7 @@ impl Nodes for NodesService {
         }
         let pb::NodesReply { features: previous, features_supported: features_known, .. } = self.cluster_status();
         if previous < features_known {
+            self.refuse_during_fallback(&members)?;
             self.propose(ClusterLayout::raise_features_command(features_known)).await?;
             tracing::info!(
                 features = features_known,

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -224,7 +225,9 @@ impl Engine {
             damage: Arc::clone(&storage.damage),
             last_backup: LastBackup::open(&config.dir, metrics.last_backup_time.clone()).into(),
             replica_sampler: GroupSampler::new(ReplicaSample::read).into(),
+            fallbacks: watch::Sender::default(),
         };
+        let fallbacks = local_node.fallbacks.subscribe();
         let nodes = NodesService::start(local_node.clone(), links, &config.peers, &tasks, &stop);
         let backups = Arc::new(Backups::new(config, Arc::clone(&local_node.last_backup)));
         let locks = LocksService::start(local_node, nodes.reconciler().cloned(), metrics.locks.clone(), &tasks, &stop);
@@ -233,7 +236,7 @@ impl Engine {
         tasks.spawn(Arc::clone(&scrubber).run(config.scrub, stop.clone()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&scrubber).watch_protected_files()));
         let failover = start_cluster_tasks(config, &nodes, (&dispatcher, &backups), &tasks, &stop);
-        start_housekeeping(config, &group_context, &dispatcher, node_group, nodes.reconciler());
+        start_housekeeping(config, &group_context, &dispatcher, node_group, nodes.reconciler(), fallbacks);
         tracing::info!(node = %config.node, cluster = storage.identity.cluster_id, slot_groups = config.slot_groups,
             groups = storage.groups.len(), "node is open");
         Ok(Self {
@@ -293,8 +296,9 @@ impl Engine {
         self.failover.as_ref()
     }
 
-    /// Connects the other daemons of this node with those of other nodes.
+    /// Connects the other daemons of this node with those of other nodes, and this daemon with its supervisor.
     pub fn connect_processes(&self, runtime_dir: PathBuf) {
+        self.stream_tasks.spawn(self.nodes.clone().sync_with_supervisor(runtime_dir.clone()));
         self.stream_tasks.spawn(self.nodes.clone().connect_processes(runtime_dir));
     }
 
@@ -364,6 +368,7 @@ fn start_housekeeping(
     dispatcher: &Dispatcher,
     node_group: Group,
     reconciler: Option<&Reconciler>,
+    fallbacks: watch::Receiver<Vec<String>>,
 ) {
     let GroupContext { groups, db, metrics, cluster_state, tasks, stop, .. } = context.clone();
     let sweeper = Sweeper::new(
@@ -382,7 +387,7 @@ fn start_housekeeping(
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(expirer.run())));
     let delay = config.feature_raise_delay;
-    tasks.spawn(maintenance::raise_features(node_group, cluster_state, db.clone(), delay, stop.clone()));
+    tasks.spawn(maintenance::raise_features(node_group, cluster_state, db.clone(), delay, fallbacks, stop.clone()));
     tasks.spawn(maintenance::flush_loop(groups, db, config.flush_interval, metrics, stop));
 }
 

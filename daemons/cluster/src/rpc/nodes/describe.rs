@@ -98,6 +98,21 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<Reason> {
     problems
 }
 
+/// Reports the daemons of a node that run their previous program, so that the serving node sends an alert for them.
+pub(super) fn fallback_problems(id: NodeId, state: &State) -> Vec<pb::NodeProblem> {
+    let problem = |daemon: &String| {
+        let reason = Reason::from(format!("{daemon} runs its previous program"));
+        pb::NodeProblem {
+            node: id.0.into(),
+            kind: pb::TroubleKind::Process.into(),
+            process: daemon.clone(),
+            reason: reason.to_field(),
+            text: reason.text,
+        }
+    };
+    state.fallbacks.iter().map(problem).collect()
+}
+
 /// Reports the CPU shortage, the slow disk, the slowest link and the backlogs of a member. `raft_lease`:
 /// `raft.electionMax`.
 pub(super) fn delay_problems(peer: &PeerStatus, members: &Members, raft_lease: Duration) -> Vec<Reason> {

@@ -13,7 +13,7 @@ use wk_types::{NodeId, features};
 
 use super::NodesService;
 use super::describe::{
-    connection_problems, delay_problems, duplicate_node_problem, emptied_problem, expected_state,
+    connection_problems, delay_problems, duplicate_node_problem, emptied_problem, expected_state, fallback_problems,
     foreign_address_problem, is_gateway_unserved, node_state, persistent_problems, tunnel_problems, wanted_voters,
 };
 use super::replacement::ReplicaStatus;
@@ -155,7 +155,8 @@ impl NodesService {
             delays: links.map(|links| delay_problems(&peer, members, links.raft_lease())).unwrap_or_default(),
             others: blockers,
         };
-        let problems = health::node_problems(&state, &findings);
+        let mut problems = health::node_problems(&state, &findings);
+        problems.extend(states.get(&member.id).into_iter().flat_map(|state| fallback_problems(member.id, state)));
         (state, problems)
     }
 

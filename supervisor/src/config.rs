@@ -506,6 +506,7 @@ pub(crate) fn node_spec(config: &wk_config::Config) -> NodeSpec {
     if config.workers.one_process {
         spec = spec.with_single_worker_process();
     }
+    spec.fallback = config.supervisor.fallback;
     spec.stop_timeout = config.supervisor.stop_timeout;
     for (daemon, daemon_spec) in &mut spec.daemons {
         let policy = config.supervisor.daemons.policy(*daemon);

@@ -18,6 +18,7 @@ mod launcher;
 mod liveness_tests;
 mod operation_log;
 mod ports;
+mod programs;
 mod publish;
 mod reexec;
 mod reload;
@@ -63,6 +64,7 @@ use inbox::{Inbox, Input};
 use launcher::Launcher;
 use operation_log::OperationLog;
 use ports::Ports;
+use programs::Programs;
 use publish::PublishedState;
 use reexec::{Reexec, ReexecCaller};
 use reload::ActiveConfig;
@@ -135,6 +137,7 @@ pub struct Engine {
     clock_origin: Instant,
     children: Children,
     launcher: Launcher,
+    programs: Programs,
     ports: Ports,
     inbox: Inbox,
     operations: OperationLog,
@@ -175,6 +178,7 @@ impl Engine {
             published: PublishedState::new(),
             reexec: Reexec::new(reexec_context),
             launcher: Launcher::new(clock_origin),
+            programs: Programs::default(),
             first_start: FirstStart::new(&config),
             shutdown: Shutdown::default(),
             reporter: Reporter::new(events, counters, console, clock_origin),
@@ -245,8 +249,15 @@ impl Engine {
         if self.first_start.retry_at().is_some_and(|at| at <= Instant::now()) {
             self.begin_first_start();
         }
+        let has_candidate = self.process_table.has_candidate_program();
+        if has_candidate {
+            self.programs.refresh(self.config.get(), &mut self.process_table);
+        }
         let actions = self.process_table.tick(self.now());
         self.run_actions(actions);
+        if has_candidate {
+            self.programs.close_unneeded(&self.process_table);
+        }
         if self.process_table.is_down() {
             self.ports.close(&mut self.notifier);
         }

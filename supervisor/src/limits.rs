@@ -26,6 +26,14 @@ pub const RESTARTS_PER_WINDOW_MAX: usize = 10;
 pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// After this many crashes before Ready, a start operation is rolled back.
 pub const START_ATTEMPTS: u32 = 3;
+/// A newly installed program is rejected when it has ended this often before it was ready.
+pub const FALLBACK_EARLY_EXITS: u32 = 2;
+const _: () = assert!(FALLBACK_EARLY_EXITS < START_ATTEMPTS, "the fallback comes before the rollback of a start");
+/// A newly installed program is rejected when it has crashed this often before it was ready for `backoff.resetAfter`.
+pub const FALLBACK_CRASHES: u32 = 3;
+/// A failed roll waits at most this long for its instances to return to their previous programs. Then it ends, and they
+/// continue to return.
+pub const FALLBACK_WAIT_MAX: Duration = Duration::from_secs(120);
 /// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report
 /// their failures too.
 pub const START_FAILURE_GRACE: Duration = Duration::from_secs(3);

@@ -6,5 +6,6 @@ pub(crate) mod cpu;
 pub mod orphans;
 pub(crate) mod proc;
 pub mod process;
+pub mod program_file;
 pub(crate) mod sys;
 pub(crate) mod trial;

@@ -18,6 +18,7 @@
 
 use std::time::Duration;
 
+use wk_proto::Reason;
 use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
@@ -36,6 +37,8 @@ mod deadlines;
 mod demand;
 pub mod event_cause;
 mod exit;
+mod failed_roll;
+mod fallback;
 mod instance;
 mod instances;
 mod marks;
@@ -46,6 +49,7 @@ mod outbox;
 pub mod plan;
 mod pool_sizes;
 mod process_events;
+mod program_history;
 mod reconcile;
 mod reexec;
 mod replacement;
@@ -76,6 +80,7 @@ pub use instance::{
 pub use measurement::Measurement;
 pub use op::Op;
 pub use op_queue::QueuedRequest;
+pub use program_history::{Fallback, ProgramHistory, ProgramId};
 pub use request::{CommandRefusal, OpKind, OpResult, Request, StopOutcome};
 pub use saved_state::{DesiredState, UnfinishedOp};
 pub use table::ProcessTable;
@@ -169,7 +174,8 @@ pub enum ProbeResult {
 /// Action that the engine has to carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Start this generation; respond with [`ProcessEvent::Spawned`] or [`ProcessEvent::SpawnFailed`].
+    /// Start this generation with the program of [`ProcessTable::choose_program`]. Respond with
+    /// [`ProcessEvent::Spawned`] or [`ProcessEvent::SpawnFailed`].
     Spawn(InstanceName, u64),
     /// Call `Activate` until it succeeds or the generation ends.
     Activate(InstanceName, u64),
@@ -212,6 +218,8 @@ pub enum Action {
     RecordCrash(InstanceName, FailureCause),
     /// Report that the instance entered a crash loop with this crash.
     ReportCrashLoop(InstanceName, FailureCause),
+    /// Report that the daemon of this instance falls back to its previous program.
+    ReportFallback(InstanceName, Reason),
     /// Stop the node, because this instance has been in a crash loop for longer than its policy allows.
     Escalate(InstanceName),
     /// Record a measurement.

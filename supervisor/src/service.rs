@@ -209,6 +209,7 @@ fn prepare(
         None => last_config::load(&options.source, env)?,
     };
     config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
+    let mut programs = Vec::new();
     let (node_dirs, sockets) = match handover {
         Some(handover) => {
             console.print_line(&format!(
@@ -216,6 +217,7 @@ fn prepare(
                 env!("CARGO_PKG_VERSION"),
                 handover.process_count()
             ));
+            programs = handover.programs;
             (NodeDirs::from_inherited(&config.runtime_dir, &config.data_dir, handover.locks), Some(handover.sockets))
         }
         None => {
@@ -229,7 +231,8 @@ fn prepare(
     console.follow_logs(&config.logs_dir);
     let log =
         logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
-    let initial_state = predecessor::recover_state(&config, &node_dirs, passed_fds, sockets.is_some())?;
+    let mut initial_state = predecessor::recover_state(&config, &node_dirs, passed_fds, sockets.is_some())?;
+    initial_state.inherited.programs = programs;
     if !initial_state.terminated.is_empty() {
         console.print_line(&format!("ended stray processes: {}", initial_state.terminated.join(", ")));
     }

@@ -60,6 +60,8 @@ pub struct NodeSpec {
     pub stop_timeout: Duration,
     /// Number of processes that may start at the same time. Not set: no limit.
     pub start_parallelism: Option<NonZeroU16>,
+    /// Whether daemons return to their previous program when a newly installed one fails.
+    pub fallback: bool,
 }
 
 /// The requirements of the daemons are invalid.
@@ -85,6 +87,11 @@ impl NodeSpec {
 
     pub fn policy(&self, daemon: Daemon) -> DaemonPolicy {
         self.daemons.get(&daemon).map(|spec| spec.policy.clone()).unwrap_or_default()
+    }
+
+    /// Whether the supervisor may give this daemon its previous program.
+    pub fn may_fall_back(&self, daemon: Daemon) -> bool {
+        self.fallback && self.daemons.get(&daemon).is_some_and(|spec| spec.policy.restart != Restart::Never)
     }
 
     /// Policy of the liveness checks of each daemon.
@@ -131,7 +138,7 @@ impl NodeSpec {
             (Worker(Pool::Push), worker(Pool::Push)),
             (PluginHost, DaemonSpec { oom_score: 900, ..default_spec("wk-plugin-host", PluginHost) }),
         ]);
-        Self { daemons, stop_timeout: STOP_TIMEOUT, start_parallelism: None }
+        Self { daemons, stop_timeout: STOP_TIMEOUT, start_parallelism: None, fallback: true }
     }
 
     /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash

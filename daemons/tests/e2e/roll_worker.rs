@@ -147,10 +147,12 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
         ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@2 failed: exit 3"), "{output:?}");
         node.wait_status("without the added one", |s| worker_generations(s) == before).await?;
         load.wait_more_acks(200).await?;
-        // Without an additional slot, only the first worker is down.
+        // Without an additional slot, only the first worker is replaced, and it gets its previous program back.
         let output = node.wkctl(&["roll", "worker", "--min-ready", "300ms"]).await?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@0 failed: exit 3"), "{output:?}");
+        ensure!(stderr.contains("ready with the previous program: worker.user@0 worker.user@1"), "{output:?}");
+        load.wait_more_acks(200).await?;
         install_program(dir.path(), "wk-worker", |temp_path| symlink(real_bin_dir.join("wk-worker"), temp_path))?;
         let other_generations = |s: &Snapshot| {
             worker_generations(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>()
@@ -162,8 +164,8 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
             "the others stayed: {:?}",
             worker_generations(&node.status().await?)
         );
-        // The error message contains the command that resumes the roll.
-        let command = stderr.split("to continue: wkctl ").nth(1).context("no command to go on")?;
+        // The error message contains the command that repeats the roll.
+        let command = stderr.split("to try again: wkctl ").nth(1).context("no command to go on")?;
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();
         let text = node.wkctl_ok(&args).await?;
         ensure!(text.contains("rolled 6"), "{text}");

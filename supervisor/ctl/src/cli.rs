@@ -198,7 +198,7 @@ pub(crate) enum Command {
     /// Restarts daemons one by one while clients stay connected
     ///
     /// Tries the installed programs first, and stops nothing if one cannot run. Stops at the first new
-    /// process that fails. In both cases the exit code is 8.
+    /// process that fails, and returns to the previous programs. In both cases the exit code is 8.
     Roll {
         /// Daemons or instances
         names: Vec<String>,
@@ -322,7 +322,7 @@ pub(crate) enum Command {
     },
     /// Forgets crashes, and starts failed daemons at once
     ///
-    /// Also starts instances that wait for a restart.
+    /// Also starts instances that wait for a restart. After a fallback, the next process runs the installed program.
     Reset {
         /// Daemons or instances
         #[arg(required = true)]

@@ -6,6 +6,9 @@ use wk_proto::supervisor::v1 as pb;
 /// Kind of an event about a whole crash loop. Its crashes are separate events of kind `state`.
 pub const KIND_CRASH_LOOP: &str = "crash-loop";
 
+/// Kind of the event with which a daemon falls back to its previous program.
+pub const KIND_FALLBACK: &str = "fallback";
+
 /// Part of the reason of an instance that is on hold.
 pub const ON_HOLD_REASON: &str = "held by an operator";
 

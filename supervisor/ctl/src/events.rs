@@ -10,7 +10,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::OutputFormat;
-use crate::event_format::{KIND_CRASH_LOOP, event_json};
+use crate::event_format::{KIND_CRASH_LOOP, KIND_FALLBACK, event_json};
 use crate::failure::Failure;
 use crate::humanize::format_utc;
 use crate::json;
@@ -65,7 +65,7 @@ pub(crate) fn format_event(event: &pb::Event, paint: Paint) -> String {
             let text = if event.text.is_empty() { String::new() } else { format!(": {}", event.text) };
             format!("{} → {to} ({}){text}", event.from, event.cause)
         }
-        "denied" | KIND_CRASH_LOOP => paint.error(&event.text),
+        "denied" | KIND_CRASH_LOOP | KIND_FALLBACK => paint.error(&event.text),
         _ => event.text.clone(),
     };
     let actor = if event.actor.is_empty() { String::new() } else { format!("  [{}]", event.actor) };

@@ -50,11 +50,13 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     };
     let pending = snapshot.instances.iter().filter(|i| !i.pending_restart.is_empty()).count();
     let pending = if pending == 0 { String::new() } else { format!(" ({pending} pending restart)") };
+    let fallbacks = snapshot.instances.iter().filter(|i| !i.fallback.is_empty()).count();
+    let fallbacks = if fallbacks == 0 { String::new() } else { paint.warn(&format!(" ({fallbacks} fallen back)")) };
     let adopted = snapshot.instances.iter().filter(|i| i.adopted).count();
     let adopted = if adopted == 0 { String::new() } else { format!(" (adopted {adopted})") };
     let parts = [
         format!("{}  {overall}", paint.bold("wukongim")),
-        format!("{ready}/{} ready", snapshot.instances.len()),
+        format!("{ready}/{} ready{fallbacks}", snapshot.instances.len()),
         if snapshot.node_id == 0 { "node without an id yet".to_owned() } else { format!("node {}", snapshot.node_id) },
         format!("up {}", format_duration(snapshot.up_ms)),
         format!("supervisor {}{adopted}", snapshot.supervisor_pid),

@@ -96,6 +96,10 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
     } else {
         push_line(format!("process       none, last generation {}", instance.generation));
     }
+    if !instance.fallback.is_empty() {
+        let version = &instance.fallback;
+        push_line(format!("program       {version}, until the node stops: install a working one, then `wkctl roll`"));
+    }
     match &reply.last_exit {
         Some(exit) => push_line(format!(
             "last end      {}; generation {}, after {}, {} ago",

@@ -61,6 +61,12 @@ fn instance_metrics(view: &InstanceView, sampler: &Sampler) -> String {
             u8::from(view.crash_loop).to_string(),
         ),
         (
+            "wk_supervisor_instance_fallback",
+            "gauge",
+            "1 while the instance runs its previous program, because the installed one has failed.",
+            u8::from(view.fallback.is_some()).to_string(),
+        ),
+        (
             "wk_supervisor_backoff_seconds",
             "gauge",
             "Time until an instance that crashed is started again. Unit: s.",

@@ -7,6 +7,7 @@ use wk_ctl::event_format::state_name;
 use wk_ctl::names;
 use wk_os::clock::millis;
 use wk_proto::node::v1 as node;
+use wk_proto::reasons;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
@@ -14,6 +15,7 @@ use super::ControlState;
 use crate::engine::Explanation;
 use crate::observe::sampler::has_binary_changed;
 use crate::observe::snapshot::Snapshot;
+use crate::os::program_file;
 use crate::process_table::backoff::delay;
 use crate::process_table::cause::ProcessExit;
 use crate::process_table::timing::StartTiming;
@@ -31,8 +33,18 @@ pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool 
     }
     let worst = instance.components.iter().filter(|c| !c.why.is_empty()).min_by_key(|c| c.serving);
     let Some(component) = worst else { return false };
-    instance.why.clone_from(&component.why);
-    instance.reason.clone_from(&component.reason);
+    match instance.reason.take() {
+        Some(fallback) if !instance.fallback.is_empty() => {
+            let problem = component.reason.clone().unwrap_or_else(|| component.why.as_str().into());
+            let reason = reasons::both(problem, fallback);
+            instance.why = reason.to_string();
+            instance.reason = Some(reason);
+        }
+        _ => {
+            instance.why.clone_from(&component.why);
+            instance.reason.clone_from(&component.reason);
+        }
+    }
     let degraded = !component.serving;
     if degraded {
         instance.set_state(node::State::Degraded);
@@ -71,7 +83,9 @@ impl ControlState {
     ) -> pb::InstanceStatus {
         let sample = self.sampler.sample(view.pid, view.incarnation, view.state);
         let mut pending_restart = Vec::new();
-        if has_binary_changed(view.pid, &self.config.program_path(view.name.daemon)) {
+        let installed = self.config.program_path(view.name.daemon);
+        let is_rejected = view.fallback.as_ref().is_some_and(|f| f.rejected == program_file::id_at(&installed));
+        if !is_rejected && has_binary_changed(view.pid, &installed) {
             pending_restart.push("binary".to_owned());
         }
         if snapshot.stale_instances.contains(&view.name) {
@@ -106,7 +120,7 @@ impl ControlState {
             waits_for: view.waits_for.map_or_else(String::new, |name| name.to_string()),
             next_attempt_ms: view.next_attempt.map(|d| millis(d.saturating_sub(age))),
             waits_for_nodes: view.waits_externally,
-            fallback: String::new(),
+            fallback: view.fallback.as_ref().map_or_else(String::new, |fallback| fallback.version.clone()),
         }
     }
 

@@ -30,7 +30,7 @@ impl Engine {
             Action::Activate(name, generation) => self.children.activate(name, generation),
             Action::AllowClients(name, generation) => self.children.allow_clients(name, generation),
             Action::Reexec(name, generation) => {
-                if let Err(reason) = self.children.reexec(self.config.get(), name, generation) {
+                if let Err(reason) = self.reexec_daemon(name, generation) {
                     let event = ProcessEvent::ReexecFinished(ReexecOutcome::NeedsRestart(reason));
                     self.process_table.apply_event(self.now(), name, generation, event);
                     return true;
@@ -70,6 +70,9 @@ impl Engine {
             Action::ReportCrashLoop(name, cause) => {
                 self.reporter.report_crash_loop(name, self.children.generation(name), &cause, &self.process_table);
             }
+            Action::ReportFallback(name, reason) => {
+                self.reporter.report_fallback(name, self.children.generation(name), &reason);
+            }
             Action::Escalate(name) => {
                 self.escalate(name);
                 return true;
@@ -85,9 +88,11 @@ impl Engine {
     /// Starts a process and reports the result to the table.
     fn spawn(&mut self, name: InstanceName, generation: u64) {
         let config = self.config.get();
+        let previous_program = self.programs.choose(name, config, &mut self.process_table);
         let launch = Launch {
             name,
             generation,
+            previous_program: previous_program.and_then(|id| self.programs.fd(id)),
             slots: self.process_table.active_slots(name.daemon),
             last_was_killed: self.process_table.was_killed(name),
             cgroups: self.children.cgroups(),
@@ -100,6 +105,13 @@ impl Engine {
             Err(cause) => ProcessEvent::SpawnFailed(cause),
         };
         self.process_table.apply_event(self.now(), name, generation, event);
+    }
+
+    /// Begins to replace the program inside a process. `Err`: the reason why that is not possible.
+    fn reexec_daemon(&mut self, name: InstanceName, generation: u64) -> Result<(), String> {
+        let config = self.config.get();
+        let program = self.programs.choose_for_reexec(name, config, &mut self.process_table)?;
+        self.children.reexec(config, name, generation, &program)
     }
 
     /// Ends the node with an orderly stop, because the crash loop of an instance has lasted too long.

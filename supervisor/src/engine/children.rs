@@ -169,10 +169,16 @@ impl Children {
         });
     }
 
-    /// Runs the program and the configuration of `config` inside the process. `Err`: the reason why that cannot begin.
-    pub(super) fn reexec(&mut self, config: &Config, name: InstanceName, generation: u64) -> Result<(), String> {
+    /// Runs `program` with `config` inside the process. `Err`: the reason why that cannot begin.
+    pub(super) fn reexec(
+        &mut self,
+        config: &Config,
+        name: InstanceName,
+        generation: u64,
+        program: &Path,
+    ) -> Result<(), String> {
         let config_fingerprint = config.fingerprints.get(&name.daemon).copied().unwrap_or(0);
-        let request = reexec_request(config, name.daemon)?;
+        let request = reexec_request(config, program)?;
         self.spawn_call(name, generation, |child, event_tx| {
             daemon_calls::reexec(child.channel.clone(), child.process.pid(), request, config_fingerprint, event_tx)
         });
@@ -337,9 +343,7 @@ impl Children {
     }
 }
 
-fn reexec_request(config: &Config, daemon: Daemon) -> Result<ReexecRequest, String> {
-    let spec = config.spec.daemons.get(&daemon).ok_or("it is not part of this node")?;
-    let program = config.programs.path(spec.binary);
+fn reexec_request(config: &Config, program: &Path) -> Result<ReexecRequest, String> {
     let program = program.to_str().ok_or("the path of its program is not UTF-8")?.to_owned();
     let reexec_id = spawn::nonce().map_err(|err| err.to_string())?;
     Ok(ReexecRequest { program, config: config.json.clone(), number: reexec_id })

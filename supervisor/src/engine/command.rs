@@ -16,7 +16,7 @@ use wk_types::{Exit, InstanceName};
 
 use super::control_sockets::SocketKind;
 use super::launcher::check_fd_budget;
-use super::reexec::ReexecCaller;
+use super::reexec::{HandoverParts, ReexecCaller};
 use super::{Engine, Msg, reload};
 use crate::config::Config;
 use crate::config_diff::parse_values;
@@ -385,7 +385,7 @@ impl Engine {
         if let Err(refusal) = self.reexec.check_can_begin(is_busy) {
             return caller.refuse(refusal);
         }
-        match self.reexec.spawn_trial(self.config.get(), &self.state_files, &self.ports, &self.children) {
+        match self.reexec.spawn_trial(self.handover_parts()) {
             Ok(trial) => self.reexec.watch_trial(trial, caller, &mut self.inbox),
             Err(refusal) => caller.refuse(refusal),
         }
@@ -406,11 +406,16 @@ impl Engine {
                 self.save_registry();
                 self.reporter.console().flush();
                 self.notifier.flush();
-                self.reexec.exec(self.config.get(), &self.state_files, &self.ports, &self.children)
+                self.reexec.exec(self.handover_parts())
             }
         };
         self.reporter.console().print_error(&refusal.message);
         caller.refuse(refusal);
+    }
+
+    fn handover_parts(&self) -> HandoverParts<'_> {
+        let Self { config, state_files, ports, children, programs, .. } = self;
+        HandoverParts { config: config.get(), state_files, ports, children, programs }
     }
 
     /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.

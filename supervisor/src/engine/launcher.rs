@@ -1,6 +1,7 @@
 //! Starts the processes of the daemons, and knows where their logs begin. Each start is a *generation*.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::BorrowedFd;
 use std::time::Instant;
 
 use rustix::process::{Resource, getrlimit};
@@ -25,6 +26,8 @@ use crate::takeover::adopt::WatchedProcess;
 pub(super) struct Launch<'a> {
     pub(super) name: InstanceName,
     pub(super) generation: u64,
+    /// Program of a fallback. `None`: the installed one runs.
+    pub(super) previous_program: Option<BorrowedFd<'a>>,
     /// Number of slots in its pool.
     pub(super) slots: u16,
     /// Whether the last generation was killed from outside.
@@ -39,13 +42,15 @@ pub(super) struct Launcher {
     /// For each instance, the log position at which the lines of its last process begin. `None`: it has written
     /// nothing, or into another log file.
     log_starts: BTreeMap<InstanceName, Option<LogPosition>>,
+    /// For each instance that has fallen back, the last lines of the process before that.
+    rejected_tails: BTreeMap<InstanceName, Vec<String>>,
     /// Zero point of the table's clock.
     clock_origin: Instant,
 }
 
 impl Launcher {
     pub(super) fn new(clock_origin: Instant) -> Self {
-        Self { spare_fds: SpareFds::new(), log_starts: BTreeMap::new(), clock_origin }
+        Self { spare_fds: SpareFds::new(), log_starts: BTreeMap::new(), rejected_tails: BTreeMap::new(), clock_origin }
     }
 
     /// Starts a process. Returns it together with the event for the table.
@@ -56,6 +61,12 @@ impl Launcher {
         state_files: &mut StateFiles,
         ports: &mut Ports,
     ) -> Result<(WatchedProcess, ProcessEvent), FailureCause> {
+        let name = launch.name;
+        if launch.previous_program.is_none() {
+            self.rejected_tails.remove(&name);
+        } else if !self.rejected_tails.contains_key(&name) {
+            self.rejected_tails.insert(name, self.log_tail(config, name));
+        }
         let mut outcome = self.try_launch(launch, config, state_files, ports);
         // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before new connections use
         // up the freed descriptors.
@@ -76,14 +87,21 @@ impl Launcher {
         state_files: &mut StateFiles,
         ports: &mut Ports,
     ) -> Result<(WatchedProcess, ProcessEvent), FailureCause> {
-        let Launch { name, generation, slots, last_was_killed, cgroups } = *launch;
+        let Launch { name, generation, previous_program, slots, last_was_killed, cgroups } = *launch;
         let started_at = self.clock_origin.elapsed();
         let incarnation = spawn::nonce().map_err(|e| spawn::transient_error("random number", &e))?;
         let marker = EnvMarker { name, generation, incarnation };
         state_files.record_spawn_intent(&marker);
         let listeners = ports.dup_for_daemon(name.daemon).map_err(|e| spawn::transient_error("copy listeners", &e))?;
-        let spawned =
-            spawn::spawn(SpawnRequest { config, marker: &marker, slots, last_was_killed, listeners, cgroups })?;
+        let spawned = spawn::spawn(SpawnRequest {
+            config,
+            marker: &marker,
+            previous_program,
+            slots,
+            last_was_killed,
+            listeners,
+            cgroups,
+        })?;
         let process = Process::new(spawned.pid, spawned.pidfd, &marker.identity());
         let pid = process.pid();
         self.log_starts.insert(name, spawned.log_start);
@@ -111,11 +129,15 @@ impl Launcher {
         let mut lines = Vec::new();
         for name in failed.iter().filter(|name| daemons.insert(name.daemon)) {
             let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
-            for line in log_files::tail(&config.log_path(*name), self.log_start(*name)) {
+            for line in self.rejected_tails.get(name).cloned().unwrap_or_else(|| self.log_tail(config, *name)) {
                 lines.push(format!("{prefix}{line}"));
             }
         }
         lines
+    }
+
+    fn log_tail(&self, config: &Config, name: InstanceName) -> Vec<String> {
+        log_files::tail(&config.log_path(name), self.log_start(name))
     }
 }
 

@@ -14,6 +14,7 @@ use super::children::Children;
 use super::control_sockets::SocketKind;
 use super::inbox::Inbox;
 use super::ports::Ports;
+use super::programs::Programs;
 use super::state_files::StateFiles;
 use crate::config::Config;
 use crate::limits::REEXEC_TRIAL_TIMEOUT;
@@ -37,6 +38,16 @@ pub(super) struct Reexec {
     trial: Option<(u32, ReexecCaller)>,
     /// Sockets that are handed over to the new binary.
     context: ReexecContext,
+}
+
+/// Parts of the engine whose state the new binary gets.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HandoverParts<'a> {
+    pub(super) config: &'a Config,
+    pub(super) state_files: &'a StateFiles,
+    pub(super) ports: &'a Ports,
+    pub(super) children: &'a Children,
+    pub(super) programs: &'a Programs,
 }
 
 impl ReexecCaller {
@@ -79,16 +90,10 @@ impl Reexec {
     }
 
     /// Starts the trial run of the new binary.
-    pub(super) fn spawn_trial(
-        &self,
-        config: &Config,
-        state_files: &StateFiles,
-        ports: &Ports,
-        children: &Children,
-    ) -> Result<Trial, CommandRefusal> {
-        self.write_handover(config, state_files, ports, children, |fd| Ok(fd.as_raw_fd()))
+    pub(super) fn spawn_trial(&self, parts: HandoverParts<'_>) -> Result<Trial, CommandRefusal> {
+        self.write_handover(parts, |fd| Ok(fd.as_raw_fd()))
             .map_err(TrialError::Setup)
-            .and_then(|handover| Trial::spawn(self.context.invocation.trial_command(handover, config)))
+            .and_then(|handover| Trial::spawn(self.context.invocation.trial_command(handover, parts.config)))
             .map_err(|err| CommandRefusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")))
     }
 
@@ -104,13 +109,7 @@ impl Reexec {
     }
 
     /// Executes the new binary. Returns only if that fails.
-    pub(super) fn exec(
-        &self,
-        config: &Config,
-        state_files: &StateFiles,
-        ports: &Ports,
-        children: &Children,
-    ) -> CommandRefusal {
+    pub(super) fn exec(&self, parts: HandoverParts<'_>) -> CommandRefusal {
         // Pass copies, because the original descriptors are closed on exec.
         let mut copies = Vec::new();
         let mut dup_fd = |fd: BorrowedFd<'_>| {
@@ -119,9 +118,9 @@ impl Reexec {
             copies.push(copy);
             Ok(number)
         };
-        let handover = self.write_handover(config, state_files, ports, children, &mut dup_fd);
+        let handover = self.write_handover(parts, &mut dup_fd);
         let error = match handover.and_then(|file| dup_fd(file.as_fd())) {
-            Ok(handover_fd) => self.context.invocation.exec(handover_fd, &config.env),
+            Ok(handover_fd) => self.context.invocation.exec(handover_fd, &parts.config.env),
             Err(error) => error,
         };
         CommandRefusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
@@ -130,12 +129,10 @@ impl Reexec {
     /// State for the new binary. `pass_fd` passes a descriptor on and returns its number.
     fn write_handover(
         &self,
-        config: &Config,
-        state_files: &StateFiles,
-        ports: &Ports,
-        children: &Children,
+        parts: HandoverParts<'_>,
         mut pass_fd: impl FnMut(BorrowedFd<'_>) -> io::Result<i32>,
     ) -> io::Result<File> {
+        let HandoverParts { config, state_files, ports, children, programs } = parts;
         let mut handover = Handover {
             registry: state_files.registry_text()?,
             pinned_values: crate::config_diff::pinned_values(&config.json),
@@ -158,6 +155,9 @@ impl Reexec {
         }
         for (name, pidfd) in children.pidfds() {
             handover.children.insert(name.to_string(), pass_fd(pidfd)?);
+        }
+        for program in programs.fds() {
+            handover.programs.push(pass_fd(program)?);
         }
         handover.into_memfd()
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
-use wk_ctl::event_format::KIND_CRASH_LOOP;
+use wk_ctl::event_format::{KIND_CRASH_LOOP, KIND_FALLBACK};
 use wk_os::clock::micros;
 use wk_proto::Reason;
 use wk_proto::supervisor::v1 as pb;
@@ -127,6 +127,12 @@ impl Reporter {
         );
         tracing::error!(%name, text, "instance");
         let event = new_event(None, KIND_CRASH_LOOP, EventCause::for_crash(cause), text, pb::EventDetails::default());
+        self.send_instance_event(name, generation, event);
+    }
+
+    pub(super) fn report_fallback(&self, name: InstanceName, generation: u64, reason: &Reason) {
+        let details = pb::EventDetails { reason: reason.to_field(), ..Default::default() };
+        let event = new_event(None, KIND_FALLBACK, EventCause::Supervisor, reason.to_string(), details);
         self.send_instance_event(name, generation, event);
     }
 

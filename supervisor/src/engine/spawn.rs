@@ -4,9 +4,9 @@
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Seek, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, SealFlags};
@@ -50,6 +50,8 @@ pub struct SpawnRequest<'a> {
     pub config: &'a Config,
     /// Name and generation, and the identity with which it answers health checks.
     pub marker: &'a EnvMarker,
+    /// Program of a fallback. `None`: the installed one runs.
+    pub previous_program: Option<BorrowedFd<'a>>,
     /// Number of slots in its pool.
     pub slots: u16,
     /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was
@@ -115,7 +117,7 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, FailureCau
         .transpose()
         .map_err(|e| transient_error("control group", &e))?;
     let argv = std::iter::once(exe.as_os_str()).chain(spec.args.iter().map(OsStr::new));
-    let program = Program {
+    let mut program = Program {
         path: c_string(exe.as_os_str())?,
         args: argv.map(c_string).collect::<Result<_, _>>()?,
         env: environment(&request, &fds).iter().map(|pair| c_string(pair)).collect::<Result<_, _>>()?,
@@ -129,9 +131,23 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, FailureCau
         oom_score: spec.oom_score,
         parent_pid: (spec.policy.orphans == Orphans::Kill).then(rustix::process::getpid),
     };
+    let exe = match request.previous_program {
+        Some(fd) => use_previous_program(&mut program, fd)?,
+        None => exe,
+    };
     let started_at = Instant::now();
     let (pid, pidfd) = program.launch().map_err(|e| launch_error(&exe, &e))?;
     Ok(SpawnedProcess { pid, pidfd, log_start, exec_time: started_at.elapsed() })
+}
+
+/// Makes the child execute this descriptor, and returns its path there. The descriptor stays open for the interpreter
+/// of a script. It has no name, so the daemon closes it.
+fn use_previous_program(program: &mut Program, fd: BorrowedFd<'_>) -> Result<PathBuf, FailureCause> {
+    let number = program.fds.last().map_or(0, |(last, _)| last + 1);
+    program.fds.push((number, fd.try_clone_to_owned().map_err(|e| transient_error("previous program", &e))?));
+    let path = PathBuf::from(format!("/proc/self/fd/{number}"));
+    program.path = c_string(path.as_os_str())?;
+    Ok(path)
 }
 
 /// Prepares a trial of `exe` with a flag such as `--check-config`. It gets the arguments, environment and configuration
@@ -142,6 +158,7 @@ pub(crate) fn trial_program(config: &Config, daemon: Daemon, exe: &Path, flag: &
     let request = SpawnRequest {
         config,
         marker: &marker,
+        previous_program: None,
         slots: 1,
         last_was_killed: false,
         listeners: Vec::new(),

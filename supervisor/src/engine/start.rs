@@ -14,7 +14,8 @@ impl Engine {
         if let Some(text) = self.config.get().refusal_reason.clone() {
             self.reporter.report_warning(EventCause::Reload, text);
         }
-        let InheritedState { children, dead, unfinished_op, first_start_done } = inherited;
+        let InheritedState { children, dead, unfinished_op, first_start_done, programs } = inherited;
+        self.programs.adopt(programs, self.config.get(), &mut self.process_table);
         let child_count = children.len();
         for watched in children {
             self.children.adopt(self.config.get(), watched, &self.process_table, &mut self.notifier);

@@ -39,7 +39,7 @@ fn is_blocker(viewer: Viewer<'_>, op: &Op, instance: &Instance) -> bool {
     match op.phase() {
         Phase::Roll(_) => true,
         Phase::Rollback(_) | Phase::Stop(_) => instance.is_live(),
-        Phase::Start(_) | Phase::Failing(_) | Phase::Scale(_) => {
+        Phase::Start(_) | Phase::Failing(_) | Phase::FailedRoll(_) | Phase::Scale(_) => {
             !matches!(viewer.state(instance), State::Ready | State::Down)
         }
     }

@@ -11,6 +11,7 @@ use super::cause::{FailureCause, ProcessExit};
 use super::demand::Demand;
 use super::op::Phase;
 use super::outbox::Outbox;
+use super::program_history::ProgramId;
 use super::restart_limiter::RestartLimiter;
 use super::{
     Action, InactiveState, Instance, LastExit, LineKind, LiveProcess, Measurement, StopOutcome, Termination,
@@ -23,6 +24,10 @@ use crate::limits::MIN_READY_TIME;
 pub(super) struct ExitReport {
     /// Cause of the crash, as text. `None`: it was no crash.
     pub(super) failure: Option<String>,
+    /// Whether the process had become ready.
+    pub(super) was_ready: bool,
+    /// Program of a reexec that was under way.
+    pub(super) reexec_program: Option<ProgramId>,
     /// Row for the table of a stop. `None`: there was no process.
     pub(super) stop: Option<(StopOutcome, pb::StopRow)>,
 }
@@ -40,7 +45,12 @@ pub(super) struct ExitHandler<'a> {
 impl ExitHandler<'_> {
     pub(super) fn on_spawn_failed(&mut self, now: Time, cause: FailureCause) -> ExitReport {
         self.instance.inactive_state = InactiveState::Idle;
-        ExitReport { failure: self.on_unplanned_end(now, cause, None), stop: None }
+        ExitReport {
+            failure: self.on_unplanned_end(now, cause, None),
+            was_ready: false,
+            reexec_program: None,
+            stop: None,
+        }
     }
 
     /// Returns `None` if the process had already ended.
@@ -81,7 +91,12 @@ impl ExitHandler<'_> {
             }
         }
         let row = pb::StopRow { name: name.to_string(), outcome: outcome.name().into(), took_us: micros(duration) };
-        Some(ExitReport { failure, stop: Some((outcome, row)) })
+        Some(ExitReport {
+            failure,
+            was_ready: process.times.ready.is_some(),
+            reexec_program: process.next_program,
+            stop: Some((outcome, row)),
+        })
     }
 
     fn is_part_of_start(&self, name: InstanceName) -> bool {

@@ -10,6 +10,7 @@ use wk_proto::{Reason, reasons};
 use wk_types::InstanceName;
 
 use super::activity::ProgressTracker;
+use super::program_history::ProgramId;
 use super::reexec::ReexecStatus;
 use crate::limits::START_ATTEMPTS;
 use crate::process_table::backoff::{Backoff, Time};
@@ -150,6 +151,9 @@ pub struct LiveProcess {
     /// Reexec inside this process.
     #[serde(skip)]
     pub reexec: Option<ReexecStatus>,
+    /// Program that this reexec executes, until its result is known.
+    #[serde(skip)]
+    pub next_program: Option<ProgramId>,
     /// Highest epoch of the node table that it has acknowledged. Not saved, because the daemon reports it again to the
     /// next supervisor.
     #[serde(skip)]
@@ -331,6 +335,9 @@ pub struct Instance {
     pub reported_state: State,
     /// Random identity of the last process. The node table shows it while no process runs.
     pub last_incarnation: u64,
+    /// Program of the process, or of the last attempt to start one. `None`: not known.
+    #[serde(default)]
+    pub program: Option<ProgramId>,
 }
 
 fn default_state() -> State {
@@ -354,6 +361,7 @@ impl Instance {
             last_exit: None,
             reported_state: State::Down,
             last_incarnation: 0,
+            program: None,
         }
     }
 

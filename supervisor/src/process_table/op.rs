@@ -13,6 +13,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 use super::backoff::Time;
 use super::demand::Demand;
 use super::exit::ExitReport;
+use super::failed_roll::FailedRoll;
 use super::instances::Instances;
 use super::roll::Roll;
 use super::rollback::{FailedStart, Rollback};
@@ -50,6 +51,7 @@ pub(super) enum Phase {
     Rollback(Rollback),
     Stop(Stop),
     Roll(Roll),
+    FailedRoll(FailedRoll),
     Scale(Daemon),
 }
 
@@ -122,6 +124,11 @@ impl Op {
         }
     }
 
+    /// Whether the operation is a roll that has begun to replace this daemon, and may still fail.
+    pub(super) fn has_rolled(&self, daemon: Daemon) -> bool {
+        matches!(&self.phase, Phase::Roll(roll) if roll.has_reached(daemon))
+    }
+
     /// Whether the operation starts this instance.
     pub(super) fn is_starting(&self, name: InstanceName) -> bool {
         matches!(self.phase, Phase::Start(_)) && self.record.targets.contains(&name)
@@ -150,7 +157,7 @@ impl Op {
                 Phase::Failing(failed_start) => failed_start.ends_admission(),
                 Phase::Rollback(rollback) => rollback.ends_admission(),
                 Phase::Stop(_) => true,
-                Phase::Start(_) | Phase::Roll(_) | Phase::Scale(_) => false,
+                Phase::Start(_) | Phase::Roll(_) | Phase::FailedRoll(_) | Phase::Scale(_) => false,
             }
     }
 
@@ -165,6 +172,7 @@ impl Op {
             Phase::Failing(failed_start) => Some(failed_start.deadline()),
             Phase::Stop(stop) => stop.quiesce_until().into_iter().chain(self.stop_overdue_at(&demand.spec)).min(),
             Phase::Roll(roll) => roll.deadline(),
+            Phase::FailedRoll(failed_roll) => Some(failed_roll.deadline),
             Phase::Rollback(_) | Phase::Scale(_) => None,
         }
     }
@@ -213,7 +221,7 @@ impl Op {
         let Some((outcome, row)) = &report.stop else { return };
         let should_list = match self.phase {
             Phase::Rollback(_) | Phase::Stop(_) => true,
-            Phase::Start(_) | Phase::Failing(_) => false,
+            Phase::Start(_) | Phase::Failing(_) | Phase::FailedRoll(_) => false,
             Phase::Roll(_) | Phase::Scale(_) => *outcome != StopOutcome::Gone,
         };
         if should_list && self.record.result.stops.len() < STOP_ROWS_MAX {

@@ -57,8 +57,10 @@ impl ReexecHandler<'_> {
         let name = instance.name;
         let Some(process) = instance.process.as_mut().filter(|p| p.termination.is_none()) else { return };
         let Some(ReexecStatus::Requested { repeat }) = process.reexec else { return };
+        let next_program = process.next_program.take();
         if let ReexecOutcome::Done { config_fingerprint, .. } = outcome {
             process.config_fingerprint = Some(config_fingerprint);
+            instance.program = next_program;
         }
         match outcome {
             _ if repeat => {

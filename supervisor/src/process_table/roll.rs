@@ -3,18 +3,22 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use wk_proto::reasons;
 use wk_telemetry::report_broken_invariant;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use super::backoff::Time;
 use super::demand::Demand;
+use super::failed_roll::FailedRoll;
+use super::fallback::FallbackHandler;
 use super::instances::Instances;
 use super::op::{OpRecord, Phase, Step};
 use super::outbox::Outbox;
 use super::reexec::ReexecHandler;
 use super::replacement::{Replacement, ReplacementStatus};
 use super::surge::{Surge, ready_count};
-use super::{Action, InactiveState, Instance, LiveProcess, OpKind, Request};
+use super::{Action, InactiveState, Instance, LiveProcess, OpKind, ProgramHistory, Request};
+use crate::limits::FALLBACK_WAIT_MAX;
 
 /// Progress of a roll, or of a restart of single daemons.
 ///
@@ -26,6 +30,8 @@ pub(super) struct Roll {
     started_count: u32,
     done: Vec<InstanceName>,
     skipped: Vec<String>,
+    /// Daemons for which the roll has started a process or a reexec. They fall back if it fails.
+    reached: BTreeSet<Daemon>,
     /// Number of instances that may be replaced at the same time.
     batch_size: usize,
     /// The roll stops after this many instances. 0: it replaces all.
@@ -41,6 +47,7 @@ pub(super) struct Roll {
 
 pub(super) struct RollHandler<'a> {
     pub(super) demand: &'a Demand,
+    pub(super) programs: &'a mut ProgramHistory,
     pub(super) instances: &'a mut Instances,
     pub(super) outbox: &'a mut Outbox,
 }
@@ -56,6 +63,7 @@ impl Roll {
             started_count: 0,
             done: Vec::new(),
             skipped: Vec::new(),
+            reached: BTreeSet::new(),
             batch_size: 1,
             canary: 0,
             min_ready: Duration::ZERO,
@@ -81,6 +89,10 @@ impl Roll {
 
     pub(super) fn deadline(&self) -> Option<Time> {
         self.deadline
+    }
+
+    pub(super) fn has_reached(&self, daemon: Daemon) -> bool {
+        self.reached.contains(&daemon)
     }
 
     /// Instances that the roll waits for.
@@ -135,10 +147,15 @@ impl RollHandler<'_> {
         roll.deadline = None;
         let before = roll.clone();
         if let Err(failure) = self.verify(now, op, &mut roll) {
-            return self.fail(op, &roll, failure);
+            return self.fail(now, op, &roll, failure);
         }
         if let Some(text) = roll.surge.advance(roll.next(), !roll.in_progress.is_empty(), self.demand, self.instances) {
             self.outbox.op_text(op.id(), text);
+        }
+        if let Some(pool) = roll.surge.pool()
+            && roll.reached.insert(pool)
+        {
+            self.programs.retry(pool);
         }
         self.begin_replacements(now, op, &mut roll);
         if roll.is_finished() {
@@ -153,6 +170,11 @@ impl RollHandler<'_> {
     fn verify(&mut self, now: Time, op: &OpRecord, roll: &mut Roll) -> Result<(), RollFailure> {
         self.verify_added_slots(now, op, roll)?;
         self.verify_replacements(now, op, roll)?;
+        for daemon in roll.reached.iter().filter(|daemon| self.demand.spec.may_fall_back(**daemon)) {
+            if let Some(verdict) = self.programs.verdict(*daemon) {
+                return Err((verdict.name, verdict.cause.text));
+            }
+        }
         match roll.surge.failure(&roll.in_progress, self.demand, self.instances) {
             Some(failure) => Err(failure),
             None => Ok(()),
@@ -214,6 +236,9 @@ impl RollHandler<'_> {
                     continue;
                 }
             };
+            if roll.reached.insert(name.daemon) {
+                self.programs.retry(name.daemon);
+            }
             instance.reset_backoff();
             roll.in_progress.push(Replacement::new(instance));
             roll.started_count += 1;
@@ -234,8 +259,21 @@ impl RollHandler<'_> {
             && !is_spawning
     }
 
-    fn fail(&self, op: &mut OpRecord, roll: &Roll, (name, text): RollFailure) -> Step {
+    fn fail(&mut self, now: Time, op: &mut OpRecord, roll: &Roll, (name, text): RollFailure) -> Step {
         op.set_failed(vec![name]);
+        let cleanup_text = roll.surge.cleanup_text(self.demand);
+        let daemons = self.fall_back(roll, name, &text);
+        if !daemons.is_empty() {
+            let words: Vec<&str> = op.request().params.names.iter().map(String::as_str).collect();
+            let command = [&["wkctl", op.request().kind.name()], words.as_slice()].concat().join(" ");
+            return Step::Continue(Phase::FailedRoll(FailedRoll {
+                exit: roll.failure_exit,
+                failure_text: format!("{name} failed: {text}{cleanup_text}"),
+                advice_text: format!("to try again: {command}{}", roll.surge.option_text()),
+                daemons,
+                deadline: now + FALLBACK_WAIT_MAX,
+            }));
+        }
         let remainder_text = if roll.queue.is_empty() {
             "nothing was left to do after it".to_owned()
         } else {
@@ -246,8 +284,33 @@ impl RollHandler<'_> {
             let command = op.request().kind.name();
             format!("left as they were: {list}; to continue: wkctl {command} {retry_names}{}", roll.surge.option_text())
         };
-        let cleanup_text = roll.surge.cleanup_text(self.demand);
         Step::End(roll.failure_exit, format!("{name} failed: {text}; {remainder_text}{cleanup_text}"))
+    }
+
+    /// Rejects the new programs of all daemons that the roll has reached, so that the node is of one release again.
+    /// Returns the daemons that fall back.
+    fn fall_back(&mut self, roll: &Roll, failed: InstanceName, text: &str) -> BTreeSet<Daemon> {
+        let mut daemons = BTreeSet::new();
+        if self.demand.marks.is_on_hold(failed) {
+            return daemons;
+        }
+        let mut handler = FallbackHandler {
+            demand: self.demand,
+            history: self.programs,
+            instances: self.instances,
+            outbox: self.outbox,
+        };
+        for &daemon in &roll.reached {
+            let is_rejected = if daemon == failed.daemon {
+                handler.reject(failed, reasons::fallback_failed_roll(text))
+            } else {
+                handler.reject(InstanceName { daemon, slot: 0 }, reasons::fallback_other_failed(failed.to_string()))
+            };
+            if is_rejected {
+                daemons.insert(daemon);
+            }
+        }
+        daemons
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::timing::StartTiming;
-use super::{OpKind, Request};
+use super::{OpKind, ProgramHistory, Request};
 
 /// Desired state of the node, without its processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +42,9 @@ pub struct DesiredState {
     #[serde(default)]
     #[serde(rename = "gone")]
     pub removed_generations: BTreeMap<String, u64>,
+    /// Last good programs, and fallbacks to them.
+    #[serde(default)]
+    pub programs: ProgramHistory,
 }
 
 /// An operation that the next supervisor must finish.

@@ -32,13 +32,14 @@ use super::unready_restart::{self, UnreadyHandler};
 use super::validation::Validator;
 use super::views::Viewer;
 use super::{
-    Action, CommandRefusal, InactiveState, Instance, InstanceView, NodeState, Op, OpKind, ProcessEvent, QueuedRequest,
-    Request, blockers, reexec,
+    Action, CommandRefusal, InactiveState, Instance, InstanceView, NodeState, Op, OpKind, ProcessEvent, ProgramHistory,
+    QueuedRequest, Request, blockers, fallback, reexec,
 };
 use crate::spec::NodeSpec;
 
 mod commands;
 mod operations;
+mod programs;
 mod restore;
 
 /// Desired and actual state of the node.
@@ -49,6 +50,7 @@ pub struct ProcessTable {
     admission: Admission,
     restart_limiter: RestartLimiter,
     crash_loops: CrashLoopMonitor,
+    programs: ProgramHistory,
     /// Timing of the last completed start.
     timing: Option<StartTiming>,
     outbox: Outbox,
@@ -72,6 +74,7 @@ impl ProcessTable {
             admission: Admission::new(false),
             restart_limiter: RestartLimiter::new(seed),
             crash_loops: CrashLoopMonitor::default(),
+            programs: ProgramHistory::default(),
             timing: None,
             outbox: Outbox::default(),
         };
@@ -127,6 +130,9 @@ impl ProcessTable {
         for op in self.demand.ops.for_instance_mut(name) {
             op.on_exit(name, report);
         }
+        if report.failure.is_some() {
+            self.fallback_handler().on_crash(name, report);
+        }
         // Report a backoff or a failure at once, because the next tick may already start a new process.
         if self.instances.existing(name).is_some_and(|i| i.inactive_state != InactiveState::Idle) {
             self.transition_reporter().report(now, name);
@@ -162,12 +168,17 @@ impl ProcessTable {
             self.enforce_deadlines(now);
             self.restart_unready(now);
             self.crash_loops.advance(now, &self.demand, &mut self.instances, &mut self.outbox);
+            self.fallback_handler().advance(now);
             self.reconcile(now);
             self.admission.allow_clients(&self.demand, &mut self.instances, &mut self.outbox);
             let changed = self.advance_ops(now) | self.advance_bucket_move(now);
             if self.outbox.len() == before && !changed {
                 break;
             }
+        }
+        if self.is_down() {
+            // A stopped node may get any release and other data, so its next start has no previous programs.
+            self.programs = ProgramHistory::default();
         }
         self.transition_reporter().report_all(now);
         if let Err(violation) = self.check_invariants(now) {
@@ -183,6 +194,7 @@ impl ProcessTable {
             deadlines::next_deadline(demand, instances),
             unready_restart::next_deadline(&demand.spec, instances),
             self.crash_loops.next_deadline(demand, instances),
+            fallback::next_deadline(demand, &self.programs, instances),
             reconcile::next_deadline(demand, instances),
             self.ops().iter().filter_map(|op| op.next_deadline(demand, instances)).min(),
             demand.owners.next_deadline(instances),
@@ -196,6 +208,7 @@ impl ProcessTable {
         self.demand.ops.check_invariants()?;
         self.admission.check_invariants(&self.instances)?;
         self.restart_limiter.check_invariants()?;
+        self.programs.check_invariants()?;
         self.viewer().check_invariants(now)
     }
 
@@ -362,18 +375,18 @@ impl ProcessTable {
 
     /// All instances, sorted by name.
     pub fn views(&self, now: Time) -> Vec<InstanceView> {
-        self.instances.iter().map(|instance| self.viewer().view(now, instance)).collect()
+        self.instances.iter().map(|instance| self.with_fallback(self.viewer().view(now, instance))).collect()
     }
 
     #[must_use]
     pub fn view(&self, now: Time, name: InstanceName) -> Option<InstanceView> {
-        Some(self.viewer().view(now, self.instances.get(name)?))
+        Some(self.with_fallback(self.viewer().view(now, self.instances.get(name)?)))
     }
 
     /// Chain of causes: this instance, the one that it waits for, and so on to the root cause.
     #[must_use]
     pub fn cause_chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
-        self.viewer().cause_chain(now, name)
+        self.viewer().cause_chain(now, name).into_iter().map(|view| self.with_fallback(view)).collect()
     }
 
     /// Instances that the operation waits for, with the reason: "api@0 draining: SIGTERM 3.2 s ago, killed in 6.8 s".
@@ -389,7 +402,7 @@ impl ProcessTable {
         node_id: u32,
         socket_paths: impl Fn(InstanceName, u64) -> (String, String),
     ) -> node::Table {
-        self.viewer().node_table(node_id, socket_paths)
+        node::Table { fallbacks: self.fallback_daemons(), ..self.viewer().node_table(node_id, socket_paths) }
     }
 
     /// Turns names into instances. A name can be a daemon, `worker` for all pools, or an instance.

@@ -12,6 +12,7 @@ use super::*;
 use crate::process_table::cause::{FailureCause, ProcessExit};
 use crate::spec::NodeSpec;
 
+mod fallback;
 mod faults;
 mod node_table;
 mod operations;
@@ -21,6 +22,8 @@ mod restart;
 mod tuning;
 
 const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
+/// Program with which the node starts.
+const FIRST_PROGRAM: ProgramId = ProgramId { device: 1, inode: 1, size_bytes: 1, modified: (0, 0) };
 
 /// Simulated node. It tracks the live process (generation) of each instance, and the commands that it received.
 struct Simulation {
@@ -60,6 +63,16 @@ struct Simulation {
     reexec_outcome: Option<ReexecOutcome>,
     /// Events about changes of state.
     transitions: Vec<pb::Event>,
+    /// Programs that were installed after the start.
+    installed: BTreeMap<Daemon, ProgramId>,
+    /// Programs that end with this code before they are ready.
+    exiting_programs: BTreeMap<ProgramId, i32>,
+    /// Programs that never answer.
+    hanging_programs: Vec<ProgramId>,
+    /// Each program that was executed.
+    executed: Vec<(InstanceName, ProgramId)>,
+    /// Reported fallbacks.
+    fallbacks: Vec<(InstanceName, String)>,
 }
 
 mod bucket_moves;
@@ -99,6 +112,11 @@ impl Simulation {
             escalated: Vec::new(),
             reexec_outcome: None,
             transitions: Vec::new(),
+            installed: BTreeMap::new(),
+            exiting_programs: BTreeMap::new(),
+            hanging_programs: Vec::new(),
+            executed: Vec::new(),
+            fallbacks: Vec::new(),
         }
     }
 
@@ -187,6 +205,7 @@ impl Simulation {
                     self.last_generations.insert(name, generation) < Some(generation),
                     "generation {generation} of {name} was already used"
                 );
+                let program = self.choose_program(name);
                 if self.missing_binaries.contains(&name.daemon) {
                     let cause = FailureCause::Spawn { text: "cannot execute /x: No such file".into(), permanent: true };
                     let actions = self.table.step(self.now, name, generation, ProcessEvent::SpawnFailed(cause));
@@ -202,7 +221,11 @@ impl Simulation {
                     config_fingerprint: 1,
                 };
                 self.send_event(name, event);
-                self.send_event(name, ProcessEvent::HealthUp);
+                if let Some(code) = self.exiting_programs.get(&program).copied() {
+                    self.send_event(name, ProcessEvent::Exited(ProcessExit::Code(code)));
+                } else if !self.hanging_programs.contains(&program) {
+                    self.send_event(name, ProcessEvent::HealthUp);
+                }
             }
             Action::Activate(name, _) => {
                 for requirement in self.table.spec().requires(name.daemon).collect::<Vec<_>>() {
@@ -216,7 +239,8 @@ impl Simulation {
                     );
                 }
                 self.activated.push(name);
-                if !self.never_ready.contains(&name) {
+                let hangs = self.program(name).is_some_and(|program| self.hanging_programs.contains(&program));
+                if !hangs && !self.never_ready.contains(&name) {
                     self.send_event(name, ProcessEvent::Serving(true));
                 }
             }
@@ -260,7 +284,9 @@ impl Simulation {
             Action::OpEnd(_, end) => self.results.push(*end),
             Action::ReportCrashLoop(name, _) => self.crash_looping.push(name),
             Action::Escalate(name) => self.escalated.push(name),
+            Action::ReportFallback(name, reason) => self.fallbacks.push((name, reason.text)),
             Action::Reexec(name, _) => {
+                self.choose_program(name);
                 if let Some(outcome) = self.reexec_outcome.clone() {
                     self.send_event(name, ProcessEvent::ReexecFinished(outcome));
                 }
@@ -273,6 +299,17 @@ impl Simulation {
             | Action::RecordCrash(..)
             | Action::RecordMetric(..) => {}
         }
+    }
+
+    fn choose_program(&mut self, name: InstanceName) -> ProgramId {
+        let installed = self.installed.get(&name.daemon).copied().unwrap_or(FIRST_PROGRAM);
+        let program = self.table.choose_program(name, installed);
+        self.executed.push((name, program));
+        program
+    }
+
+    fn program(&self, name: InstanceName) -> Option<ProgramId> {
+        self.table.instances().find(|instance| instance.name == name)?.program
     }
 
     fn state(&self, name: InstanceName) -> State {

@@ -13,7 +13,7 @@ use super::backoff::Time;
 use super::demand::Demand;
 use super::event_cause::EventCause;
 use super::instances::Instances;
-use super::{InactiveState, Instance, LastExit, LiveProcess, OpKind, State, TerminationStep, severity};
+use super::{Fallback, InactiveState, Instance, LastExit, LiveProcess, OpKind, State, TerminationStep, severity};
 
 /// Maximum number of missing requirements that a message names.
 const MISSING_SHOWN_MAX: usize = 3;
@@ -64,6 +64,8 @@ pub struct InstanceView {
     pub waits_externally: bool,
     /// How the daemon works, as it reported at its activation.
     pub capabilities: ActivateReply,
+    /// Set while it has its previous program instead of the installed one. [`Self::reason`] says so too.
+    pub fallback: Option<Fallback>,
 }
 
 /// State of the whole node.
@@ -161,6 +163,7 @@ impl Viewer<'_> {
             },
             waits_externally: state == State::Starting && process.is_some_and(|p| !p.wait_reason.is_empty()),
             capabilities: process.map(|p| p.capabilities.clone()).unwrap_or_default(),
+            fallback: None,
         }
     }
 

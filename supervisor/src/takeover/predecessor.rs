@@ -1,6 +1,7 @@
 //! State with which a supervisor starts: an empty node, or the node of an earlier supervisor that was killed.
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -48,6 +49,8 @@ pub struct InheritedState {
     pub unfinished_op: Option<UnfinishedOp>,
     /// Whether the first start is over.
     pub first_start_done: bool,
+    /// Files of programs that stayed open through a reexec.
+    pub programs: Vec<OwnedFd>,
 }
 
 fn new_table(config: &Config, epoch: u64) -> ProcessTable {
@@ -180,7 +183,8 @@ fn resume(
         |daemon| processes_for(daemon).next().is_some(),
     );
     let ProcessScan { alive: children, dead, terminated } = scan;
-    let inherited = InheritedState { children, dead, unfinished_op, first_start_done: saved.node.first_start_done };
+    let first_start_done = saved.node.first_start_done;
+    let inherited = InheritedState { children, dead, unfinished_op, first_start_done, programs: Vec::new() };
     Ok(InitialState { table, clock_origin, epoch, listeners, terminated, saved_registry: saved_copy, inherited })
 }
 

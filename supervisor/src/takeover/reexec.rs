@@ -131,6 +131,9 @@ pub struct Handover {
     pub listeners: BTreeMap<String, i32>,
     /// pidfds by instance.
     pub children: BTreeMap<String, i32>,
+    /// Programs that daemons run, or can fall back to.
+    #[serde(default)]
+    pub programs: Vec<i32>,
 }
 
 /// Paths of the node. The command line may mean others by now, because a link was changed or a folder was removed.
@@ -217,6 +220,8 @@ pub struct InheritedResources {
     pub locks: [File; 2],
     /// Sockets for `wkctl` and for the daemons.
     pub sockets: [UnixListener; 2],
+    /// Programs that daemons run, or can fall back to.
+    pub programs: Vec<OwnedFd>,
 }
 
 impl InheritedResources {
@@ -258,7 +263,8 @@ pub fn take_inherited(env: &Env, passed_fds: &mut PassedFds) -> io::Result<Optio
     let locks = [sys::take_inherited_fd(first)?.into(), sys::take_inherited_fd(second)?.into()];
     let sockets =
         [sys::take_inherited_fd(handover.control)?.into(), sys::take_inherited_fd(handover.node_table)?.into()];
-    Ok(Some(InheritedResources { handover, locks, sockets }))
+    let programs = handover.programs.iter().map(|raw_fd| sys::take_inherited_fd(*raw_fd)).collect::<io::Result<_>>()?;
+    Ok(Some(InheritedResources { handover, locks, sockets, programs }))
 }
 
 /// Trial run: reads the state on standard input, and the configuration.

@@ -7,6 +7,7 @@ mod completion;
 mod control;
 mod crash;
 mod early_stop;
+mod fallback;
 mod faults;
 mod file_locations;
 mod harness;

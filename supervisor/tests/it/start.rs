@@ -252,7 +252,7 @@ async fn retries_start_up_to_start_retries() {
 
 #[tokio::test]
 async fn missing_binary_error_omits_log_of_earlier_process() {
-    let node = NodeBuilder::new("").with_fault("api@0", "log=all_is_well").spawn();
+    let node = NodeBuilder::new("supervisor: {fallback: false}").with_fault("api@0", "log=all_is_well").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     std::fs::remove_file(node.dir().join("bin/wk-api")).unwrap();
     let output = node.wkctl(&["restart", "api"]).await;

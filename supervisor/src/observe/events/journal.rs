@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use wk_config::Env;
-use wk_ctl::event_format::KIND_CRASH_LOOP;
+use wk_ctl::event_format::{KIND_CRASH_LOOP, KIND_FALLBACK};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::CrashCause;
 
@@ -44,6 +44,7 @@ fn id_and_priority(event: &pb::Event) -> (&'static str, u8) {
         ("state", "degraded" | "suspect" | "stopping") => (STATE_MESSAGE_ID, 4),
         ("state", _) => (STATE_MESSAGE_ID, 6),
         (KIND_CRASH_LOOP, _) => ("7b94003ebbdf4a5aac811544de5c6c94", 3),
+        (KIND_FALLBACK, _) => ("e5a1c0f47b6d4d0c9a3f28b1d6c47e92", 3),
         ("operation", _) => ("1c981e9661294bd898c1b130b7ffe5f3", 5),
         ("command", _) => ("853a4bf8e3184dba9aebf2e6df9c171c", 5),
         ("denied", _) => ("179ec852e32c42f0ac828a3a6da36308", 4),
@@ -249,7 +250,8 @@ mod tests {
         let catalog = include_str!("../../../../systemd/wukongim.catalog");
         let mut catalog_ids: Vec<&str> = catalog.lines().filter_map(|l| l.strip_prefix("-- ")).map(str::trim).collect();
         let states = ["ready", "backoff", "failed"].map(|to| event("state", to, ""));
-        let others = [KIND_CRASH_LOOP, "operation", "command", "denied", "supervisor"].map(|kind| event(kind, "", ""));
+        let others = [KIND_CRASH_LOOP, KIND_FALLBACK, "operation", "command", "denied", "supervisor"]
+            .map(|kind| event(kind, "", ""));
         let mut ids: Vec<&str> = states.iter().chain(&others).map(|event| id_and_priority(event).0).collect();
         catalog_ids.sort_unstable();
         ids.sort_unstable();

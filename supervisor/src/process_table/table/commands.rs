@@ -34,6 +34,7 @@ impl ProcessTable {
     }
 
     /// Resets the crash history. Instances that wait for a restart, or have failed permanently, are started at once.
+    /// A fallback ends, so the next process runs the installed program.
     ///
     /// # Errors
     /// Unknown names (exit code 4).
@@ -41,7 +42,9 @@ impl ProcessTable {
         let found = self.resolve_names(names)?;
         let mut changed = Vec::new();
         for instance in self.instances.iter_mut().filter(|i| found.contains(&i.name)) {
-            if instance.reset_crash_history() {
+            let had_fallback = self.programs.fallback(instance.name.daemon).is_some();
+            self.programs.retry(instance.name.daemon);
+            if instance.reset_crash_history() || had_fallback {
                 changed.push(instance.name);
             }
         }

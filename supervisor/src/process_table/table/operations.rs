@@ -80,6 +80,9 @@ impl ProcessTable {
                 let message = format!("{message}; the current step is finished, the rest is left as it is");
                 (Step::End(Exit::Cancelled, message), reasons::cancelled_after_step())
             }
+            Phase::FailedRoll(failed_roll) => {
+                (failed_roll.end(&self.demand, &self.programs, &self.instances), reasons::cancelled_after_step())
+            }
             Phase::Rollback(_) => {
                 return Err(CommandRefusal::new(Exit::Usage, format!("operation {id} is being rolled back already")));
             }
@@ -115,13 +118,14 @@ impl ProcessTable {
     }
 
     fn advance_phase(&mut self, now: Time, op: &mut OpRecord, phase: Phase) -> Step {
-        let Self { demand, instances, admission, outbox, .. } = self;
+        let Self { demand, instances, admission, programs, outbox, .. } = self;
         match phase {
             Phase::Start(start) => self.advance_start(now, op, start),
             Phase::Failing(failed_start) => self.rollback_handler().advance(now, op, failed_start),
             Phase::Rollback(rollback) => rollback.advance(op, instances),
             Phase::Stop(stop) => StopHandler { marks: &mut demand.marks, admission, instances }.advance(now, op, stop),
-            Phase::Roll(roll) => RollHandler { demand, instances, outbox }.advance(now, op, roll),
+            Phase::Roll(roll) => RollHandler { demand, programs, instances, outbox }.advance(now, op, roll),
+            Phase::FailedRoll(failed_roll) => failed_roll.advance(now, demand, programs, instances),
             Phase::Scale(pool) => scale::advance(op, pool, demand, instances),
         }
     }
@@ -187,6 +191,11 @@ impl ProcessTable {
             OpKind::Stop | OpKind::Restart | OpKind::Roll => {
                 if request.is_whole_node() {
                     self.demand.marks.unhold_all();
+                }
+                if request.kind == OpKind::Restart {
+                    for name in &targets {
+                        self.programs.retry(name.daemon);
+                    }
                 }
                 Phase::Stop(Stop::begin(now, id, &request, &self.instances, &mut self.outbox))
             }

@@ -29,6 +29,7 @@ impl ProcessTable {
             next_op: demand.ops.next_id(),
             unfinished_op: node_stop.and_then(|op| UnfinishedOp::for_kind(op.kind())),
             timing: self.timing.clone(),
+            programs: self.programs.clone(),
             removed_generations: self
                 .instances
                 .removed_generations()
@@ -64,6 +65,7 @@ impl ProcessTable {
         self.demand.ops = OpQueue::new(desired.next_op);
         self.admission = Admission::new(desired.accepts_clients);
         self.timing = desired.timing;
+        self.programs = desired.programs;
     }
 
     /// Parses saved names, and leaves out those that have no slot on this node.

@@ -164,6 +164,7 @@ mod tests {
             lacks_requirement: false,
             waits_for: None,
             crash_loop: false,
+            fallback: None,
             wanted: true,
             adopted: false,
             on_hold: false,

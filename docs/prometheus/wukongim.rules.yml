@@ -109,6 +109,14 @@ groups:
           summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} was restarted {{ $value }} times in 10 minutes"
           description: "`wkctl why {{ $labels.daemon }}@{{ $labels.slot }}` shows how it ended, and its last log lines."
 
+      - alert: WuKongIMFallback
+        expr: wk_supervisor_instance_fallback{job="wukongim"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} runs its previous program"
+          description: "The installed one has failed, and the previous one is only kept until the node stops. `wkctl why {{ $labels.daemon }}@{{ $labels.slot }}` says why."
+
       - alert: WuKongIMMessagesLate
         expr: increase(wk_gateway_sends_late_total{job="wukongim"}[5m]) > 0
         labels: {severity: critical}

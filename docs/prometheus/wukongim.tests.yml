@@ -80,6 +80,21 @@ tests:
               description: "`wkctl why worker.push@0` shows how it ended, and its last log lines."
       - {eval_time: 15m, alertname: WuKongIMRestartsInARow}
 
+  - name: a daemon falls back, and is repaired later
+    interval: 1m
+    input_series:
+      - {series: 'wk_supervisor_instance_fallback{job="wukongim", instance="im:5300", id="1001", daemon="api", slot="0"}', values: "0 1x5 0x5"}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: WuKongIMFallback}
+      - eval_time: 3m
+        alertname: WuKongIMFallback
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: api, slot: "0"}
+            exp_annotations:
+              summary: api@0 of im:5300 runs its previous program
+              description: "The installed one has failed, and the previous one is only kept until the node stops. `wkctl why api@0` says why."
+      - {eval_time: 9m, alertname: WuKongIMFallback}
+
   - name: messages wait, then some are late
     interval: 1m
     input_series:

@@ -114,6 +114,7 @@ pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Op
 #[cfg(test)]
 mod tests {
     use wk_proto::node::v1::State;
+    use wk_proto::reasons;
     use wk_proto::supervisor::v1::InstanceStatus;
 
     use super::*;
@@ -129,6 +130,21 @@ mod tests {
             wanted: state != State::Down,
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn reports_fallback_of_a_ready_process() {
+        let reason = reasons::fallback("0.6.0", reasons::fallback_failed_roll(reasons::exit_code(70)));
+        let api = InstanceStatus {
+            fallback: "0.6.0".into(),
+            reason: reason.to_field(),
+            ..instance("api@0", State::Ready, &reason)
+        };
+        let status = Snapshot { admitted: true, instances: vec![api], ..Snapshot::default() };
+        let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &HealthSample::default());
+        assert_eq!(found.len(), 1);
+        assert_eq!(found[0].title, "The new program of api@0 has failed");
+        assert!(found[0].text.contains("(0.6.0), because the installed one failed a roll: exit 70"), "{found:?}");
     }
 
     #[test]

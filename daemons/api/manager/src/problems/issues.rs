@@ -139,6 +139,8 @@ pub(crate) fn process_issue(
         issue(true, t.is_degraded(&instance.name), reason)
     } else if ready && instance.reason.as_ref().is_some_and(|reason| reason.code == DELIVERY_BACKLOG) {
         issue(true, t.effect_push().to_owned(), reason)
+    } else if !instance.fallback.is_empty() {
+        issue(false, t.has_fallen_back(&instance.name), t.has_fallen_back_text(reason))
     } else if ready && !instance.why.is_empty() {
         // A certificate expires soon. The text of the process says what to do.
         issue(false, instance.name.clone(), reason)

@@ -9,6 +9,10 @@ texts! {
     is_crash_looping(name) = "{name} keeps crashing", "{name} 反复崩溃";
     has_crashed_often(name) = "{name} has crashed several times", "{name} 已多次崩溃";
     crash_loop_ended = "It has recovered.", "已恢复运行。";
+    has_fallen_back(name) = "The new program of {name} has failed", "{name} 的新程序已失败";
+    has_fallen_back_text(reason) =
+        "{reason}. The previous program is only kept until the node stops: install a working release, and roll again.",
+        "{reason}。之前的程序只保留到节点停止为止：请安装可用的版本，然后再次升级。";
     is_not_running(name) = "{name} is not running", "{name} 未运行";
     was_stopped(name) = "{name} was stopped", "{name} 未运行，因为已被停止";
     is_not_responding(name) = "{name} is not responding", "{name} 没有响应";

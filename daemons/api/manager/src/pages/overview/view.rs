@@ -346,7 +346,8 @@ fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
             Some(Author::Operator(actor) | Author::Program(actor)) => actor,
             None => String::new(),
         };
-        let severity = if event.kind == "crash-loop" { Severity::Warning } else { Severity::Info };
+        let is_warning = matches!(event.kind.as_str(), "crash-loop" | "fallback");
+        let severity = if is_warning { Severity::Warning } else { Severity::Info };
         rows.push(EventRow { at_ms: event.wall_ms, severity, process, text, actor });
     }
     rows

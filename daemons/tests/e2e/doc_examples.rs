@@ -24,7 +24,7 @@ fn read_repo_file(path: &str) -> anyhow::Result<String> {
 }
 
 /// Returns the first example on a page in this language that contains these words.
-fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String> {
+pub(crate) fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String> {
     let text = read_repo_file(page)?;
     let fence = format!("```{language}\n");
     let mut blocks = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next());

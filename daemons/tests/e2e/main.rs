@@ -25,6 +25,7 @@ mod easy_sdks;
 mod edits;
 mod entrypoint;
 mod expiry;
+mod fallback;
 mod hooks;
 mod http_send;
 mod import;

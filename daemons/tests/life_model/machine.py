@@ -18,6 +18,8 @@ from pathlib import Path
 LAYOUTS = ["home", "shared", "unit"]
 LAB = Path("/run/lab")
 BIN = LAB / "bin"
+# The real programs. `BIN` has the supervisor and wkctl, and links to the daemons, which a step can replace.
+REAL_BIN = LAB / "real"
 HOME = LAB / "owner"
 SESSION = LAB / "session"
 UNIT_CONFIG = Path("/etc/wukongim/wukongim.yaml")
@@ -61,8 +63,10 @@ class Machine:
             ip link set lo up
             ip address add {OUTSIDE}/32 dev lo
             mount -t tmpfs -o mode=755 none /run
-            mkdir {LAB} {BIN}
-            mount --bind "$0" {BIN}
+            mkdir {LAB} {BIN} {REAL_BIN}
+            mount --bind "$0" {REAL_BIN}
+            ln -s {REAL_BIN}/wk-* {BIN}
+            for name in wksupervisor wkctl; do touch {BIN}/$name; mount --bind {REAL_BIN}/$name {BIN}/$name; done
             cp -a /etc {LAB}/etc
             mount --bind {LAB}/etc /etc
             rm -rf /etc/wukongim {UNIT_VARIABLES} /etc/systemd/system/wukongim*
@@ -95,6 +99,18 @@ class Machine:
         (HOME / "next").symlink_to(f"release-{self.release}")
         (HOME / "next").replace(HOME / "current")
         shutil.rmtree(old, ignore_errors=True)
+
+    def install(self, program: str, is_broken: bool) -> None:
+        """Replaces a program. A broken one passes the trial before a roll, and ends when it is started as a daemon."""
+        new = BIN / "new"
+        if is_broken:
+            trial = f'case "$*" in *--version*|*--check-config*|*--features*) exec {REAL_BIN / program} "$@";; esac'
+            # Another process writes the file, because a child of this one could inherit it and make it "busy".
+            write = ["sh", "-c", 'printf "%s\\n" "$@" >"$0" && chmod 755 "$0"', new, "#!/bin/sh", trial, "exit 70"]
+            subprocess.run(write, check=True)
+        else:
+            new.symlink_to(REAL_BIN / program)
+        new.replace(BIN / program)
 
     def wkctl(self, caller: str, *words: str, **variables: str) -> Result:
         """`cron` is the owner, without the variables and the folder of a session."""

@@ -43,6 +43,7 @@ STORIES = [
     "home root-node failed-trial start:options:owner stop:all:cron start:bare:owner",
     "shared start:options:owner edit:open reload:plain:admin reload:apply:admin",
     "unit start:options:owner edit:open reexec reload:apply:admin",
+    "unit start:options:owner reexec bad-release:roll:cluster kill-supervisor start:bare:owner bad-release:kill:api",
     "unit start:options:owner hide-variables reload:plain:root edit:open reload:apply:root reexec",
 ]
 

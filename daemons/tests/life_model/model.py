@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import random
 import socket
 from collections import defaultdict
@@ -13,6 +14,8 @@ from machine import HOME, LAB, UIDS, UNIT_VARIABLES, Machine, Result, expect, wa
 
 TOKEN_VARIABLE = "WK_MANAGERTOKEN"
 CALLERS = ["owner", "cron", "root", "admin", "viewer", "stranger"]
+# Daemons that get a bad release, with their programs.
+PROGRAMS = {"cluster": "wk-cluster", "api": "wk-api", "worker.push": "wk-worker"}
 TRIAL_PORTS = {
     "WK_ADDR": "tcp://127.0.0.1:6100",
     "WK_WSADDR": "ws://127.0.0.1:6200",
@@ -36,6 +39,7 @@ def random_step(rng: random.Random, layout: str) -> str:
         f"backup:{rng.choice(CALLERS)}": 1,
         f"edit:{rng.choice(['data', 'open', 'token'])}": 3,
         f"kill-daemon:{rng.choice(['cluster', 'gateway', 'api', 'worker.push'])}": 2,
+        f"bad-release:{rng.choice(['roll', 'kill'])}:{rng.choice(list(PROGRAMS))}": 2,
         "kill-supervisor": 3,
         "reboot": 1,
         "reexec": 1,
@@ -293,6 +297,28 @@ class Model:
             if self.machine.is_supervised():
                 expect(wait_for(lambda: name in self.machine.daemons()), f"{name} is not restarted")
                 expect(wait_for(self.is_settled), "the node does not recover")
+
+    def bad_release(self, trigger: str, daemon: str) -> None:
+        """A program that fails is installed, and then the good one again. The daemon falls back in between."""
+        name = f"{daemon}@0"
+        if not self.machine.is_supervised() or not self.machine.daemons().keys() >= ALL_DAEMONS:
+            return
+        self.machine.install(PROGRAMS[daemon], is_broken=True)
+        if trigger == "roll":
+            result = self.machine.wkctl("cron", "roll", daemon)
+            expect(result.code == 8, "a roll to a bad program does not end with 8")
+            expect(self.has_fallen_back(name), f"the roll has ended, but {name} is not back")
+        else:
+            self.machine.kill([self.machine.daemons()[name]])
+            expect(wait_for(lambda: self.has_fallen_back(name)), f"{name} does not fall back")
+        expect(wait_for(self.is_settled), "the node does not recover")
+        expect("previous program" in self.machine.wkctl("cron", "why", name).text, "`why` does not name the fallback")
+        self.machine.install(PROGRAMS[daemon], is_broken=False)
+
+    def has_fallen_back(self, name: str) -> bool:
+        text = self.machine.wkctl("cron", "status", name, "-o", "json").text
+        row = json.JSONDecoder().raw_decode(text)[0]["instances"][0]
+        return row["state"] == "ready" and bool(row["fallback"])
 
     def is_settled(self) -> bool:
         text = self.machine.wkctl("cron", "status", "-o", "json").text

@@ -242,6 +242,7 @@ codes! {
              cluster.initNodes and cluster.seed",
             "在 {addresses} 发现了另一个集群，两边的客户端收到的消息不同。请只保留一个集群：停止另一个集群的节点，\
              移走其数据目录后重新启动。如果两个集群都需要，请更正 cluster.initNodes 和 cluster.seed";
+        process_fell_back(name) = "{name} runs its previous program", "{name} 正在运行之前的程序";
         process_crashing(name) = "{name} keeps crashing", "{name} 反复崩溃";
         process_failed(name) = "{name} does not run", "{name} 未运行";
         process_stuck(name) = "{name} does not end, and cannot be replaced", "{name} 无法结束，也无法替换";

@@ -101,7 +101,7 @@ pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<Reason> {
 /// Reports the daemons of a node that run their previous program, so that the serving node sends an alert for them.
 pub(super) fn fallback_problems(id: NodeId, state: &State) -> Vec<pb::NodeProblem> {
     let problem = |daemon: &String| {
-        let reason = Reason::from(format!("{daemon} runs its previous program"));
+        let reason = reasons::process_fell_back(daemon);
         pb::NodeProblem {
             node: id.0.into(),
             kind: pb::TroubleKind::Process.into(),

@@ -21,6 +21,7 @@ mod disk_wait;
 pub mod early_stop;
 pub mod engine;
 pub mod error;
+pub mod init;
 pub mod limits;
 pub mod listeners;
 pub mod metrics;

@@ -18,6 +18,8 @@ use wk_testkit::webhook_sink::WebhookSink;
 use crate::backup::create_backup;
 use crate::edits::edit_message;
 
+mod init;
+
 /// Returns the text of a file in this repository.
 fn read_repo_file(path: &str) -> anyhow::Result<String> {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).context(path.to_owned())
@@ -281,34 +283,6 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
 
 const PRODUCTION_PAGE: &str = "docs/operate/production.md";
 
-/// Only the folders and the addresses of the machine are replaced.
-#[tokio::test]
-async fn production_example_passes_the_strict_check() -> anyhow::Result<()> {
-    let temp = Node::create_dir()?;
-    let dir = temp.path().to_str().context("a path")?;
-    let mut yaml = code_block(PRODUCTION_PAGE, "yaml", "mode: release")?.replace(" /var/", &format!(" {dir}/"));
-    let mut ports = Vec::new();
-    for printed in [5001, 5100, 5200, 5300, 5400, 11110] {
-        let port = ReservedPort::new()?;
-        yaml = yaml.replace(&format!("10.0.0.1:{printed}"), &port.to_string());
-        ports.push(port);
-    }
-    let config = temp.path().join("wukongim.yaml");
-    std::fs::write(&config, yaml)?;
-
-    let mut check = Command::new(bin_dir()?.join("wksupervisor"));
-    check.args(["check", "--strict", "--production", "--config"]).arg(config).env_clear();
-    check.env("WK_SUPERVISOR_RUNTIMEDIR", temp.path().join("run"));
-    let variables = code_block(PRODUCTION_PAGE, "ini", "_FILE=")?.replace("/etc/wukongim", dir);
-    for (index, (name, file)) in variables.lines().filter_map(|line| line.split_once('=')).enumerate() {
-        std::fs::write(file, format!("5f0e9d1c77a24b38b6c3e2a90d4f817{index}\n"))?;
-        check.env(name, file);
-    }
-    let output = check.output().await?;
-    ensure!(output.status.success(), "{output:?}");
-    Ok(())
-}
-
 /// If the node closed an idle connection first, nginx could send a request on it, and respond with 502.
 #[test]
 fn nginx_example_closes_idle_connections_before_the_node() -> anyhow::Result<()> {
@@ -317,7 +291,7 @@ fn nginx_example_closes_idle_connections_before_the_node() -> anyhow::Result<()>
         values.filter_map(|value| value.split_once('s')?.0.trim().parse().ok()).collect()
     };
     let nginx = seconds(&code_block(PRODUCTION_PAGE, "nginx", "upstream")?, "keepalive_timeout");
-    let node = seconds(&code_block(PRODUCTION_PAGE, "yaml", "mode: release")?, "idleTimeout:");
+    let node = seconds(&read_repo_file("supervisor/src/init/wukongim.yaml")?, "idleTimeout:");
     let (nginx, node) = nginx.iter().max().zip(node.first()).context("both timeouts are set")?;
     ensure!(nginx < node, "nginx: {nginx} s, node: {node} s");
     Ok(())

@@ -76,5 +76,5 @@ mod why;
 
 pub use cli::help::COMMAND_GROUPS;
 pub use cli::{Cli, GraphFormat};
-pub use restore::awaits_first_start;
+pub use restore::{awaits_first_start, stop_advice_for};
 pub use run::main;

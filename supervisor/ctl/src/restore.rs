@@ -30,6 +30,7 @@ use crate::humanize::{format_bytes, format_utc};
 use crate::json;
 pub(crate) use input::check_increment_base;
 use input::{BackupInput, BackupInputs, read_failure};
+pub use running_node::stop_advice_for;
 use staging::{CONFIG_ENTRY, StagedRestore};
 use target_paths::TargetPaths;
 

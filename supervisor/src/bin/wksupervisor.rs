@@ -15,7 +15,7 @@ use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
 use wk_supervisor::takeover::drain;
 use wk_supervisor::takeover::reap::{self, ReapResult};
-use wk_supervisor::{check, early_stop};
+use wk_supervisor::{check, early_stop, init};
 use wk_types::Exit;
 
 // Cargo would take a file beside this one for a program.
@@ -25,11 +25,12 @@ mod reference;
 
 const EXIT_CODES: &str = "Exit codes:
   0    clean stop; check: no errors were found
+  1    init: a file cannot be read or written
   64   wrong command line
   70   internal error, or processes that could not be killed
-  75   another supervisor runs this node
+  75   another supervisor runs this node; init: the node runs
   77   not permitted
-  78   configuration refused; check: errors were found
+  78   configuration refused; check: errors were found; init: the node has data or its own file
   100  the first start failed and was rolled back
   101  a crash loop lasted for supervisor.daemons.<name>.escalateAfter";
 
@@ -44,6 +45,11 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Writes a safe first configuration, and prints the next commands
+    ///
+    /// The file has new secrets, token checks and the recommended keys, and others cannot read it. Refuses a node that
+    /// runs or has data, and replaces only an empty file or the unchanged one of the package.
+    Init(init::Options),
     /// Starts the node and stays in the foreground
     Run(Options),
     /// Lists all problems that would keep the node from running, each with a fix; starts and creates nothing
@@ -144,6 +150,7 @@ fn main() -> ExitCode {
         }
     };
     let result = match command {
+        Command::Init(options) => return run_init(&options, &env).into(),
         Command::Run(options) => service::run(options, &env),
         Command::Check { source, strict, production, units } => {
             let source = ConfigSource { strict, production, ..source };
@@ -181,6 +188,18 @@ fn main() -> ExitCode {
             // The error is ignored: it means that standard error is closed.
             writeln!(io::stderr(), "wksupervisor: {}", error_chain(&error)).ok();
             error.exit().into()
+        }
+    }
+}
+
+fn run_init(options: &init::Options, env: &Env) -> Exit {
+    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    match init::run(options, &program, env, &UNIT_DIRS.map(Path::new)) {
+        Ok(next_steps) => print_line(&next_steps),
+        Err(error) => {
+            // The error is ignored: it means that standard error is closed.
+            writeln!(io::stderr(), "wksupervisor: {}", error_chain(&error)).ok();
+            error.exit()
         }
     }
 }

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use wk_testkit::reserved_port::ReservedPort;
 use xtask::build::{Profile, bin_dir};
 use xtask::rootfs::MINIMAL_ROOTFS;
 use xtask::steps::{Steps, run_quiet};
@@ -38,6 +39,13 @@ const ARCHIVE_SCRIPT: &str =
     "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
 cd /root && tar -xf /in/wukongim-*.tar.gz
 exec ./wukongim-*/usr/bin/wksupervisor run";
+/// Unpacks the archive, and runs `wksupervisor init` and the commands that it prints, which are indented.
+const INIT_SCRIPT: &str =
+    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 curl >/dev/null
+cd /root && tar -xf /in/wukongim-*.tar.gz
+./wukongim-*/usr/bin/wksupervisor init >printed && grep '^  ' printed | sh -e";
+/// Part of the last response to these commands.
+const INIT_CHAT_MESSAGE: &str = r#""payload":"aGk=""#;
 /// Starts a node with the default settings, from the folder that `cargo install` fills.
 const CARGO_INSTALL_SCRIPT: &str =
     "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
@@ -93,6 +101,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     for (name, script) in RELEASE_SCRIPTS {
         steps.run(name, || chat_test.run_on(&start_release(&rootfs, &files, script)?));
     }
+    steps.run("its archive, with the commands that `init` prints", || {
+        let clients_port = ReservedPort::new()?;
+        let script = format!("export WK_CLIENTS_ADDR={clients_port}\n{INIT_SCRIPT}");
+        start_release(&rootfs, &files, &script)?.wait_output(INIT_CHAT_MESSAGE)
+    });
     steps.run("its image, with Docker's restrictions", || {
         test_image(&files, |node| {
             chat_test.run_against(&format!("ws://{}:5200", node.address()))?;

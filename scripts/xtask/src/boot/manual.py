@@ -25,8 +25,9 @@ INSTALL = "start/install.md"
 PRODUCTION = "operate/production.md"
 BACKUP = "operate/backup.md"
 MONITORING = "operate/monitoring.md"
+CONFIG = "/etc/wukongim/wukongim.yaml"
+PACKAGE = "/root/wukongim_test.deb"
 MANAGER_TOKEN = "/etc/wukongim/manager-token"
-SECRETS = [MANAGER_TOKEN, "/etc/wukongim/cluster-token"]
 USERS = ["ann", "ben", "cat"]
 # A user in the group wukongim-adm.
 MEMBER = "alice"
@@ -72,12 +73,18 @@ def wait_output(host, command, words):
     wait_for(f"{words!r} from `{command}` on {host.name}", lambda: words in host.try_shell(command).stdout)
 
 
+def manager_token(host: Host) -> str:
+    if host.file(MANAGER_TOKEN).exists():
+        return host.file(MANAGER_TOKEN).read_text().strip()
+    return re.findall(r"^managerToken: (.*)", host.file(CONFIG).read_text(), re.MULTILINE)[0]
+
+
 def post(host, path, body):
     """Calls the backend API, and retries after 503 as a backend does."""
 
     def attempt():
         with contextlib.closing(http.client.HTTPConnection(host.address, 5001, timeout=TIMEOUT)) as connection:
-            connection.request("POST", path, json.dumps(body), {"token": host.file(MANAGER_TOKEN).read_text().strip()})
+            connection.request("POST", path, json.dumps(body), {"token": manager_token(host)})
             response = connection.getresponse()
             text = response.read()
         assert response.status in (200, 503), f"{path}: {response.status} {text}"
@@ -125,30 +132,76 @@ def chat(hosts, history):
 
 def install_package(host, rootfs, package):
     host.boot_new_disk(rootfs)
-    shutil.copy(package, host.file("/root/wukongim_test.deb"))
+    shutil.copy(package, host.file(PACKAGE))
     # The hosts reach no mirror.
     host.file("/etc/apt/apt.conf.d/offline").write_text('APT::Install-Recommends "false";\n')
-    host.shell(line(INSTALL, "apt install ./"))
+    expect("wksupervisor init", host.shell(line(INSTALL, "apt install ./")))
 
 
-def configure(host):
-    config = block(PRODUCTION, "mode: release").replace("nodeId: 1001", f"nodeId: {1000 + host.number}")
-    config, count = re.subn(r"(?<!@)10\.0\.0\.1:", f"{host.address}:", config)
-    assert count == 6, "the page speaks of six addresses"
-    file = host.file("/etc/wukongim/wukongim.yaml")
-    # The page says to keep this key.
-    admin_group = re.findall(r"^supervisor:\n +adminGroup:.*\n", file.read_text(), re.MULTILINE)[0]
-    file.write_text(config + admin_group)
-    host.file("/etc/default/wukongim").write_text(block(PRODUCTION, "_FILE="))
+def check_upgrade_keeps_file(host: Host) -> None:
+    """dpkg treats a configuration file alike for every version. A question about it would fail without a terminal."""
+    before = host.file(CONFIG).read_text()
+    host.shell(f"dpkg -i {PACKAGE}")
+    assert host.file(CONFIG).read_text() == before, "the upgrade has changed the file"
+    assert host.shell("ls -A /etc/wukongim").split() == ["wukongim.yaml"]
+    check_file_owner(host)
 
 
-def start_with_defaults(host):
-    """Follows the rest of the install page."""
-    host.shell(line(INSTALL, "wksupervisor check"))
-    host.shell(line(INSTALL, "systemctl enable"))
+def check_file_owner(host: Host) -> None:
+    assert host.shell(f"stat -c '%U:%G %a' {CONFIG}").strip() == "root:wukongim 640"
+
+
+def check_login_needs_token(host: Host) -> None:
+    params = {"uid": "test-ben", "deviceId": "d1", "deviceFlag": 1}
+    with socket.create_connection((host.address, 5100), TIMEOUT) as client:
+        client.sendall(json.dumps({"jsonrpc": "2.0", "id": "1", "method": "connect", "params": params}).encode())
+        expect('"error"', client.recv(65536).decode())
+
+
+def add_member(host: Host) -> None:
     host.shell(f"useradd --create-home {MEMBER}")
     host.shell(line(INSTALL, "usermod").replace("NAME", MEMBER))
-    wait_output(host, "curl -sS -o /dev/null -w '%{http_code}' http://127.0.0.1:5300/readyz", "200")
+
+
+def try_single_node(host: Host) -> None:
+    """Follows the install page and the commands that `init` prints. Leaves a new installation."""
+    init = line(INSTALL, "wksupervisor init")
+    check_upgrade_keeps_file(host)
+    expect("run this as root", host.shell(as_member("wksupervisor init"), exit_code=77))
+    host.shell(line(INSTALL, "systemctl enable"))
+    expect("is running", host.shell(init, exit_code=75))
+    host.shell("systemctl stop wukongim")
+    expect("/var/lib/wukongim/data has data", host.shell(init, exit_code=78))
+    host.shell("mv /var/lib/wukongim/data /var/lib/wukongim/trial")
+
+    commands = [text for text in host.shell(init).splitlines() if text.startswith("  ")]
+    check_file_owner(host)
+    expect('"payload":"aGk="', host.shell("\n".join(commands)))
+    check_login_needs_token(host)
+    expect("already written", host.shell(init, exit_code=78))
+
+    check_upgrade_keeps_file(host)
+    host.shell("systemctl restart wukongim")
+    check_login_needs_token(host)
+    expect("true", host.shell(as_member("wkctl config tokenAuthOn")))
+    host.shell(f"dpkg -P wukongim && dpkg -i {PACKAGE}")
+
+
+def write_files(host: Host) -> dict[str, str]:
+    """Returns the files of all nodes by their names."""
+    host.shell(block(PRODUCTION, "--nodes"))
+    return {path.name: path.read_text() for path in host.file("/root").glob("wukongim-*.yaml")}
+
+
+def configure(host: Host, files: dict[str, str]) -> None:
+    name = f"wukongim-{1000 + host.number}.yaml"
+    host.file(f"/root/{name}").write_text(files[name])
+    host.shell(block(PRODUCTION, "--from").replace("wukongim-1001.yaml", name))
+    host.shell(block(PRODUCTION, "sed -i -E").replace("10.0.0.1:", f"{host.address}:"))
+    with host.file(CONFIG).open("a") as file:
+        file.write(block(PRODUCTION, "proxyProtocol:"))
+    check_file_owner(host)
+    host.shell(block(PRODUCTION, "wksupervisor check"))
 
 
 def as_member(command):
@@ -165,19 +218,22 @@ def use_wkctl_as_member(host):
         host.shell(as_member(command))
     expect(MEMBER, host.shell(f"stat -c %U /home/{MEMBER}/node.tar"))
     expect("forwarded the call", host.shell(as_member("wkctl events")))
+
+
+def move_secret(host: Host) -> None:
+    """Moves the token of a running node into a file of its own."""
+    token = manager_token(host)
+    host.shell(block(PRODUCTION, "_FILE="))
+    host.shell(f"chgrp root {MANAGER_TOKEN}")
+    check = block(PRODUCTION, "wksupervisor check")
+    expect("manager-token cannot be read by wukongim", host.shell(check, exit_code=78))
+    host.shell(f"chgrp wukongim {MANAGER_TOKEN}")
+    host.shell(check)
+    host.shell(as_member("wkctl reload --apply"))
     settings = host.shell(as_member("wkctl config managerToken"))
     expect("/etc/default/wukongim", settings)
-    assert host.file(MANAGER_TOKEN).read_text().strip() not in settings
-
-
-def copy_secrets(host, secrets):
-    for path, text in secrets.items():
-        host.file(path).write_text(text)
-        host.file(path).chmod(0o640)
-    check = block(PRODUCTION, "wksupervisor check")
-    expect("cluster-token cannot be read by wukongim", host.shell(check, exit_code=78))
-    host.shell(block(PRODUCTION, "chown"))
-    host.shell(check)
+    assert token not in settings
+    check_api_needs_token(host)
 
 
 def verify_cluster(hosts):
@@ -196,24 +252,17 @@ def check_supervisor_metrics(host):
 
 
 def set_up(hosts):
-    """Starts the cluster, and returns its secrets."""
+    """Starts the cluster."""
     first = hosts[0]
-    first.shell(block(PRODUCTION, "openssl rand"))
-    first.shell(block(PRODUCTION, "wksupervisor check"))
-    secrets = {path: first.file(path).read_text() for path in SECRETS}
-    for host in hosts[1:]:
-        copy_secrets(host, secrets)
     for host in hosts:
         host.shell(block(PRODUCTION, "systemctl enable"))
-    expect("true", first.shell(as_member(block(PRODUCTION, "wkctl reload --apply"))))
-    check_api_needs_token(first)
     verify_cluster(hosts)
+    check_api_needs_token(first)
     for host in hosts:
         check_supervisor_metrics(host)
     for uid in USERS:
         post(first, "/user/token", {"uid": uid, "token": f"token of {uid}", "device_flag": 1, "device_level": 1})
     post(first, "/channel", GROUP | {"subscribers": USERS})
-    return secrets
 
 
 def back_up(hosts, history):
@@ -246,16 +295,20 @@ def restore(hosts):
 
 
 def follow_manual(hosts, rootfs, package):
-    step("install on three hosts, and start the first")
+    step("install on three hosts")
     for host in hosts:
         install_package(host, rootfs, package)
-    start_with_defaults(hosts[0])
-    step("configuration, secrets, start and metrics")
+    add_member(hosts[0])
+    step("a single node: init, a first chat, and upgrades of the package")
+    try_single_node(hosts[0])
+    step("a cluster: configuration, start and metrics")
+    files = write_files(hosts[0])
     for host in hosts:
-        configure(host)
-    secrets = set_up(hosts)
-    step("wkctl as a member of the group")
+        configure(host, files)
+    set_up(hosts)
+    step("wkctl as a member of the group, and a secret in its own file")
     use_wkctl_as_member(hosts[0])
+    move_secret(hosts[0])
     step("chat, backups, and a trial restore")
     history = []
     backup = back_up(hosts, history)
@@ -265,8 +318,7 @@ def follow_manual(hosts, rootfs, package):
         host.destroy()
     for host in hosts:
         install_package(host, rootfs, package)
-        configure(host)
-        copy_secrets(host, secrets)
+        configure(host, files)
         host.file("/root/node.tar").write_bytes(backup)
     step("restore, and chat with the old tokens")
     restore(hosts)

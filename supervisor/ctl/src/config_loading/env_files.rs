@@ -57,7 +57,7 @@ impl EnvFiles {
     }
 
     /// Reads the files again, and applies to `env` what has changed in them.
-    pub(super) fn apply_changes(&mut self, env: &mut Env) -> Vec<EnvFileProblem> {
+    pub fn apply_changes(&mut self, env: &mut Env) -> Vec<EnvFileProblem> {
         let before = self.variables();
         let problems = self.0.iter_mut().flat_map(EnvFile::read).collect();
         let now = self.variables();

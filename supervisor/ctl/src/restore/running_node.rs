@@ -39,6 +39,11 @@ pub(super) fn ensure_stopped(paths: &TargetPaths) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Advice on how to stop the node of this data folder. `None`: it does not run.
+pub fn stop_advice_for(data: &Path) -> Option<String> {
+    stop_advice(&TargetPaths { data: data.to_owned(), ..TargetPaths::default() })
+}
+
 /// Advice on how to stop the node. `None`: it does not run.
 fn stop_advice(paths: &TargetPaths) -> Option<String> {
     let uses_target_data = |config: Config| resolve_symlinks(&config.data_path()) == resolve_symlinks(&paths.data);

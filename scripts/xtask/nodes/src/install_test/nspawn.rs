@@ -105,6 +105,14 @@ impl NspawnContainer {
         })
     }
 
+    /// Waits until the script has printed this text.
+    pub(super) fn wait_output(&self, text: &str) -> anyhow::Result<()> {
+        Poller::DEFAULT.every(POLL_INTERVAL).poll_blocking(|| {
+            let log = self.log();
+            Ok(if log.contains(text) { Attempt::Ready(()) } else { Attempt::Pending(format!("no {text} in\n{log}")) })
+        })
+    }
+
     /// WebSocket address for clients.
     pub(super) fn ws_addr(&self) -> SocketAddr {
         self.ws_addr

@@ -1,0 +1,93 @@
+//! Text of the files, and their secrets.
+
+use wk_config::PeerNode;
+
+use super::InitError;
+use super::cluster_nodes::{ClusterNodes, ip_of};
+use super::installation::Kind;
+
+/// The file that the package installs.
+pub(super) const PACKAGE_FILE: &str = include_str!("../../../systemd/debian/wukongim.yaml");
+/// First words of every file that `init` writes.
+pub(super) const SIGNATURE: &str = "# Written by `wksupervisor init`.";
+
+/// Recommended keys, with placeholders in braces. `docs/operate/production.md` has a row for each key.
+const SETTINGS: &str = include_str!("wukongim.yaml");
+/// The keys of [`PACKAGE_FILE`] that [`SETTINGS`] lacks.
+const PACKAGE_KEYS: &str = "
+rootDir: /var/lib/wukongim
+logger:
+  dir: /var/log/wukongim
+supervisor:
+  adminGroup: wukongim-adm        # its members may use wkctl: usermod -aG wukongim-adm NAME
+";
+/// Largest cluster over which the default number of shards is spread evenly. Source: `docs/operate/cluster.md`.
+const NODES_WITH_DEFAULT_SHARDS_MAX: usize = 9;
+/// Randomness of each secret. Unit: bytes.
+const SECRET_BYTES: usize = 32;
+
+/// Secrets that all nodes of a cluster share.
+pub(super) struct Secrets {
+    manager_token: String,
+    clients_secret: String,
+    cluster_token: String,
+}
+
+impl Secrets {
+    pub(super) fn generate() -> Result<Self, InitError> {
+        Ok(Self { manager_token: random_hex()?, clients_secret: random_hex()?, cluster_token: random_hex()? })
+    }
+}
+
+pub(super) fn settings(secrets: &Secrets, kind: Kind) -> String {
+    // Nothing outside a container could reach its loopback address. The published ports control access there.
+    let local_ip = if kind == Kind::Container { "0.0.0.0" } else { "127.0.0.1" };
+    SETTINGS
+        .replace("{local_ip}", local_ip)
+        .replace("{manager_token}", &secrets.manager_token)
+        .replace("{clients_secret}", &secrets.clients_secret)
+}
+
+/// The section `cluster` of one node.
+pub(super) fn cluster(secrets: &Secrets, nodes: &ClusterNodes, own: &PeerNode) -> String {
+    // The address that the others use may be a name, or belong to a router, so the node listens on all addresses.
+    let listen_ip = if ip_of(&own.addr).is_some_and(|ip| ip.is_ipv6()) { "[::]" } else { "0.0.0.0" };
+    let entries: Vec<String> = nodes.all().iter().map(|node| format!("\"{}@{}\"", node.id, node.addr)).collect();
+    let mut text = format!(
+        "
+cluster:                          # keep all settings equal on all nodes, except addresses and nodeId
+  nodeId: {id}
+  addr: tcp://{listen_ip}:{port}       # only the other nodes should reach this port
+  initNodes: [{entries}]
+  token: {token}
+  replaceAfter: 10m               # other nodes get the replicas of a node that is down for this time
+",
+        id = own.id,
+        port = own.addr.port,
+        entries = entries.join(", "),
+        token = secrets.cluster_token,
+    );
+    if nodes.all().len() > NODES_WITH_DEFAULT_SHARDS_MAX {
+        text += "  slotGroupCount: 48              # number of shards; it cannot be changed later\n";
+    }
+    text
+}
+
+/// Keys that depend on the machine. `data`: the absolute path of `--data`, which means the same as for a start.
+pub(super) fn folders(kind: Kind, data: Option<&str>) -> String {
+    match data {
+        Some(dir) => {
+            // A JSON string is valid YAML, whatever the path contains.
+            let dir = serde_json::Value::from(dir);
+            format!("\nrootDir: {dir}\ndataDir: {dir}\n")
+        }
+        None if kind == Kind::Package => PACKAGE_KEYS.to_owned(),
+        None => String::new(),
+    }
+}
+
+fn random_hex() -> Result<String, InitError> {
+    let mut bytes = [0; SECRET_BYTES];
+    getrandom::fill(&mut bytes).map_err(InitError::Random)?;
+    Ok(bytes.map(|byte| format!("{byte:02x}")).concat())
+}

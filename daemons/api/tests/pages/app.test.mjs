@@ -14,8 +14,11 @@ const guide = readFileSync(new URL('../../../../docs/start/app.md', import.meta.
 /** All samples of the guide in this language. */
 const samples = (language) => [...guide.matchAll(new RegExp(`^\`\`\`${language}\n(.*?)^\`\`\`$`, 'gms'))].map(([, text]) => text);
 
+const [startBackend, createGroup, addMembers, streamReply] = samples('sh');
+
 /** @type {Node} */
 let node;
+let secret = '';
 let folder = '';
 let site = '';
 /** The same app with the SDK 1.3.5. */
@@ -33,11 +36,28 @@ function withTestAddresses(text) {
   return Object.entries(addresses).reduce((result, [documented, actual]) => result.replaceAll(documented, actual), text);
 }
 
+/** Runs `wksupervisor init` in `folder`, and adds the keys of the guide to their sections. Returns the file's text. */
+function initConfig() {
+  execFileSync(join(process.env.WK_BIN_DIR, 'wksupervisor'), ['init', '--config', 'wukongim.yaml'], { cwd: folder, env: { HOME: folder } });
+  let config = readFileSync(join(folder, 'wukongim.yaml'), 'utf8');
+  for (const sample of samples('yaml')) {
+    const [section, ...lines] = sample.split('\n').filter((line) => line && !line.includes('…'));
+    config = config.replace(new RegExp(`^${section}.*$`, 'm'), [section, ...lines].join('\n'));
+  }
+  return config.replace(':8081', `:${webhookPort}`);
+}
+
+/** Runs commands of the guide in `folder`, and returns what they print. */
+const shell = (script) => execFileSync('sh', ['-ec', script], { cwd: folder, encoding: 'utf8', stdio: ['ignore', 'pipe', 'pipe'] });
+
 before(async () => {
   [webhookPort] = await freePorts(1);
-  const settings = samples('yaml').join('').replace(/^ +addr:.*\n/m, '').replace('8081', String(webhookPort));
-  node = await Node.start(`\n${settings}`);
   folder = mkdtempSync(join(tmpdir(), 'wka'));
+  const config = initConfig();
+  // The test chooses the addresses on which the node listens.
+  node = await Node.start(config.replace(/^( *addr|wsAddr|httpAddr):.*\n/gm, ''));
+  node.token = /^managerToken: (.*)/m.exec(config)[1];
+  secret = shell(startBackend.replace('node backend.mjs', 'printenv SECRET')).trim();
   const app = samples('js').filter((sample) => !isBackend(sample)).slice(0, -1);
   site = await serve('wukongimjssdk-next', app.join('\n'), webhookPort);
   const withoutEdits = app.filter((step) => !step.includes('updateMessage(')).join('\n');
@@ -53,7 +73,7 @@ async function serve(sdk, app, hookPort) {
   writeFileSync(join(cwd, 'backend.mjs'), server.replace('8080', String(port)).replace('8081', String(hookPort)));
   writeFileSync(join(cwd, 'index.html'), samples('html')[0]);
   writeFileSync(join(cwd, 'app.js'), `${withTestAddresses(app)}\nglobalThis.app = { sdk, expire: (token) => { me.token = token } };\n`);
-  const backend = spawn(process.execPath, ['backend.mjs'], { cwd, stdio: ['ignore', 'pipe', 'inherit'] });
+  const backend = spawn(process.execPath, ['backend.mjs'], { cwd, env: { SECRET: secret }, stdio: ['ignore', 'pipe', 'inherit'] });
   backend.stdout.setEncoding('utf8').on('data', (text) => { backendOutput += text; });
   backends.push(backend);
   await until(async () => (await fetch(`http://127.0.0.1:${port}/`)).ok, 'the backend');
@@ -67,8 +87,8 @@ after(async () => {
   if (folder) rmSync(folder, { recursive: true, force: true });
 });
 
-/** Types a command of the guide, and returns what it prints. */
-const runCommand = (command) => execFileSync('sh', ['-ec', `api=http://${node.api}\n${withTestAddresses(command)}`], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'pipe'] });
+/** Types a command of the guide, after the lines that define `api`. Returns what it prints. */
+const runCommand = (command) => shell(withTestAddresses(createGroup.slice(0, createGroup.indexOf('api /')) + command));
 
 async function openApp(t, name, host = site) {
   const page = await openPage(t, { allowedHosts: [node.ws, node.clients], expectedErrors: /WebSocket|Failed to load/ });
@@ -91,7 +111,7 @@ async function startChat(page, name) {
 function expiredToken(sub) {
   const encode = (value) => Buffer.from(JSON.stringify(value)).toString('base64url'), now = Date.now() / 1000;
   const text = `${encode({ alg: 'HS256' })}.${encode({ sub, flag: 1, iat: now - 7200, exp: now - 3600 })}`;
-  return `${text}.${createHmac('sha256', /secret: (.*)/.exec(guide)[1]).update(text).digest('base64url')}`;
+  return `${text}.${createHmac('sha256', secret).update(text).digest('base64url')}`;
 }
 
 /** Edits a message of a chat of two as a backend. */
@@ -190,7 +210,6 @@ test('a slow list of chats does not undo what another device has read', async (t
 });
 
 test('a group pages through history, adds members and streams a reply', async (t) => {
-  const [createGroup, addMembers, streamReply] = samples('sh');
   runCommand(createGroup);
   const [ann, eve, older] = [await openApp(t, 'ann'), await openApp(t, 'eve'), await openApp(t, 'ann', olderSite)];
   for (let n = 0; n < 40; n += 1) await node.sendText('ben', 'team', 2, `note ${n}.`);

@@ -86,6 +86,8 @@ export class Node {
   demo = '';
   clients = '';
   folder = '';
+  /** `managerToken`, if the settings have one. */
+  token = '';
   /** @type {import('node:child_process').ChildProcess} */
   process;
 
@@ -124,7 +126,8 @@ export class Node {
 
   /** Calls the business API: `POST` with a body, else `GET`. Answers with the decoded body. */
   async call(path, body) {
-    const response = await fetch(`http://${this.api}${path}`, body === undefined ? {} : { method: 'POST', body: JSON.stringify(body) });
+    const request = body === undefined ? {} : { method: 'POST', body: JSON.stringify(body) };
+    const response = await fetch(`http://${this.api}${path}`, { ...request, headers: this.token ? { token: this.token } : {} });
     const text = await response.text();
     assert.ok(response.ok, `${path}: ${response.status} ${text}`);
     return JSON.parse(text);

@@ -19,11 +19,12 @@ ENV BUILD="cargo build --profile $PROFILE --locked --bins -p wk-supervisor -p wk
 RUN eval "$(sh /rocksdb)" && $BUILD
 COPY . .
 # Newer than the empty ones, or cargo would take those. What lies in target/ keeps its time, or the dependencies would be compiled again.
+# The symbols stay, because backtraces and profiles take the names of functions from them.
 RUN find . -name '*.rs' ! -path './target/*' -exec touch {} + && eval "$(sh /rocksdb)" && $BUILD \
  && mkdir -p /out/bin /out/doc /out/plugins && cp LICENSE /out/doc \
  && if [ "$PROFILE" = dev ]; then cd target/debug; else cd "target/$PROFILE"; fi \
  && cp wksupervisor wkctl wk-cluster wk-gateway wk-api wk-worker wk-plugin-host /out/bin \
- && cp wk-assistant /out/plugins/assistant.wkp && strip /out/bin/* /out/plugins/*
+ && cp wk-assistant /out/plugins/assistant.wkp && strip --strip-debug /out/bin/* /out/plugins/*
 
 FROM debian:bookworm-slim
 LABEL org.opencontainers.image.title="WuKongIM in Rust" \

@@ -39,7 +39,8 @@ pub fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<()> {
     pack(profile, &target_dir(&root), output)
 }
 
-/// Packs programs from a target folder. Packages that are not published are stripped and compressed quickly.
+/// Packs programs from a target folder. They keep their symbols, for backtraces. Packages that are not published are
+/// compressed quickly.
 pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = bin_dir(target, profile);
@@ -50,9 +51,9 @@ pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::R
     let cargo_deb_dir = ensure_cargo_deb(&root)?;
     let mut command = cargo(&root);
     command.env("CARGO_TARGET_DIR", target);
-    command.arg("deb").args(["--package", "wk-supervisor", "--no-build", "--profile", profile.name()]);
+    command.arg("deb").args(["--package", "wk-supervisor", "--no-build", "--no-strip", "--profile", profile.name()]);
     if profile != Profile::Dist {
-        command.args(["--strip", "--fast"]);
+        command.arg("--fast");
     }
     command.args(output.iter().flat_map(|path| [Path::new("--output"), path]));
     // `cargo deb` is found through PATH.

@@ -85,6 +85,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         test_config_file(&image, &run_options("settings"))
     });
     steps.run("logs in JSON", || test_json_logs(&image, &run_options("json")));
+    steps.run("symbols, and the backtrace of a panic", || test_backtrace(&image, &run_options("panic")));
     steps.run("the assistant", || test_assistant(&image, &run_options("assistant")));
     steps.run("a profile that allows io_uring", || {
         let node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
@@ -239,6 +240,20 @@ fn test_json_logs(image: &Image, run_options: &RunOptions) -> anyhow::Result<()>
     }
     ensure!(lines.last().is_some_and(|line| line["exit_code"] == 0), "the end is not last:\n{log}");
     Ok(())
+}
+
+/// Tests that all programs have their symbols, and that a real panic is logged with the names of functions.
+fn test_backtrace(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    let programs = image::PROGRAMS.map(|program| format!("usr/local/bin/{program}"));
+    for program in programs.iter().map(String::as_str).chain(["usr/lib/wukongim/plugins/assistant.wkp"]) {
+        let symbols = Command::new("nm").arg(image.rootfs.join(program)).output().context("run nm")?.stdout;
+        ensure!(String::from_utf8_lossy(&symbols).contains("wk_"), "{program} has no symbols");
+    }
+    let env = vec!["WK_MODE=test".into(), "WK_FAULT_REEXEC=pack:panic".into()];
+    let mut node = ContainerNode::start(image, &RunOptions { env, ..run_options.clone() })?;
+    // The gateway panics when it saves its state.
+    node.exec(&["wkctl", "roll", "gateway"])?;
+    node.wait_until("`docker logs` shows a backtrace with names", |node| Ok(node.log().contains(": wk_gateway::")))
 }
 
 fn curl(node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {

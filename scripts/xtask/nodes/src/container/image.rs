@@ -24,7 +24,7 @@ const IMAGE_NAME: &str = "wukongim";
 /// Label with the version, which the Dockerfile does not know.
 const VERSION_LABEL: &str = concat!("org.opencontainers.image.version=", env!("CARGO_PKG_VERSION"));
 /// Programs in the image.
-const PROGRAMS: [&str; 7] =
+pub(super) const PROGRAMS: [&str; 7] =
     ["wksupervisor", "wkctl", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 /// A built image and one root file system, which the containers change. Both are deleted on drop.
@@ -47,8 +47,9 @@ impl Image {
         fs::create_dir_all(&programs)?;
         fs::create_dir_all(&plugins)?;
         let copies = PROGRAMS.map(|program| (program, programs.join(program)));
+        let strip_options = strip_options(source)?;
         for (program, copy) in copies.into_iter().chain([("wk-assistant", plugins.join("assistant.wkp"))]) {
-            run_quiet(Command::new("strip").arg("-o").arg(copy).arg(bin_dir.join(program)))?;
+            run_quiet(Command::new("strip").args(&strip_options).arg("-o").arg(copy).arg(bin_dir.join(program)))?;
         }
         third_party::write(source, &stage.join("out/doc"))?;
         let base = image.buildah(["from", "scratch"])?;
@@ -153,4 +154,11 @@ impl Drop for Image {
     fn drop(&mut self) {
         self.remove();
     }
+}
+
+/// Options with which the first stage of the Dockerfile calls `strip`.
+fn strip_options(source: &Path) -> anyhow::Result<Vec<String>> {
+    let dockerfile = fs::read_to_string(source.join("Dockerfile"))?;
+    let (_, arguments) = dockerfile.split_once("&& strip ").context("the Dockerfile does not call strip")?;
+    Ok(arguments.split_whitespace().take_while(|word| word.starts_with('-')).map(str::to_owned).collect())
 }

@@ -9,6 +9,7 @@ mod address_wait;
 mod children;
 mod command;
 pub mod control_sockets;
+mod crash_recorder;
 pub(crate) mod daemon_calls;
 mod first_start;
 pub(crate) mod health;
@@ -59,6 +60,7 @@ use crate::systemd::notify::{Notifier, PassedFds};
 use crate::takeover::predecessor::{InheritedState, InitialState};
 use crate::takeover::reexec::ReexecContext;
 use children::Children;
+use crash_recorder::EndedProcess;
 use first_start::FirstStart;
 use inbox::{Inbox, Input};
 use launcher::Launcher;
@@ -337,11 +339,19 @@ impl Engine {
     /// Reports the exit to the table once the process, and all processes that it started, have ended.
     fn on_process_exit(&mut self, name: InstanceName, generation: u64) {
         let trial_pid = self.reexec.trial_pid();
+        let ended = self.children.pid(name).map(|pid| EndedProcess::inspect(self.config.get(), name, pid));
         let Some(event) = self.children.handle_exit(name, generation, trial_pid, &mut self.notifier) else { return };
-        if matches!(event, ProcessEvent::Exited(_)) {
-            self.launcher.refill_spare_fds();
-        }
+        let is_reaped = matches!(event, ProcessEvent::Exited(_));
         self.process_table.apply_event(self.now(), name, generation, event);
+        if !is_reaped {
+            return;
+        }
+        if let Some(ended) = ended
+            && let Some(last_exit) = self.process_table.view(self.now(), name).and_then(|view| view.last_exit)
+        {
+            ended.record_if_crashed(self.config.get(), &last_exit, self.launcher.log_start(name));
+        }
+        self.launcher.refill_spare_fds();
     }
 
     fn on_signal(&mut self, signal: i32) {

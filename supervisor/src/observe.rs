@@ -1,5 +1,7 @@
-//! Observation of the node: snapshots of its state, events, logs, CPU and memory of processes, past starts.
+//! Observation of the node: snapshots of its state, events, logs, CPU and memory of processes, past starts,
+//! core dumps.
 
+pub mod core_dump;
 pub mod events;
 pub mod logs;
 pub mod sampler;

@@ -269,6 +269,12 @@ mod tests {
     }
 
     #[test]
+    fn why_needs_the_role_for_logs_because_it_shows_log_lines() {
+        let role = |method: &str| required_role(&format!("/wk.supervisor.v1.Supervisor/{method}"));
+        assert!(role("Why") >= role("Logs"));
+    }
+
+    #[test]
     fn methods_require_their_role_and_default_to_admin() {
         let path = |method: &str| format!("/wk.supervisor.v1.Supervisor/{method}");
         for (method, role) in

@@ -17,6 +17,7 @@ mod cluster;
 mod conversation_members;
 mod conversations;
 mod crash;
+mod crash_report;
 mod damage;
 mod datasource;
 mod disk_reserve;

@@ -231,7 +231,8 @@ pub(crate) enum Command {
     },
     /// Explains why a daemon is not ready
     ///
-    /// Shows the root cause, the last exit, log lines and restart backoff. For a stopped node, shows how it ended.
+    /// Shows the root cause, the last exit, log lines and restart backoff. After a crash, shows the lines before it
+    /// and where the core dump is. For a stopped node, shows how it ended.
     Why {
         /// Daemon or instance; default: one that keeps the node from being ready
         name: Option<String>,

@@ -9,6 +9,7 @@
 //! that both are installed together.
 
 pub mod config_loading;
+pub mod crash_report;
 pub mod daemon_sockets;
 pub mod discovery;
 pub mod event_file;

@@ -12,10 +12,12 @@ pub const CLOSE_DEADLINE: Duration = Duration::from_secs(3);
 pub const IN_FLIGHT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Deadline of one lifecycle call (`Activate`, `Admit`, ...).
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Log lines shown of a daemon that failed.
+/// Log lines shown of a daemon that failed. Indented lines, such as the frames of a backtrace, do not count.
 pub const LOG_TAIL_LINES: usize = 20;
 /// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
 pub const LOG_TAIL_BYTES: u64 = 64 << 10;
+/// Largest crash report that is read. It has room for [`LOG_TAIL_BYTES`] with escapes. Unit: bytes.
+pub const CRASH_REPORT_BYTES_MAX: u64 = 8 * LOG_TAIL_BYTES;
 /// Interval between two reads of a followed log.
 pub const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(150);
 /// Bytes read from a followed log at a time. Unit: bytes.

@@ -18,7 +18,7 @@ use crate::limits::{EVENT_HISTORY_BYTES, LOG_FOLLOW_INTERVAL};
 use crate::log_files::{self, LogPosition, LogTail, MergedLogs};
 use crate::logs::{self, LogQuery};
 use crate::webhooks::sanitize;
-use crate::{event_file, events, json, names, status};
+use crate::{crash_report, event_file, events, json, names, status};
 
 const SUPERVISOR_LOG: &str = "supervisor";
 
@@ -143,16 +143,19 @@ fn explain_end(dir: &Path, name: Option<&str>, output: OutputFormat) -> Result<E
     }
     lines.push(format!("logs          {}", dir.display()));
     let mut log_tail = Vec::new();
+    let mut last_crash = None;
     if let Some(name) = name.or(failed)
         && let Some((instance, path)) = select_logs(dir, &[name.to_owned()])?.first()
     {
         log_tail = log_files::tail(path, Some(LogPosition::default()));
-        lines.push(format!("\nlast log lines of {instance}:"));
-        lines.extend(log_tail.iter().map(|line| format!("  | {line}")));
+        last_crash = crash_report::read(path);
+        lines.extend(crash_report::render_with_log(instance, last_crash.as_ref(), &log_tail));
     }
     let last_event = event.map(event_json);
-    let value =
-        json!({ "code": 0, "message": message, "last_event": last_event, "log_tail": log_tail, "logs_dir": dir });
+    let value = json!({
+        "code": 0, "message": message, "last_event": last_event, "last_crash": last_crash, "log_tail": log_tail,
+        "logs_dir": dir,
+    });
     json::print(output, &value, failed.into_iter().collect(), || lines.join("\n"))
 }
 

@@ -30,13 +30,18 @@ impl LogPosition {
 /// The last [`LOG_TAIL_LINES`] lines after a position, without debug lines. Empty if the file cannot be read, or if
 /// `from` is `None`, which means that the lines are in another log.
 pub fn tail(path: &Path, from: Option<LogPosition>) -> Vec<String> {
-    from.and_then(|from| read_last(path, from, LOG_TAIL_LINES, LOG_TAIL_BYTES, |line| !is_debug_line(line)).ok())
-        .unwrap_or_default()
+    let mut lines = from.and_then(|from| read_end(path, from, LOG_TAIL_BYTES).ok()).unwrap_or_default();
+    lines.retain(|line| !is_debug_line(line));
+    // A backtrace must not push out the text of its panic.
+    let first = lines.iter().enumerate().rev().filter(|(_, line)| !line.starts_with(' ')).nth(LOG_TAIL_LINES - 1);
+    let first = first.map_or(0, |(index, _)| index);
+    lines.split_off(first)
 }
 
 /// The last `lines` lines, at most [`LOG_LINES_MAX`]. Empty if the file cannot be read.
 fn last_lines(path: &Path, lines: usize) -> Vec<String> {
-    read_last(path, LogPosition::default(), lines.min(LOG_LINES_MAX), LOG_READ_BYTES_MAX, |_| true).unwrap_or_default()
+    let mut all = read_end(path, LogPosition::default(), LOG_READ_BYTES_MAX).unwrap_or_default();
+    all.split_off(all.len().saturating_sub(lines.min(LOG_LINES_MAX)))
 }
 
 /// Whether it is a debug line. The level follows the time, in text and in JSON.
@@ -47,28 +52,30 @@ fn is_debug_line(line: &str) -> bool {
     matches!(level, Some("DEBUG" | "TRACE"))
 }
 
-fn read_last(
-    path: &Path,
-    from: LogPosition,
-    lines: usize,
-    bytes_max: u64,
-    filter: fn(&str) -> bool,
-) -> io::Result<Vec<String>> {
+/// Lines after a position, from the last `bytes_max` bytes of the file.
+fn read_end(path: &Path, from: LogPosition, bytes_max: u64) -> io::Result<Vec<String>> {
     let mut file = File::open(path)?;
     let end = LogPosition::end_of(&file)?;
     let from = if from.inode == end.inode && from.offset <= end.offset { from.offset } else { 0 };
     file.seek(SeekFrom::Start(from.max(end.offset.saturating_sub(bytes_max))))?;
     let mut bytes = Vec::new();
     file.take(bytes_max).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let all: Vec<&str> = text.lines().filter(|line| filter(line)).collect();
-    Ok(all.iter().skip(all.len().saturating_sub(lines)).map(|line| strip_control_chars(line)).collect())
+    Ok(String::from_utf8_lossy(&bytes).lines().map(strip_control_chars).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
+
+    #[test]
+    fn backtrace_does_not_push_out_earlier_lines() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "earlier\n".repeat(50) + "panic\n" + &"  1: frame\n".repeat(60)).unwrap();
+        let lines = tail(file.path(), Some(LogPosition::default()));
+        assert_eq!(lines.len(), LOG_TAIL_LINES + 60);
+        assert_eq!(lines[LOG_TAIL_LINES - 1], "panic");
+    }
 
     #[test]
     fn tail_returns_only_lines_after_position() {

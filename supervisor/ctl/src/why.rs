@@ -10,6 +10,7 @@ use wk_types::Exit;
 
 use crate::cli::OutputFormat;
 use crate::client::Client;
+use crate::crash_report;
 use crate::failure::Failure;
 use crate::humanize::format_duration;
 use crate::json;
@@ -29,10 +30,7 @@ pub(crate) async fn run(
             stopped.extend(instances.iter().filter(|instance| !instance.wanted).map(|instance| instance.name.clone()));
             match find_culprit(&instances) {
                 Some(name) => name,
-                None if stopped.is_empty() => {
-                    let text = "all processes are ready; `wkctl status` shows more about the node";
-                    return json::print_success(output, text);
-                }
+                None if stopped.is_empty() => return json::print_success(output, &describe_ready(&instances)),
                 None => return json::print_success(output, &describe_stopped(&stopped, instances.len())),
             }
         }
@@ -46,6 +44,16 @@ pub(crate) async fn run(
         let note = if stopped.is_empty() { String::new() } else { format!("stopped: {}\n\n", stopped.join(", ")) };
         note + &render_explanation(&reply, paint)
     })
+}
+
+/// Text for a ready node. A restart is so quick that most crashes are over when somebody asks.
+fn describe_ready(instances: &[pb::InstanceStatus]) -> String {
+    let text = "all processes are ready; `wkctl status` shows more about the node";
+    let crashed = instances.iter().filter(|instance| instance.restarts > 0);
+    match crashed.min_by_key(|instance| instance.last_restart_ms_ago) {
+        Some(instance) => format!("{text}, and `wkctl why {}` its last crash", instance.name),
+        None => text.to_owned(),
+    }
 }
 
 /// Text for a node whose other processes are ready.
@@ -125,11 +133,8 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
         Some(ms) => push_line(format!("next attempt  in {}", format_delay(ms))),
         None => push_line("next attempt  none is due".into()),
     }
-    if !reply.log_tail.is_empty() {
-        push_line(format!("\nlast log lines of {}:", instance.name));
-        for line in &reply.log_tail {
-            push_line(format!("  | {line}"));
-        }
+    for line in crash_report::render_with_log(&instance.name, reply.last_crash.as_ref(), &reply.log_tail) {
+        push_line(line);
     }
     text.trim_end().to_owned()
 }

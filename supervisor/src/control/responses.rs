@@ -137,7 +137,7 @@ impl ControlState {
                 .as_ref()
                 .map(|exit| last_exit_to_proto(exit, explanation.last_exit_age.unwrap_or_default())),
             log_tail: wk_ctl::log_files::tail(&self.config.log_path(view.name), explanation.log_start),
-            last_crash: None,
+            last_crash: wk_ctl::crash_report::read(&self.config.log_path(view.name)),
             backoff_ms: (next_crash..next_crash + BACKOFF_DELAYS_SHOWN)
                 .map(|n| millis(delay(&explanation.backoff, n)))
                 .collect(),

@@ -1,6 +1,8 @@
 //! Tests of crashes, hangs and leftover processes.
 
 use nix::sys::signal::Signal;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use serde_json::Value;
 use wk_proto::node::v1::State;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_proto::node::v1::{StallReport, WatchRequest};
@@ -109,4 +111,32 @@ async fn why_and_log_show_signal_sender() {
     let why_output = node.wkctl_ok(&["why", "worker.user"]).await;
     assert!(why_output.lines().any(|line| line.contains(&sender) && line.contains(" wkctl;")), "{why_output}");
     node.wait_for_output(&format!("worker.user@0 {sender}")).await;
+}
+
+#[tokio::test]
+async fn crash_report_outlives_restart_reexec_and_stop() {
+    let mut node = NodeBuilder::new("").with_fault("api@0", "log=last_words once").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    let old = node.instance("api@0").await;
+    let pid = Pid::from_raw(old.pid.try_into().unwrap());
+    prlimit(pid, Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
+    node.signal("api@0", Signal::SIGABRT).await;
+    node.wait_for_restart("api@0", old.generation).await;
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert!(node.wkctl_ok(&["why"]).await.contains("`wkctl why api@0`"));
+    // Planned ends do not replace the report.
+    node.wkctl_ok(&["restart", "api"]).await;
+    node.wkctl_ok(&["reexec"]).await;
+    let text = node.wkctl_ok(&["why", "api"]).await;
+    assert!(text.contains("before the crash:\n  | last words"), "{text}");
+    // A handler gets the core whatever the limit is.
+    if !std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap().starts_with(['|', '@']) {
+        assert!(text.contains("core dump     none: the limit for core files is 0"), "{text}");
+    }
+    let running: Value = serde_json::from_str(&node.wkctl_ok(&["why", "api", "-o", "json"]).await).unwrap();
+    assert_eq!(running["last_crash"]["pid"], old.pid);
+    node.signal_supervisor(Signal::SIGTERM);
+    node.wait_for_exit().await;
+    let stopped: Value = serde_json::from_str(&node.wkctl_ok(&["why", "api", "-o", "json"]).await).unwrap();
+    assert_eq!(stopped["last_crash"], running["last_crash"]);
 }

@@ -358,11 +358,17 @@ fn process_detail(pages: &Pages, ctx: &PageContext, name: &str, status: &Snapsho
             .map(|link| (link.name.clone(), explanation::describe_dependency(ctx.t, link, status)))
             .collect(),
         properties: process_properties(ctx.t, reply, &instance),
-        log: reply.log_tail.iter().rev().take(8).rev().map(|line| LogRow::parse(line)).collect(),
+        log: last_log_rows(&reply.log_tail),
         is_held: instance.held,
         is_running: instance.pid != 0,
         can_kill: can_kill(pages, name) && instance.pid != 0,
     }
+}
+
+/// End of a log, without the indented frames of a backtrace, which would push out the text of the panic.
+fn last_log_rows(log_tail: &[String]) -> Vec<LogRow> {
+    let lines: Vec<&String> = log_tail.iter().filter(|line| !line.starts_with(' ')).collect();
+    lines.iter().rev().take(8).rev().map(|line| LogRow::parse(line)).collect()
 }
 
 fn process_properties(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&'static str, String)> {

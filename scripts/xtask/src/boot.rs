@@ -1,7 +1,8 @@
 //! Boots Debian with systemd as PID 1 in a container (systemd-nspawn) or a virtual machine. There `boot.sh` installs
 //! the package, runs the node under a supervisor and as separate units, kills, stops and removes it. Then
-//! `boot/reboots.sh` enables each set of units and reboots. Last, `boot/manual.py` follows the manual on three such
-//! containers. Only the cached file tree and the kernel remain on this machine.
+//! `boot/reboots.sh` enables each set of units and reboots. `boot/manual.py` follows the manual on three such
+//! containers, and `boot/diagnosis.py` its recipes for core dumps and profiles on one.
+//! Only the cached file tree and the kernel remain on this machine.
 
 use std::fs;
 use std::path::Path;
@@ -30,6 +31,13 @@ const PACKAGE_FILE: &str = "wukongim.deb";
 const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
 const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2,curl,openssl";
+/// Tree for `boot/diagnosis.py`. It must not have systemd-coredump, whose installation sets sysctls of the machine.
+const DIAGNOSIS_ROOTFS: rootfs::RootfsSpec = rootfs::RootfsSpec {
+    dir: "debian12-diagnosis",
+    // gdb needs Boost by a virtual name, which debootstrap does not resolve.
+    packages: "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2,curl,openssl,gdb,libboost-regex1.74.0,linux-perf",
+    marker_file: "usr/bin/perf",
+};
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.
 const TEST_UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\n\
 ExecStart=/bin/bash /wk/in/boot.sh\n\
@@ -64,6 +72,8 @@ enum Test {
     Units,
     /// Installation, backup and restore with the commands of the manual, on three hosts
     Manual,
+    /// The recipes for coredumpctl and perf, on one host
+    Diagnosis,
 }
 
 /// Builds the package, boots, and shows the output of the script.
@@ -86,14 +96,22 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         packages: EXTRA_PACKAGES,
         marker_file: "usr/bin/curl",
     })?;
-    if options.only != Some(Test::Manual) {
+    let is_selected = |test| options.only.is_none_or(|only| only == test);
+    if is_selected(Test::Units) {
         test_units(options, &rootfs, work_dir.path())?;
     }
-    if options.only != Some(Test::Units) && !options.vm {
-        let script = root().join("scripts/xtask/src/boot/manual.py");
-        run_verbose(Command::new("python3").arg("-B").args([script, rootfs, package]))?;
+    if is_selected(Test::Manual) && !options.vm {
+        run_script("manual.py", &rootfs, &package)?;
+    }
+    if is_selected(Test::Diagnosis) && !options.vm {
+        run_script("diagnosis.py", &rootfs::ensure_rootfs(DIAGNOSIS_ROOTFS)?, &package)?;
     }
     Ok(())
+}
+
+fn run_script(name: &str, rootfs: &Path, package: &Path) -> anyhow::Result<()> {
+    let script = root().join("scripts/xtask/src/boot").join(name);
+    run_verbose(Command::new("python3").arg("-B").arg(script).args([rootfs, package]))
 }
 
 /// Boots one host until `boot.sh` has passed or failed.

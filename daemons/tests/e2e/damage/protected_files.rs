@@ -146,8 +146,7 @@ async fn repair_of_the_signing_key_says_how_to_end_all_sessions() -> anyhow::Res
         "jwt: {secret: a-key-that-nobody-has-seen-before}\nauth: {users",
     )?;
     node.wkctl_ok(&["reload", "--apply"]).await?;
-    let refusal = root.get("/web/").await.err().context("the session has survived")?;
-    ensure!(refusal.to_string().contains("303"), "{refusal}");
+    ensure!(root.get("/web/").await?.contains(r#"action="/web/login""#), "the session has survived");
     Ok(())
 }
 

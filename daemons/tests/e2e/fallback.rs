@@ -78,14 +78,10 @@ fn binary_name(daemon: &str) -> String {
     format!("wk-{}", daemon.split_once('.').map_or(daemon, |(kind, _)| kind))
 }
 
-/// Clients that reconnect, and repeat what was not acknowledged.
+/// Clients that reconnect, and repeat what got no response. They do not repeat a refused message, because it would be
+/// stored after later ones.
 fn load_plan() -> LoadPlan {
-    LoadPlan {
-        allows_reconnect: true,
-        repeats_refused: true,
-        send_interval: Duration::from_millis(50),
-        ..LoadPlan::pairs(4)
-    }
+    LoadPlan { allows_reconnect: true, send_interval: Duration::from_millis(50), ..LoadPlan::pairs(4) }
 }
 
 /// Runs `wkctl`. Returns its exit code and all of its output.
@@ -185,7 +181,7 @@ async fn service_returns_after_each_kind_of_bad_program() -> anyhow::Result<()> 
 }
 
 #[tokio::test]
-#[ignore = "takes three minutes"]
+#[ignore = "takes two minutes"]
 async fn service_returns_after_every_bad_program_of_every_daemon() -> anyhow::Result<()> {
     let faults = [Fault::Exits, Fault::Hangs, Fault::CrashesLater, Fault::ExitsAfterKill];
     run_cases(DAEMONS.into_iter().flat_map(|daemon| faults.map(|fault| (daemon, fault)))).await

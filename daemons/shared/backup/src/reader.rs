@@ -33,6 +33,9 @@ pub fn check_table(file: impl Read + Seek) -> io::Result<Option<String>> {
 /// The backup cannot be read or unpacked, or the caller cancelled the operation.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
+    /// The input has no bytes.
+    #[error("the input is empty: look at the errors of the command that should have written it")]
+    Empty,
     /// The file is not a backup.
     #[error("this is not a backup of a node")]
     NotABackup,
@@ -186,6 +189,9 @@ impl<R: Read> Reader<R> {
         let to_error = |source| ReadError::Read { name: MANIFEST_NAME.to_owned(), offset: 0, source };
         let mut first_block = [0; BLOCK_BYTES];
         let bytes_read = read_full(&mut input, &mut first_block).map_err(to_error)?;
+        if bytes_read == 0 {
+            return Err(ReadError::Empty);
+        }
         if !first_block.starts_with(&MANIFEST_NAME.as_bytes()[..bytes_read.min(MANIFEST_NAME.len())]) {
             return Err(decoder_command(&first_block).map_or(ReadError::NotABackup, ReadError::Encoded));
         }

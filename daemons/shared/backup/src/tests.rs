@@ -131,7 +131,8 @@ fn distinguishes_non_backup_from_newer_format() {
     assert!(matches!(check(b"hello"), Err(ReadError::NotABackup)));
     assert!(matches!(check(&[0; 2000]), Err(ReadError::NotABackup)));
     assert!(matches!(check(b"\x1f\x8b\x08 and more"), Err(ReadError::Encoded("zcat"))));
-    assert!(matches!(check(b""), Err(ReadError::DamagedManifest)));
+    assert!(matches!(check(b""), Err(ReadError::Empty)));
+    assert!(matches!(check(b"back"), Err(ReadError::DamagedManifest)));
     let newer =
         Writer::new(Vec::new(), Manifest { format: 3, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
     let error = check(&newer.finish().unwrap()).unwrap_err();

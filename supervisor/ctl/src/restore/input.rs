@@ -128,7 +128,7 @@ pub(super) fn read_failure(name: &str, err: &ReadError) -> Failure {
             return Failure::new(Exit::Usage, format!("{name}: {err}: {unpack_command} {file} | wkctl restore -"));
         }
         ReadError::NotABackup | ReadError::UnsupportedFormat { .. } => Exit::Usage,
-        ReadError::DamagedManifest | ReadError::InvalidManifest(_) => Exit::Incomplete,
+        ReadError::Empty | ReadError::DamagedManifest | ReadError::InvalidManifest(_) => Exit::Incomplete,
         ReadError::Read { source, .. } => {
             return Failure { message: format!("{name}: {err}: {source}"), ..io_failure(Path::new(name), source) };
         }

@@ -19,7 +19,7 @@ hooks:
   resources: {limits: {cpu: 1, memory: 128Mi}}
   podLabels: {team: chat}
   podAnnotations: {example.com/team: chat}
-backup: {secretName: restic, time: "19:30", keep: 30}
+backup: {secretName: restic, time: "19:30", keep: 30, checkCycle: 30}
 metrics: {serviceMonitor: true, labels: {release: prometheus}}
 podAnnotations: {example.com/team: chat}
 podLabels: {team: chat}

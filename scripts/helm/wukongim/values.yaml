@@ -82,6 +82,7 @@ backup:
   secretName: ""                  # Secret with RESTIC_REPOSITORY, RESTIC_PASSWORD and credentials; not set: no backups
   time: "03:00"                   # in UTC
   keep: 7                         # 0: delete none
+  checkCycle: null                # number of backups that together read all of the repository back; not set: 7
   resources: {}                   # not set: requests of 10m and 32Mi, limits of 1 CPU and 1Gi
 
 # true, only at an installation: starts no node, but a pod in which `wkctl restore` fills the volume of the first one.

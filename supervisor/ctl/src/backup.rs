@@ -40,6 +40,7 @@ use dir::BackupFile;
 use download::{Download, status_failure, truncated_failure};
 use partial_file::PartialFile;
 use progress::{ProgressPrinter, warn};
+use restic::{LockWait, RepositoryCheck};
 use shutdown_signals::ShutdownSignals;
 
 /// If a backup has not begun after this time, the command says what it waits for.
@@ -186,16 +187,19 @@ impl BackupCommand<'_> {
         deleted.map(|_| Exit::Success)
     }
 
-    /// Stores a backup with restic, sets `last_ms` to its time, and then deletes older ones.
+    /// Stores a backup with restic, and sets `last_ms` to its time. If the repository is intact, the backup then
+    /// counts, and older ones are deleted.
     async fn upload(&self, last_ms: &mut Option<u64>) -> Result<(), Failure> {
         // The list comes first, so that the node exports nothing if the password is wrong or the repository is locked.
         let earlier = restic::list_snapshots().await?;
+        // The check can take long, so it is not begun for a node that is down.
+        self.node_status().await?;
+        let check = RepositoryCheck::begin(&earlier, self.args.check_cycle).await;
         let mut cluster = self.dial().await?;
-        // The address of the repository may contain a password, so the audit log does not get it.
-        let mut download = self.start(&mut cluster, "restic".to_owned(), None).await?;
-        let id = restic::upload(&mut download, self.output).await?;
-        let completed = CompletedBackup::new(Location::Snapshot(id), download);
+        let (id, download) = self.upload_when_unlocked(&mut cluster, &check.tag()).await?;
+        let completed = CompletedBackup::new(Location::Snapshot(id.clone()), download);
         *last_ms = Some(completed.manifest.created_at_ms);
+        check.finish(&id).await?;
         record_as_last(&mut cluster, &completed).await;
         let expired = restic::select_expired(earlier, &completed.manifest, self.args.keep.unwrap_or(u32::MAX));
         let result = restic::forget(&expired).await;
@@ -203,7 +207,27 @@ impl BackupCommand<'_> {
         result
     }
 
-    /// Neither a restart nor a failed rotation causes another backup, because those would displace the earlier days.
+    /// Returns the id of the snapshot, and the finished download.
+    async fn upload_when_unlocked(
+        &self,
+        cluster: &mut AdminClient<DaemonChannel>,
+        tag: &str,
+    ) -> Result<(String, Download), Failure> {
+        let mut lock_wait = LockWait::new();
+        loop {
+            // The address of the repository may contain a password, so the audit log does not get it.
+            let mut download = self.start(cluster, "restic".to_owned(), None).await?;
+            let failure = match restic::upload(&mut download, tag, self.output).await {
+                Ok(id) => return Ok((id, download)),
+                Err(failure) => failure,
+            };
+            // The node must not hold its checkpoint during the wait.
+            drop(download);
+            restic::wait_for_upload_lock(&mut lock_wait, failure).await?;
+        }
+    }
+
+    /// No restart, failed check or failed rotation causes another backup, because those would displace earlier days.
     async fn upload_daily(&self, time_of_day_ms: u64) -> ! {
         let mut last_ms = None;
         let mut pause = Duration::ZERO;

@@ -2,6 +2,7 @@
 //!
 //! Each call of restic spends half a second on its key, so all cases share one repository.
 
+mod checks;
 mod s3_server;
 
 use std::fs::{self, File};
@@ -63,10 +64,13 @@ impl Job {
         wait_until(text, async || Ok(self.output().contains(text).then_some(()))).await.with_context(|| self.output())
     }
 
-    /// Returns the restic of this wkctl, if it has read more than a megabyte.
+    /// Returns the restic of this wkctl, if it uploads, and has read more than a megabyte.
     fn uploading_restic(&self) -> Option<Pid> {
         let pid = self.child.id()?;
         let restic = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?.trim().parse().ok()?;
+        if !fs::read_to_string(format!("/proc/{restic}/cmdline")).ok()?.contains("--stdin") {
+            return None;
+        }
         let counters = fs::read_to_string(format!("/proc/{restic}/io")).ok()?;
         let read_bytes: u64 = counters.split_whitespace().nth(1)?.parse().ok()?;
         (read_bytes > 1 << 20).then(|| Pid::from_raw(restic))
@@ -82,18 +86,30 @@ impl Job {
 
 struct Setup {
     node: Node,
-    server: S3Server,
+    repository: String,
     restic_dir: PathBuf,
     dir: tempfile::TempDir,
 }
 
 impl Setup {
+    /// Starts a node that has this many random bytes to back up.
+    async fn start(restic_dir: PathBuf, repository: String, data_bytes: u64) -> anyhow::Result<Self> {
+        let node = Node::start(&NodeOptions::default()).await?;
+        let plugin_data = node.dir().join("plugins/plugindata");
+        fs::create_dir_all(&plugin_data)?;
+        std::io::copy(
+            &mut File::open("/dev/urandom")?.take(data_bytes),
+            &mut File::create(plugin_data.join("large"))?,
+        )?;
+        Ok(Self { node, repository, restic_dir, dir: tempfile::tempdir()? })
+    }
+
     fn spawn(&self, script: &str) -> anyhow::Result<Job> {
         let output = NamedTempFile::new()?;
         let mut command = Command::new("bash");
         command.args(["-ec", script]).current_dir(&self.dir).env_clear().envs(CREDENTIALS);
         command.env("PATH", format!("{}:{}:/usr/bin", bin_dir()?.display(), self.restic_dir.display()));
-        command.env("RESTIC_REPOSITORY", format!("s3:http://{}/backups", self.server.addr));
+        command.env("RESTIC_REPOSITORY", &self.repository);
         command.env("RESTIC_PASSWORD", "right").env("HOME", self.dir.path()).env("NODE", self.node.runtime_dir());
         command.stdin(File::open("/dev/null")?);
         command.stdout(output.as_file().try_clone()?).stderr(output.as_file().try_clone()?);
@@ -120,8 +136,8 @@ impl Setup {
         Ok(snapshots.iter().filter_map(|snapshot| snapshot["id"].as_str().map(str::to_owned)).collect())
     }
 
-    async fn interrupt_backup(&mut self, victim: Victim, moment: Moment) -> anyhow::Result<()> {
-        let mut hold = matches!(moment, Moment::End).then(|| self.server.hold_snapshots());
+    async fn interrupt_backup(&mut self, server: &mut S3Server, victim: Victim, moment: Moment) -> anyhow::Result<()> {
+        let mut hold = matches!(moment, Moment::End).then(|| server.hold_snapshots());
         let limit = if hold.is_some() { "64MB" } else { "400KB" };
         let mut job = self.spawn(&format!("exec {BACKUP} --keep 1 --limit {limit}"))?;
         let restic =
@@ -149,11 +165,11 @@ impl Setup {
                 job.expect_exit(69).await.map(drop)
             }
             Victim::Server => {
-                self.server.process.kill().await?;
+                server.process.kill().await?;
                 // restic would retry for minutes.
                 kill(job.pid()?, Signal::SIGTERM)?;
                 job.expect_exit(7).await?;
-                self.server.restart().await
+                server.restart().await
             }
         }
     }
@@ -173,9 +189,7 @@ impl Setup {
 
     /// Replaces the node by one that the command of the manual restores.
     async fn restore(&mut self, id: &str) -> anyhow::Result<()> {
-        let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/restic.md"))?;
-        let line = page.lines().find(|line| line.starts_with("restic dump") && line.ends_with("wkctl restore -"));
-        let restore = format!("id={id}; {} --data data", line.context("the manual has no restore")?);
+        let restore = format!("id={id}; {} --data data", manual_command("| wkctl restore -\n")?);
         self.run(&format!("RESTIC_PASSWORD=wrong; {restore}"), 5).await?;
         self.run(&restore, 0).await?;
         self.node = Node::start_with_data(&self.dir.path().join("data"), &NodeOptions::default(), &[]).await?;
@@ -183,21 +197,29 @@ impl Setup {
     }
 }
 
+/// Returns the first command of the manual that contains this text.
+fn manual_command(text: &str) -> anyhow::Result<String> {
+    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operate/restic.md"))?;
+    let code = page.split("```").skip(1).step_by(2).collect::<String>().replace("\\\n", "");
+    let line = code.split_inclusive('\n').find(|line| line.contains(text));
+    Ok(line.with_context(|| format!("the manual has no command with {text}"))?.trim().to_owned())
+}
+
+/// Folder with the programs of `scripts/restic`. `None`: the test is skipped.
+fn tools_dir() -> Option<PathBuf> {
+    let dir = Env::from_process().get("RESTIC_TEST_TOOLS").map(PathBuf::from);
+    if dir.is_none() {
+        skip("run `scripts/test restic`");
+    }
+    dir
+}
+
 /// `restic_dir`: `None` means the restic of `scripts/restic`.
 async fn check_recipe(restic_dir: Option<&str>, faults: &[(Victim, Moment)]) -> anyhow::Result<()> {
-    let Some(tools) = Env::from_process().get("RESTIC_TEST_TOOLS").map(PathBuf::from) else {
-        skip("run `scripts/test restic`");
-        return Ok(());
-    };
-    let mut setup = Setup {
-        server: S3Server::start(&tools.join("weed")).await?,
-        node: Node::start(&NodeOptions::default()).await?,
-        restic_dir: restic_dir.map_or(tools, PathBuf::from),
-        dir: tempfile::tempdir()?,
-    };
-    let plugin_data = setup.node.dir().join("plugins/plugindata");
-    fs::create_dir_all(&plugin_data)?;
-    std::io::copy(&mut File::open("/dev/urandom")?.take(12 << 20), &mut File::create(plugin_data.join("large"))?)?;
+    let Some(tools) = tools_dir() else { return Ok(()) };
+    let mut server = S3Server::start(&tools.join("weed")).await?;
+    let repository = format!("s3:http://{}/backups", server.addr);
+    let mut setup = Setup::start(restic_dir.map_or(tools, PathBuf::from), repository, 12 << 20).await?;
     setup.run("restic init", 0).await?;
     let output = setup.run(&format!("RESTIC_PASSWORD=wrong {BACKUP}"), 5).await?;
     ensure!(output.contains("wrong password"), "{output}");
@@ -207,7 +229,10 @@ async fn check_recipe(restic_dir: Option<&str>, faults: &[(Victim, Moment)]) -> 
     let last_ms = setup.last_backup_ms().await?;
     ensure!(last_ms > 0);
     for (victim, moment) in faults {
-        setup.interrupt_backup(*victim, *moment).await.with_context(|| format!("{victim:?}, {moment:?}"))?;
+        setup
+            .interrupt_backup(&mut server, *victim, *moment)
+            .await
+            .with_context(|| format!("{victim:?}, {moment:?}"))?;
         ensure!(setup.last_backup_ms().await? == last_ms, "it counts as a backup: {victim:?}, {moment:?}");
     }
     ensure!(setup.snapshots().await?.len() == 1, "an interrupted backup has left a snapshot");

@@ -176,7 +176,7 @@ repeat values.yaml, for `helm upgrade --reuse-values`. */}}
     - -c
     - |
       if [[ $POD_NAME == *-0 ]]; then
-        exec wkctl backup --restic --daily {{ $backup.time | default "03:00" }}{{ with dig "keep" 7 $backup | int }} --keep {{ . }}{{ end }}
+        exec wkctl backup --restic --daily {{ $backup.time | default "03:00" }}{{ with dig "keep" 7 $backup | int }} --keep {{ . }}{{ end }}{{ with $backup.checkCycle }} --check-cycle {{ . }}{{ end }}
       fi
       trap 'exit 0' TERM
       sleep infinity & wait

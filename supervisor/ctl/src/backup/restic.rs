@@ -1,6 +1,7 @@
 //! Stores backups in a repository of restic, and deletes old ones (`docs/operate/restic.md`). restic takes the
 //! repository and all credentials from the environment.
 
+mod check;
 mod locks;
 mod process;
 
@@ -20,22 +21,27 @@ use super::download::Download;
 use super::progress::ProgressPrinter;
 use crate::cli::OutputFormat;
 use crate::failure::Failure;
+pub(super) use check::RepositoryCheck;
+pub(super) use locks::LockWait;
 use process::{Process, timeout_failure};
 
 /// Name of the only file in a snapshot.
 const FILE_NAME: &str = "wukongim.tar";
 const TAG: &str = "wukongim";
+const LIST_SNAPSHOTS: [&str; 4] = ["snapshots", "--json", "--tag", TAG];
 /// Longest time in which restic neither reads nor ends. It retries a request for up to 15 minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Longest time for deleting snapshots and their data.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 
-#[derive(Debug, Deserialize)]
-pub(super) struct Snapshot {
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct Snapshot {
     id: String,
     time: String,
     #[serde(default)]
     hostname: String,
+    #[serde(default)]
+    tags: Vec<String>,
 }
 
 /// Last line of `restic backup --json`.
@@ -47,16 +53,24 @@ struct Summary {
 
 /// Lists the backups of all nodes.
 pub(super) async fn list_snapshots() -> Result<Vec<Snapshot>, Failure> {
-    let output = locks::run_when_unlocked(&["snapshots", "--json", "--tag", TAG], STALL_TIMEOUT).await?;
+    let output = locks::run_when_unlocked(&LIST_SNAPSHOTS, STALL_TIMEOUT).await?;
     serde_json::from_str::<Option<_>>(&output)
         .map(Option::unwrap_or_default)
         .map_err(|err| Failure::new(Exit::Incomplete, format!("cannot read the output of `restic snapshots`: {err}")))
 }
 
+/// Returns when a failed upload can be repeated, or returns its failure if the cause was no lock. It polls with a
+/// command that needs the same lock, because each upload makes the node export its data.
+pub(super) async fn wait_for_upload_lock(lock_wait: &mut LockWait, failure: Failure) -> Result<(), Failure> {
+    lock_wait.pause_after(failure).await?;
+    lock_wait.run(&LIST_SNAPSHOTS, STALL_TIMEOUT).await.map(drop)
+}
+
 /// Stores a backup, and returns the id of its snapshot.
-pub(super) async fn upload(download: &mut Download, output: OutputFormat) -> Result<String, Failure> {
+pub(super) async fn upload(download: &mut Download, extra_tag: &str, output: OutputFormat) -> Result<String, Failure> {
     let host = host_name(&download.manifest);
-    let args = ["backup", "--json", "--stdin", "--stdin-filename", FILE_NAME, "--tag", TAG, "--host", &host];
+    let tags = format!("{TAG},{extra_tag}");
+    let args = ["backup", "--json", "--stdin", "--stdin-filename", FILE_NAME, "--tag", &tags, "--host", &host];
     let (mut process, input) = Process::with_input(&args)?;
     // Neither branch is continued after the other has ended.
     let text = tokio::select! {
@@ -96,7 +110,11 @@ pub(super) async fn forget(ids: &[String]) -> Result<(), Failure> {
     }
     let args: Vec<&str> = ["forget", "--prune"].into_iter().chain(ids.iter().map(String::as_str)).collect();
     locks::run_when_unlocked(&args, PRUNE_TIMEOUT).await.map(drop).map_err(|failure| {
-        Failure::new(Exit::Incomplete, format!("the backup is complete, but deleting older ones failed: {failure}"))
+        let text = format!(
+            "deleting older backups failed: {failure}\nif restic names a damaged pack above, the new backup may use it \
+             too: run `restic check --read-data`"
+        );
+        Failure::new(Exit::Incomplete, text)
     })
 }
 
@@ -133,6 +151,7 @@ mod tests {
                 id: id.to_owned(),
                 time: format!("2026-01-01T{time}"),
                 hostname: host.to_owned(),
+                tags: Vec::new(),
             });
             let new = Manifest { cluster: "c".to_owned(), node: 1, ..Manifest::default() };
             select_expired(earlier.into(), &new, keep_count)

@@ -5,12 +5,15 @@ use std::path::PathBuf;
 use chrono::{NaiveTime, Timelike};
 use wk_config::ByteSize;
 
+/// Most shares into which restic can divide a repository.
+const CHECK_CYCLE_MAX: i64 = 256;
+
 /// Exit codes of a backup.
 pub(super) const BACKUP_EXIT_CODES: &str = "Exit codes:
   0   the backup can be restored, and has everything that was acknowledged
   5   a file of the node is damaged, no quorum confirms its data, or the disk is
       full. Nothing was written, except with --rescue. Also: restic has failed,
-      or older backups could not be deleted
+      its repository is damaged, or older backups could not be deleted
   64  the request is not possible
   69  the node does not run
   75  another backup is running, or the repository is locked
@@ -55,6 +58,10 @@ pub(crate) struct BackupArgs {
     /// With --restic: keep running, and make a backup each day at this time in UTC; for containers
     #[arg(long, value_name = "HH:MM", conflicts_with = "to", value_parser = parse_time_of_day_ms)]
     pub(crate) daily: Option<u64>,
+    /// With --restic: read back one Nth of the repository with each backup, so that N backups check all of it
+    #[arg(long, value_name = "N", conflicts_with = "to", default_value_t = 7)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=CHECK_CYCLE_MAX))]
+    pub(crate) check_cycle: u16,
     /// Make an incremental backup based on this full backup, or on the newest one in this folder; a restore needs both
     #[arg(long, value_name = "FULL")]
     pub(crate) since: Option<PathBuf>,

@@ -22,14 +22,32 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 /// Timeout of a command that reads or removes locks.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Like [`process::run`], but repeats the command while the repository is locked.
-pub(super) async fn run_when_unlocked(args: &[&str], limit: Duration) -> Result<String, Failure> {
-    let deadline = Instant::now() + WAIT_MAX;
-    let mut pause = PAUSE_MIN;
-    loop {
-        match process::run(args, limit).await {
-            Err(failure) if failure.code == Exit::Temporary.code() && Instant::now() < deadline => {}
-            result => return result,
+/// Wait of one step for the lock.
+#[derive(Debug)]
+pub(crate) struct LockWait {
+    deadline: Instant,
+    pause: Duration,
+}
+
+impl LockWait {
+    pub(crate) fn new() -> Self {
+        Self { deadline: Instant::now() + WAIT_MAX, pause: PAUSE_MIN }
+    }
+
+    /// Like [`process::run`], but repeats the command while the repository is locked.
+    pub(super) async fn run(&mut self, args: &[&str], limit: Duration) -> Result<String, Failure> {
+        loop {
+            match process::run(args, limit).await {
+                Ok(output) => return Ok(output),
+                Err(failure) => self.pause_after(failure).await?,
+            }
+        }
+    }
+
+    /// Pauses before the next attempt. Returns the failure if its cause is no lock, or if the time is up.
+    pub(super) async fn pause_after(&mut self, failure: Failure) -> Result<(), Failure> {
+        if failure.code != Exit::Temporary.code() || Instant::now() >= self.deadline {
+            return Err(failure);
         }
         if has_only_stale_locks().await? {
             warn("removing the stale locks of the repository");
@@ -37,9 +55,15 @@ pub(super) async fn run_when_unlocked(args: &[&str], limit: Duration) -> Result<
         } else {
             warn("waiting for the lock; a lock left by a killed restic is removed after 30 minutes");
         }
-        sleep(pause).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        sleep(self.pause).await;
+        self.pause = PAUSE_MAX.min(self.pause * 2);
+        Ok(())
     }
+}
+
+/// Runs a command with a wait of its own.
+pub(super) async fn run_when_unlocked(args: &[&str], limit: Duration) -> Result<String, Failure> {
+    LockWait::new().run(args, limit).await
 }
 
 /// `restic unlock` also removes a new lock with this host name if it cannot signal the process. But that may belong to

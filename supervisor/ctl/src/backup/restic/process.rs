@@ -50,6 +50,8 @@ impl Process {
     fn spawn(args: &[&str], stdin: Stdio) -> Result<Self, Failure> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "restic", "--quiet"]).args(args);
+        // Since 0.17 this variable would hide our snapshots from the list, so that none expires.
+        command.env_remove("RESTIC_HOST");
         command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let child = command.spawn().map_err(|err| {
             Failure::new(Exit::Usage, format!("cannot start setpriv, which runs restic ({err}): install util-linux"))

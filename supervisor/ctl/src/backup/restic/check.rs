@@ -1,0 +1,125 @@
+//! Checks the repository before a backup counts (`docs/operate/restic.md` §4). restic does not upload data again that
+//! its index lists, so one lost or damaged pack spoils every later snapshot.
+//!
+//! Each backup reads one share of the packs. The tag of its snapshot counts the reads that have passed, and this count
+//! selects the next share. So no schedule skips a share, and a damaged one is read again until it is repaired. The read
+//! comes before the upload, because storage that forbids deletions cannot change a tag.
+//!
+//! A check normally takes no lock: it would be exclusive, and block the uploads of other nodes. Without it, a
+//! concurrent prune looks like damage. So a failed check is repeated with the lock, and only that result is final.
+
+use std::time::Duration;
+
+use wk_types::Exit;
+
+use super::{Snapshot, locks, process};
+use crate::backup::progress::warn;
+use crate::failure::Failure;
+
+/// The number of passed reads follows this text in the tag of a snapshot.
+const TAG_PREFIX: &str = "checks=";
+/// Longest time for one `restic check`.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+/// Checks that all packs exist, and that the index has all data of the snapshots. It reads no packs with data.
+const CHECK_WITHOUT_LOCK: [&str; 2] = ["check", "--no-lock"];
+
+/// Check whose first half, before the upload, is done.
+#[derive(Debug)]
+pub(crate) struct RepositoryCheck {
+    /// Number of reads that passed before this one.
+    earlier_count: u64,
+    /// Value of `--read-data-subset`.
+    share: String,
+    has_passed: bool,
+}
+
+impl RepositoryCheck {
+    /// Reads the next of `share_count` shares. A failure does not prevent the upload, because the damage may be only in
+    /// other snapshots, and because a repair needs the upload.
+    pub(crate) async fn begin(earlier: &[Snapshot], share_count: u16) -> Self {
+        let earlier_count = count_passed_reads(earlier);
+        let share = select_share(earlier_count, share_count);
+        let result = read_without_lock(&share).await;
+        if let Err(failure) = &result {
+            warn(&format!("the check of the repository has failed, and is repeated after the upload: {failure}"));
+        }
+        Self { earlier_count, share, has_passed: result.is_ok() }
+    }
+
+    /// Tag for the new snapshot.
+    pub(crate) fn tag(&self) -> String {
+        format!("{TAG_PREFIX}{}", self.earlier_count.saturating_add(u64::from(self.has_passed)))
+    }
+
+    /// Checks the repository with the new snapshot in it. Only success lets the backup count.
+    pub(crate) async fn finish(self, snapshot_id: &str) -> Result<(), Failure> {
+        if self.has_passed && process::run(&CHECK_WITHOUT_LOCK, CHECK_TIMEOUT).await.is_ok() {
+            return Ok(());
+        }
+        read_with_lock(&self.share).await.map_err(|failure| not_counted_failure(snapshot_id, failure))
+    }
+}
+
+/// Missing packs are looked for first, because restic 0.14 tries to read each of them for almost a minute.
+async fn read_without_lock(share: &str) -> Result<(), Failure> {
+    process::run(&CHECK_WITHOUT_LOCK, CHECK_TIMEOUT).await?;
+    process::run(&["check", "--no-lock", "--read-data-subset", share], CHECK_TIMEOUT).await.map(drop)
+}
+
+async fn read_with_lock(share: &str) -> Result<(), Failure> {
+    locks::run_when_unlocked(&["check"], CHECK_TIMEOUT).await?;
+    locks::run_when_unlocked(&["check", "--read-data-subset", share], CHECK_TIMEOUT).await.map(drop)
+}
+
+/// The snapshots of all nodes count, because a share has the packs of all. The highest count is taken rather than the
+/// newest, because clocks can be wrong.
+fn count_passed_reads(snapshots: &[Snapshot]) -> u64 {
+    let tags = snapshots.iter().flat_map(|snapshot| &snapshot.tags);
+    tags.filter_map(|tag| tag.strip_prefix(TAG_PREFIX)?.parse().ok()).max().unwrap_or(0)
+}
+
+fn select_share(passed_count: u64, share_count: u16) -> String {
+    format!("{}/{share_count}", passed_count % u64::from(share_count) + 1)
+}
+
+fn not_counted_failure(snapshot_id: &str, cause: Failure) -> Failure {
+    let mut message = format!(
+        "snapshot {snapshot_id} does not count as a backup, and no older one was deleted, because the repository has \
+         not passed `restic check`: {cause}"
+    );
+    if cause.code == Exit::Incomplete.code() {
+        message += "\nif restic names missing or damaged packs above, no snapshot that uses them can be restored. To \
+            repair the repository (docs/operate/restic.md#a-damaged-repository):\n  \
+            1. move the damaged packs out of it; `restic check --read-data` names all of them\n  \
+            2. run `restic rebuild-index`, and make a backup, which uploads the lost data again\n  \
+            3. `restic forget` the snapshots that `restic dump` still cannot read, and make another backup";
+    }
+    Failure { message, ..cause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn snapshot(tag: &str) -> Snapshot {
+        Snapshot { tags: vec!["wukongim".to_owned(), tag.to_owned()], ..Snapshot::default() }
+    }
+
+    #[test]
+    fn shares_rotate_only_after_a_passed_read() {
+        let mut newest = snapshot("from an earlier release");
+        let mut shares = Vec::new();
+        for has_passed in [true, false, false, true, true, true] {
+            let earlier_count = count_passed_reads(&[newest]);
+            let check = RepositoryCheck { earlier_count, share: select_share(earlier_count, 3), has_passed };
+            newest = snapshot(&check.tag());
+            shares.push(check.share);
+        }
+        assert_eq!(shares, ["1/3", "2/3", "2/3", "2/3", "3/3", "1/3"]);
+    }
+
+    #[test]
+    fn highest_count_wins_in_any_order() {
+        assert_eq!(count_passed_reads(&["checks=9", "checks=10", "checks=x", "checks=2"].map(snapshot)), 10);
+    }
+}

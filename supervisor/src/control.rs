@@ -104,7 +104,7 @@ impl ControlState {
         request: Request<pb::OpRequest>,
     ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
-        let request = process_table::Request { kind, params: request.into_inner() };
+        let request = process_table::Request::with_params(kind, request.into_inner());
         if let Err(refusal) = check_request(self, &request, &actor).await? {
             return Ok(op_stream(Err(refusal)));
         }
@@ -234,7 +234,7 @@ impl Supervisor for ControlService {
         let planned = match request {
             Err(refusal) => Err(refusal),
             Ok((kind, params)) => {
-                let request = process_table::Request { kind, params };
+                let request = process_table::Request::with_params(kind, params);
                 match check_request(&self.0, &request, &actor).await? {
                     Err(refusal) => Err(refusal),
                     Ok(()) => self.0.call_engine(move |engine| engine.plan(&request)).await?,

@@ -146,7 +146,7 @@ impl Engine {
 
     /// Stops the whole node on the supervisor's own behalf.
     pub(super) fn stop_node(&mut self, params: pb::OpRequest) {
-        if let Err(refusal) = self.begin_op(Request { kind: OpKind::Stop, params }) {
+        if let Err(refusal) = self.begin_op(Request::with_params(OpKind::Stop, params)) {
             tracing::error!(%refusal, "stop refused");
         }
     }

@@ -215,7 +215,7 @@ fn daemon_names(instances: &[InstanceName]) -> Vec<String> {
 }
 
 fn roll_request(stale: &[InstanceName]) -> Request {
-    Request::new(OpKind::Roll, daemon_names(stale))
+    Request { keeps_fallbacks: true, ..Request::new(OpKind::Roll, daemon_names(stale)) }
 }
 
 fn summary(changes: &[Change], stale: &[InstanceName]) -> Reason {

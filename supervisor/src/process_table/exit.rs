@@ -12,6 +12,7 @@ use super::demand::Demand;
 use super::op::Phase;
 use super::outbox::Outbox;
 use super::program_history::ProgramId;
+use super::reexec::ReexecStatus;
 use super::restart_limiter::RestartLimiter;
 use super::{
     Action, InactiveState, Instance, LastExit, LineKind, LiveProcess, Measurement, StopOutcome, Termination,
@@ -24,8 +25,8 @@ use crate::limits::MIN_READY_TIME;
 pub(super) struct ExitReport {
     /// Cause of the crash, as text. `None`: it was no crash.
     pub(super) failure: Option<String>,
-    /// Whether the process had become ready.
-    pub(super) was_ready: bool,
+    /// Time for which its program had been ready. `None`: it never was.
+    pub(super) ready_for: Option<Duration>,
     /// Program of a reexec that was under way.
     pub(super) reexec_program: Option<ProgramId>,
     /// Row for the table of a stop. `None`: there was no process.
@@ -47,7 +48,7 @@ impl ExitHandler<'_> {
         self.instance.inactive_state = InactiveState::Idle;
         ExitReport {
             failure: self.on_unplanned_end(now, cause, None),
-            was_ready: false,
+            ready_for: None,
             reexec_program: None,
             stop: None,
         }
@@ -63,6 +64,10 @@ impl ExitHandler<'_> {
         self.instance.inactive_state = InactiveState::Idle;
         let duration = process.termination.as_ref().map_or(Duration::ZERO, |t| now.saturating_sub(t.started_at));
         let outcome = stop_outcome(&process, exit);
+        let program_ready_at = match process.reexec {
+            Some(ReexecStatus::Done(at)) => Some(at),
+            _ => process.times.ready,
+        };
         let mut failure = None;
         match process.termination {
             Some(Termination { cause: None, .. }) => {
@@ -93,7 +98,7 @@ impl ExitHandler<'_> {
         let row = pb::StopRow { name: name.to_string(), outcome: outcome.name().into(), took_us: micros(duration) };
         Some(ExitReport {
             failure,
-            was_ready: process.times.ready.is_some(),
+            ready_for: program_ready_at.map(|at| now.saturating_sub(at)),
             reexec_program: process.next_program,
             stop: Some((outcome, row)),
         })

@@ -4,8 +4,8 @@
 //! replaced. It ends only when an operator or another installed file asks for a new attempt, so a crash that both
 //! programs share does not make them alternate.
 
-use wk_proto::Reason;
 use wk_proto::supervisor::v1 as pb;
+use wk_proto::{Reason, reasons};
 use wk_types::{Daemon, InstanceName};
 
 use super::backoff::Time;
@@ -14,7 +14,7 @@ use super::demand::Demand;
 use super::exit::ExitReport;
 use super::instances::Instances;
 use super::outbox::Outbox;
-use super::program_history::{CandidateCrash, Probation, ProgramHistory, ProgramId};
+use super::program_history::{CandidateCrash, Fault, Probation, ProgramHistory, ProgramId};
 use super::reexec::{ReexecHandler, ReexecStatus};
 use super::termination::Terminator;
 use super::{Action, InactiveState, Instance, LastExit, LineKind, TerminationStep};
@@ -33,11 +33,11 @@ impl FallbackHandler<'_> {
             return;
         }
         for daemon in Daemon::ALL {
-            // A roll acts on the verdict itself, because it also returns the other daemons that it has replaced.
-            if let Some(verdict) = self.history.verdict(daemon)
+            // A roll acts on the finding itself, because it also returns the other daemons that it has replaced.
+            if let Some(finding) = self.history.crash_finding(daemon)
                 && !is_rolling(self.demand, daemon)
             {
-                self.reject(verdict.name, verdict.reason);
+                self.reject(finding.name, finding.reason, Fault::Own);
             }
             self.give_up_if_unusable(daemon);
         }
@@ -53,26 +53,49 @@ impl FallbackHandler<'_> {
         let is_blamed = match cause {
             FailureCause::Spawn { permanent, .. } => *permanent,
             FailureCause::Exit(ProcessExit::FAILOVER_RESTART) => false,
+            // A daemon drains and exits with 0 when somebody sends it SIGTERM.
+            FailureCause::Exit(ProcessExit::Code(0)) if report.ready_for.is_some() => false,
+            FailureCause::Hang(_) if instance.last_exit.as_ref().is_some_and(|exit| exit.killed) => false,
             _ => !instance.last_exit.as_ref().is_some_and(LastExit::is_from_outside),
         };
+        let reset_after = self.demand.spec.policy(name.daemon).backoff.reset_after.0;
+        if report.ready_for.is_some_and(|ready_for| ready_for >= reset_after) && report.reexec_program.is_none() {
+            return;
+        }
         if is_blamed && self.demand.is_supervised(name) {
             let is_final =
                 report.reexec_program.is_some() || matches!(instance.inactive_state, InactiveState::Failed(_));
-            let was_ready = report.was_ready;
+            let was_ready = report.ready_for.is_some();
             let crash = CandidateCrash { slot: name.slot, cause: instance.cause_reason(cause), was_ready, is_final };
             self.history.record_crash(name.daemon, program, crash);
         }
     }
 
     /// Begins the fallback of the daemon of this instance, if it has one. Returns whether it did.
-    pub(super) fn reject(&mut self, name: InstanceName, reason: Reason) -> bool {
+    pub(super) fn reject(&mut self, name: InstanceName, reason: Reason, fault: Fault) -> bool {
         if !self.demand.spec.may_fall_back(name.daemon) {
             return false;
         }
-        let Some(fallback) = self.history.reject(name.daemon, reason) else { return false };
+        let Some(fallback) = self.history.reject(name.daemon, reason, fault) else { return false };
         self.outbox.log(&self.demand.ops, name, LineKind::Failure, fallback.reason.to_string());
         self.outbox.push(Action::ReportFallback(name, fallback.reason));
         true
+    }
+
+    /// Rejects the new programs that have failed a start. Returns whether one of these instances returns to its
+    /// previous program, for which the start should wait.
+    pub(super) fn on_start_failures(&mut self, failures: &[(InstanceName, String)]) -> bool {
+        let mut is_returning = false;
+        for (name, text) in failures {
+            if self.demand.marks.is_on_hold(*name) {
+                continue;
+            }
+            self.reject(*name, reasons::fallback_given_up(text.as_str()), Fault::Own);
+            if let Some(instance) = self.instances.get(*name) {
+                is_returning |= has_rejected_program(self.demand, self.history, instance);
+            }
+        }
+        is_returning
     }
 
     /// Forgets the good programs that were already replaced when the level rose, because they may not know the new
@@ -112,7 +135,7 @@ impl FallbackHandler<'_> {
         for instance in self.instances.iter() {
             let daemon = instance.name.daemon;
             let Some(program) = instance.program else { continue };
-            if proven_at(self.demand, self.history, instance).is_some_and(|at| at <= now) {
+            if proven_at(self.demand, self.history, self.instances, instance).is_some_and(|at| at <= now) {
                 self.history.promote(daemon, program);
             }
             // During a reexec, the version may already be that of the next program.
@@ -127,14 +150,16 @@ impl FallbackHandler<'_> {
     }
 
     /// Ends a fallback whose program has failed in a way that no restart repairs. It may refuse a new setting, for
-    /// example, while the installed program serves at least for a part of the time.
+    /// example, while the installed program serves at least for a part of the time. If the installed program has never
+    /// failed, it is enough that the previous one does not start.
     fn give_up_if_unusable(&mut self, daemon: Daemon) {
         let Some(fallback) = self.history.fallback(daemon) else { return };
         for instance in self.instances.iter_mut().filter(|instance| instance.name.daemon == daemon) {
-            if instance.program == Some(fallback.previous)
-                && matches!(&instance.inactive_state, InactiveState::Failed(cause) if cause.is_permanent())
-                && self.demand.is_supervised(instance.name)
-            {
+            let is_unusable = match fallback.fault {
+                Fault::Own => matches!(&instance.inactive_state, InactiveState::Failed(cause) if cause.is_permanent()),
+                Fault::OtherDaemon => instance.process.is_none() && instance.failure_reason().is_some(),
+            };
+            if is_unusable && instance.program == Some(fallback.previous) && self.demand.is_supervised(instance.name) {
                 self.history.give_up_fallback(daemon);
                 instance.reset_backoff();
                 let text = "its previous program cannot run either, so the installed one stays".to_owned();
@@ -169,6 +194,12 @@ impl FallbackHandler<'_> {
             return;
         };
         for other in self.instances.iter().filter(|i| self.history.fallback(i.name.daemon).is_some()) {
+            // Do not stop a process that serves, while a previous program fails to start.
+            let fails_to_start =
+                matches!(other.inactive_state, InactiveState::Backoff { .. }) && other.start_crashes > 0;
+            if fails_to_start && demand.is_supervised(other.name) {
+                return;
+            }
             // An instance that lacks a requirement is not awaited, because it may be waiting for this very return.
             if is_changing(demand, other) && demand.requirements_ready(self.instances, other.name.daemon, true) {
                 return;
@@ -182,7 +213,7 @@ impl FallbackHandler<'_> {
 
 /// Next time at which a candidate becomes the good program.
 pub(super) fn next_deadline(demand: &Demand, history: &ProgramHistory, instances: &Instances) -> Option<Time> {
-    instances.iter().filter_map(|instance| proven_at(demand, history, instance)).min()
+    instances.iter().filter_map(|instance| proven_at(demand, history, instances, instance)).min()
 }
 
 /// Whether the instance still has to return to the good program, or is about to be ready with it.
@@ -194,14 +225,24 @@ pub(super) fn is_returning(demand: &Demand, history: &ProgramHistory, instance: 
 }
 
 /// Time at which the program of this instance becomes the good one, if it stays ready.
-fn proven_at(demand: &Demand, history: &ProgramHistory, instance: &Instance) -> Option<Time> {
+fn proven_at(demand: &Demand, history: &ProgramHistory, instances: &Instances, instance: &Instance) -> Option<Time> {
     let daemon = instance.name.daemon;
     let ready_since = instance.ready_since()?;
     match history.probation(daemon, instance.program?)? {
         Probation::Waived => Some(ready_since),
         // However long a roll takes, its failure can return everything.
         Probation::Full if is_rolling(demand, daemon) => None,
-        Probation::Full => Some(ready_since + demand.spec.policy(daemon).backoff.reset_after.0),
+        Probation::Full => {
+            // One idle slot proves nothing about the others.
+            let mut all_ready_since = ready_since;
+            for other in instances.for_daemon(daemon).filter(|other| demand.is_supervised(other.name)) {
+                if other.program != instance.program {
+                    return None;
+                }
+                all_ready_since = all_ready_since.max(other.ready_since()?);
+            }
+            Some(all_ready_since + demand.spec.policy(daemon).backoff.reset_after.0)
+        }
     }
 }
 

@@ -29,6 +29,7 @@ pub struct Fallback {
     pub version: String,
     /// The installed program that has failed.
     pub rejected: ProgramId,
+    pub fault: Fault,
     /// Sentence that names the version and the failure.
     pub reason: Reason,
 }
@@ -67,11 +68,28 @@ struct Candidate {
 enum CandidateState {
     /// It has not been ready for long enough yet.
     Unproven(CrashCounts),
-    /// It has failed for this reason, and the good program runs instead.
-    Rejected(Reason),
+    /// The good program runs instead.
+    Rejected(Rejection),
     /// It runs again, because the good program cannot run at all. It is not rejected a second time, so the two never
     /// alternate.
     LastResort,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Rejection {
+    reason: Reason,
+    fault: Fault,
+    /// Whether the next process tries the candidate again. Until then the fallback lasts.
+    is_retry_requested: bool,
+}
+
+/// Whose failure has caused a fallback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// That of the rejected program.
+    Own,
+    /// That of another daemon in the same roll. The rejected program itself has worked.
+    OtherDaemon,
 }
 
 /// Crashes of a candidate, in all slots of its daemon.
@@ -93,7 +111,7 @@ pub(super) struct CandidateCrash {
 
 /// Finding that a candidate has crashed too often.
 #[derive(Debug)]
-pub(super) struct Verdict {
+pub(super) struct CrashFinding {
     /// The instance that crashed last.
     pub(super) name: InstanceName,
     /// Cause of that crash.
@@ -129,11 +147,17 @@ impl ProgramHistory {
 
     pub(super) fn fallback(&self, daemon: Daemon) -> Option<Fallback> {
         let DaemonPrograms { good: Some(good), candidate: Some(candidate) } = self.get(daemon)? else { return None };
-        let CandidateState::Rejected(cause) = &candidate.state else { return None };
+        let CandidateState::Rejected(rejection) = &candidate.state else { return None };
         // UNTIL 0.8: programs of 0.6 do not report their version.
         let version = if good.version.is_empty() { "0.6" } else { good.version.as_str() };
-        let reason = reasons::fallback(version, cause.clone());
-        Some(Fallback { previous: good.id, version: version.to_owned(), rejected: candidate.id, reason })
+        let reason = reasons::fallback(version, rejection.reason.clone());
+        Some(Fallback {
+            previous: good.id,
+            version: version.to_owned(),
+            rejected: candidate.id,
+            fault: rejection.fault,
+            reason,
+        })
     }
 
     /// Returns the program that a daemon should execute now. An installed program that is new becomes the candidate.
@@ -141,7 +165,7 @@ impl ProgramHistory {
         if let Some(fallback) = self.fallback(daemon)
             && fallback.rejected == installed
         {
-            if may_fall_back {
+            if may_fall_back && !self.rejection_mut(daemon).is_some_and(|rejection| rejection.is_retry_requested) {
                 return fallback.previous;
             }
             self.retry(daemon);
@@ -159,15 +183,30 @@ impl ProgramHistory {
         self.set_state(daemon, CandidateState::Unproven(CrashCounts::default()));
     }
 
+    /// Lets the next process try the candidate again. A fallback lasts until then, because its processes still run.
+    pub(super) fn retry_at_next_spawn(&mut self, daemon: Daemon) {
+        match self.rejection_mut(daemon) {
+            Some(rejection) => rejection.is_retry_requested = true,
+            None => self.retry(daemon),
+        }
+    }
+
+    fn rejection_mut(&mut self, daemon: Daemon) -> Option<&mut Rejection> {
+        match &mut self.get_mut(daemon).candidate.as_mut()?.state {
+            CandidateState::Rejected(rejection) => Some(rejection),
+            CandidateState::Unproven(_) | CandidateState::LastResort => None,
+        }
+    }
+
     /// Ends a fallback because the good program cannot run.
     pub(super) fn give_up_fallback(&mut self, daemon: Daemon) {
         self.set_state(daemon, CandidateState::LastResort);
     }
 
     /// Begins a fallback and returns it. `None`: the daemon has no unproven candidate, or no good program.
-    pub(super) fn reject(&mut self, daemon: Daemon, reason: Reason) -> Option<Fallback> {
+    pub(super) fn reject(&mut self, daemon: Daemon, reason: Reason, fault: Fault) -> Option<Fallback> {
         self.crash_counts(daemon)?;
-        self.set_state(daemon, CandidateState::Rejected(reason));
+        self.set_state(daemon, CandidateState::Rejected(Rejection { reason, fault, is_retry_requested: false }));
         self.fallback(daemon)
     }
 
@@ -198,7 +237,7 @@ impl ProgramHistory {
     }
 
     /// Says whether the candidate should be rejected for its crashes.
-    pub(super) fn verdict(&self, daemon: Daemon) -> Option<Verdict> {
+    pub(super) fn crash_finding(&self, daemon: Daemon) -> Option<CrashFinding> {
         let counts = self.crash_counts(daemon)?;
         let CandidateCrash { slot, cause, is_final, .. } = counts.last.clone()?;
         let reason = if is_final {
@@ -210,7 +249,7 @@ impl ProgramHistory {
         } else {
             return None;
         };
-        Some(Verdict { name: InstanceName { daemon, slot }, cause, reason })
+        Some(CrashFinding { name: InstanceName { daemon, slot }, cause, reason })
     }
 
     /// Says how a program can become the good one. `None`: it cannot, or it is already.

@@ -40,11 +40,17 @@ pub struct Request {
     /// Names and options. Without names, the request is for the whole node. If an earlier operation has the same
     /// idempotency key, the request joins that operation.
     pub params: pb::OpRequest,
+    /// Whether a roll only applies a configuration, so that a daemon in a fallback keeps its previous program.
+    pub keeps_fallbacks: bool,
 }
 
 impl Request {
     pub fn new(kind: OpKind, names: Vec<String>) -> Self {
-        Self { kind, params: pb::OpRequest { names, ..Default::default() } }
+        Self::with_params(kind, pb::OpRequest { names, ..Default::default() })
+    }
+
+    pub fn with_params(kind: OpKind, params: pb::OpRequest) -> Self {
+        Self { kind, params, keeps_fallbacks: false }
     }
 
     /// Number of instances of one daemon that a roll replaces at a time. By default it is one, or the number of added

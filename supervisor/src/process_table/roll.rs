@@ -14,6 +14,7 @@ use super::fallback::FallbackHandler;
 use super::instances::Instances;
 use super::op::{OpRecord, Phase, Step};
 use super::outbox::Outbox;
+use super::program_history::Fault;
 use super::reexec::ReexecHandler;
 use super::replacement::{Replacement, ReplacementStatus};
 use super::surge::{Surge, ready_count};
@@ -171,8 +172,8 @@ impl RollHandler<'_> {
         self.verify_added_slots(now, op, roll)?;
         self.verify_replacements(now, op, roll)?;
         for daemon in roll.reached.iter().filter(|daemon| self.demand.spec.may_fall_back(**daemon)) {
-            if let Some(verdict) = self.programs.verdict(*daemon) {
-                return Err((verdict.name, verdict.cause.text));
+            if let Some(finding) = self.programs.crash_finding(*daemon) {
+                return Err((finding.name, finding.cause.text));
             }
         }
         match roll.surge.failure(&roll.in_progress, self.demand, self.instances) {
@@ -236,7 +237,7 @@ impl RollHandler<'_> {
                     continue;
                 }
             };
-            if roll.reached.insert(name.daemon) {
+            if roll.reached.insert(name.daemon) && !op.request().keeps_fallbacks {
                 self.programs.retry(name.daemon);
             }
             instance.reset_backoff();
@@ -302,9 +303,10 @@ impl RollHandler<'_> {
         };
         for &daemon in &roll.reached {
             let is_rejected = if daemon == failed.daemon {
-                handler.reject(failed, reasons::fallback_failed_roll(text))
+                handler.reject(failed, reasons::fallback_failed_roll(text), Fault::Own)
             } else {
-                handler.reject(InstanceName { daemon, slot: 0 }, reasons::fallback_other_failed(failed.to_string()))
+                let reason = reasons::fallback_other_failed(failed.to_string());
+                handler.reject(InstanceName { daemon, slot: 0 }, reason, Fault::OtherDaemon)
             };
             if is_rejected {
                 daemons.insert(daemon);

@@ -122,7 +122,7 @@ impl Simulation {
 
     fn begin(&mut self, kind: OpKind, names: &[&str], flags: Flags) -> Result<u64, CommandRefusal> {
         let names = names.iter().map(|n| (*n).to_owned()).collect();
-        let id = self.table.begin_op(self.now, Request { kind, params: Flags { names, ..flags } });
+        let id = self.table.begin_op(self.now, Request::with_params(kind, Flags { names, ..flags }));
         self.tick();
         id
     }

@@ -34,7 +34,7 @@ impl ProcessTable {
     }
 
     /// Resets the crash history. Instances that wait for a restart, or have failed permanently, are started at once.
-    /// A fallback ends, so the next process runs the installed program.
+    /// During a fallback, the next process runs the installed program.
     ///
     /// # Errors
     /// Unknown names (exit code 4).
@@ -43,7 +43,7 @@ impl ProcessTable {
         let mut changed = Vec::new();
         for instance in self.instances.iter_mut().filter(|i| found.contains(&i.name)) {
             let had_fallback = self.programs.fallback(instance.name.daemon).is_some();
-            self.programs.retry(instance.name.daemon);
+            self.programs.retry_at_next_spawn(instance.name.daemon);
             if instance.reset_crash_history() || had_fallback {
                 changed.push(instance.name);
             }

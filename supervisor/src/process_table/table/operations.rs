@@ -138,6 +138,9 @@ impl ProcessTable {
         match progress {
             StartProgress::Unchanged => Step::Wait(Phase::Start(start)),
             StartProgress::Changed => Step::Continue(Phase::Start(start)),
+            StartProgress::Failed { failures, .. } if self.fallback_handler().on_start_failures(&failures) => {
+                Step::Wait(Phase::Start(start))
+            }
             StartProgress::Failed { failures, rollback } => {
                 self.rollback_handler().fail_start(now, op, start, failures, rollback)
             }

@@ -156,11 +156,78 @@ fn program_that_stayed_ready_becomes_the_good_one() {
 
 #[test]
 fn kills_from_outside_do_not_count() {
+    for exit in [KILL, ProcessExit::Code(0)] {
+        let mut sim = ready_node();
+        sim.roll_to(Daemon::Api, NEW);
+        sim.crash_three_times(API, exit);
+        sim.advance_ms(1_000);
+        sim.assert_ready_with(API, NEW);
+    }
+}
+
+#[test]
+fn restart_of_the_node_falls_back_from_a_hanging_program() {
     let mut sim = ready_node();
-    sim.roll_to(Daemon::Api, NEW);
-    sim.crash_three_times(API, KILL);
-    sim.advance_ms(1_000);
-    sim.assert_ready_with(API, NEW);
+    sim.installed.insert(Daemon::Api, HANGS);
+    sim.begin(OpKind::Restart, &[], Flags::default()).unwrap();
+    sim.ignore_sigterm.push(API);
+    sim.advance_ms(120_000);
+    assert_eq!(sim.programs_run_by(API), [HANGS, OLD]);
+    assert_eq!(sim.table.node_state(), NodeState::Ready);
+}
+
+#[test]
+fn one_idle_slot_does_not_prove_a_program() {
+    let mut sim = ready_node();
+    sim.roll_to(CHANNEL, NEW);
+    for _ in 0..3 {
+        sim.advance_ms(35_000);
+        sim.crash(channel(1), ABORT);
+    }
+    for slot in 0..3 {
+        sim.assert_ready_with(channel(slot), OLD);
+    }
+}
+
+#[test]
+fn canary_that_crashes_rarely_is_neither_proven_nor_rejected() {
+    let mut sim = ready_node();
+    sim.installed.insert(CHANNEL, NEW);
+    sim.begin(OpKind::Roll, &[CHANNEL.name()], Flags { canary: 1, ..Flags::default() }).unwrap();
+    for _ in 0..3 {
+        sim.advance_ms(3_600_000);
+        sim.crash(channel(0), ABORT);
+    }
+    sim.advance_ms(100_000);
+    sim.assert_ready_with(channel(0), NEW);
+    sim.roll_to(CHANNEL, EXITS);
+    sim.assert_ready_with(channel(0), OLD);
+}
+
+#[test]
+fn working_daemon_keeps_its_new_program_if_the_previous_one_does_not_start() {
+    let mut sim = ready_node();
+    sim.exiting_programs.insert(OLD, 127);
+    sim.installed.extend([(CHANNEL, NEW), (Daemon::PluginHost, EXITS)]);
+    sim.begin(OpKind::Roll, &[CHANNEL.name(), Daemon::PluginHost.name()], Flags::default()).unwrap();
+    sim.advance_ms(600_000);
+    for slot in 0..3 {
+        sim.assert_ready_with(channel(slot), NEW);
+    }
+    assert_eq!(sim.programs_run_by(channel(2)), [NEW], "it has served all the time");
+}
+
+#[test]
+fn roll_for_a_new_configuration_keeps_the_fallback() {
+    let mut sim = ready_node();
+    sim.roll_to(Daemon::Api, EXITS);
+    sim.executed.clear();
+    let request = Request { keeps_fallbacks: true, ..Request::new(OpKind::Roll, vec!["api".into()]) };
+    sim.table.begin_op(sim.now, request).unwrap();
+    sim.tick();
+    sim.advance_ms(10_000);
+    assert_eq!(sim.last_result().code(), 0);
+    assert_eq!(sim.programs_run_by(API), [OLD]);
 }
 
 #[test]
@@ -278,6 +345,7 @@ fn commands_and_a_new_file_try_the_installed_program_again() {
     }
     sim.executed.clear();
     assert_eq!(sim.table.reset(&["api".into()]).unwrap(), [API]);
+    assert_eq!(sim.published_fallbacks(), ["api"], "the previous program still runs");
     sim.crash(API, KILL);
     sim.advance_ms(5_000);
     assert_eq!(sim.programs_run_by(API), [EXITS, EXITS, OLD]);

@@ -132,7 +132,7 @@ fn fault_68_same_idempotency_key_joins_operation() {
     sim.never_ready.push(slot0(Daemon::Cluster));
     let keyed_request = |kind, key: &str, names: &[&str]| {
         let names = names.iter().map(|n| (*n).to_owned()).collect();
-        Request { kind, params: Flags { names, idempotency_key: key.into(), ..Flags::default() } }
+        Request::with_params(kind, Flags { names, idempotency_key: key.into(), ..Flags::default() })
     };
     let request = |key| keyed_request(OpKind::Start, key, &[]);
     let first = sim.table.begin_op(sim.now, request("a")).unwrap();
@@ -349,7 +349,7 @@ fn plans_list_steps_reasons_and_refusals() {
     let plan = |sim: &Simulation, kind, names: &[&str], starts: &[crate::process_table::timing::StartTiming]| {
         let names = names.iter().map(|n| (*n).to_owned()).collect();
         sim.table.plan(
-            &Request { kind, params: Flags { names, ..roll_flags(1, 0) } },
+            &Request::with_params(kind, Flags { names, ..roll_flags(1, 0) }),
             &plan::StartEstimates::from_history(starts),
         )
     };

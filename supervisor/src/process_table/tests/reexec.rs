@@ -142,7 +142,7 @@ fn predicts_whether_clients_are_disconnected() {
     let reason = |sim: &Simulation, kind, names: &[&str], flags: Flags, addr: &str| {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         sim.table
-            .disconnect_reason(&Request { kind, params: Flags { names, ..flags } }, &config(addr))
+            .disconnect_reason(&Request::with_params(kind, Flags { names, ..flags }), &config(addr))
             .unwrap_or_default()
     };
     let default_flags = Flags::default;

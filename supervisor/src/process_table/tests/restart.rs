@@ -58,7 +58,7 @@ fn cascade_plan_lists_stops_and_starts() {
     let mut sim = Simulation::new();
     sim.start();
     let params = Flags { names: vec!["worker.push".into()], cascade: true, ..Flags::default() };
-    let request = Request { kind: OpKind::Restart, params };
+    let request = Request::with_params(OpKind::Restart, params);
     let plan = sim.table.plan(&request, &plan::StartEstimates::default()).unwrap();
     let actions: Vec<&str> = plan.steps.iter().map(|s| s.action.as_str()).collect();
     assert_eq!(

@@ -223,7 +223,7 @@ fn invalid_surge_is_refused_with_reason() {
 #[test]
 fn plan_lists_surge_steps() {
     let sim = ready_node(2);
-    let request = Request { kind: OpKind::Roll, params: Flags { names: vec!["worker.channel".into()], ..surge(1) } };
+    let request = Request::with_params(OpKind::Roll, Flags { names: vec!["worker.channel".into()], ..surge(1) });
     let plan = sim.table.plan(&request, &StartEstimates::default()).unwrap();
     let steps: Vec<(&str, &str)> = plan.steps.iter().map(|s| (s.action.as_str(), s.because.as_str())).collect();
     let expected = [

@@ -30,7 +30,8 @@ const DAEMONS: [&str; 7] = ["cluster", "gateway", "api", "worker.user", "worker.
 enum Fault {
     Exits,
     Hangs,
-    CrashesLater,
+    /// Each process crashes after this number of seconds.
+    CrashesAfter(u32),
     /// The program that exits is installed without a roll, and then the daemon is killed.
     ExitsAfterKill,
 }
@@ -118,20 +119,28 @@ async fn check_delivery(node: &Node) -> anyhow::Result<()> {
 #[expect(clippy::print_stdout, reason = "`--nocapture` shows the times")]
 async fn break_daemon(node: &Node, bin: &Installation, load: &Load, daemon: &str, fault: Fault) -> anyhow::Result<()> {
     let name = format!("{daemon}@0");
+    let generation = node.instance(&name).await?.generation;
     let commands = match fault {
-        Fault::Exits | Fault::ExitsAfterKill => "echo this release is broken; exit 70",
-        Fault::Hangs => "trap '' TERM; ulimit -c 0; exec sleep 600",
-        Fault::CrashesLater => "ulimit -c 0; (sleep 2; kill -ABRT $$) & true",
+        Fault::Exits | Fault::ExitsAfterKill => "echo this release is broken; exit 70".to_owned(),
+        Fault::Hangs => "trap '' TERM; ulimit -c 0; exec sleep 600".to_owned(),
+        Fault::CrashesAfter(seconds) => format!("ulimit -c 0; (sleep {seconds}; kill -ABRT $$) & true"),
     };
-    bin.install(daemon, commands)?;
+    bin.install(daemon, &commands)?;
+    let crashes = matches!(fault, Fault::CrashesAfter(_));
     if fault == Fault::ExitsAfterKill {
         node.signal(&name, Signal::SIGKILL).await?;
     } else {
-        let min_ready = if fault == Fault::CrashesLater { "1ms" } else { "2s" };
+        let min_ready = if crashes { "1ms" } else { "2s" };
         let (code, text) = run(node, &["roll", daemon, "--min-ready", min_ready]).await?;
         // On a busy machine, the crash can come before the program is ready.
-        ensure!(code == Some(8) || (fault == Fault::CrashesLater && code == Some(0)), "{code:?}: {text}");
+        ensure!(code == Some(8) || (crashes && code == Some(0)), "{code:?}: {text}");
         ensure!(fault != Fault::Exits || text.contains("| this release is broken"), "{text}");
+    }
+    if crashes {
+        // Three crashes can take longer than one wait.
+        let has_crashed =
+            |i: &InstanceStatus| i.name == name && (i.generation > generation + 1 || !i.fallback.is_empty());
+        node.wait_status("past the first crash", |s| s.instances.iter().any(has_crashed)).await?;
     }
     let instance = wait_fallback(node, &name).await?;
     load.wait_acks_everywhere().await?;
@@ -153,38 +162,54 @@ async fn repair_daemon(node: &Node, bin: &Installation, daemon: &str) -> anyhow:
     Ok(())
 }
 
-async fn run_cases(cases: impl IntoIterator<Item = (&'static str, Fault)>) -> anyhow::Result<()> {
-    let bin = Installation::new()?;
-    let node = Node::start_with_env(&NodeOptions::default(), &bin.env()?).await?;
+/// Breaks and repairs one daemon after another.
+async fn run_cases(node: &Node, bin: &Installation, load: &Load, cases: &[(&str, Fault)]) -> anyhow::Result<()> {
     let file = node.dir().join("wukongim.yaml");
     let config = std::fs::read_to_string(&file)?;
     std::fs::write(&file, config.replace("supervisor:\n", "supervisor:\n  startTimeout: 5s\n"))?;
     node.wkctl_ok(&["reload"]).await?;
-    let load = Load::on_node(load_plan(), &node).await?;
-    for (daemon, fault) in cases {
-        let outcome = break_daemon(&node, &bin, &load, daemon, fault).await;
+    for &(daemon, fault) in cases {
+        let outcome = break_daemon(node, bin, load, daemon, fault).await;
         outcome.with_context(|| format!("{daemon} {fault:?}\n{}", node.log_tail()))?;
-        repair_daemon(&node, &bin, daemon).await?;
+        repair_daemon(node, bin, daemon).await?;
     }
+    Ok(())
+}
+
+/// Runs the cases on a new node, after these commands of `wkctl`.
+async fn run_on_one_node(commands: &[&str], cases: &[(&str, Fault)]) -> anyhow::Result<()> {
+    let bin = Installation::new()?;
+    let node = Node::start_with_env(&NodeOptions::default(), &bin.env()?).await?;
+    for command in commands {
+        node.wkctl_ok(&[command]).await?;
+        node.wait_state("ready").await?;
+    }
+    let load = Load::on_node(load_plan(), &node).await?;
+    run_cases(&node, &bin, &load, cases).await?;
     load.finish().await.check_history(&node.api().await?).await
 }
 
 #[tokio::test]
-async fn service_returns_after_each_kind_of_bad_program() -> anyhow::Result<()> {
-    run_cases([
+async fn service_returns_after_each_kind_of_bad_program_after_a_reexec() -> anyhow::Result<()> {
+    let cases = [
         ("gateway", Fault::Exits),
         ("cluster", Fault::Hangs),
-        ("worker.user", Fault::CrashesLater),
+        ("worker.user", Fault::CrashesAfter(2)),
         ("worker.channel", Fault::ExitsAfterKill),
-    ])
-    .await
+    ];
+    run_on_one_node(&["reexec"], &cases).await
 }
 
 #[tokio::test]
-#[ignore = "takes two minutes"]
 async fn service_returns_after_every_bad_program_of_every_daemon() -> anyhow::Result<()> {
-    let faults = [Fault::Exits, Fault::Hangs, Fault::CrashesLater, Fault::ExitsAfterKill];
-    run_cases(DAEMONS.into_iter().flat_map(|daemon| faults.map(|fault| (daemon, fault)))).await
+    let faults = [Fault::Exits, Fault::Hangs, Fault::CrashesAfter(2), Fault::ExitsAfterKill];
+    let cases: Vec<_> = DAEMONS.into_iter().flat_map(|daemon| faults.map(|fault| (daemon, fault))).collect();
+    run_on_one_node(&[], &cases).await
+}
+
+#[tokio::test]
+async fn service_returns_after_crashes_that_are_20_seconds_apart() -> anyhow::Result<()> {
+    run_on_one_node(&[], &[("worker.channel", Fault::CrashesAfter(20))]).await
 }
 
 #[tokio::test]
@@ -292,5 +317,7 @@ async fn one_of_three_nodes_heals_itself_and_holds_back_the_feature_level() -> a
     repair_daemon(&second, &bin, "cluster").await?;
     let upgrade = async || Ok((run(&first, &["nodes", "upgrade"]).await?.0 == Some(0)).then_some(()));
     wait_until("the raise", upgrade).await?;
+    let cases = [("worker.push", Fault::Hangs), ("worker.user", Fault::CrashesAfter(2))];
+    run_cases(&second, &bin, &load, &cases).await?;
     load.finish().await.check_history(&first.api().await?).await
 }

@@ -362,24 +362,29 @@ limits_stand
 send 3b
 
 step "supervisor: a bad release heals itself"
-# bad_release PROGRAM: replaces the file as dpkg does. The new one passes the trial, and fails as a daemon.
+# bad_release PROGRAM COMMANDS: replaces the file as dpkg does. The new one passes the trial. As a daemon, it runs COMMANDS first.
 bad_release() {
   cp -p "/usr/bin/$1" "/usr/bin/$1.good"
-  printf '#!/bin/sh\ncase "$*" in *--version*|*--check-config*|*--features*) exec %s "$@";; esac\nexit 70\n' \
-    "/usr/bin/$1.good" >"/usr/bin/$1.new"
+  printf '#!/bin/sh\ncase "$*" in *--version*|*--check-config*|*--features*) ;; *) %s;; esac\nexec %s "$@"\n' \
+    "$2" "/usr/bin/$1.good" >"/usr/bin/$1.new"
   chmod 755 "/usr/bin/$1.new" && mv "/usr/bin/$1.new" "/usr/bin/$1"
 }
-bad_release wk-cluster
+bad_release wk-cluster 'exit 70'
 exits 8 'ready with the previous program: cluster@0' wkctl roll cluster
-bad_release wk-api
+bad_release wk-plugin-host 'ulimit -c 0; exec sleep 600'
+exits 8 'ready with the previous program: plugin-host@0' wkctl roll plugin-host
+bad_release wk-worker 'ulimit -c 0; (sleep 3; kill -ABRT $$) & true'
+wkctl roll worker.channel --min-ready 1ms || fail "roll to a program that crashes later"
+until_ok 40 eval 'wkctl why worker.channel | grep -q "ready: runs its previous program"'
+bad_release wk-api 'exit 70'
 wkctl signal api KILL || fail "signal"
 until_ok 20 eval 'wkctl why api | grep -q "ready: runs its previous program"'
 until_ok 20 is_ready
 client_alive
 send 3c
 until_ok 10 eval 'journal MESSAGE_ID=e5a1c0f47b6d4d0c9a3f28b1d6c47e92 | grep -q "runs its previous program"'
-for program in wk-cluster wk-api; do mv "/usr/bin/$program.good" "/usr/bin/$program"; done
-wkctl roll cluster api || fail "roll to the good release"
+for program in wk-cluster wk-api wk-worker wk-plugin-host; do mv "/usr/bin/$program.good" "/usr/bin/$program"; done
+wkctl roll cluster api worker.channel plugin-host || fail "roll to the good release"
 ! wkctl status | grep 'previous program' || fail "the fallback has not ended"
 client_alive
 client_end

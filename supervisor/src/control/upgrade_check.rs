@@ -45,14 +45,14 @@ pub(super) async fn check_request(
     }
 }
 
-/// Checks the programs that `reload --apply` would start, with the new configuration. The reload itself reports a
-/// configuration that is invalid.
+/// Checks the installed programs that `reload --apply` would start, with the new configuration. A daemon that keeps its
+/// fallback is left out. The reload itself reports a configuration that is invalid.
 pub(super) async fn check_reload(state: &ControlState, actor: &Actor) -> Result<Result<(), CommandRefusal>, Status> {
     let Ok(loaded) = state.call_engine(|engine| engine.config()).await?.reload() else { return Ok(Ok(())) };
-    let Some((config, roll)) = state.call_engine(move |engine| engine.preview_reload(loaded)).await? else {
+    let Some((config, names)) = state.call_engine(move |engine| engine.preview_reload(loaded)).await? else {
         return Ok(Ok(()));
     };
-    let result = check_roll(state, &config, &roll.params.names, actor).await?;
+    let result = check_roll(state, &config, &names, actor).await?;
     Ok(result
         .map_err(|refusal| CommandRefusal::new(refusal.exit, format!("{refusal}. The old configuration stays in use"))))
 }

@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::config_diff::parse_values;
 use crate::observe::events::new_event;
 use crate::os::blocking::run_blocking;
+use crate::os::program_file;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::plan::StartEstimates;
@@ -279,10 +280,18 @@ impl Engine {
         reload::stale_settings(self.config.get(), &self.process_table)
     }
 
-    /// Configuration and roll to which `reload --apply` would lead. `None`: it would be refused, or roll nothing.
-    pub(crate) fn preview_reload(&self, loaded: Config) -> Option<(Config, Request)> {
+    /// Configuration to which `reload --apply` would lead, and the daemons whose installed programs it would start.
+    /// `None`: it would be refused, or start no installed program.
+    pub(crate) fn preview_reload(&self, loaded: Config) -> Option<(Config, Vec<String>)> {
         let (config, report) = self.config.prepare_reload(self.now(), loaded, &self.process_table, true).ok()?;
-        Some((config, report.roll_request()?))
+        let mut names = Vec::new();
+        for &InstanceName { daemon, .. } in report.stale() {
+            let installed = program_file::id_at(&config.program_path(daemon));
+            if !(config.spec.may_fall_back(daemon) && self.process_table.keeps_fallback(daemon, installed)) {
+                names.push(daemon.name().to_owned());
+            }
+        }
+        if names.is_empty() { None } else { Some((config, names)) }
     }
 
     /// Reads the configuration again on a separate thread. The result comes as a message.

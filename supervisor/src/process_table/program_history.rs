@@ -160,12 +160,22 @@ impl ProgramHistory {
         })
     }
 
+    /// Whether the next process of a daemon would stay in a fallback, instead of trying the installed program.
+    pub(super) fn keeps_fallback(&self, daemon: Daemon, installed: ProgramId) -> bool {
+        match self.get(daemon).and_then(|programs| programs.candidate.as_ref()) {
+            Some(Candidate { id, state: CandidateState::Rejected(rejection) }) => {
+                *id == installed && !rejection.is_retry_requested
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the program that a daemon should execute now. An installed program that is new becomes the candidate.
     pub(super) fn choose(&mut self, daemon: Daemon, installed: ProgramId, may_fall_back: bool) -> ProgramId {
         if let Some(fallback) = self.fallback(daemon)
             && fallback.rejected == installed
         {
-            if may_fall_back && !self.rejection_mut(daemon).is_some_and(|rejection| rejection.is_retry_requested) {
+            if may_fall_back && self.keeps_fallback(daemon, installed) {
                 return fallback.previous;
             }
             self.retry(daemon);

@@ -4,13 +4,13 @@
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use nix::sys::signal::Signal;
 use wk_proto::node::v1::State;
 
-use crate::harness::{NodeBuilder, TestNode, copy_program};
+use crate::harness::{NodeBuilder, TestNode, copy_program, edit_config};
 
 /// Replaces the program of the api with a new file, as a package does. Returns its inode.
 fn install_copy(dir: &Path) -> u64 {
@@ -21,7 +21,7 @@ fn install_copy(dir: &Path) -> u64 {
 
 /// Starts a node whose api has a file of its own. Returns the inode too.
 async fn start_with_own_api() -> (TestNode, u64) {
-    let builder = NodeBuilder::new("");
+    let builder = NodeBuilder::new("managerToken: first-token");
     let inode = install_copy(builder.path());
     let node = builder.spawn();
     node.wait_for_status("started", |s| s.overall == "ready" && s.ops.is_empty()).await;
@@ -64,4 +64,24 @@ async fn fault_81_overwritten_program_is_no_fallback() {
     copy_program("/bin/false", old_path);
     assert_eq!(crash_three_times(&node).await, new_inode);
     node.wait_for_output("its file is gone or was overwritten").await;
+}
+
+#[tokio::test]
+async fn reload_tries_the_installed_program_only_if_it_would_run() {
+    let (node, old_inode) = start_with_own_api().await;
+    install_copy(node.dir());
+    node.wkctl_ok(&["roll", "api", "--min-ready", "1ms"]).await;
+    assert_eq!(crash_three_times(&node).await, old_inode);
+    let before = node.instance("api@0").await;
+    // With another mode it is still the rejected file, but it fails a trial.
+    fs::set_permissions(node.dir().join("bin/wk-api"), fs::Permissions::from_mode(0o644)).unwrap();
+    edit_config(&node, "first-token", "second-token");
+    node.wkctl_ok(&["reload", "--apply"]).await;
+    let api = node.wait_for_restart("api@0", before.generation).await;
+    assert_eq!(fs::metadata(format!("/proc/{}/exe", api.pid)).unwrap().ino(), old_inode);
+    // After a reset, the next process runs the installed program.
+    node.wkctl_ok(&["reset", "api"]).await;
+    edit_config(&node, "second-token", "third-token");
+    node.wkctl_expect_code(&["reload", "--apply"], 8).await;
+    assert_eq!(node.instance("api@0").await.pid, api.pid);
 }

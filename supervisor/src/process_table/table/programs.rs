@@ -24,6 +24,11 @@ impl ProcessTable {
         program
     }
 
+    /// Whether [`Self::choose_program`] would return the previous program, if the configuration allows a fallback.
+    pub fn keeps_fallback(&self, daemon: Daemon, installed: ProgramId) -> bool {
+        self.programs.keeps_fallback(daemon, installed)
+    }
+
     /// Records which program an adopted process runs.
     pub fn adopt_program(&mut self, name: InstanceName, program: ProgramId) {
         let Some(instance) = self.instances.get_mut(name) else { return };

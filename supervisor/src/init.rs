@@ -33,7 +33,8 @@ pub struct Options {
     data: Option<PathBuf>,
     /// Write a file for each node of a new cluster into the working folder, with shared secrets. Separate the
     /// addresses with commas
-    #[arg(long, value_name = "HOST[:PORT]", num_args = 1.., value_delimiter = ',', conflicts_with = "config")]
+    #[arg(long, value_name = "HOST[:PORT]", num_args = 1.., value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["config", "data"])]
     nodes: Vec<String>,
     /// Install a file that --nodes has written, instead of a new one
     #[arg(long, value_name = "FILE", conflicts_with = "nodes")]
@@ -43,43 +44,30 @@ pub struct Options {
 /// Writes the files, and returns the text for the user. `program`: this program as the user has typed it. `unit_dirs`:
 /// folders that are searched for the unit of the package.
 pub fn run(options: &Options, program: &Path, env: &Env, unit_dirs: &[&Path]) -> Result<String, InitError> {
-    let installation = Installation::find(options.config.as_deref(), env, unit_dirs);
-    let data = options.data.as_deref().map(absolute);
     if !options.nodes.is_empty() {
         let nodes = ClusterNodes::parse(&options.nodes)?;
-        write_cluster(&nodes, &installation, data.as_deref(), env)?;
+        write_cluster(&nodes, env)?;
         return Ok(next_steps::for_cluster(&nodes, program));
     }
+    let installation = Installation::find(options.config.as_deref(), env, unit_dirs);
+    let data = options.data.as_deref().map(absolute);
     if data.is_some() && installation.kind == Kind::Package {
         return Err(InitError::DataWithPackage);
     }
     let new_file = installation.claim_file()?;
     let text = match &options.from {
         Some(file) => read_prepared(file, installation.kind, data.as_deref())?,
-        None => {
-            template::settings(&Secrets::generate()?, installation.kind)
-                + &template::folders(installation.kind, data.as_deref())
-        }
+        None => template::settings(&Secrets::generate()?) + &template::folders(installation.kind, data.as_deref()),
     };
+    let text = template::adapt_listeners(text, installation.kind);
     let loaded = installation.load(&text)?;
     ensure_unused(&loaded.config)?;
-    // A prepared file may name other folders than the package's file, with which the node may have run.
-    if installation.kind == Kind::Package
-        && let Ok(previous) = installation.load(PACKAGE_FILE)
-    {
-        ensure_unused(&previous.config)?;
-    }
     files::write_all(&[(new_file, text)])?;
     Ok(next_steps::for_node(&installation, &loaded, program))
 }
 
-/// The data of this machine do not matter here, because `--from` checks each machine.
-fn write_cluster(
-    nodes: &ClusterNodes,
-    installation: &Installation,
-    data: Option<&str>,
-    env: &Env,
-) -> Result<(), InitError> {
+/// The files do not depend on this machine. `--from` checks each machine, and adds its part.
+fn write_cluster(nodes: &ClusterNodes, env: &Env) -> Result<(), InitError> {
     let secrets = Secrets::generate()?;
     let mut new_files = Vec::new();
     for node in nodes.all() {
@@ -87,9 +75,7 @@ fn write_cluster(
         if path.symlink_metadata().is_ok() {
             return Err(InitError::ClusterFileExists(path));
         }
-        let text = template::settings(&secrets, installation.kind)
-            + &template::cluster(&secrets, nodes, node)
-            + &template::folders(installation.kind, data);
+        let text = template::settings(&secrets) + &template::cluster(&secrets, nodes, node);
         new_files.push((NewFile::private(path), text));
     }
     files::write_all(&new_files)
@@ -104,11 +90,23 @@ fn read_prepared(file: &Path, kind: Kind, data: Option<&str>) -> Result<String, 
     }
     let text = fs::read_to_string(file).map_err(InitError::io("read", file))?;
     let names_folders = ["rootdir", "datadir"].iter().any(|key| loaded.sources.contains_key(*key));
-    match (names_folders, data) {
-        (true, Some(_)) => Err(InitError::DataTwice(file.to_owned())),
-        (true, None) => Ok(text),
-        (false, _) => Ok(text + &template::folders(kind, data)),
+    if !names_folders {
+        return Ok(text + &template::folders(kind, data));
     }
+    if data.is_some() {
+        return Err(InitError::DataTwice(file.to_owned()));
+    }
+    if kind == Kind::Package {
+        let package = wk_config::load(&wk_config::Inputs { file: Some(("the package", PACKAGE_FILE)), ..inputs })?;
+        if node_folders(&loaded.config) != node_folders(&package.config) {
+            return Err(InitError::FoldersWithPackage(file.to_owned()));
+        }
+    }
+    Ok(text)
+}
+
+fn node_folders(config: &Config) -> [PathBuf; 3] {
+    [config.root_path(), config.data_path(), config.logs_path()]
 }
 
 /// Refuses a node that runs or has data. New secrets and token checks would lock out its backend and its users.

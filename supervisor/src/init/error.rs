@@ -18,6 +18,12 @@ pub enum InitError {
          node, add --config FILE"
     )]
     DataWithPackage,
+    #[error(
+        "{} names other folders than the package: remove rootDir and dataDir from it, and mount your disk at \
+         /var/lib/wukongim",
+        .0.display()
+    )]
+    FoldersWithPackage(PathBuf),
     #[error("{} already names its folders: leave out --data, or change them there", .0.display())]
     DataTwice(PathBuf),
     #[error("{} has no cluster.token: --from takes a file that `wksupervisor init --nodes` has written", .0.display())]
@@ -72,6 +78,7 @@ impl InitError {
             Self::Running { .. } => Exit::Temporary,
             Self::Denied { .. } => Exit::Denied,
             Self::NotPrepared(_)
+            | Self::FoldersWithPackage(_)
             | Self::AlreadyWritten(_)
             | Self::Edited(_)
             | Self::ClusterFileExists(_)

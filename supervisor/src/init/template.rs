@@ -13,6 +13,9 @@ pub(super) const SIGNATURE: &str = "# Written by `wksupervisor init`.";
 
 /// Recommended keys, with placeholders in braces. `docs/operate/production.md` has a row for each key.
 const SETTINGS: &str = include_str!("wukongim.yaml");
+/// Beginnings of the lines of [`SETTINGS`] whose listeners only this machine reaches.
+const LOCAL_LISTENERS: [&str; 3] =
+    ["\nhttpAddr: 127.0.0.1:5001 ", "\n  addr: 127.0.0.1:5300 ", "\n  addr: 127.0.0.1:5400 "];
 /// The keys of [`PACKAGE_FILE`] that [`SETTINGS`] lacks.
 const PACKAGE_KEYS: &str = "
 rootDir: /var/lib/wukongim
@@ -39,13 +42,20 @@ impl Secrets {
     }
 }
 
-pub(super) fn settings(secrets: &Secrets, kind: Kind) -> String {
+/// Keys that suit every machine.
+pub(super) fn settings(secrets: &Secrets) -> String {
+    SETTINGS.replace("{manager_token}", &secrets.manager_token).replace("{clients_secret}", &secrets.clients_secret)
+}
+
+/// Adapts the local listeners of a file to this machine. An address that somebody has edited stays.
+pub(super) fn adapt_listeners(mut text: String, kind: Kind) -> String {
     // Nothing outside a container could reach its loopback address. The published ports control access there.
-    let local_ip = if kind == Kind::Container { "0.0.0.0" } else { "127.0.0.1" };
-    SETTINGS
-        .replace("{local_ip}", local_ip)
-        .replace("{manager_token}", &secrets.manager_token)
-        .replace("{clients_secret}", &secrets.clients_secret)
+    if kind == Kind::Container {
+        for listener in LOCAL_LISTENERS {
+            text = text.replace(listener, &listener.replace("127.0.0.1", "0.0.0.0"));
+        }
+    }
+    text
 }
 
 /// The section `cluster` of one node.

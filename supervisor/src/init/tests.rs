@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::{MetadataExt as _, chown, symlink};
 
+use clap::Args as _;
 use nix::unistd::{Gid, Group};
 use wk_config::{Inputs, LoadedConfig};
 use wk_types::Exit;
@@ -38,6 +39,12 @@ impl Machine {
         machine
     }
 
+    fn container() -> Self {
+        let mut machine = Self::bare();
+        machine.env.set("WK_CONTAINER", "1");
+        machine
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -70,6 +77,12 @@ impl Machine {
 
 fn load(text: &str) -> LoadedConfig {
     wk_config::load(&Inputs { file: Some(("w.yaml", text)), strict: true, ..Inputs::default() }).unwrap()
+}
+
+/// IP addresses of the backend API, the manager and the client HTTP API.
+fn listener_ips(text: &str) -> [String; 3] {
+    let config = load(text).config;
+    [config.http_addr, config.manager.addr, config.clients_addr().unwrap()].map(|addr| addr.0.ip().to_string())
 }
 
 #[test]
@@ -183,10 +196,9 @@ fn variable_that_overrides_the_file_is_named() {
 
 #[test]
 fn container_gets_its_file_on_the_volume_and_reachable_addresses() {
-    let mut machine = Machine::bare();
-    machine.env.set("WK_CONTAINER", "1");
+    let machine = Machine::container();
     machine.init(Options::default()).unwrap();
-    assert!(load(&machine.read("wukongim/wk.yaml")).config.http_addr.0.ip().is_unspecified());
+    assert_eq!(listener_ips(&machine.read("wukongim/wk.yaml")), ["0.0.0.0"; 3]);
 }
 
 #[test]
@@ -220,6 +232,47 @@ fn file_of_a_cluster_gets_the_paths_of_the_package_wherever_it_was_written() {
         assert_eq!(config.supervisor.admin_group, "wukongim-adm");
         assert!(matches!(machine.init(from("wukongim-1003.yaml")), Err(InitError::AlreadyWritten(_))));
     }
+}
+
+#[test]
+fn files_of_a_cluster_do_not_depend_on_the_machine_that_wrote_them() {
+    for origin in [Machine::bare(), Machine::with_package(), Machine::container()] {
+        origin.init_nodes(3).unwrap();
+        let prepared = origin.read("wukongim-1001.yaml");
+        assert_eq!(listener_ips(&prepared), ["127.0.0.1"; 3]);
+        for key in ["rootdir", "datadir", "logger.dir", "supervisor.admingroup"] {
+            assert!(!load(&prepared).sources.contains_key(key), "{key}");
+        }
+        for (machine, ip) in [(Machine::bare(), "127.0.0.1"), (Machine::container(), "0.0.0.0")] {
+            let from = Some(origin.path("wukongim-1001.yaml"));
+            machine.init(Options { config: Some(machine.path("w.yaml")), from, ..Options::default() }).unwrap();
+            assert_eq!(listener_ips(&machine.read("w.yaml")), [ip; 3]);
+        }
+    }
+}
+
+#[test]
+fn nodes_option_refuses_a_data_folder() {
+    let command = Options::augment_args(clap::Command::new("init"));
+    let error = command.try_get_matches_from(["init", "--nodes", "a,b", "--data", "/data"]).unwrap_err();
+    assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict);
+}
+
+#[test]
+fn package_refuses_a_prepared_file_with_other_folders() {
+    let machine = Machine::with_package();
+    machine.init_nodes(3).unwrap();
+    let prepared = machine.read("wukongim-1001.yaml");
+    let install = |folders: &str| {
+        machine.write("edited.yaml", &format!("{prepared}{folders}"));
+        machine.init(Options { from: Some(machine.path("edited.yaml")), ..Options::default() })
+    };
+    for folders in ["rootDir: /srv/im\n", "dataDir: /srv/im\n", "rootDir: /var/lib/wukongim\n"] {
+        assert!(matches!(install(folders), Err(InitError::FoldersWithPackage(_))), "{folders}");
+        assert_eq!(machine.read("etc.yaml"), PACKAGE_FILE);
+    }
+    // The saved file of an installed node has the folders of the package.
+    install(&template::folders(Kind::Package, None)).unwrap();
 }
 
 /// A key in the table of the recommended keys.

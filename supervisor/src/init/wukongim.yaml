@@ -11,11 +11,11 @@ customerService:
 
 addr: tcp://0.0.0.0:5100          # clients, TCP
 wsAddr: ws://0.0.0.0:5200         # clients, WebSocket
-httpAddr: {local_ip}:5001          # backend API; keep it away from clients
+httpAddr: 127.0.0.1:5001          # backend API; keep it away from clients
 manager:
-  addr: {local_ip}:5300            # pages for operators, and metrics
+  addr: 127.0.0.1:5300            # pages for operators, and metrics
 clients:
-  addr: {local_ip}:5400            # client HTTP API; other machines should reach it only with TLS
+  addr: 127.0.0.1:5400            # client HTTP API; other machines should reach it only with TLS
   idleTimeout: 75s                # longer than the idle timeout of a proxy in front of this port
   # Your backend can sign the tokens of users with this secret.
   secret: {clients_secret}

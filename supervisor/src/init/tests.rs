@@ -79,6 +79,10 @@ fn load(text: &str) -> LoadedConfig {
     wk_config::load(&Inputs { file: Some(("w.yaml", text)), strict: true, ..Inputs::default() }).unwrap()
 }
 
+fn read_from_checkout(name: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).unwrap()
+}
+
 /// IP addresses of the backend API, the manager and the client HTTP API.
 fn listener_ips(text: &str) -> [String; 3] {
     let config = load(text).config;
@@ -275,6 +279,20 @@ fn package_refuses_a_prepared_file_with_other_folders() {
     install(&template::folders(Kind::Package, None)).unwrap();
 }
 
+#[test]
+fn git_ignores_the_files_in_a_checkout() {
+    let machine = Machine::bare();
+    machine.write(".gitignore", &read_from_checkout(".gitignore"));
+    machine.init_file("wukongim.yaml").unwrap();
+    machine.init_nodes(16).unwrap();
+    let mut git = std::process::Command::new("sh");
+    git.args(["-c", "git init --quiet && git ls-files --others --exclude-from=.gitignore"]);
+    // The variables of a git hook would name the real repository.
+    git.env_clear().envs(Env::from_process().get("PATH").map(|path| ("PATH", path)));
+    let output = git.current_dir(machine.dir.path()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), ".gitignore\n", "{output:?}");
+}
+
 /// A key in the table of the recommended keys.
 struct Row<'a> {
     key: &'a str,
@@ -298,7 +316,7 @@ fn recommended_keys(page: &str) -> Vec<Row<'_>> {
 
 #[test]
 fn table_of_recommended_keys_matches_the_file() {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/production.md")).unwrap();
+    let page = read_from_checkout("docs/operate/production.md");
     let machine = Machine::bare();
     machine.init_nodes(3).unwrap();
     let text = machine.read("wukongim-1001.yaml");

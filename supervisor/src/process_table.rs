@@ -47,6 +47,7 @@ mod op;
 mod op_queue;
 mod outbox;
 pub mod plan;
+pub mod pool_load;
 mod pool_sizes;
 mod process_events;
 mod program_history;

@@ -21,6 +21,7 @@ use super::marks::InstanceMarks;
 use super::op_queue::OpQueue;
 use super::outbox::Outbox;
 use super::plan::{Planner, StartEstimates};
+use super::pool_load::LoadSample;
 use super::pool_sizes::PoolSizes;
 use super::process_events::EventHandler;
 use super::reconcile::{self, Reconciler};
@@ -53,6 +54,7 @@ pub struct ProcessTable {
     programs: ProgramHistory,
     /// Timing of the last completed start.
     timing: Option<StartTiming>,
+    load: LoadSample,
     outbox: Outbox,
 }
 
@@ -76,6 +78,7 @@ impl ProcessTable {
             crash_loops: CrashLoopMonitor::default(),
             programs: ProgramHistory::default(),
             timing: None,
+            load: LoadSample::default(),
             outbox: Outbox::default(),
         };
         table.create_stopped_slots();
@@ -148,6 +151,11 @@ impl ProcessTable {
         {
             EventHandler { demand: &self.demand, outbox: &mut self.outbox }.probe(instance);
         }
+    }
+
+    /// Records the load of the last interval. The engine calls this about once a second, and then [`Self::tick`].
+    pub fn on_load_sample(&mut self, _now: Time, sample: LoadSample) {
+        self.load = sample;
     }
 
     /// Records that a process has applied the node table of this epoch.
@@ -301,6 +309,10 @@ impl ProcessTable {
     /// Timing of the last completed start.
     pub fn timing(&self) -> Option<&StartTiming> {
         self.timing.as_ref()
+    }
+
+    pub fn load(&self) -> &LoadSample {
+        &self.load
     }
 
     /// All slots, sorted by name.

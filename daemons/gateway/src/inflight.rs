@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 
 use bytes::Bytes;
+use wk_link::ShrinkTimer;
 use wk_link::item::{self, Body as _, Encoder, Sendack};
 use wk_link::sender::Ticket;
 use wk_os::clock::millis;
@@ -148,6 +149,7 @@ pub struct InFlightSends {
     /// Held responses, by the time of their release. 0: the previous SEND is answered.
     releases: BTreeSet<(u64, MessageId)>,
     pending_count: u64,
+    shrink_timer: ShrinkTimer,
 }
 
 impl InFlightSends {
@@ -253,7 +255,11 @@ impl InFlightSends {
     }
 
     /// Returns the next SEND whose deadline has passed, and marks it as answered. The caller must send the response.
+    /// Also frees the memory that a burst has left, periodically.
     pub fn expire(&mut self, now_ms: u64) -> Option<(MessageId, PendingSend)> {
+        if self.shrink_timer.poll(now_ms) {
+            self.shrink();
+        }
         loop {
             let (due, id) = *self.deadlines.front()?;
             if due > now_ms {
@@ -308,7 +314,7 @@ impl InFlightSends {
 
     /// Serializes the table for the program that replaces this one in the same process.
     pub fn pack(&self) -> Vec<pb::SendState> {
-        let Self { entries, deadlines: _, chain_ends: _, releases: _, pending_count: _ } = self;
+        let Self { entries, deadlines: _, chain_ends: _, releases: _, pending_count: _, shrink_timer: _ } = self;
         let mut encoder = Encoder::default();
         entries.iter().map(|(id, entry)| entry.pack(*id, &mut encoder)).collect()
     }
@@ -327,6 +333,12 @@ impl InFlightSends {
             table.insert_entry(id, entry);
         }
         Some(table)
+    }
+
+    fn shrink(&mut self) {
+        self.entries.shrink_to(2 * self.entries.len());
+        self.deadlines.shrink_to(2 * self.deadlines.len());
+        self.chain_ends.shrink_to(2 * self.chain_ends.len());
     }
 
     fn prune_deadlines(&mut self) {
@@ -401,6 +413,21 @@ mod tests {
         assert_eq!(table.pending_count(), 1);
         assert!(table.expire(5_000).is_some());
         assert!(table.is_empty());
+    }
+
+    #[test]
+    fn expire_frees_the_memory_of_an_answered_burst() {
+        let mut table = InFlightSends::default();
+        for id in 1..=200 {
+            table.insert(id, pending(), TICKET, 0);
+        }
+        for id in 1..=200 {
+            assert!(matches!(table.on_sendack(&ack(id)), (AckOutcome::Respond(_), TICKET)));
+        }
+        assert!(table.expire(60_000).is_none());
+        assert_eq!(table.entries.capacity(), 0);
+        assert_eq!(table.deadlines.capacity(), 0);
+        assert_eq!(table.chain_ends.capacity(), 0);
     }
 
     proptest! {

@@ -14,7 +14,9 @@ use std::time::Duration;
 use nix::sys::eventfd::EventFd;
 use slab::Slab;
 use wk_admission::Admission;
+use wk_link::ShrinkTimer;
 use wk_link::item::Encoder;
+use wk_rpc::IdAllocator;
 
 use super::buffer_pool::BufferPool;
 use super::close_request::CloseRequest;
@@ -76,6 +78,7 @@ pub(super) struct Reactor {
     pub(super) last_generation: u32,
     pub(super) conns_created: u64,
     pub(super) timer_wheel: TimerWheel,
+    shrink_timer: ShrinkTimer,
     /// Entries that have changed in this round. Their I/O requests are updated at its end.
     pub(super) dirty_entries: Vec<usize>,
     pub(super) state: LoopState,
@@ -124,23 +127,7 @@ impl Reactor {
         let sendack_latency = deps.metrics.sendack_seconds.local();
         let listeners =
             listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
-        let state = LoopState {
-            events: Vec::new(),
-            encoder: Encoder::default(),
-            message_ids: MessageIds::new(deps.id_allocator.clone()),
-            admission: Admission::new(deps.settings.pending_sends_max),
-            deferred_writes: VecDeque::new(),
-            buffer_pool: BufferPool::default(),
-            scratch: Vec::new(),
-            ws_payload_buf: Vec::new(),
-            tls_buf: Vec::new(),
-            tls_handshake_budget: TLS_HANDSHAKES_PER_ROUND,
-            deferred_handshakes: VecDeque::new(),
-            blocked_conns: Vec::new(),
-            now_ms,
-            now_us: 0,
-            quiesced: false,
-        };
+        let state = LoopState::new(deps.id_allocator.clone(), deps.settings.pending_sends_max, now_ms);
         Self {
             driver,
             deps,
@@ -156,6 +143,7 @@ impl Reactor {
             last_generation: 0,
             conns_created: 0,
             timer_wheel: TimerWheel::new(now_ms),
+            shrink_timer: ShrinkTimer::new(now_ms),
             dirty_entries: Vec::new(),
             state,
             sendack_latency,
@@ -188,8 +176,8 @@ impl Reactor {
             let can_sleep = self.params.mailbox.prepare_sleep()
                 && self.state.deferred_handshakes.is_empty()
                 && self.dirty_entries.is_empty();
-            let timeout = if can_sleep { self.time_to_next_timer() } else { Some(Duration::ZERO) };
-            self.poll(timeout, &mut completions)?;
+            let timeout = if can_sleep { self.time_to_next_timer() } else { Duration::ZERO };
+            self.poll(Some(timeout), &mut completions)?;
             self.params.mailbox.mark_awake();
             self.begin_round(timeout);
             self.state.message_ids.begin_round();
@@ -201,6 +189,13 @@ impl Reactor {
             self.run_deferred_handshakes();
             for completion in completions.drain(..) {
                 self.on_completion(completion)?;
+            }
+            let should_shrink = self.shrink_timer.poll(self.state.now_ms);
+            if should_shrink {
+                // The mailbox gets this buffer in exchange for its own, which is freed at the end of the round.
+                messages.shrink_to_fit();
+                // An idle hub must be called too, so that it shrinks its tables.
+                self.hub_due_ms = Some(self.state.now_ms);
             }
             self.params.mailbox.take_all(&mut messages);
             self.call_hub(&mut messages, &mut commands);
@@ -218,6 +213,12 @@ impl Reactor {
             self.update_dirty_entries()?;
             self.flush_events();
             self.sendack_latency.flush();
+            if should_shrink {
+                completions.shrink_to_fit();
+                messages.shrink_to_fit();
+                commands.shrink_to_fit();
+                self.state.shrink();
+            }
             if self.draining && self.entries.is_empty() && self.listeners.iter().all(|l| !l.armed) {
                 return Ok(());
             }
@@ -227,11 +228,11 @@ impl Reactor {
     /// Reads the clock. If the process or machine was paused, the time since the last round does not count towards the
     /// timeouts of connections, because the gateway could not hear its clients. `timeout`: the timeout of the wait that
     /// has just ended.
-    fn begin_round(&mut self, timeout: Option<Duration>) {
+    fn begin_round(&mut self, timeout: Duration) {
         self.state.now_us = monotonic_us();
         let last_ms = std::mem::replace(&mut self.state.now_ms, self.state.now_us / 1000);
         let gap_ms = self.state.now_ms.saturating_sub(last_ms);
-        if timeout.is_some_and(|timeout| u128::from(gap_ms) > timeout.as_millis() + u128::from(PROCESS_PAUSE_MS_MIN)) {
+        if u128::from(gap_ms) > timeout.as_millis() + u128::from(PROCESS_PAUSE_MS_MIN) {
             tracing::info!(reactor = self.params.index, gap_ms, "reactor was paused, timeouts of clients are extended");
             for (_, entry) in &mut self.entries {
                 entry.conn.extend_deadlines(gap_ms);
@@ -268,15 +269,16 @@ impl Reactor {
         self.driver.submit_and_wait(timeout, &|token| socket_for_token(entries, listeners, token), completions)
     }
 
-    /// Time until the next timer expires or the hub must be called; `None`: no deadline is set.
-    fn time_to_next_timer(&self) -> Option<Duration> {
-        self.timer_wheel
+    /// Time until the next timer expires or the hub must be called.
+    fn time_to_next_timer(&self) -> Duration {
+        let due_ms = self
+            .timer_wheel
             .next_due_ms()
             .into_iter()
             .chain(self.hub_due_ms)
             .chain(self.state.deferred_writes.front().map(|(due_ms, _)| *due_ms))
-            .min()
-            .map(|due_ms| Duration::from_millis(due_ms.saturating_sub(monotonic_ms())))
+            .fold(self.shrink_timer.due_ms(), u64::min);
+        Duration::from_millis(due_ms.saturating_sub(monotonic_ms()))
     }
 
     pub(super) fn on_completion(&mut self, completion: Completion) -> io::Result<()> {
@@ -424,6 +426,36 @@ impl Reactor {
     }
 }
 
+impl LoopState {
+    fn new(id_allocator: IdAllocator, pending_sends_max: u32, now_ms: u64) -> Self {
+        Self {
+            events: Vec::new(),
+            encoder: Encoder::default(),
+            message_ids: MessageIds::new(id_allocator),
+            admission: Admission::new(pending_sends_max),
+            deferred_writes: VecDeque::new(),
+            buffer_pool: BufferPool::default(),
+            scratch: Vec::new(),
+            ws_payload_buf: Vec::new(),
+            tls_buf: Vec::new(),
+            tls_handshake_budget: TLS_HANDSHAKES_PER_ROUND,
+            deferred_handshakes: VecDeque::new(),
+            blocked_conns: Vec::new(),
+            now_ms,
+            now_us: 0,
+            quiesced: false,
+        }
+    }
+
+    /// Frees the memory that a burst has left.
+    fn shrink(&mut self) {
+        self.events.shrink_to_fit();
+        self.buffer_pool = BufferPool::default();
+        self.scratch = Vec::new();
+        self.ws_payload_buf = Vec::new();
+    }
+}
+
 /// Returns the socket of the request with this token; `None`: it is closed.
 fn socket_for_token<'a>(
     entries: &'a Slab<SocketEntry>,
@@ -496,5 +528,26 @@ pub(super) fn request_close(entry: &mut SocketEntry, request: CloseRequest) {
     match &mut entry.closing {
         Some(closing) => closing.request.flush &= request.flush,
         None => entry.closing = Some(CloseState { request, half_closed: false, cancelled: false }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wk_rpc::IdSource;
+
+    use super::*;
+
+    #[test]
+    fn shrink_frees_the_shared_buffers() {
+        let mut state = LoopState::new(IdAllocator::new(1, IdSource::Gateway), 64, 0);
+        state.events.reserve(200);
+        state.buffer_pool.put(vec![0; 1_000]);
+        state.scratch.resize(1_000, 0);
+        state.ws_payload_buf.resize(1_000, 0);
+        state.shrink();
+        assert_eq!(state.events.capacity(), 0);
+        assert_eq!(state.buffer_pool.get().capacity(), 0);
+        assert_eq!(state.scratch.capacity(), 0);
+        assert_eq!(state.ws_payload_buf.capacity(), 0);
     }
 }

@@ -70,6 +70,8 @@ impl TimerWheel {
                 not_due
             });
             self.len -= len_before - slot.len();
+            // Timers of clients that connected together move from slot to slot, and would leave each of them large.
+            slot.shrink_to(2 * slot.len());
         }
     }
 
@@ -114,6 +116,16 @@ mod tests {
         wheel.expire(500_000 + tick_ms(), &mut due);
         assert_eq!(due, [1, 2]);
         assert_eq!(wheel.next_due_ms(), None);
+    }
+
+    #[test]
+    fn expired_slot_frees_its_memory() {
+        let mut wheel = TimerWheel::new(0);
+        for key in 0..200 {
+            wheel.insert(1_000, key);
+        }
+        wheel.expire(2_000, &mut Vec::new());
+        assert!(wheel.slots.iter().all(|slot| slot.capacity() == 0));
     }
 
     proptest! {

@@ -15,6 +15,7 @@
 //! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with [`wk_rpc::framing`].
 //! - [`crash_record`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a
 //!   receiver twice.
+//! - [`shrink_timer`]: tells the owner of a queue when to free the memory of a burst.
 //!
 //! Invariants
 //! - A receiver confirms an item without waiting for another link, so processes cannot deadlock
@@ -46,6 +47,7 @@ pub mod record;
 mod refusal;
 pub mod routes;
 pub mod sender;
+pub mod shrink_timer;
 
 pub use codec::DecodeError;
 pub use crash_record::{CrashRecord, PreviousExit};
@@ -57,6 +59,7 @@ pub use receiver::{Delivery, Handler, LinkServer, Peer, PeerEvent};
 pub use refusal::{RefusedItem, SendRefusal};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};
+pub use shrink_timer::ShrinkTimer;
 
 /// First bytes of both ends of a link.
 pub const PREFACE: wk_rpc::framing::Preface = *b"wk-link1";

@@ -277,6 +277,11 @@ impl Outbox {
         removed
     }
 
+    /// Frees the memory that a burst has left.
+    pub(crate) fn shrink(&mut self) {
+        self.entries.shrink_to(2 * self.entries.len());
+    }
+
     /// Next free position.
     pub(crate) fn end_position(&self) -> Position {
         self.base + self.entries.len() as u64

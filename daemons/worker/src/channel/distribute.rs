@@ -109,6 +109,16 @@ impl Distribution {
         Self { sheds_load: rules.sheds_load, bug: rules.bug, ..Self::default() }
     }
 
+    /// Frees the memory that a burst has left.
+    pub(super) fn shrink(&mut self) {
+        self.in_flight.shrink_to_fit();
+    }
+
+    #[cfg(test)]
+    pub(super) fn in_flight_capacity(&self) -> usize {
+        self.in_flight.capacity()
+    }
+
     pub(super) fn set_completes_streams(&mut self, enabled: bool) {
         self.completes_streams = enabled;
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::{LostItem, Ticket};
-use wk_link::{Delivery, Kind, RetainUntil, SendRefusal};
+use wk_link::{Delivery, Kind, RetainUntil, SendRefusal, ShrinkTimer};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Bucket, ChannelKey, ConnId, Incarnation, MessageId, ProcessAddr, Reason};
@@ -160,6 +160,7 @@ pub struct ChannelWorker {
     rules: Rules,
     channels: ChannelRegistry,
     parts: Parts,
+    shrink_timer: ShrinkTimer,
 }
 
 /// All parts besides the channels. They are a struct of their own, so that a handler can borrow some of them while a
@@ -195,7 +196,7 @@ impl ChannelWorker {
             distribution: Distribution::new(&rules),
             counts: Counts::default(),
         };
-        Self { rules, channels: ChannelRegistry::default(), parts }
+        Self { rules, channels: ChannelRegistry::default(), parts, shrink_timer: ShrinkTimer::default() }
     }
 
     fn ownership_handler(&mut self) -> OwnershipHandler<'_> {
@@ -416,7 +417,7 @@ impl ChannelWorker {
 
     /// Runs with each tick: retries lookups and appends, applies deadlines, frees memory.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
-        let Self { rules, channels, parts } = self;
+        let Self { rules, channels, parts, shrink_timer } = self;
         parts.queries.retry_failed(channels, &parts.permissions, &parts.refusals);
         parts.distribution.retry_member_loads(channels);
         parts.conversations.retry(channels);
@@ -431,6 +432,12 @@ impl ChannelWorker {
         }
         parts.distribution_handler().unblock_all(channels, now, output);
         channels.sweep(rules, now);
+        if shrink_timer.poll(now.mono_ms) {
+            for channel in channels.iter_mut() {
+                channel.shrink();
+            }
+            parts.distribution.shrink();
+        }
     }
 
     /// Checks the state of all parts. Tests call it between events; it visits every channel and every queued message.

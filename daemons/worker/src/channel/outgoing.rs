@@ -110,6 +110,15 @@ impl OutgoingQueue {
         self.bytes
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.messages.shrink_to(2 * self.messages.len());
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.messages.capacity()
+    }
+
     /// Sequence of the oldest stored message.
     pub(super) fn next_stored_seq(&self) -> Option<u32> {
         self.messages.iter().find(|outgoing| outgoing.cursor_hold.is_some()).map(|outgoing| seq_to_u32(outgoing.seq))

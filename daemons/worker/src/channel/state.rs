@@ -340,6 +340,13 @@ impl Channel {
             || !self.outgoing.is_empty()
     }
 
+    /// Frees the memory that a burst has left.
+    pub(super) fn shrink(&mut self) {
+        self.incoming.shrink_to(2 * self.incoming.len());
+        self.append_queue.shrink_to(2 * self.append_queue.len());
+        self.outgoing.shrink();
+    }
+
     /// True when the channel can leave memory without losing anything.
     pub(super) fn is_idle(&self) -> bool {
         !self.has_messages()

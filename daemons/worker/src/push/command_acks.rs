@@ -71,6 +71,16 @@ impl SentCommands {
         let index = find_acked(commands.iter().map(|command| (command.id, command.seq.into())), key)?;
         commands.remove(index)
     }
+
+    /// Frees the memory that a burst has left.
+    pub fn shrink(&mut self) {
+        let Some(queue) = &mut self.0 else { return };
+        if queue.commands.is_empty() {
+            self.0 = None;
+        } else {
+            queue.commands.shrink_to(2 * queue.commands.len());
+        }
+    }
 }
 
 /// Consecutive commands of one channel that a user has confirmed.
@@ -219,5 +229,21 @@ mod tests {
         acks.requeue(due);
         assert_eq!(seqs(&acks.take()), [3..=3, 7..=10]);
         assert!(acks.take_due(u64::MAX).is_none());
+    }
+
+    #[test]
+    fn shrink_frees_confirmed_commands() {
+        let mut sent = SentCommands::default();
+        for id in 1..=200 {
+            sent.push(&command(id, "g____cmd"));
+        }
+        for id in 1..200 {
+            assert!(sent.confirm((id, 0)).is_some());
+        }
+        sent.shrink();
+        assert!(sent.0.as_ref().unwrap().commands.capacity() < 10);
+        assert!(sent.confirm((200, 0)).is_some());
+        sent.shrink();
+        assert!(sent.0.is_none());
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use slab::Slab;
 use wk_link::item::{self, Body as _};
-use wk_link::{Delivery, Kind};
+use wk_link::{Delivery, Kind, ShrinkTimer};
 use wk_telemetry::{Damaged, report_broken_invariant};
 use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 
@@ -134,6 +134,7 @@ pub struct PushWorker {
     pub(super) command_acks: CommandAcks,
     /// Messages missed by users who may come back soon.
     missed: MissedMessages,
+    shrink_timer: ShrinkTimer,
     yielded: bool,
     /// Users that are bound to a plugin, such as bots. The plugin gets their messages.
     plugin_uids: HashSet<Box<str>>,
@@ -410,7 +411,7 @@ impl PushWorker {
         }
     }
 
-    /// Runs with each tick: reports missed messages, and finds frames that are due for a resend.
+    /// Runs with each tick: reports missed messages, finds frames that are due for a resend, and frees memory.
     pub fn tick(&mut self, now: Now, jitter_ms: u64, output: &mut impl Output) {
         self.detect_suspended(now);
         self.report_missed(now, output);
@@ -418,6 +419,18 @@ impl PushWorker {
             self.next_scan_ms = now.mono_ms.saturating_add(self.policy.scan_interval_ms).saturating_add(jitter_ms);
             self.find_resends(now);
         }
+        if self.shrink_timer.poll(now.mono_ms) {
+            self.shrink();
+        }
+    }
+
+    /// Frees the memory that a burst has left.
+    fn shrink(&mut self) {
+        self.sessions.shrink();
+        self.queue.shrink_to(2 * self.queue.len());
+        self.jobs.shrink_to_fit();
+        self.resends.shrink();
+        self.missed.shrink();
     }
 }
 

@@ -77,6 +77,11 @@ impl MissedMessages {
         self.users.is_empty()
     }
 
+    /// Frees the memory that a wave of disconnects has left.
+    pub fn shrink(&mut self) {
+        self.users.shrink_to(2 * self.users.len());
+    }
+
     fn release_bytes(&mut self, user: &OfflineUser) {
         self.bytes -= user.messages.iter().map(|(_, deliver)| deliver.len()).sum::<usize>();
     }
@@ -123,5 +128,14 @@ mod tests {
         assert!(missed.take_due(1).is_empty());
         missed.add(&Arc::from("ben"), [(1, half)].into_iter());
         assert_eq!((missed.take_due(1).len(), missed.bytes), (2, 0));
+    }
+
+    #[test]
+    fn shrink_frees_users_who_came_back() {
+        let mut missed = MissedMessages::default();
+        missed.add(&Arc::from("ann"), [(1, Bytes::new())].into_iter());
+        missed.cancel("ann");
+        missed.shrink();
+        assert_eq!(missed.users.capacity(), 0);
     }
 }

@@ -191,6 +191,16 @@ impl UnackedFrames {
         true
     }
 
+    /// Frees the memory that a burst has left.
+    pub fn shrink(&mut self) {
+        self.entries.shrink_to(2 * self.entries.len());
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.entries.capacity()
+    }
+
     /// Number of waiting frames.
     pub fn len(&self) -> usize {
         self.entries.len()

@@ -41,7 +41,8 @@ pub struct Conn {
     pub in_unacked_conns: bool,
     /// Data channels to which the connection has subscribed.
     subscriptions: Vec<Box<str>>,
-    recent_ids: RecentIds,
+    /// Index in [`Sessions::recent_ids`], from the first message on.
+    recent_ids_index: Option<usize>,
 }
 
 impl Conn {
@@ -59,7 +60,7 @@ impl Conn {
             wants_edits: false,
             in_unacked_conns: false,
             subscriptions: Vec::new(),
-            recent_ids: RecentIds::default(),
+            recent_ids_index: None,
         }
     }
 
@@ -73,17 +74,12 @@ impl Conn {
     pub fn supports_events(&self) -> bool {
         self.protocol.is_json() || self.protocol.version().has_event()
     }
-
-    /// Records a message id. Returns false if this connection has got the message before.
-    pub fn mark_sent(&mut self, id: MessageId) -> bool {
-        self.recent_ids.insert(id)
-    }
 }
 
 /// Last message ids that a connection got.
 #[derive(Debug, Default)]
 struct RecentIds {
-    ids: Vec<MessageId>,
+    ids: SmallVec<[MessageId; RECENT_IDS_MAX]>,
     next_index: usize,
     newest: MessageId,
 }
@@ -124,6 +120,9 @@ pub struct Sessions {
     by_uid: HashMap<Arc<str>, SmallVec<[usize; 2]>>,
     /// Connections that have subscribed to a data channel, by channel id.
     by_channel: HashMap<Box<str>, Vec<usize>>,
+    /// One block for all connections. Separate allocations would be made during a burst and outlive it, and so keep
+    /// the allocator from returning the pages around them.
+    recent_ids: Slab<RecentIds>,
     /// Number of connections with [`Conn::wants_edits`].
     edit_subscribers: usize,
 }
@@ -133,13 +132,13 @@ impl Sessions {
     /// message ids are kept.
     pub fn insert(&mut self, mut conn: Conn) {
         let mut subscriptions = Vec::new();
+        conn.recent_ids_index = self.get_mut(conn.id).and_then(|old| old.recent_ids_index.take());
         if let Some(old) = self.remove(conn.id) {
             subscriptions = old.subscriptions;
             conn.suspended = old.suspended;
             conn.unacked = old.unacked;
             conn.in_unacked_conns = old.in_unacked_conns;
             conn.sent_commands = old.sent_commands;
-            conn.recent_ids = old.recent_ids;
             conn.wants_edits = old.wants_edits;
         }
         let uid = Arc::clone(&conn.uid);
@@ -151,6 +150,30 @@ impl Sessions {
         for channel_id in subscriptions {
             self.subscribe(id, &channel_id);
         }
+    }
+
+    /// Records a message id for the connection at an index. Returns false if it has got the message before.
+    pub fn mark_sent(&mut self, index: usize, id: MessageId) -> bool {
+        let Some(conn) = self.conns.get_mut(index) else {
+            report_broken_invariant(INDEX_IS_VALID);
+            return false;
+        };
+        let recent_ids_index =
+            *conn.recent_ids_index.get_or_insert_with(|| self.recent_ids.insert(RecentIds::default()));
+        self.recent_ids[recent_ids_index].insert(id)
+    }
+
+    /// Frees the memory that bursts have left in the queues of the connections.
+    pub fn shrink(&mut self) {
+        for (_, conn) in &mut self.conns {
+            conn.unacked.shrink();
+            conn.sent_commands.shrink();
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn recent_ids_count(&self) -> usize {
+        self.recent_ids.len()
     }
 
     /// Subscribes a connection to a data channel.
@@ -197,10 +220,13 @@ impl Sessions {
     /// Removes a connection. Returns it with its unacknowledged frames.
     pub fn remove(&mut self, id: ConnId) -> Option<Conn> {
         let index = self.by_id.remove(&id)?;
-        let Some(conn) = self.conns.try_remove(index) else {
+        let Some(mut conn) = self.conns.try_remove(index) else {
             report_broken_invariant(INDEX_IS_VALID);
             return None;
         };
+        if let Some(recent_ids_index) = conn.recent_ids_index.take() {
+            self.recent_ids.remove(recent_ids_index);
+        }
         self.edit_subscribers -= usize::from(conn.wants_edits);
         if let Some(list) = self.by_uid.get_mut(&*conn.uid) {
             list.retain(|i| *i != index);
@@ -306,5 +332,6 @@ mod tests {
             assert!(recent_ids.insert(id));
         }
         assert!(recent_ids.insert(10), "forgotten after {RECENT_IDS_MAX} others");
+        assert!(!recent_ids.ids.spilled(), "the ids need no allocation of their own");
     }
 }

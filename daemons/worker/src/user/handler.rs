@@ -8,7 +8,7 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 use wk_link::item::{self, Body as _};
 use wk_link::routes::BucketSet;
-use wk_link::{Attempt, Delivery, Kind, SendRefusal};
+use wk_link::{Attempt, Delivery, Kind, SendRefusal, ShrinkTimer};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
 use wk_telemetry::{Damaged, OkOrReport as _, report_broken_invariant};
@@ -176,6 +176,7 @@ pub struct UserWorker {
     pub(super) parked: VecDeque<WorkItem>,
     pub(super) lookups: Lookups<QueryContext>,
     pub(super) plaintext: Vec<u8>,
+    pub(super) shrink_timer: ShrinkTimer,
     pub(super) rate_limiter: RateLimiter,
     pub(super) refused_logins: RefusedLogins,
     pub(super) logouts: LogoutLog,

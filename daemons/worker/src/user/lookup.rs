@@ -161,10 +161,13 @@ impl UserWorker {
         }
     }
 
-    /// Runs with each tick: retries failed lookups, and handles SENDs whose deadline has passed while they waited for
-    /// rows.
+    /// Runs with each tick: frees memory, retries failed lookups, and handles SENDs whose deadline has passed while
+    /// they waited for rows.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
         self.rate_limiter.remove_idle(now.mono_ms);
+        if self.shrink_timer.poll(now.mono_ms) {
+            self.queues.shrink_to(2 * self.queues.len());
+        }
         self.lookups.requeue_failed(|context| context.version = self.row_cache.version(&context.uid));
         let mut expired: Vec<Box<str>> =
             self.queues.iter().filter(|(_, queue)| has_expired_send(queue, now)).map(|(uid, _)| uid.clone()).collect();

@@ -56,6 +56,7 @@ impl RateLimiter {
         }
         self.next_cleanup_ms = now_ms.saturating_add(millis(BURST_WINDOW));
         self.used_until_us.retain(|_, used_until| *used_until > now_ms.saturating_mul(1000));
+        self.used_until_us.shrink_to(2 * self.used_until_us.len());
     }
 }
 
@@ -89,5 +90,6 @@ mod tests {
         assert_eq!(limiter.used_until_us.len(), 1);
         limiter.remove_idle(7_000);
         assert!(limiter.used_until_us.is_empty());
+        assert_eq!(limiter.used_until_us.capacity(), 0);
     }
 }

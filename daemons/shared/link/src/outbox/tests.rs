@@ -504,3 +504,17 @@ fn urgently_settled_item_is_acked_immediately() {
     assert_eq!([inbox.settle_urgently(refused), inbox.settle_urgently(refused)], [true, false]);
     assert_eq!(inbox.ack_urgency(), AckUrgency::Immediate);
 }
+
+#[test]
+fn shrink_frees_a_burst_and_keeps_pending_items() {
+    let mut outbox = Outbox::default();
+    let positions: Vec<Position> = (0..200).map(|n| push(&mut outbox, n, RetainUntil::Settled)).collect();
+    for position in &positions[..199] {
+        outbox.settle(*position);
+    }
+    outbox.shrink();
+    assert!(outbox.entries.capacity() < 10);
+    assert!(outbox.settle(positions[199]));
+    outbox.shrink();
+    assert_eq!(outbox.entries.capacity(), 0);
+}

@@ -22,6 +22,7 @@ use crate::item::Kinds;
 use crate::item_header::put_item;
 use crate::outbox::{Batch, Completion, PoisonedEntry, Position, Restart};
 use crate::refusal::SendRefusal;
+use crate::shrink_timer::ShrinkTimer;
 
 /// Interval of the checks for stalled links.
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -153,6 +154,7 @@ async fn run_stream(
     let mut tick = tokio::time::interval_at(first_tick, STALL_CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut stall_detector = StallDetector::new(link);
+    let mut shrink_timer = ShrinkTimer::new(monotonic_ms());
     let mut delay_until = tokio::time::Instant::now();
     let mut stall_report: Option<JoinHandle<()>> = None;
     let mut table = shared.table.clone();
@@ -180,6 +182,9 @@ async fn run_stream(
                 Some(pb::down::Message::Welcome(_)) | None => {}
             },
             _ = tick.tick() => {
+                if shrink_timer.poll(monotonic_ms()) {
+                    link.outbox.lock().shrink();
+                }
                 let stall = if link.addr.is_local() {
                     stall_detector.stalled_for(link)
                 } else if shared.config.target == Daemon::Gateway {

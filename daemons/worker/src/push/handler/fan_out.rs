@@ -151,10 +151,11 @@ impl PushWorker {
         if ctx.template.should_skip(conn) || self.backlog.defer_if_blocked(conn) {
             return false;
         }
-        if !conn.mark_sent(ctx.message_id) {
+        if !self.sessions.mark_sent(index, ctx.message_id) {
             self.counts.duplicates += 1;
             return false;
         }
+        let Some(conn) = self.sessions.conn_mut(index) else { return false };
         let view = ctx.template.view(uid);
         let Ok(frame_bytes) = self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)) else {
             self.counts.unsendable += 1;

@@ -31,6 +31,15 @@ impl Resends {
     pub(super) fn is_empty(&self) -> bool {
         self.due.is_empty()
     }
+
+    pub(super) fn shrink(&mut self) {
+        self.due.shrink_to(2 * self.due.len());
+    }
+
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        self.due.capacity()
+    }
 }
 
 impl PushWorker {

@@ -13,6 +13,7 @@ use crate::limits::{PLUGIN_HOST_TIMEOUT_MS, RECONNECT_GRACE_MS, SUSPEND_SCAN_INT
 use crate::types::PeerId;
 
 mod backlog;
+mod memory;
 mod suspended;
 
 #[derive(Default)]

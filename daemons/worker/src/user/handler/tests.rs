@@ -612,3 +612,11 @@ fn poisoned_item_for_a_gateway_settles_what_waits_and_refuses_no_send() {
     assert_eq!(out.take_actions(), [Action::Settle(1), Action::Settle(2)]);
     assert_eq!(worker.counts.refused_sends, 0);
 }
+
+#[test]
+fn tick_frees_the_table_of_waiting_users() {
+    let Fixture { mut worker, mut out, .. } = Fixture::new(Rules::default());
+    worker.queues.reserve(1_000);
+    worker.tick(NOW, &mut out);
+    assert!(worker.queues.capacity() < 100);
+}

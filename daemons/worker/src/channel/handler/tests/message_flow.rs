@@ -209,3 +209,21 @@ fn idle_channels_are_evicted() {
     fixture.worker.tick(fixture.now, &mut fixture.out);
     assert_eq!(fixture.worker.sizes(), Sizes::default());
 }
+
+#[test]
+fn tick_frees_the_queues_of_a_distributed_burst() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.cluster.rows.extend(["member g1 u1", "member g1 u2"].map(str::to_owned));
+    for id in 1..=200 {
+        fixture.send(id, "g1", GROUP, "u1");
+    }
+    fixture.run_until_idle();
+    assert_eq!(fixture.out.delivers.len(), 200);
+    fixture.settle_delivers();
+    fixture.worker.tick(NOW, &mut fixture.out);
+    let channel = fixture.worker.channels.find("g1", GROUP).unwrap();
+    assert_eq!(channel.incoming.capacity(), 0);
+    assert_eq!(channel.append_queue.capacity(), 0);
+    assert_eq!(channel.outgoing.capacity(), 0);
+    assert_eq!(fixture.worker.parts.distribution.in_flight_capacity(), 0);
+}

@@ -11,7 +11,7 @@ use tokio::net::TcpSocket;
 use wk_types::limits::FRAME_BODY_BYTES_MAX;
 use wk_types::{ChannelType, DeviceFlag};
 use wk_wire::crypto::{KeyPair, Salt, SessionKeys, agree};
-use wk_wire::{Connect, Flags, Frame, SendRef, ServerFrame, Setting, Version, decode_server, encode};
+use wk_wire::{Connack, Connect, Flags, Frame, SendRef, ServerFrame, Setting, Version, decode_server, encode};
 
 /// Number of connections from each source address. Above 14,000 the kernel's search for a free port gets slow.
 const CONNS_PER_SOURCE_IP: usize = 10_000;
@@ -30,6 +30,14 @@ const SOURCE_IP_BASES: usize = 200;
 pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Unpin + fmt::Debug {}
 impl<T: AsyncRead + AsyncWrite + Unpin + fmt::Debug> AsyncStream for T {}
 
+/// A connection after its CONNACK. It has no session keys, so it cannot send messages.
+#[derive(Debug)]
+pub(crate) struct Login {
+    stream: Box<dyn AsyncStream>,
+    read_buf: Vec<u8>,
+    connack: Connack,
+}
+
 /// A logged-in connection. WebSocket connections are only used to log in, and send or read nothing afterwards.
 #[derive(Debug)]
 pub(crate) struct Client {
@@ -44,21 +52,22 @@ pub(crate) struct Client {
 /// Protocol version of the clients, the same as in current SDKs.
 pub(crate) const VERSION: Version = Version::V5;
 
-impl Client {
-    /// Connects as user `index`. The index also selects the gateway, and the source address 127.0.0.x.
-    pub(crate) async fn connect(options: &Options, index: usize, web_socket: bool) -> anyhow::Result<Self> {
+impl Login {
+    /// Connects as user `index`, and waits for a successful CONNACK. `source_ip` is used only for a loopback gateway.
+    pub(crate) async fn perform(
+        options: &Options,
+        index: usize,
+        web_socket: bool,
+        source_ip: Ipv4Addr,
+        client_key: String,
+    ) -> anyhow::Result<Self> {
         let user = if options.one_user { index.min(options.light_users) } else { index };
         let uid = format!("{}{user}", options.prefix);
         let addr = route::gateway_addr(options, index, &uid).await?;
         let socket = TcpSocket::new_v4()?;
         if addr.ip().is_loopback() {
-            // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may
-            // be reused.
-            let base = usize::try_from(std::process::id())? % SOURCE_IP_BASES;
-            let host =
-                u8::try_from(2 + base + index / CONNS_PER_SOURCE_IP).context("too many connections for one /24")?;
             socket.set_reuseaddr(true)?;
-            socket.bind(SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, host)), 0))?;
+            socket.bind(SocketAddr::new(IpAddr::V4(source_ip), 0))?;
         }
         let stream = socket.connect(addr).await.with_context(|| format!("connect {uid}"))?;
         stream.set_nodelay(true)?;
@@ -66,7 +75,6 @@ impl Client {
             Some(TlsClient(connector)) => Box::new(connector.connect(ServerName::from(addr.ip()), stream).await?),
             None => Box::new(stream),
         };
-        let key_pair = KeyPair::generate()?;
         let connect = Connect {
             version: VERSION.get(),
             device_flag: DeviceFlag(0),
@@ -74,7 +82,7 @@ impl Client {
             uid: uid.clone(),
             token: options.token.clone(),
             client_timestamp: 0,
-            client_key: key_pair.public_b64(),
+            client_key,
         };
         let mut out = Vec::new();
         encode::connect(&mut out, &connect, VERSION)?;
@@ -85,29 +93,43 @@ impl Client {
         }
         stream.write_all(&out).await?;
         stream.flush().await?;
-        let keys = loop {
+        loop {
             if web_socket && !ws::strip_header(&mut read_buf) {
                 read_more(&mut *stream, &mut read_buf, &uid).await?;
                 continue;
             }
             if let Some(frame) = Frame::next(&read_buf, FRAME_BODY_BYTES_MAX)? {
                 let frame_len = frame.head.head_len + frame.head.body_len;
-                let ServerFrame::Connack(ack) = decode_server(&frame.head, frame.body, VERSION)? else {
+                let ServerFrame::Connack(connack) = decode_server(&frame.head, frame.body, VERSION)? else {
                     bail!("no CONNACK first")
                 };
-                if !ack.reason.is_success() {
-                    bail!("login of {uid} refused: {}", ack.reason.name());
+                if !connack.reason.is_success() {
+                    bail!("login of {uid} refused: {}", connack.reason.name());
                 }
-                let keys = match Salt::parse(&ack.salt) {
-                    Some(salt) => Some(agree(&key_pair, &ack.server_key, salt)?),
-                    None => None,
-                };
                 read_buf.drain(..frame_len);
-                break keys;
+                read_buf.shrink_to_fit();
+                return Ok(Self { stream, read_buf, connack });
             }
             read_more(&mut *stream, &mut read_buf, &uid).await?;
+        }
+    }
+}
+
+impl Client {
+    /// Connects as user `index`. The index also selects the gateway, and the source address 127.0.0.x.
+    pub(crate) async fn connect(options: &Options, index: usize, web_socket: bool) -> anyhow::Result<Self> {
+        // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may be
+        // reused.
+        let base = usize::try_from(std::process::id())? % SOURCE_IP_BASES;
+        let host = u8::try_from(2 + base + index / CONNS_PER_SOURCE_IP).context("too many connections for one /24")?;
+        let source_ip = Ipv4Addr::new(127, 0, 0, host);
+        let key_pair = KeyPair::generate()?;
+        let Login { stream, read_buf, connack } =
+            Login::perform(options, index, web_socket, source_ip, key_pair.public_b64()).await?;
+        let keys = match Salt::parse(&connack.salt) {
+            Some(salt) => Some(agree(&key_pair, &connack.server_key, salt)?),
+            None => None,
         };
-        read_buf.shrink_to_fit();
         let send_flags = Flags::RED_DOT.with_if(Flags::NO_PERSIST, options.no_persist);
         Ok(Self { stream, read_buf, write_buf: Vec::new(), keys, client_seq: 0, send_flags })
     }

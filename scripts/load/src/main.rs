@@ -19,6 +19,7 @@ mod report;
 mod route;
 mod runner;
 mod send;
+mod wave;
 mod ws;
 
 use std::net::SocketAddr;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use rustls::client::Resumption;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -56,7 +58,8 @@ enum Command {
     Echo(Options),
     /// One group; one member sends, all others receive.
     Fanout(Options),
-    /// Connections that log in and stay silent until standard input ends.
+    /// Connections that log in and stay silent until standard input ends. With `--messages`, each first receives that
+    /// many, and confirms them after the last one.
     Idle(Options),
     /// Connections during a replacement of the gateway's program. `--senders` of them send PINGs.
     #[command(name = "exchange")]
@@ -66,6 +69,18 @@ enum Command {
     AppLaunch(Options),
     /// Pairs of users who send until standard input ends. Reports the longest wait of each for a SENDACK.
     Pauses(Options),
+    /// All clients connect at once, and then send each `--request`, over `--in-flight` HTTP connections. Meanwhile,
+    /// `--senders` other users send at `--rate`. The run ends after `--seconds` at the latest.
+    Wave {
+        /// TCP address for the senders.
+        #[arg(long, value_name = "ADDR")]
+        sender_addr: SocketAddr,
+        /// A client gives up a login or a request after this time, and retries. Not set: never. Unit: seconds.
+        #[arg(long)]
+        timeout: Option<u64>,
+        #[command(flatten)]
+        options: Options,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -84,13 +99,13 @@ struct Options {
     /// TCP addresses of the gateways, separated by commas. The users are spread evenly over them.
     #[arg(long = "addr", value_name = "ADDR", required = true, value_delimiter = ',')]
     addrs: Vec<SocketAddr>,
-    /// For `app`, `opening` and `--routed`: addresses of the HTTP APIs, in the order of `--addr`.
+    /// For `app`, `opening`, `wave` and `--routed`: addresses of the HTTP APIs, in the order of `--addr`.
     #[arg(long = "api", value_name = "ADDR", value_delimiter = ',')]
     api_addrs: Vec<SocketAddr>,
     /// Each user connects to the node that `/route` names.
     #[arg(long, requires = "api_addrs")]
     routed: bool,
-    /// For `opening`: a POST request as `path=body`. `{uid}` in the body stands for the user. May be repeated.
+    /// For `opening` and `wave`: a POST request as `path=body`. `{uid}` in the body is the user. May be repeated.
     #[arg(long = "request", value_name = "REQUEST", value_parser = parse_request)]
     requests: Vec<(String, String)>,
     /// Number of connections.
@@ -150,7 +165,7 @@ struct Options {
     /// Repeat a failed login this many times.
     #[arg(long, default_value_t = 0)]
     login_retries: u32,
-    /// For `idle`: connect with WebSocket. `--addr` must be the WebSocket listener.
+    /// For `idle` and `wave`: connect with WebSocket. `--addr` must be the WebSocket listener.
     #[arg(long)]
     web_socket: bool,
     /// Use TLS, and trust the certificate authority in this PEM file.
@@ -197,7 +212,9 @@ fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
     roots.add(ca_cert).map_err(|e| e.to_string())?;
     let builder =
         ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
-    let config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
+    let mut config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
+    // All clients share this configuration, but one must not resume the session of another.
+    config.resumption = Resumption::disabled();
     Ok(TlsClient(TlsConnector::from(Arc::new(config))))
 }
 
@@ -225,6 +242,9 @@ fn main() -> anyhow::Result<()> {
             Command::Reexec(options) => reexec::run(options).await.map(|()| None),
             Command::AppLaunch(options) => app_launch::run(options).await.map(Some),
             Command::Pauses(options) => pauses::run(options).await.map(|()| None),
+            Command::Wave { sender_addr, timeout, options } => {
+                wave::run(options, *sender_addr, timeout.map(Duration::from_secs)).await.map(|()| None)
+            }
         }
     })?;
     if let Some(report) = report {

@@ -30,6 +30,7 @@ mod settle;
 mod soak;
 mod startup;
 mod throughput;
+mod wave;
 
 use std::path::{Path, PathBuf};
 
@@ -86,6 +87,8 @@ enum Benchmark {
     },
     /// Goodput, latency and recovery when clients offer more than the nodes can store. Needs root
     Overload(overload::OverloadOptions),
+    /// 15,000 clients log in at once and sync their conversations, beside users who send. A CPU quota needs root
+    Wave(wave::WaveOptions),
     /// Latency of personal messages beside a burst in a group of 100,000
     Burst {
         /// Folder with the programs of another build, to be measured alternately with this build
@@ -102,8 +105,8 @@ enum Benchmark {
     Fanout(throughput::FanoutOptions),
     /// PING and PONG in the gateway
     Echo,
-    /// User memory of an idle connection, binary TCP and WebSocket
-    Idle,
+    /// User memory of an idle connection, binary TCP and WebSocket, or after a burst of messages
+    Idle(idle::IdleOptions),
     /// How long 10,000 clients wait while the gateway's program is replaced
     #[command(name = "exchange")]
     Reexec,
@@ -171,6 +174,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Soak(_) => cluster::check_sizes(&[soak::NODES])?,
         Benchmark::Nodes(nodes_options) => nodes_options.check()?,
         Benchmark::Overload(overload_options) => overload_options.check()?,
+        Benchmark::Wave(wave_options) => wave_options.check()?,
         _ => {}
     }
     let root = root();
@@ -188,11 +192,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
         Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
         Benchmark::Overload(overload_options) => bench.overload(overload_options),
+        Benchmark::Wave(wave_options) => bench.wave(wave_options),
         Benchmark::Burst { baseline } => bench.burst(baseline.as_deref()),
         Benchmark::Fairness { baseline } => bench.fairness(baseline.as_deref()),
         Benchmark::Fanout(fanout_options) => bench.fanout(fanout_options),
         Benchmark::Echo => bench.run_workload("echo", &messages::Workload::ECHO),
-        Benchmark::Idle => bench.idle(),
+        Benchmark::Idle(idle_options) => bench.idle(idle_options),
         Benchmark::Reexec => bench.reexec(),
         Benchmark::Start { baseline } => bench.startup(baseline.as_deref()),
         Benchmark::Scrub => bench.scrub(),
@@ -232,7 +237,7 @@ impl Bench {
         self.latency()?;
         self.run_workload("fanout", &messages::Workload::FANOUT)?;
         self.run_workload("echo", &messages::Workload::ECHO)?;
-        self.idle()?;
+        self.idle(&idle::IdleOptions::default())?;
         self.startup(None)?;
         self.groups()
     }

@@ -47,6 +47,12 @@ impl Cgroup {
         command
     }
 
+    /// Moves a running process with all its threads into the group.
+    pub(super) fn add_process(&self, pid: u64) -> anyhow::Result<()> {
+        let path = self.dir.join("cgroup.procs");
+        fs::write(&path, pid.to_string()).with_context(|| format!("write {pid} to {}", path.display()))
+    }
+
     /// Sets the CPU time that the group may use in each period. `None`: no limit. Unit: µs.
     pub(super) fn set_quota(&self, quota_us: Option<u32>) -> anyhow::Result<()> {
         for (file, text) in quota_files(self.is_v2, quota_us) {

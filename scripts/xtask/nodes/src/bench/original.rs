@@ -16,6 +16,7 @@ pub(super) struct OriginalServer {
     dir: PathBuf,
     pub(super) api: String,
     pub(super) tcp: String,
+    pub(super) ws: String,
 }
 
 impl OriginalServer {
@@ -42,7 +43,7 @@ impl OriginalServer {
         command.arg("--config").arg(&file).arg("--noStdout").current_dir(&dir).env("HOME", &dir);
         let process =
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
-        let this = Self { process, dir, api: api.clone(), tcp: tcp.clone() };
+        let this = Self { process, dir, api: api.clone(), tcp: tcp.clone(), ws: ws.clone() };
         READY_POLLER
             .poll_blocking(|| Ok(HttpClient::connect(&this.api).into()))
             .context("the original does not listen")?;

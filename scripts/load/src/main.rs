@@ -12,6 +12,7 @@ mod echo;
 mod fanout;
 mod http;
 mod idle;
+mod paced;
 mod pauses;
 mod rate;
 mod reexec;
@@ -67,6 +68,14 @@ enum Command {
     /// Users who open their apps again and again: a login, and then each `--request`.
     #[command(name = "opening")]
     AppLaunch(Options),
+    /// Users who send at the rates that standard input gives. Finds lost, duplicated and reordered deliveries.
+    Paced {
+        /// Users in each channel.
+        #[arg(long, default_value_t = 2)]
+        members: usize,
+        #[command(flatten)]
+        options: Options,
+    },
     /// Pairs of users who send until standard input ends. Reports the longest wait of each for a SENDACK.
     Pauses(Options),
     /// All clients connect at once, and then send each `--request`, over `--in-flight` HTTP connections. Meanwhile,
@@ -241,6 +250,7 @@ fn main() -> anyhow::Result<()> {
             Command::Idle(options) => idle::run(options).await.map(|()| None),
             Command::Reexec(options) => reexec::run(options).await.map(|()| None),
             Command::AppLaunch(options) => app_launch::run(options).await.map(Some),
+            Command::Paced { members, options } => paced::run(options, *members).await.map(|()| None),
             Command::Pauses(options) => pauses::run(options).await.map(|()| None),
             Command::Wave { sender_addr, timeout, options } => {
                 wave::run(options, *sender_addr, timeout.map(Duration::from_secs)).await.map(|()| None)

@@ -20,6 +20,7 @@ mod nodes;
 mod original;
 mod overload;
 mod plugins;
+mod pools;
 mod procfs;
 mod reactions;
 mod reexec;
@@ -89,6 +90,8 @@ enum Benchmark {
     Overload(overload::OverloadOptions),
     /// 15,000 clients log in at once and sync their conversations, beside users who send. A CPU quota needs root
     Wave(wave::WaveOptions),
+    /// Scaling of the pools, whose workers each have a CPU quota: goodput, moves, a changing load. Needs root
+    Pools(pools::PoolsOptions),
     /// Latency of personal messages beside a burst in a group of 100,000
     Burst {
         /// Folder with the programs of another build, to be measured alternately with this build
@@ -175,6 +178,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Nodes(nodes_options) => nodes_options.check()?,
         Benchmark::Overload(overload_options) => overload_options.check()?,
         Benchmark::Wave(wave_options) => wave_options.check()?,
+        Benchmark::Pools(pools_options) => pools_options.check()?,
         _ => {}
     }
     let root = root();
@@ -193,6 +197,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
         Benchmark::Overload(overload_options) => bench.overload(overload_options),
         Benchmark::Wave(wave_options) => bench.wave(wave_options),
+        Benchmark::Pools(pools_options) => bench.pools(pools_options),
         Benchmark::Burst { baseline } => bench.burst(baseline.as_deref()),
         Benchmark::Fairness { baseline } => bench.fairness(baseline.as_deref()),
         Benchmark::Fanout(fanout_options) => bench.fanout(fanout_options),

@@ -55,7 +55,12 @@ impl Cgroup {
 
     /// Sets the CPU time that the group may use in each period. `None`: no limit. Unit: µs.
     pub(super) fn set_quota(&self, quota_us: Option<u32>) -> anyhow::Result<()> {
-        for (file, text) in quota_files(self.is_v2, quota_us) {
+        self.set_quota_per(quota_us, PERIOD_US)
+    }
+
+    /// Like [`Self::set_quota`], with another period.
+    pub(super) fn set_quota_per(&self, quota_us: Option<u32>, period_us: u32) -> anyhow::Result<()> {
+        for (file, text) in quota_files(self.is_v2, quota_us, period_us) {
             let path = self.dir.join(file);
             fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
         }
@@ -99,13 +104,13 @@ impl Drop for Cgroup {
 }
 
 /// Files that set a quota, with their contents.
-fn quota_files(is_v2: bool, quota_us: Option<u32>) -> Vec<(&'static str, String)> {
+fn quota_files(is_v2: bool, quota_us: Option<u32>, period_us: u32) -> Vec<(&'static str, String)> {
     let unlimited = if is_v2 { "max" } else { "-1" };
     let quota = quota_us.map_or_else(|| unlimited.to_owned(), |us| us.to_string());
     if is_v2 {
-        vec![("cpu.max", format!("{quota} {PERIOD_US}"))]
+        vec![("cpu.max", format!("{quota} {period_us}"))]
     } else {
-        vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota)]
+        vec![("cpu.cfs_period_us", period_us.to_string()), ("cpu.cfs_quota_us", quota)]
     }
 }
 
@@ -115,9 +120,9 @@ mod tests {
 
     #[test]
     fn quota_is_written_in_the_format_of_each_version() {
-        assert_eq!(quota_files(true, Some(6000)), [("cpu.max", "6000 20000".to_owned())]);
-        assert_eq!(quota_files(true, None), [("cpu.max", "max 20000".to_owned())]);
-        assert_eq!(quota_files(false, Some(6000))[1], ("cpu.cfs_quota_us", "6000".to_owned()));
-        assert_eq!(quota_files(false, None)[1], ("cpu.cfs_quota_us", "-1".to_owned()));
+        assert_eq!(quota_files(true, Some(6000), PERIOD_US), [("cpu.max", "6000 20000".to_owned())]);
+        assert_eq!(quota_files(true, None, PERIOD_US), [("cpu.max", "max 20000".to_owned())]);
+        assert_eq!(quota_files(false, Some(6000), PERIOD_US)[1], ("cpu.cfs_quota_us", "6000".to_owned()));
+        assert_eq!(quota_files(false, None, PERIOD_US)[1], ("cpu.cfs_quota_us", "-1".to_owned()));
     }
 }

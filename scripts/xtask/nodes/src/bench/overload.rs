@@ -55,7 +55,7 @@ impl OverloadOptions {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         ensure!(self.multiples.iter().all(|multiple| *multiple > 0.0), "multiples must be greater than 0");
         if self.plot.is_some() {
-            Command::new("gnuplot").arg("--version").output().context("--plot needs gnuplot")?;
+            check_gnuplot()?;
         }
         check_sizes(&[self.nodes])
     }
@@ -182,7 +182,11 @@ fn plot_script(points: &[Vec<Value>], baseline: Option<&Path>) -> anyhow::Result
     Ok(script)
 }
 
-fn draw(file: &Path, script: &str) -> anyhow::Result<()> {
+pub(super) fn check_gnuplot() -> anyhow::Result<()> {
+    Command::new("gnuplot").arg("--version").output().context("--plot needs gnuplot").map(drop)
+}
+
+pub(super) fn draw(file: &Path, script: &str) -> anyhow::Result<()> {
     let output = std::fs::File::create(file).with_context(|| format!("create {}", file.display()))?;
     let mut gnuplot = Command::new("gnuplot").stdin(Stdio::piped()).stdout(output).spawn().context("run gnuplot")?;
     gnuplot.stdin.take().context("gnuplot has no pipe")?.write_all(script.as_bytes())?;

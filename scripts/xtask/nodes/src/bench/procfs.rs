@@ -12,7 +12,7 @@ fn process(pid: u64) -> Option<Process> {
 }
 
 /// CPU time of all threads of a process so far. 0 if the process is gone. Unit: ns.
-fn cpu_ns(pid: u64) -> u64 {
+pub(super) fn cpu_ns(pid: u64) -> u64 {
     let Some(Ok(tasks)) = process(pid).map(|process| process.tasks()) else { return 0 };
     tasks.flatten().flat_map(|task| task.schedstat()).map(|stat| stat.sum_exec_runtime).sum()
 }

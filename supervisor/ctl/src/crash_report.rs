@@ -1,10 +1,11 @@
 //! Report of the last crash of an instance. The supervisor writes it beside the log, so it outlives the supervisor, and
 //! only those who may read the log can read it. `wkctl why` shows it.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use wk_os::file::{MODE_DEFAULT, replace_unsynced};
 use wk_proto::supervisor::v1 as pb;
 
 use crate::humanize::format_utc;
@@ -16,9 +17,9 @@ fn path_beside(log: &Path) -> PathBuf {
     log.with_extension("crash.json")
 }
 
-/// Replaces the report that belongs to a log.
+/// Replaces the report that belongs to a log. After a failure, as on a full disk, the previous one is still there.
 pub fn write(log: &Path, crash: &pb::Crash) -> io::Result<()> {
-    fs::write(path_beside(log), serde_json::to_vec(crash)?)
+    replace_unsynced(&path_beside(log), MODE_DEFAULT, serde_json::to_vec(crash)?)
 }
 
 /// Reads the report that belongs to a log. `None`: there is none, or it is incomplete.
@@ -55,15 +56,20 @@ fn push_log(lines: &mut Vec<String>, heading: &str, log: &[String]) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
     use super::*;
 
     #[test]
-    fn incomplete_report_is_ignored() {
+    fn only_a_complete_report_is_written_or_read() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("worker.user@0.log");
         assert_eq!(read(&log), None);
         let crash = pb::Crash { pid: 7, ..Default::default() };
         write(&log, &crash).unwrap();
+        symlink("/dev/full", dir.path().join("worker.user@0.crash.json.new")).unwrap();
+        assert!(write(&log, &pb::Crash::default()).is_err());
         assert_eq!(read(&log), Some(crash));
         fs::write(dir.path().join("worker.user@0.crash.json"), "{\"pid\":").unwrap();
         assert_eq!(read(&log), None);

@@ -38,7 +38,7 @@ use crate::dispatch::Dispatcher;
 use crate::integrity::protected_files;
 use crate::last_backup::LastBackup;
 
-use disk_guard::DiskGuard;
+use disk_guard::{DiskGuard, RefusedWrites};
 use files::SourceFile;
 pub use part_writer::PartResult;
 use part_writer::{PartSink, PartWriter};
@@ -161,8 +161,16 @@ impl Backups {
         tokio::task::spawn_blocking(move || if path.is_file() { None } else { Some(path) }).await.ok()?
     }
 
-    fn disk_guard(&self, rescue: bool) -> DiskGuard {
-        DiskGuard::start(&self.dir, self.reserve_bytes, rescue)
+    fn disk_guard(&self, dispatcher: &Dispatcher, rescue: bool) -> DiskGuard {
+        let write_gate = dispatcher.appender.write_gate();
+        let refused = if write_gate.is_reserve_used_up() {
+            RefusedWrites::All
+        } else if write_gate.is_disk_full() {
+            RefusedWrites::Messages
+        } else {
+            RefusedWrites::None
+        };
+        DiskGuard::start(&self.dir, self.reserve_bytes, refused, rescue)
     }
 
     /// Makes the checkpoints of a backup. Returns the receiver of its bytes, and the future that sends them. That ends
@@ -179,7 +187,7 @@ impl Backups {
         stop: CancellationToken,
     ) -> Result<(mpsc::Receiver<PartResult>, impl Future<Output = ()> + use<>), BackupError> {
         let permit = Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| BackupError::Busy)?;
-        let workspace = Workspace::for_local_backup(self.disk_guard(request.rescue), permit)?;
+        let workspace = Workspace::for_local_backup(self.disk_guard(dispatcher, request.rescue), permit)?;
         let shards = &dispatcher.shards;
         if !request.base_cluster.is_empty() && *request.base_cluster != *shards.layout().cluster_id {
             return Err(BackupError::ForeignBase);
@@ -291,7 +299,7 @@ impl Backups {
             Some(Err(err)) => return tracing::warn!(%err, "another node has not said what its backup needs"),
             None => return,
         };
-        let workspace = Workspace::for_other_node(self.disk_guard(request.rescue), number);
+        let workspace = Workspace::for_other_node(self.disk_guard(dispatcher, request.rescue), number);
         let serving = remote::serve(&mut conn, request, workspace.as_ref().map_err(BackupError::to_text), dispatcher);
         if let Some(Err(err)) = stop.run_until_cancelled(serving).await {
             tracing::warn!(%err, "the backup of another node did not get the messages of this node");

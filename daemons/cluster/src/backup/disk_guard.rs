@@ -22,17 +22,25 @@ pub(super) struct DiskGuard {
     rescue: bool,
 }
 
+/// Writes that the node refuses for lack of space. The free space does not tell, because a refusal has a hysteresis.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RefusedWrites {
+    None,
+    Messages,
+    All,
+}
+
 impl DiskGuard {
     /// Measures the free space for a backup that begins now. `reserve_bytes`: `storage.diskReserve`.
-    pub(super) fn start(dir: &Path, reserve_bytes: u64, rescue: bool) -> Self {
+    pub(super) fn start(dir: &Path, reserve_bytes: u64, refused: RefusedWrites, rescue: bool) -> Self {
         let start_free_bytes = DiskSpace::for_dir(dir).map_or(0, |disk| disk.free_bytes);
-        let floor_bytes = floor_bytes(start_free_bytes, reserve_bytes, rescue);
+        let floor_bytes = floor_bytes(start_free_bytes, reserve_bytes, refused, rescue);
         Self { dir: dir.to_owned(), start_free_bytes, floor_bytes, rescue }
     }
 
     #[cfg(test)]
     pub(super) fn with_floor(dir: &Path, floor_bytes: u64) -> Self {
-        Self { floor_bytes, ..Self::start(dir, 0, false) }
+        Self { floor_bytes, ..Self::start(dir, 0, RefusedWrites::None, false) }
     }
 
     /// Checks that enough disk space is free to continue.
@@ -77,13 +85,18 @@ impl DiskGuard {
 
 /// Free space below which a backup stops, if it began with `free_bytes`. An ordinary backup never causes the refusal of
 /// a write that was accepted at its start. A rescue may, but no backup fills the disk.
-fn floor_bytes(free_bytes: u64, reserve_bytes: u64, rescue: bool) -> u64 {
+fn floor_bytes(free_bytes: u64, reserve_bytes: u64, refused: RefusedWrites, rescue: bool) -> u64 {
     let untouched_bytes = reserve_bytes / UNTOUCHED_RESERVE_DIVISOR;
     if rescue {
         return untouched_bytes.min(free_bytes / 2);
     }
-    // Messages are refused below the first limit, and account writes below the second.
-    let next_limit = [reserve_bytes, untouched_bytes].into_iter().find(|limit| free_bytes > *limit).unwrap_or(0);
+    let next_limit = if refused == RefusedWrites::None && free_bytes > reserve_bytes {
+        reserve_bytes
+    } else if refused != RefusedWrites::All && free_bytes > untouched_bytes {
+        untouched_bytes
+    } else {
+        0
+    };
     let share_bytes = (reserve_bytes / BACKUP_SHARE_DIVISOR).min((free_bytes - next_limit) / 2);
     let usual_floor = reserve_bytes.saturating_add(reserve_bytes / BACKUP_MARGIN_DIVISOR);
     usual_floor.min(free_bytes - share_bytes)
@@ -96,23 +109,27 @@ mod tests {
     #[test]
     fn backup_may_always_use_some_space_but_crosses_no_limit() {
         let cases = [
-            ("plenty", 9000, 1000, 200),
-            ("below the usual floor", 900, 850, 200),
-            ("messages are refused", 700, 600, 200),
-            ("just enough for account writes", 240, 220, 120),
-            ("all writes are refused", 100, 50, 50),
-            ("nothing", 0, 0, 0),
+            ("plenty", RefusedWrites::None, 9000, 1000, 200),
+            ("below the usual floor", RefusedWrites::None, 900, 850, 200),
+            ("just enough for messages", RefusedWrites::None, 802, 801, 200),
+            ("messages are still refused", RefusedWrites::Messages, 802, 702, 200),
+            ("messages are about to be refused", RefusedWrites::None, 700, 600, 200),
+            ("messages are refused", RefusedWrites::Messages, 700, 600, 200),
+            ("just enough for account writes", RefusedWrites::Messages, 240, 220, 120),
+            ("all writes are still refused", RefusedWrites::All, 202, 102, 101),
+            ("all writes are refused", RefusedWrites::All, 100, 50, 50),
+            ("nothing", RefusedWrites::All, 0, 0, 0),
         ];
-        for (case, free, ordinary, rescue) in cases {
-            assert_eq!(floor_bytes(free, 800, false), ordinary, "{case}");
-            assert_eq!(floor_bytes(free, 800, true), rescue, "{case}");
+        for (case, refused, free, ordinary, rescue) in cases {
+            assert_eq!(floor_bytes(free, 800, refused, false), ordinary, "{case}");
+            assert_eq!(floor_bytes(free, 800, refused, true), rescue, "{case}");
         }
     }
 
     #[test]
     fn database_copy_needs_additional_disk_space() {
         let dir = tempfile::tempdir().unwrap();
-        let disk_guard = DiskGuard::start(dir.path(), 0, false);
+        let disk_guard = DiskGuard::start(dir.path(), 0, RefusedWrites::None, false);
         assert!(disk_guard.check().is_ok());
         assert!(disk_guard.check_for_copy(0).is_ok());
         assert_eq!(disk_guard.check_for_copy(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);

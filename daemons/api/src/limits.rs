@@ -79,8 +79,8 @@ pub const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// [`wk_rpc::limits::MESSAGE_BYTES_MAX`] is for its body. Unit: bytes.
 pub const INTERNAL_HEADERS_BYTES: usize = 64 << 10;
 
-/// Time after which a process that still starts answers probes on the ports of backends and clients. Until then their
-/// connections stay in the listener's queue, where they survive a failed start.
+/// Time after which a process that still starts answers probes on the ports of backends and clients, if its node does
+/// not serve. Until then their connections stay in the listener's queue, where they survive a failed start.
 pub const EARLY_ACCEPT_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a follower reads from the lease whether it may answer requests itself.
 pub const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);

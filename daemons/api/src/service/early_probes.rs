@@ -1,9 +1,11 @@
 //! Answers the probes while the process starts, also while the node waits for other nodes or for its disk. Other
 //! requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start gives
 //! browsers the page about an outage.
+//!
+//! An accepted connection is lost if the start fails, while one in the queue waits for the next process. So the ports
+//! of backends and clients accept early only if the node as a whole does not serve.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
@@ -11,14 +13,19 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Router};
 use rustls::ServerConfig;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 use wk_business::error::ApiError;
 use wk_business::metrics::ApiMetrics;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
 use wk_manager::pages::outage::{Unanswered, is_page_request};
 use wk_os::clock::unix_s;
+use wk_proto::node::v1 as pb;
+use wk_rpc::table::{NODE_SOCKET, follow_local_table};
+use wk_rpc::{RowState, Table};
 use wk_tls::{CertFiles, Certificates};
+use wk_types::Daemon;
 
 use super::port::RunningPort;
 use crate::http::auth::PROBE_PATHS;
@@ -81,10 +88,9 @@ impl EarlyPort {
             router = with_outage_page(router, context, metrics);
         }
         let tls_config = port.has_tls(config).then(|| load_tls_config(config));
-        let delay = if port == Port::Manager { Duration::ZERO } else { EARLY_ACCEPT_DELAY };
         let connections = metrics.connections.clone();
         let running = RunningPort::serve_after(
-            delay,
+            wait_until_early_accept(port, context.clone()),
             port.timeouts(config),
             &listener,
             tls_config.as_ref(),
@@ -93,6 +99,30 @@ impl EarlyPort {
         )?;
         Ok(Some(Self { port, routes, running }))
     }
+}
+
+/// Completes when the port may accept connections without its real routes. Cancel-safe.
+async fn wait_until_early_accept(port: Port, context: Context) {
+    if port == Port::Manager {
+        return;
+    }
+    sleep(EARLY_ACCEPT_DELAY).await;
+    let outage = CancellationToken::new();
+    let on_table = |table: Option<pb::Table>| {
+        if table.is_some_and(|table| !is_node_serving(&Table::from(table))) {
+            outage.cancel();
+        }
+    };
+    // `Context::node_table` has no table while the cluster daemon waits for other nodes.
+    let socket = context.runtime_dir().join(NODE_SOCKET);
+    outage.run_until_cancelled(Box::pin(follow_local_table(&socket, &context.instance().to_string(), on_table))).await;
+}
+
+/// Whether the node serves, apart from this process. Its cluster daemon is not ready while it waits for other nodes or
+/// for the disk.
+fn is_node_serving(table: &Table) -> bool {
+    let is_up = |state| matches!(state, RowState::Ready | RowState::Degraded | RowState::Suspect);
+    table.accepts_clients && table.instances().any(|row| row.name.daemon == Daemon::Cluster && is_up(row.state))
 }
 
 /// Reads the certificate once. Reloads and the health of the certificate belong to the real ports.

@@ -2,11 +2,9 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use rustls::ServerConfig;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_lifecycle::{Context, Exit, Failure};
@@ -54,12 +52,12 @@ impl RunningPort {
         router: Router,
         connection_gauge: IntGauge,
     ) -> std::io::Result<Self> {
-        Self::serve_after(Duration::ZERO, timeouts, listener, tls_config, router, connection_gauge)
+        Self::serve_after(std::future::ready(()), timeouts, listener, tls_config, router, connection_gauge)
     }
 
-    /// Like [`Self::serve`], but accepts no connection before `delay` has passed.
+    /// Like [`Self::serve`], but accepts no connection before `start` has completed.
     pub(super) fn serve_after(
-        delay: Duration,
+        start: impl Future<Output = ()> + Send + 'static,
         timeouts: listen::Timeouts,
         listener: &TcpListener,
         tls_config: Option<&Arc<ServerConfig>>,
@@ -70,11 +68,9 @@ impl RunningPort {
         let tasks = TaskTracker::new();
         let (server, shutdown) =
             listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
-        let delayed = stop.clone().run_until_cancelled_owned(sleep(delay));
+        let start = stop.clone().run_until_cancelled_owned(start);
         tasks.spawn(async move {
-            if !delay.is_zero() {
-                delayed.await;
-            }
+            start.await;
             if let Err(err) = server.await {
                 tracing::error!(%err, "http server ended");
             }

@@ -28,6 +28,8 @@ use wk_types::{Bucket, ChannelKey, Daemon, InstanceName, ProcessAddr, Reason};
 
 #[derive(Default)]
 pub(crate) struct PeerState {
+    /// Whether the node table of the next process says that the node accepts clients.
+    pub(crate) accepts_clients: AtomicBool,
     pub(crate) tokens: Mutex<Vec<worker::SetTokenRequest>>,
     pub(crate) changes: Mutex<Vec<cluster::Command>>,
     /// Number of calls to workers that fail with FENCED before one succeeds.
@@ -107,6 +109,7 @@ impl FakePeers {
                 row("worker.channel@0", 3, "channel.sock"),
             ],
             pools: vec![pool("worker.user"), pool("worker.channel")],
+            admitted: self.state.accepts_clients.load(Ordering::SeqCst),
             ..Default::default()
         };
         let worker = "worker.channel@0".parse().unwrap();

@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use serde_json::json;
+use tokio::time::timeout;
+use wk_api::limits::EARLY_ACCEPT_DELAY;
 use wk_proto::api::v1::Request;
 use wk_testkit::webhook_sink::WebhookSink;
 use wk_testkit::{TEST_TIMEOUT, eventually};
@@ -135,6 +137,19 @@ async fn business_port_answers_probes_before_clients_are_allowed() {
     process.allow_clients().await;
     assert_eq!(waiting.await.unwrap(), 200);
     assert_eq!(process.http.get("/readyz").await.unwrap().0, 200);
+}
+
+#[tokio::test]
+async fn failed_restart_on_a_serving_node_leaves_connections_in_the_queue() {
+    let process = ApiProcess::start("").await;
+    process.peers.state.accepts_clients.store(true, Ordering::SeqCst);
+    let mut process = process.kill_and_restart("").await;
+    let http = process.http.clone();
+    let mut waiting = tokio::spawn(async move { http.get("/healthz").await.is_ok() });
+    assert!(timeout(EARLY_ACCEPT_DELAY * 2, &mut waiting).await.is_err());
+    process.terminate();
+    assert_eq!(process.exit_code().await, Some(0));
+    assert!(!waiting.is_finished());
 }
 
 #[tokio::test]

@@ -187,8 +187,8 @@ impl BackupCommand<'_> {
         deleted.map(|_| Exit::Success)
     }
 
-    /// Stores a backup with restic, and sets `last_ms` to its time. If the repository is intact, the backup then
-    /// counts, and older ones are deleted.
+    /// Stores a backup with restic, and sets `last_ms` to its time. If the repository is intact, older ones are
+    /// deleted. The backup counts last of all, because the deletion can find damage too.
     async fn upload(&self, last_ms: &mut Option<u64>) -> Result<(), Failure> {
         // The list comes first, so that the node exports nothing if the password is wrong or the repository is locked.
         let earlier = restic::list_snapshots().await?;
@@ -200,9 +200,12 @@ impl BackupCommand<'_> {
         let completed = CompletedBackup::new(Location::Snapshot(id.clone()), download);
         *last_ms = Some(completed.manifest.created_at_ms);
         check.finish(&id).await?;
-        record_as_last(&mut cluster, &completed).await;
         let expired = restic::select_expired(earlier, &completed.manifest, self.args.keep.unwrap_or(u32::MAX));
         let result = restic::forget(&expired).await;
+        if result.is_err() {
+            check.after_failed_rotation(&id, &expired).await?;
+        }
+        record_as_last(&mut cluster, &completed).await;
         print_result(&completed, if result.is_ok() { &expired } else { &[] }, self.output)?;
         result
     }

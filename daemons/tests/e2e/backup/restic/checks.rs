@@ -21,6 +21,20 @@ fi
 PATH=${PATH#*:} exec restic "$@"
 "#;
 
+/// Stands in front of restic, and lets `restic forget` fail after the commands in `ON_FORGET`.
+const FAILING_RESTIC: &str = r#"#!/bin/bash
+PATH=${PATH#*:}
+[[ " $* " == *" forget "* ]] || exec restic "$@"
+eval "$ON_FORGET"
+exit 1
+"#;
+
+fn install_wrapper(setup: &Setup, text: &str) -> anyhow::Result<()> {
+    let script = setup.dir.path().join("restic");
+    fs::write(&script, text)?;
+    Ok(fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?)
+}
+
 async fn largest_pack(setup: &Setup) -> anyhow::Result<PathBuf> {
     let paths = setup.run("ls -S repository/data/*/*", 0).await?;
     Ok(setup.dir.path().join(paths.lines().next().context("there is no pack")?))
@@ -79,10 +93,25 @@ async fn flip_a_bit(setup: &Setup) -> anyhow::Result<()> {
     repair(setup).await
 }
 
+async fn fail_the_rotation(setup: &Setup) -> anyhow::Result<()> {
+    install_wrapper(setup, FAILING_RESTIC)?;
+    let backup = format!("PATH=$PWD:$PATH {BACKUP} --keep 1");
+    let earlier_ms = setup.last_backup_ms().await?;
+    let output = setup.run(&backup, 5).await?;
+    ensure!(!output.contains("all packs are checked"), "{output}");
+    let last_ms = setup.last_backup_ms().await?;
+    ensure!(last_ms > earlier_ms, "a backup does not count if deletions are forbidden");
+
+    let damage = r#"restic "$@"; pack=$(ls -S repository/data/*/* | head -1); chmod u+w $pack
+        dd if=/dev/zero of=$pack bs=16 seek=100 count=1 conv=notrunc"#;
+    let output = setup.run(&format!("ON_FORGET='{damage}' {backup}"), 5).await?;
+    ensure!(!output.contains("all data as of"), "{output}");
+    ensure!(setup.last_backup_ms().await? == last_ms, "it counts as a backup");
+    assert_backup_is_refused(setup, "--check-cycle 256").await
+}
+
 async fn lock_just_before_the_upload(setup: &Setup) -> anyhow::Result<()> {
-    let script = setup.dir.path().join("restic");
-    fs::write(&script, DELAYING_RESTIC)?;
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    install_wrapper(setup, DELAYING_RESTIC)?;
     let backup = setup.spawn(&format!("PATH=$PWD:$PATH exec {BACKUP}"))?;
     backup.wait_output("about to upload").await?;
     // This command holds an exclusive lock while it waits for the new password.
@@ -115,7 +144,8 @@ async fn check_repository_faults(restic_dir: Option<&str>) -> anyhow::Result<()>
 
     lock_just_before_the_upload(&setup).await.context("a lock")?;
     lose_a_pack(&setup).await.context("a lost pack")?;
-    flip_a_bit(&setup).await.context("a flipped bit")
+    flip_a_bit(&setup).await.context("a flipped bit")?;
+    fail_the_rotation(&setup).await.context("a failed rotation")
 }
 
 #[tokio::test]

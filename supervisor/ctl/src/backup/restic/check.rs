@@ -12,12 +12,15 @@ use std::time::Duration;
 
 use wk_types::Exit;
 
-use super::{Snapshot, locks, process};
+use super::{STALL_TIMEOUT, Snapshot, locks, process};
 use crate::backup::progress::warn;
 use crate::failure::Failure;
 
 /// The number of passed reads follows this text in the tag of a snapshot.
 const TAG_PREFIX: &str = "checks=";
+/// Like [`TAG_PREFIX`], after damage was found outside the share. All packs are read until that number grows.
+const READ_ALL_TAG_PREFIX: &str = "read-all=";
+const ALL_PACKS: &str = "1/1";
 /// Longest time for one `restic check`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 /// Checks that all packs exist, and that the index has all data of the snapshots. It reads no packs with data.
@@ -38,7 +41,8 @@ impl RepositoryCheck {
     /// other snapshots, and because a repair needs the upload.
     pub(crate) async fn begin(earlier: &[Snapshot], share_count: u16) -> Self {
         let earlier_count = count_passed_reads(earlier);
-        let share = select_share(earlier_count, share_count);
+        let share =
+            if must_read_all(earlier) { ALL_PACKS.to_owned() } else { select_share(earlier_count, share_count) };
         let result = read_without_lock(&share).await;
         if let Err(failure) = &result {
             warn(&format!("the check of the repository has failed, and is repeated after the upload: {failure}"));
@@ -48,15 +52,38 @@ impl RepositoryCheck {
 
     /// Tag for the new snapshot.
     pub(crate) fn tag(&self) -> String {
-        format!("{TAG_PREFIX}{}", self.earlier_count.saturating_add(u64::from(self.has_passed)))
+        format!("{TAG_PREFIX}{}", self.passed_count())
+    }
+
+    fn passed_count(&self) -> u64 {
+        self.earlier_count.saturating_add(u64::from(self.has_passed))
     }
 
     /// Checks the repository with the new snapshot in it. Only success lets the backup count.
-    pub(crate) async fn finish(self, snapshot_id: &str) -> Result<(), Failure> {
+    pub(crate) async fn finish(&self, snapshot_id: &str) -> Result<(), Failure> {
         if self.has_passed && process::run(&CHECK_WITHOUT_LOCK, CHECK_TIMEOUT).await.is_ok() {
             return Ok(());
         }
-        read_with_lock(&self.share).await.map_err(|failure| not_counted_failure(snapshot_id, failure))
+        let outcome = format!("snapshot {snapshot_id} does not count as a backup, and no older one was deleted");
+        read_with_lock(&self.share).await.map_err(|failure| not_counted_failure(&outcome, failure))
+    }
+
+    /// Decides whether the backup counts although the deletion of `expired` has failed. A prune reads packs outside the
+    /// share, so it may have found damage.
+    pub(crate) async fn after_failed_rotation(&self, snapshot_id: &str, expired: &[String]) -> Result<(), Failure> {
+        // If the list fails, the read below reports the cause.
+        let ids = process::run(&["list", "snapshots", "--no-lock"], STALL_TIMEOUT).await.unwrap_or_default();
+        if expired.iter().any(|id| ids.contains(id.as_str())) {
+            // The storage forbids deletions, or is locked. That must not cost a whole download with each backup.
+            return Ok(());
+        }
+        warn("deleting old data has failed, so all packs are checked");
+        let Err(failure) = read_with_lock(ALL_PACKS).await else { return Ok(()) };
+        let tag = format!("{READ_ALL_TAG_PREFIX}{}", self.passed_count());
+        if let Err(failure) = locks::run_when_unlocked(&["tag", "--add", &tag, snapshot_id], STALL_TIMEOUT).await {
+            warn(&format!("the next backup may count although the repository is damaged: {failure}"));
+        }
+        Err(not_counted_failure("the new snapshot does not count as a backup", failure))
     }
 }
 
@@ -78,15 +105,17 @@ fn count_passed_reads(snapshots: &[Snapshot]) -> u64 {
     tags.filter_map(|tag| tag.strip_prefix(TAG_PREFIX)?.parse().ok()).max().unwrap_or(0)
 }
 
+fn must_read_all(snapshots: &[Snapshot]) -> bool {
+    let tag = format!("{READ_ALL_TAG_PREFIX}{}", count_passed_reads(snapshots));
+    snapshots.iter().any(|snapshot| snapshot.tags.contains(&tag))
+}
+
 fn select_share(passed_count: u64, share_count: u16) -> String {
     format!("{}/{share_count}", passed_count % u64::from(share_count) + 1)
 }
 
-fn not_counted_failure(snapshot_id: &str, cause: Failure) -> Failure {
-    let mut message = format!(
-        "snapshot {snapshot_id} does not count as a backup, and no older one was deleted, because the repository has \
-         not passed `restic check`: {cause}"
-    );
+fn not_counted_failure(outcome: &str, cause: Failure) -> Failure {
+    let mut message = format!("{outcome}, because the repository has not passed `restic check`: {cause}");
     if cause.code == Exit::Incomplete.code() {
         message += "\nif restic names missing or damaged packs above, no snapshot that uses them can be restored. To \
             repair the repository (docs/operate/restic.md#a-damaged-repository):\n  \
@@ -116,6 +145,12 @@ mod tests {
             shares.push(check.share);
         }
         assert_eq!(shares, ["1/3", "2/3", "2/3", "2/3", "3/3", "1/3"]);
+    }
+
+    #[test]
+    fn all_packs_are_read_until_a_read_passes() {
+        assert!(must_read_all(&["checks=3", "read-all=3", "checks=3"].map(snapshot)));
+        assert!(!must_read_all(&["checks=3", "read-all=3", "checks=4"].map(snapshot)));
     }
 
     #[test]

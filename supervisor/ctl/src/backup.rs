@@ -139,7 +139,7 @@ pub(crate) async fn run(args: &BackupArgs, node: NodeSelector<'_>, output: Outpu
     let work = Box::pin(async {
         match args.daily {
             Some(time_of_day_ms) => command.upload_daily(time_of_day_ms).await,
-            None => command.upload(&mut None).await,
+            None => command.upload(&mut UploadState::default()).await,
         }
     });
     // Cancelling the work stops restic.
@@ -150,6 +150,15 @@ pub(crate) async fn run(args: &BackupArgs, node: NodeSelector<'_>, output: Outpu
             None => Err(Failure::new(Exit::Cancelled, "interrupted: no incomplete snapshot is left")),
         },
     }
+}
+
+/// State that `--daily` carries from one attempt to the next.
+#[derive(Debug, Default)]
+struct UploadState {
+    /// Time of the last backup, even if it does not count. `None`: not known yet.
+    last_ms: Option<u64>,
+    /// Check that came before a failed upload.
+    unused_check: Option<RepositoryCheck>,
 }
 
 struct BackupCommand<'a> {
@@ -187,18 +196,19 @@ impl BackupCommand<'_> {
         deleted.map(|_| Exit::Success)
     }
 
-    /// Stores a backup with restic, and sets `last_ms` to its time. If the repository is intact, older ones are
+    /// Stores a backup with restic, and notes its time in `state`. If the repository is intact, older ones are
     /// deleted. The backup counts last of all, because the deletion can find damage too.
-    async fn upload(&self, last_ms: &mut Option<u64>) -> Result<(), Failure> {
+    async fn upload(&self, state: &mut UploadState) -> Result<(), Failure> {
         // The list comes first, so that the node exports nothing if the password is wrong or the repository is locked.
         let earlier = restic::list_snapshots().await?;
         // The check can take long, so it is not begun for a node that is down.
         self.node_status().await?;
-        let check = RepositoryCheck::begin(&earlier, self.args.check_cycle).await;
+        let check = RepositoryCheck::begin(&earlier, self.args.check_cycle, state.unused_check.take()).await;
+        state.unused_check = Some(check.clone());
         let mut cluster = self.dial().await?;
         let (id, download) = self.upload_when_unlocked(&mut cluster, &check.tag()).await?;
         let completed = CompletedBackup::new(Location::Snapshot(id.clone()), download);
-        *last_ms = Some(completed.manifest.created_at_ms);
+        *state = UploadState { last_ms: Some(completed.manifest.created_at_ms), unused_check: None };
         check.finish(&id).await?;
         let expired = restic::select_expired(earlier, &completed.manifest, self.args.keep.unwrap_or(u32::MAX));
         let result = restic::forget(&expired).await;
@@ -232,12 +242,12 @@ impl BackupCommand<'_> {
 
     /// No restart, failed check or failed rotation causes another backup, because those would displace earlier days.
     async fn upload_daily(&self, time_of_day_ms: u64) -> ! {
-        let mut last_ms = None;
+        let mut state = UploadState::default();
         let mut pause = Duration::ZERO;
         loop {
-            let result = match last_ms {
-                None => self.node_status().await.map(|status| last_ms = Some(status.backup_ms)),
-                Some(ms) if schedule::is_due(time_of_day_ms, ms, unix_ms_u64()) => self.upload(&mut last_ms).await,
+            let result = match state.last_ms {
+                None => self.node_status().await.map(|status| state.last_ms = Some(status.backup_ms)),
+                Some(ms) if schedule::is_due(time_of_day_ms, ms, unix_ms_u64()) => self.upload(&mut state).await,
                 Some(_) => {
                     sleep(SCHEDULE_POLL_INTERVAL).await;
                     continue;

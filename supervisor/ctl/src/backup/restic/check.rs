@@ -8,7 +8,7 @@
 //! A check normally takes no lock: it would be exclusive, and block the uploads of other nodes. Without it, a
 //! concurrent prune looks like damage. So a failed check is repeated with the lock, and only that result is final.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use wk_types::Exit;
 
@@ -23,31 +23,44 @@ const READ_ALL_TAG_PREFIX: &str = "read-all=";
 const ALL_PACKS: &str = "1/1";
 /// Longest time for one `restic check`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+/// Longest time for which the retries of an upload use the same read.
+const READ_AGE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Checks that all packs exist, and that the index has all data of the snapshots. It reads no packs with data.
 const CHECK_WITHOUT_LOCK: [&str; 2] = ["check", "--no-lock"];
 
 /// Check whose first half, before the upload, is done.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RepositoryCheck {
     /// Number of reads that passed before this one.
     earlier_count: u64,
     /// Value of `--read-data-subset`.
     share: String,
     has_passed: bool,
+    read_at: Instant,
 }
 
 impl RepositoryCheck {
     /// Reads the next of `share_count` shares. A failure does not prevent the upload, because the damage may be only in
-    /// other snapshots, and because a repair needs the upload.
-    pub(crate) async fn begin(earlier: &[Snapshot], share_count: u16) -> Self {
+    /// other snapshots, and because a repair needs the upload. `unused`: the check before a failed upload.
+    pub(crate) async fn begin(earlier: &[Snapshot], share_count: u16, unused: Option<Self>) -> Self {
         let earlier_count = count_passed_reads(earlier);
         let share =
             if must_read_all(earlier) { ALL_PACKS.to_owned() } else { select_share(earlier_count, share_count) };
+        if let Some(unused) = unused
+            && unused.is_reusable(earlier_count, &share, Instant::now())
+        {
+            return unused;
+        }
         let result = read_without_lock(&share).await;
         if let Err(failure) = &result {
             warn(&format!("the check of the repository has failed, and is repeated after the upload: {failure}"));
         }
-        Self { earlier_count, share, has_passed: result.is_ok() }
+        Self { earlier_count, share, has_passed: result.is_ok(), read_at: Instant::now() }
+    }
+
+    fn is_reusable(&self, earlier_count: u64, share: &str, now: Instant) -> bool {
+        let is_same_read = self.earlier_count == earlier_count && self.share == share;
+        self.has_passed && is_same_read && now.duration_since(self.read_at) < READ_AGE_MAX
     }
 
     /// Tag for the new snapshot.
@@ -140,7 +153,11 @@ mod tests {
         let mut shares = Vec::new();
         for has_passed in [true, false, false, true, true, true] {
             let earlier_count = count_passed_reads(&[newest]);
-            let check = RepositoryCheck { earlier_count, share: select_share(earlier_count, 3), has_passed };
+            let read_at = Instant::now();
+            let check = RepositoryCheck { earlier_count, share: select_share(earlier_count, 3), has_passed, read_at };
+            assert_eq!(check.is_reusable(earlier_count, &check.share, read_at), has_passed);
+            assert!(!check.is_reusable(earlier_count, &check.share, read_at + READ_AGE_MAX));
+            assert!(!check.is_reusable(earlier_count + 3, &check.share, read_at), "another node has read it");
             newest = snapshot(&check.tag());
             shares.push(check.share);
         }

@@ -246,7 +246,7 @@ impl BackupCommand<'_> {
         let mut pause = Duration::ZERO;
         loop {
             let result = match state.last_ms {
-                None => self.node_status().await.map(|status| state.last_ms = Some(status.backup_ms)),
+                None => self.find_last_ms(time_of_day_ms).await.map(|ms| state.last_ms = Some(ms)),
                 Some(ms) if schedule::is_due(time_of_day_ms, ms, unix_ms_u64()) => self.upload(&mut state).await,
                 Some(_) => {
                     sleep(SCHEDULE_POLL_INTERVAL).await;
@@ -262,6 +262,15 @@ impl BackupCommand<'_> {
                 }
             }
         }
+    }
+
+    /// Time of the last backup before the start of this process. The node does not know those that failed their check.
+    async fn find_last_ms(&self, time_of_day_ms: u64) -> Result<u64, Failure> {
+        let status = self.node_status().await?;
+        let times_ms = restic::node_times_ms(&restic::list_snapshots().await?, &status);
+        let now_ms = unix_ms_u64();
+        let today_ms = times_ms.into_iter().find(|ms| !schedule::is_due(time_of_day_ms, *ms, now_ms));
+        Ok(today_ms.unwrap_or(status.backup_ms))
     }
 
     async fn dial(&self) -> Result<AdminClient<DaemonChannel>, Failure> {

@@ -54,7 +54,9 @@ impl Admin for AdminService {
     async fn status(&self, _request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusReply>, tonic::Status> {
         let bytes = u64::try_from(self.dispatcher.metrics.store.disk_bytes.get()).unwrap_or(0);
         let (backup_ms, backup_bytes) = self.backups.last_backup().newest();
-        Ok(Response::new(pb::StatusReply { bytes, backup_ms, backup_bytes, ..status(&self.dispatcher.shards) }))
+        let shards = &self.dispatcher.shards;
+        let cluster = shards.layout().cluster_id.to_string();
+        Ok(Response::new(pb::StatusReply { bytes, backup_ms, backup_bytes, cluster, ..status(shards) }))
     }
 
     async fn log(&self, request: Request<pb::LogRequest>) -> Result<Response<pb::LogReply>, tonic::Status> {

@@ -390,6 +390,7 @@ async fn incremental_backups_restore_with_the_full_backup() {
         pb::BackupStoredRequest { time_ms: manifest.created_at_ms, bytes: full.len() as u64, full: true };
     admin.backup_kept(confirmation).await.unwrap();
     let status = admin.status(pb::StatusRequest {}).await.unwrap().into_inner();
+    assert_eq!(status.cluster, manifest.cluster);
     assert_eq!((status.backup_ms, status.backup_bytes), (manifest.created_at_ms, full.len() as u64));
     node.close().await;
 

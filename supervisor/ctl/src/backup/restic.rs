@@ -15,6 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use wk_backup::Manifest;
+use wk_proto::cluster::v1::StatusReply;
 use wk_types::Exit;
 
 use super::download::Download;
@@ -68,7 +69,7 @@ pub(super) async fn wait_for_upload_lock(lock_wait: &mut LockWait, failure: Fail
 
 /// Stores a backup, and returns the id of its snapshot.
 pub(super) async fn upload(download: &mut Download, extra_tag: &str, output: OutputFormat) -> Result<String, Failure> {
-    let host = host_name(&download.manifest);
+    let host = host_name(&download.manifest.cluster, download.manifest.node.into());
     let tags = format!("{TAG},{extra_tag}");
     let args = ["backup", "--json", "--stdin", "--stdin-filename", FILE_NAME, "--tag", &tags, "--host", &host];
     let (mut process, input) = Process::with_input(&args)?;
@@ -121,40 +122,58 @@ pub(super) async fn forget(ids: &[String]) -> Result<(), Failure> {
 /// Selects the earlier snapshots of a node to delete, so that `keep_count` are left with the new one. restic's
 /// `--keep-last` could delete the new one, if the clock was ahead before.
 pub(super) fn select_expired(mut earlier: Vec<Snapshot>, new: &Manifest, keep_count: u32) -> Vec<String> {
-    let host = host_name(new);
+    let host = host_name(&new.cluster, new.node.into());
     earlier.retain(|snapshot| snapshot.hostname == host);
     earlier.sort_by_key(|snapshot| Reverse(DateTime::parse_from_rfc3339(&snapshot.time).ok()));
     let retained = usize::try_from(keep_count.saturating_sub(1)).unwrap_or(usize::MAX);
     earlier.into_iter().skip(retained).map(|snapshot| snapshot.id).collect()
 }
 
+/// Times of the snapshots of the node with this status. Unit: ms since 1970.
+pub(super) fn node_times_ms(snapshots: &[Snapshot], status: &StatusReply) -> Vec<u64> {
+    let host = host_name(&status.cluster, status.node_id);
+    let own = snapshots.iter().filter(|snapshot| snapshot.hostname == host);
+    own.filter_map(|snapshot| DateTime::parse_from_rfc3339(&snapshot.time).ok()?.timestamp_millis().try_into().ok())
+        .collect()
+}
+
 /// Host of a snapshot, by which restic groups them. The real host name changes with each container, and is the same in
 /// the pods of different clusters.
-fn host_name(manifest: &Manifest) -> String {
-    format!("{}-{}", manifest.cluster, manifest.node)
+fn host_name(cluster: &str, node: u32) -> String {
+    format!("{cluster}-{node}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_the_oldest_snapshots_of_this_node_expire() {
+    fn earlier() -> Vec<Snapshot> {
         let earlier = [
             ("newer", "c-1", "02:00:00Z"),
             ("older", "c-1", "09:00:00.5+08:00"),
             ("other node", "c-2", "00:00:00Z"),
             ("other cluster", "d-1", "00:00:00Z"),
         ];
+        let snapshots = earlier.map(|(id, host, time)| Snapshot {
+            id: id.to_owned(),
+            time: format!("2026-01-01T{time}"),
+            hostname: host.to_owned(),
+            tags: Vec::new(),
+        });
+        snapshots.into()
+    }
+
+    #[test]
+    fn only_the_snapshots_of_this_node_postpone_its_backup() {
+        let status = StatusReply { cluster: "c".to_owned(), node_id: 1, ..StatusReply::default() };
+        assert_eq!(node_times_ms(&earlier(), &status), [1_767_232_800_000, 1_767_229_200_500]);
+    }
+
+    #[test]
+    fn only_the_oldest_snapshots_of_this_node_expire() {
         let expired = |keep_count| {
-            let earlier = earlier.map(|(id, host, time)| Snapshot {
-                id: id.to_owned(),
-                time: format!("2026-01-01T{time}"),
-                hostname: host.to_owned(),
-                tags: Vec::new(),
-            });
             let new = Manifest { cluster: "c".to_owned(), node: 1, ..Manifest::default() };
-            select_expired(earlier.into(), &new, keep_count)
+            select_expired(earlier(), &new, keep_count)
         };
         assert_eq!(expired(1), ["newer", "older"]);
         assert_eq!(expired(2), ["older"]);

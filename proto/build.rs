@@ -103,6 +103,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".wk.supervisor.v1.ReloadReply.problems", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.InstanceStatus.reason", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.Component.reason", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.PoolLoad.reason", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.Snapshot.risks", "#[serde(skip)]")
         // Reasons are stored in the event file and the audit log.
         .type_attribute(".wk.reason.v1.Reason", SERDE_ATTRIBUTES)

@@ -131,6 +131,15 @@ groups:
           summary: "{{ $labels.instance }} is overloaded, and refuses {{ $value | humanize }} messages a second"
           description: "The heaviest senders are refused first. Reduce the load, or add processors."
 
+      # A busy disk is left out: group commit keeps it busy long before its limit.
+      - alert: WuKongIMPoolSaturated
+        expr: avg_over_time(wk_supervisor_pool_bottleneck{job="wukongim", cause!="disk"}[5m]) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.daemon }} of {{ $labels.instance }} is saturated (limit: {{ $labels.cause }})"
+          description: '{{ if eq $labels.cause "pool" }}`wkctl scale {{ $labels.daemon }}=+1` adds a worker.{{ else }}More workers do not help. `wkctl status` says why.{{ end }}'
+
       - alert: WuKongIMDeliveryBacklog
         expr: max by (job, instance, id) (wk_worker_channel_backlog_age_seconds{job="wukongim"}) > 10
         for: 1m

@@ -95,6 +95,27 @@ tests:
               description: "The installed one has failed, and the previous one is only kept until the node stops. `wkctl why api@0` says why."
       - {eval_time: 9m, alertname: WuKongIMFallback}
 
+  - name: two pools are saturated for a while, and the third only has a busy disk
+    interval: 1m
+    input_series:
+      - {series: 'wk_supervisor_pool_bottleneck{job="wukongim", instance="im:5300", id="1001", daemon="worker.push", cause="pool"}', values: "1x6 0x5"}
+      - {series: 'wk_supervisor_pool_bottleneck{job="wukongim", instance="im:5300", id="1001", daemon="worker.user", cause="machine"}', values: "1x6 0x5"}
+      - {series: 'wk_supervisor_pool_bottleneck{job="wukongim", instance="im:5300", id="1001", daemon="worker.channel", cause="disk"}', values: "1x12"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: WuKongIMPoolSaturated}
+      - eval_time: 6m
+        alertname: WuKongIMPoolSaturated
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: worker.push, cause: pool}
+            exp_annotations:
+              summary: "worker.push of im:5300 is saturated (limit: pool)"
+              description: "`wkctl scale worker.push=+1` adds a worker."
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: worker.user, cause: machine}
+            exp_annotations:
+              summary: "worker.user of im:5300 is saturated (limit: machine)"
+              description: "More workers do not help. `wkctl status` says why."
+      - {eval_time: 9m, alertname: WuKongIMPoolSaturated}
+
   - name: messages wait, then some are late
     interval: 1m
     input_series:

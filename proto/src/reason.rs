@@ -23,6 +23,11 @@ impl Reason {
         if self.code.is_empty() { None } else { Some(self.clone()) }
     }
 
+    /// Whether this reason, or one that is a part of it, has the code.
+    pub fn contains_code(&self, code: &str) -> bool {
+        self.code == code || self.values.iter().any(|value| value.contains_code(code))
+    }
+
     /// The English text.
     pub fn as_str(&self) -> &str {
         &self.text

@@ -42,6 +42,10 @@ pub const DAMAGED: &str = "damaged";
 pub const DELIVERY_BACKLOG: &str = "delivery_backlog";
 /// Code of [`disk_full_until`].
 pub const DISK_FULL: &str = "disk_full_until";
+/// Code of [`login_wave`].
+pub const LOGIN_WAVE: &str = "login_wave";
+/// Code of [`overloaded`].
+pub const OVERLOADED: &str = "overloaded";
 /// Code of [`replacement_done`].
 pub const REPLACEMENT_DONE: &str = "replacement_done";
 
@@ -105,6 +109,20 @@ codes! {
         dependency_failed(name, cause) = "{name} failed: {cause}", "{name} 已失败：{cause}";
         overloaded(count) = "overloaded: {count} messages were refused; reduce the load, or add processors",
             "过载：已拒绝 {count} 条消息；请降低负载或增加处理器";
+        overloaded_by(count, limit) = "overloaded: {count} messages were refused; {limit}",
+            "过载：已拒绝 {count} 条消息；{limit}";
+        limit_pool(pool, workers) = "{pool} is the limit: add a worker with `wkctl scale {pool}={workers}`",
+            "瓶颈是 {pool}：请用 `wkctl scale {pool}={workers}` 增加工作进程";
+        limit_largest_pool(pool) = "{pool} is the limit, and cannot have more workers: add a node",
+            "瓶颈是 {pool}，且其工作进程数已达上限：请增加节点";
+        limit_machine(pool) = "the machine is the limit: {pool} is saturated, and no CPU is idle for another worker",
+            "瓶颈是机器：{pool} 已满载，且没有空闲的 CPU 可供新的工作进程使用";
+        limit_hot_channel(pool) =
+            "one channel or user is the limit: it saturates one worker of {pool}, so more workers do not help",
+            "瓶颈是单个频道或用户：它使 {pool} 的一个工作进程满载，增加工作进程无济于事";
+        limit_disk() = "the disk is the limit, so more workers do not help", "瓶颈是磁盘，增加工作进程无济于事";
+        login_wave(count) = "a wave of logins: {count} clients wait for their turn",
+            "大量客户端同时登录：{count} 个客户端正在排队";
         delivery_backlog(seconds, channel) =
             "messages have waited {seconds} s for delivery, the oldest in channel {channel}; send less to large \
              groups, or check the load of push workers and gateways",

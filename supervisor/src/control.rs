@@ -36,6 +36,7 @@ mod forward;
 mod metrics_page;
 mod node_service;
 mod peer;
+mod pool_status;
 mod program_trial;
 mod release;
 mod responses;
@@ -89,6 +90,10 @@ impl ControlState {
                 instance.components = list
                     .map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why, reason: c.reason })
                     .collect();
+                let load = self.snapshot.borrow().load.clone();
+                for component in &mut instance.components {
+                    pool_status::explain_problem(&load.sample, component);
+                }
                 let degraded = responses::apply_component_health(instance);
                 if !deep {
                     instance.components.clear();

@@ -42,7 +42,7 @@ use signal_hook_tokio::Signals;
 use tokio::sync::{mpsc, watch};
 use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
-use wk_types::{Exit, InstanceName};
+use wk_types::{Daemon, Exit, InstanceName};
 
 pub use command::{Explanation, InstanceCommand};
 
@@ -50,9 +50,11 @@ use crate::config::Config;
 use crate::console::Console;
 use crate::metrics::Counters;
 use crate::node_dirs::NodeDirs;
+use crate::observe::load_meter::LoadMeter;
 use crate::observe::snapshot::Snapshot;
 use crate::observe::start_history::StartHistory;
 use crate::os::cgroup::Cgroups;
+use crate::os::usage::UsageReader;
 use crate::process_table::backoff::Time;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::{CommandRefusal, InFlightCounts, ProcessEvent, ProcessTable, State};
@@ -139,6 +141,7 @@ pub struct Engine {
     clock_origin: Instant,
     children: Children,
     launcher: Launcher,
+    load_meter: LoadMeter,
     programs: Programs,
     ports: Ports,
     inbox: Inbox,
@@ -180,6 +183,7 @@ impl Engine {
             published: PublishedState::new(),
             reexec: Reexec::new(reexec_context),
             launcher: Launcher::new(clock_origin),
+            load_meter: LoadMeter::new(UsageReader::new(&config.data_dir)),
             programs: Programs::default(),
             first_start: FirstStart::new(&config),
             shutdown: Shutdown::default(),
@@ -251,6 +255,9 @@ impl Engine {
         if self.first_start.retry_at().is_some_and(|at| at <= Instant::now()) {
             self.begin_first_start();
         }
+        if self.load_meter.next_due() <= self.now() {
+            self.measure_load();
+        }
         let has_candidate = self.process_table.has_candidate_program();
         if has_candidate {
             self.programs.refresh(self.config.get(), &mut self.process_table);
@@ -267,6 +274,22 @@ impl Engine {
         self.publish();
         self.notifier.update(&self.published.snapshot(), self.process_table.next_deadline().is_some());
         self.save_registry();
+    }
+
+    /// Measures the workers that own buckets. One that has none yet would make its pool look uneven.
+    fn measure_load(&mut self) {
+        let mut workers = Vec::new();
+        for view in &self.published.snapshot().instances {
+            if matches!(view.name.daemon, Daemon::Worker(_))
+                && matches!(view.state, State::Ready | State::Degraded | State::Suspect)
+                && view.name.slot < self.process_table.owner_count(view.name.daemon)
+            {
+                workers.push((view.name, view.pid));
+            }
+        }
+        let now = self.now();
+        let sample = self.load_meter.measure(now, &workers);
+        self.process_table.on_load_sample(now, sample);
     }
 
     /// Saves and publishes the state of the table.
@@ -290,7 +313,7 @@ impl Engine {
         let config = self.config.get();
         let wait = self.first_start.address_wait();
         let snapshot = publish::build_snapshot(now, config, &self.process_table, &self.operations, &self.ports, wait);
-        self.published.set_snapshot(snapshot);
+        self.published.set_snapshot(Snapshot { load: self.load_meter.report(), ..snapshot });
     }
 
     /// Writes the epoch of the table to disk. `false`: the table must not be published, and the next tick tries again.
@@ -320,7 +343,11 @@ impl Engine {
         let refresh = is_changing.then(|| Instant::now() + STATUS_REFRESH_INTERVAL);
         let due = self.process_table.next_deadline().map(|at| self.clock_origin + at);
         let retry_at = self.first_start.retry_at();
-        [refresh, due, retry_at, self.published.frozen_until(), self.notifier.next_due()].into_iter().flatten().min()
+        let measure_at = Some(self.clock_origin + self.load_meter.next_due());
+        [refresh, due, retry_at, measure_at, self.published.frozen_until(), self.notifier.next_due()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn on_message(&mut self, msg: Msg) {

@@ -9,3 +9,4 @@ pub mod process;
 pub mod program_file;
 pub(crate) mod sys;
 pub(crate) mod trial;
+pub(crate) mod usage;

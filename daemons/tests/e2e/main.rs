@@ -41,6 +41,7 @@ mod overload;
 mod pipeline_settings;
 mod platform;
 mod plugins;
+mod pool_load;
 mod prometheus;
 mod reexec;
 mod refusals;

@@ -23,13 +23,15 @@ pub(crate) struct Layout {
 
 /// Columns that are left out on a narrow terminal, in this order. Once `WHY` is left out, reasons are shown below their
 /// lines.
-const OPTIONAL_COLUMNS: [&str; 7] = ["FDS", "CPU", "MEM", "WHY", "UP", "PID", "RESTARTS"];
-const COLUMNS: [&str; 10] = ["NAME", "STATE", "READY", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
-const WIDE_COLUMNS: [&str; 11] = ["NAME", "STATE", "READY", "PID", "GEN", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
+const OPTIONAL_COLUMNS: [&str; 9] = ["FDS", "WAIT", "CPU", "MEM", "WHY", "BUSY", "UP", "PID", "RESTARTS"];
+const COLUMNS: [&str; 12] =
+    ["NAME", "STATE", "READY", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "BUSY", "WAIT", "WHY"];
+const WIDE_COLUMNS: [&str; 13] =
+    ["NAME", "STATE", "READY", "PID", "GEN", "UP", "RESTARTS", "CPU", "MEM", "FDS", "BUSY", "WAIT", "WHY"];
 /// Columns of a live view, which has one line for each instance. `FLAT_OPTIONAL_COLUMNS` is the order in which a narrow
 /// terminal drops them.
-const FLAT_COLUMNS: [&str; 9] = ["NAME", "STATE", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
-const FLAT_OPTIONAL_COLUMNS: [&str; 7] = ["FDS", "UP", "PID", "WHY", "RESTARTS", "MEM", "CPU"];
+const FLAT_COLUMNS: [&str; 11] = ["NAME", "STATE", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "BUSY", "WAIT", "WHY"];
+const FLAT_OPTIONAL_COLUMNS: [&str; 9] = ["FDS", "UP", "PID", "WHY", "RESTARTS", "WAIT", "MEM", "BUSY", "CPU"];
 /// Prefix of a reason below its line.
 const REASON_PREFIX: &str = "     ↳ ";
 /// Indentation by which such a reason is recognized.
@@ -90,6 +92,9 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
             "\n  override: {}={} by command, the configuration says {}",
             o.daemon, o.slots, o.configured
         ));
+    }
+    for pool in snapshot.pools.iter().filter(|pool| !pool.advice.is_empty()) {
+        text.push_str(&format!("\n  {}", paint.warn(&pool.advice)));
     }
     for o in &snapshot.ops {
         let names = if o.names.is_empty() { "everything".to_owned() } else { o.names.join(" ") };
@@ -179,7 +184,7 @@ fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<TableRow> {
             );
             rows.extend(component_rows(first));
         } else {
-            rows.push(pool_row(daemon, group));
+            rows.push(pool_row(daemon, group, snapshot.pools.iter().find(|pool| pool.daemon == daemon)));
             for (index, instance) in group.iter().enumerate() {
                 let branch = if index + 1 == count { "└" } else { "├" };
                 rows.push(instance_row(instance, format!(" {branch} {}", instance.name), rates));
@@ -211,7 +216,7 @@ fn component_row(instance: &pb::InstanceStatus, component: &pb::Component) -> Ta
     ])
 }
 
-fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
+fn pool_row(daemon: &str, group: &[pb::InstanceStatus], load: Option<&pb::PoolLoad>) -> TableRow {
     let ready = group.iter().filter(|i| i.state() == State::Ready).count();
     // If all processes of the pool have the same state, the pool has that state. Otherwise it is degraded.
     let state = match group {
@@ -232,8 +237,14 @@ fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> TableRow {
         ("STATE", state),
         ("READY", format!("{ready}/{}", group.len())),
         ("RESTARTS", restarts_text(group)),
+        ("BUSY", percent_text(load.map(|load| load.busy_percent))),
+        ("WAIT", percent_text(load.map(|load| load.cpu_wait_percent))),
         ("WHY", reason_text),
     ])
+}
+
+fn percent_text(percent: Option<u32>) -> String {
+    percent.map_or_else(|| "–".to_owned(), |percent| format!("{percent}%"))
 }
 
 fn daemon_of(name: &str) -> &str {
@@ -304,6 +315,8 @@ fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -
         ("CPU", or_dash(format!("{}.{}%", cpu / 10, cpu % 10))),
         ("MEM", or_dash(format_bytes(instance.memory_bytes))),
         ("FDS", or_dash(fds)),
+        ("BUSY", percent_text(instance.busy_percent)),
+        ("WAIT", percent_text(instance.cpu_wait_percent)),
         ("WHY", instance_reason(instance)),
     ])
 }
@@ -448,6 +461,18 @@ mod tests {
     }
 
     #[test]
+    fn load_is_shown_for_pools_and_their_workers() {
+        let mut status = snapshot();
+        status.instances[1].busy_percent = Some(97);
+        let daemon = "worker.user".into();
+        status.pools = vec![pb::PoolLoad { daemon, busy_percent: 91, advice: "scale it".into(), ..Default::default() }];
+        let text = render_tree(&status, layout(None), &CpuRates::new());
+        assert!(text.lines().any(|line| line.starts_with("worker.user ") && line.contains("91%")), "{text}");
+        assert!(render_flat(&status, layout(Some(80)), &CpuRates::new()).contains("97%"));
+        assert!(render_header(&status, layout(None)).contains("\n  scale it"));
+    }
+
+    #[test]
     fn stopped_pool_is_shown_as_down() {
         let mut status = snapshot();
         status.instances.iter_mut().for_each(|i| i.set_state(State::Down));
@@ -505,8 +530,10 @@ mod tests {
         let v1_4 = golden(include_str!("../testdata/status/v1.4.json"));
         let v1_5 = golden(include_str!("../testdata/status/v1.5.json"));
         let v1_6 = golden(include_str!("../testdata/status/v1.6.json"));
-        let latest = golden(include_str!("../testdata/status/v1.7.json"));
+        let v1_7 = golden(include_str!("../testdata/status/v1.7.json"));
+        let latest = golden(include_str!("../testdata/status/v1.8.json"));
         let mut status = snapshot();
+        status.pools = vec![pb::PoolLoad { daemon: "worker.user".into(), ..Default::default() }];
         status.ops = vec![pb::OpSummary {
             op: 3,
             kind: "roll".into(),
@@ -527,6 +554,7 @@ mod tests {
         assert!(is_subset(&v1_3, &v1_4), "a field of an earlier schema version is missing");
         assert!(is_subset(&v1_4, &v1_5), "a field of an earlier schema version is missing");
         assert!(is_subset(&v1_5, &v1_6), "a field of an earlier schema version is missing");
-        assert!(is_subset(&v1_6, &latest), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_6, &v1_7), "a field of an earlier schema version is missing");
+        assert!(is_subset(&v1_7, &latest), "a field of an earlier schema version is missing");
     }
 }

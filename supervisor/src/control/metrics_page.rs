@@ -7,6 +7,7 @@ use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::metrics::{Counters, merge};
 use crate::observe::sampler::Sampler;
 use crate::observe::snapshot::Snapshot;
+use crate::process_table::pool_load::{Bottleneck, LoadSample, PoolLoad};
 use crate::process_table::{InstanceView, State};
 
 pub(super) async fn metrics_page(
@@ -21,7 +22,8 @@ pub(super) async fn metrics_page(
             crate::engine::daemon_calls::fetch_metrics(wk_rpc::dial_lazy(health_socket), ADMIN_CALL_TIMEOUT).await;
         page.ok().map(|text| (v.name.to_string(), text))
     });
-    let mut pages: Vec<(String, String)> = vec![("supervisor".into(), counters.render())];
+    let mut pages: Vec<(String, String)> =
+        vec![("supervisor".into(), counters.render() + &pool_metrics(&snapshot.load.sample))];
     pages.extend(snapshot.instances.iter().map(|v| (v.name.to_string(), instance_metrics(v, sampler))));
     pages.extend(futures_util::future::join_all(scrapes).await.into_iter().flatten());
     merge(&pages)
@@ -34,7 +36,7 @@ pub(super) fn supervisor_metrics(snapshot: &Snapshot, counters: &Counters, sampl
     let labels = snapshot.instances.iter().map(|view| wk_telemetry::daemon_labels(view.name.daemon, view.name.slot));
     let instances = wk_telemetry::merge_metrics(labels.zip(pages.iter().map(String::as_str)));
     // Leave out the families that every process has.
-    let counters = counters.render();
+    let counters = counters.render() + &pool_metrics(&snapshot.load.sample);
     counters.split_inclusive('\n').filter(|line| line.contains("_supervisor_")).collect::<String>() + &instances
 }
 
@@ -106,6 +108,50 @@ fn instance_metrics(view: &InstanceView, sampler: &Sampler) -> String {
             state_name(state.into()),
             u8::from(state == view.state)
         );
+    }
+    page
+}
+
+fn pool_metrics(sample: &LoadSample) -> String {
+    let shares = |name: &str, kind: &str, help: &str, share: fn(&PoolLoad) -> f64| {
+        let mut text = metric_header(name, kind, help);
+        for (pool, load) in &sample.pools {
+            text += &format!("{name}{{daemon=\"{pool}\"}} {:.3}\n", share(load));
+        }
+        text
+    };
+    if sample.pools.is_empty() {
+        return String::new();
+    }
+    let mut page = shares(
+        "wk_supervisor_pool_busy_ratio",
+        "gauge",
+        "Share of the last second in which the workers of a pool (label daemon) ran or waited for a CPU.",
+        |load| load.busy,
+    );
+    page +=
+        &shares("wk_supervisor_pool_busiest_ratio", "gauge", "Busy share of the busiest worker of a pool.", |load| {
+            load.busiest
+        });
+    page += &shares(
+        "wk_supervisor_pool_cpu_wait_ratio",
+        "gauge",
+        "Part of the busy share in which the workers waited for a CPU, also because of a quota.",
+        |load| load.cpu_wait,
+    );
+    page += &metric_header(
+        "wk_supervisor_pool_bottleneck",
+        "gauge",
+        "1 for what limits a pool (label cause: pool, machine, disk, hot_channel), 0 for all others.",
+    );
+    for pool in sample.pools.keys() {
+        for cause in [Bottleneck::Pool, Bottleneck::Machine, Bottleneck::Disk, Bottleneck::HotChannel] {
+            page += &format!(
+                "wk_supervisor_pool_bottleneck{{daemon=\"{pool}\",cause=\"{}\"}} {}\n",
+                cause.name(),
+                u8::from(cause == sample.bottleneck(*pool))
+            );
+        }
     }
     page
 }

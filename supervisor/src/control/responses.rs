@@ -12,6 +12,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use super::ControlState;
+use super::pool_status::{percent, pool_loads};
 use crate::engine::Explanation;
 use crate::observe::sampler::has_binary_changed;
 use crate::observe::snapshot::Snapshot;
@@ -71,6 +72,7 @@ impl ControlState {
                 .collect(),
             ops: snapshot.node_status.ops.iter().filter(|o| o.state != "done").cloned().collect(),
             containment: self.containment.clone(),
+            pools: pool_loads(&snapshot.load.sample),
             ..snapshot.node_status.clone()
         }
     }
@@ -82,6 +84,7 @@ impl ControlState {
         age: Duration,
     ) -> pb::InstanceStatus {
         let sample = self.sampler.sample(view.pid, view.incarnation, view.state);
+        let load = snapshot.load.workers.get(&view.name);
         let mut pending_restart = Vec::new();
         let installed = self.config.program_path(view.name.daemon);
         let is_rejected = view.fallback.as_ref().is_some_and(|f| f.rejected == program_file::id_at(&installed));
@@ -106,6 +109,8 @@ impl ControlState {
             cpu_ms: sample.usage.cpu_ms,
             memory_bytes: sample.usage.memory_bytes,
             open_fds: sample.usage.open_fds,
+            busy_percent: load.map(|load| percent(load.busy)),
+            cpu_wait_percent: load.map(|load| percent(load.cpu_wait)),
             components: Vec::new(),
             crash_loop: view.crash_loop,
             held: view.on_hold,

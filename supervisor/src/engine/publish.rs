@@ -104,6 +104,7 @@ pub(super) fn build_snapshot(
         allow_kill: config.settings.demo.kill,
         stale_instances: stale_instances(config, table),
         start_history: operations.start_timings().clone(),
+        load: Arc::default(),
     }
 }
 

@@ -3,12 +3,13 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use wk_ctl::marker::EnvMarker;
 use wk_ctl::saved_config::SavedConfig;
 use wk_os::clock::monotonic_us;
 use wk_os::error::error_chain;
+use wk_telemetry::LogRateLimiter;
 
 use super::children::Children;
 use super::ports::Ports;
@@ -19,6 +20,10 @@ use crate::process_table::ProcessTable;
 use crate::takeover::overrides::Overrides;
 use crate::takeover::predecessor::configured_slots;
 use crate::takeover::process_registry::{NodeRecord, ProcessRegistry, RegistryState};
+
+// A failed save is retried in each step of the engine, so at least once a second.
+static REGISTRY_FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
+static OVERRIDES_FAILURE_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
 
 #[derive(Debug)]
 pub(super) struct StateFiles {
@@ -94,8 +99,10 @@ impl StateFiles {
         };
         children.read_start_times();
         let instances = table.instances().map(|instance| (instance, children.start_time(instance.name)));
-        if let Err(err) = self.registry.save(node, instances) {
-            tracing::error!(%err, "process registry not saved");
+        if let Err(err) = self.registry.save(node, instances)
+            && let Some(suppressed) = REGISTRY_FAILURE_LOG.check()
+        {
+            tracing::error!(%err, suppressed, "process registry not saved");
         }
     }
 
@@ -124,8 +131,10 @@ impl StateFiles {
 
     /// Saves the pool sizes that commands have set. If that fails, the next call tries again.
     pub(super) fn save_overrides(&mut self, config: &Config, table: &ProcessTable) {
-        if let Err(err) = self.overrides.save(&table.slot_overrides(), &config.slots) {
-            tracing::error!(%err, "overrides not saved");
+        if let Err(err) = self.overrides.save(&table.slot_overrides(), &config.slots)
+            && let Some(suppressed) = OVERRIDES_FAILURE_LOG.check()
+        {
+            tracing::error!(%err, suppressed, "overrides not saved");
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Instant;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
+use crate::observe::load_meter::LoadReport;
 use crate::process_table::timing::StartTiming;
 use crate::process_table::{InstanceView, NodeState};
 
@@ -24,6 +25,7 @@ pub struct Snapshot {
     pub stale_instances: Vec<InstanceName>,
     /// Timing of the last starts, latest first.
     pub start_history: Arc<Vec<StartTiming>>,
+    pub load: Arc<LoadReport>,
 }
 
 impl Snapshot {
@@ -37,6 +39,7 @@ impl Snapshot {
             allow_kill: false,
             stale_instances: Vec::new(),
             start_history: Arc::default(),
+            load: Arc::default(),
         }
     }
 }

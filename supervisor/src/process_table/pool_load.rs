@@ -51,7 +51,8 @@ pub struct NodeLoad {
 }
 
 /// Resource that limits the throughput of a pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Bottleneck {
     None,
     /// The workers are saturated, and another one would help.
@@ -71,7 +72,7 @@ impl LoadSample {
     pub fn bottleneck(&self, pool: Daemon) -> Bottleneck {
         let Some(load) = self.pools.get(&pool) else { return Bottleneck::None };
         if load.busiest < SATURATED_SHARE {
-            let waits_for_disk = pool == Daemon::Worker(Pool::Channel) && self.node.disk_busy >= DISK_SATURATED_SHARE;
+            let waits_for_disk = pool == Daemon::Worker(Pool::Channel) && self.node.is_disk_bound();
             return if waits_for_disk { Bottleneck::Disk } else { Bottleneck::None };
         }
         // A new worker gets a quota of its own, so a throttled pool does not depend on idle CPUs.
@@ -91,5 +92,18 @@ impl PoolLoad {
         let workers = f64::from(self.workers);
         let others = (self.busy * workers - self.busiest) / (workers - 1.0);
         others < self.busiest * UNEVEN_FRACTION
+    }
+}
+
+impl NodeLoad {
+    /// Whether the disk is saturated while CPUs are idle.
+    pub fn is_disk_bound(&self) -> bool {
+        self.disk_busy >= DISK_SATURATED_SHARE && self.idle_cpus >= IDLE_CPUS_MIN
+    }
+}
+
+impl Bottleneck {
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }

@@ -5,6 +5,7 @@
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod backoff;
+pub mod cgroup;
 pub mod clock;
 pub mod disk;
 pub mod error;

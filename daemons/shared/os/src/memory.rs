@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use crate::cgroup;
+
 /// Least memory for a node. Limits do not shrink further below it. Unit: bytes.
 pub const NODE_BYTES_MIN: u64 = 512 << 20;
 /// With this much memory, every [`ScaledLimit`] has its full value. All of them together then take less than a third of
@@ -13,7 +15,6 @@ pub const FULL_LIMITS_BYTES: u64 = 8 << 30;
 const FULL_DAEMON_BYTES: u64 = 1 << 30;
 /// Cgroup v1 represents "no limit" by a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 62;
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Files of cgroup v2 and v1 with the limit at which the kernel kills a process.
 const HARD_LIMIT_FILES: &[&str] = &["memory.max", "memory.limit_in_bytes"];
 /// Above `memory.high`, the kernel slows a process down until it is unusable.
@@ -78,7 +79,7 @@ impl ScaledLimit {
 impl Memory {
     fn read() -> Self {
         let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let limits = Self::from_cgroups(Path::new(CGROUP_ROOT), &cgroups, ALL_LIMIT_FILES);
+        let limits = Self::from_cgroups(Path::new(cgroup::ROOT), &cgroups, ALL_LIMIT_FILES);
         Self { node: smaller(limits.node, machine_bytes()), ..limits }
     }
 
@@ -86,23 +87,11 @@ impl Memory {
     /// point. `cgroups` is the text of `/proc/<pid>/cgroup`.
     fn from_cgroups(root: &Path, cgroups: &str, files: &[&str]) -> Self {
         let mut memory = Self::default();
-        for line in cgroups.lines() {
-            let mut parts = line.splitn(3, ':').skip(1);
-            let Some(controllers) = parts.next() else { continue };
-            let Some(group) = parts.next() else { continue };
-            let mount = match controllers {
-                "" => root.to_path_buf(),
-                list if list.split(',').any(|controller| controller == "memory") => root.join("memory"),
-                _ => continue,
-            };
-            // A container may see its own group as the root. Then the path does not exist, and the root has the limit.
-            let group = mount.join(group.trim_start_matches('/'));
-            for dir in group.ancestors().take_while(|dir| dir.starts_with(&mount)) {
-                let limits = files.iter().filter_map(|file| read_number(&dir.join(file)));
-                let found = limits.filter(|bytes| *bytes < CGROUP_V1_UNLIMITED).min();
-                let limit = if is_daemon_group(dir) { &mut memory.daemon } else { &mut memory.node };
-                *limit = smaller(*limit, found);
-            }
+        for dir in cgroup::dirs(root, cgroups, "memory") {
+            let limits = files.iter().filter_map(|file| read_number(&dir.join(file)));
+            let found = limits.filter(|bytes| *bytes < CGROUP_V1_UNLIMITED).min();
+            let limit = if is_daemon_group(&dir) { &mut memory.daemon } else { &mut memory.node };
+            *limit = smaller(*limit, found);
         }
         memory
     }
@@ -141,7 +130,7 @@ pub fn machine_bytes() -> Option<u64> {
 /// Smallest memory limit at which the kernel kills a process. `None`: there is none. Unit: bytes.
 pub fn cgroup_limit(pid: u32) -> Option<u64> {
     let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
-    Memory::from_cgroups(Path::new(CGROUP_ROOT), &cgroups, HARD_LIMIT_FILES).smallest()
+    Memory::from_cgroups(Path::new(cgroup::ROOT), &cgroups, HARD_LIMIT_FILES).smallest()
 }
 
 /// Both sources are needed: `ProcSubset=pid` hides `/proc/meminfo`, but under LXC only that file has the limit.

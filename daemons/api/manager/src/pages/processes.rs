@@ -125,7 +125,7 @@ impl ProcessesPage<'_> {
 }
 
 async fn show_list(State(pages): State<Pages>, ctx: PageContext, headers: HeaderMap) -> Response {
-    show(&pages, &ctx, &headers, "").await
+    Box::pin(show(&pages, &ctx, &headers, "")).await
 }
 
 async fn show_process(
@@ -137,7 +137,7 @@ async fn show_process(
     if ctx.query_param("log") == "1" {
         log::show(&pages, &ctx, &name).await
     } else {
-        show(&pages, &ctx, &headers, &name).await
+        Box::pin(show(&pages, &ctx, &headers, &name)).await
     }
 }
 
@@ -379,6 +379,9 @@ fn process_properties(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> V
     }
     if instance.pid != 0 {
         properties.push(("PID", instance.pid.to_string()));
+    }
+    if let Some(busy) = instance.busy_percent {
+        properties.push((t.busy(), t.busy_with_wait(busy, instance.cpu_wait_percent())));
     }
     if instance.fds_max > 0 {
         properties.push((t.open_files(), t.n_of_total(t.count(instance.open_fds.into()), t.count(instance.fds_max))));

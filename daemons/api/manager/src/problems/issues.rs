@@ -137,7 +137,7 @@ pub(crate) fn process_issue(
         issue(true, t.is_not_running(&instance.name), reason)
     } else if instance.state() == State::Degraded && !root_cause::is_missing_dependency(instance) {
         issue(true, t.is_degraded(&instance.name), reason)
-    } else if ready && instance.reason.as_ref().is_some_and(|reason| reason.code == DELIVERY_BACKLOG) {
+    } else if ready && instance.reason.as_ref().is_some_and(|reason| reason.contains_code(DELIVERY_BACKLOG)) {
         issue(true, t.effect_push().to_owned(), reason)
     } else if !instance.fallback.is_empty() {
         issue(false, t.has_fallen_back(&instance.name), t.has_fallen_back_text(reason))

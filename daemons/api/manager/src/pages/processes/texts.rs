@@ -25,6 +25,8 @@ texts! {
     uptime_column = "Uptime", "运行";
     crashes_column = "Crashes", "崩溃";
     memory = "Memory", "内存";
+    busy = "Busy", "繁忙度";
+    busy_with_wait(busy, wait) = "{busy} %, including {wait} % waiting for a CPU", "{busy} %，其中 {wait} % 在等待 CPU";
     no_outages = "no outages in the last hour", "整小时都在运行";
     outage_count(count) = "outages in the last hour: {count}", "过去一小时中断 {count} 次";
 

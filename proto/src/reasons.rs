@@ -92,6 +92,10 @@ codes! {
             "已安装的程序崩溃了 {count} 次：{cause}";
         fallback_given_up(cause) = "the installed one has failed for good: {cause}", "已安装的程序无法运行：{cause}";
 
+        // Why a pool scales itself.
+        autoscale_grows(percent) = "the pool was {percent} % busy", "进程池繁忙度为 {percent} %";
+        autoscale_shrinks(minutes) = "the load has been low for {minutes} minutes", "负载已持续 {minutes} 分钟处于低位";
+
         // Why a process is not ready.
         next_try(cause, seconds) = "{cause}; next try in {seconds} s", "{cause}；{seconds} 秒后重试";
         crash_loop(cause) = "{cause}; crash loop", "{cause}；反复崩溃";

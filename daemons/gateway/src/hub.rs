@@ -9,7 +9,7 @@ use bytes::Bytes;
 use wk_config::OnSendTimeout;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::PoisonedItem;
-use wk_link::{Attempt, Kind, RetainUntil};
+use wk_link::{Attempt, Kind, RetainUntil, ShrinkTimer};
 use wk_os::clock::millis;
 use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
@@ -21,8 +21,9 @@ use wk_wire::encode::RecvSealer;
 use crate::config::Settings;
 use crate::inflight::InFlightSends;
 use crate::limits::CLOSED_LOOP_GAP_MS_MAX;
-use crate::messages::{CloseReason, ConnLocation, Event, Login, SendEvent, SharedState, WorkerMessage};
-use crate::metrics::Metrics;
+use crate::login_admission::LoginAdmission;
+use crate::messages::{CloseReason, ConnLocation, Event, SendEvent, SharedState, WorkerMessage};
+use crate::metrics::{GaugeShare, Metrics};
 use crate::reactor::{Command, MailboxMessage};
 use crate::session::{LoginState, Session, SessionMap};
 use crate::tokens::{PushToken, SendToken, SubId};
@@ -30,6 +31,7 @@ use crate::uplink::Uplink;
 
 mod client_output;
 mod handover;
+mod logins;
 mod subscriptions;
 
 pub use handover::HubHandover;
@@ -53,6 +55,7 @@ pub struct Hub {
     metrics: Metrics,
     uplink: Option<Arc<dyn Uplink>>,
     sessions: SessionMap,
+    logins: LoginAdmission,
     in_flight: InFlightSends,
     /// Commands for the reactor.
     commands: Vec<Command>,
@@ -73,10 +76,11 @@ pub struct Hub {
     needs_flush: bool,
     /// A SEND of this round must not wait for a batch, see [`CLOSED_LOOP_GAP_MS_MAX`].
     has_urgent_send: bool,
+    shrink_timer: ShrinkTimer,
     /// Start of this round. Unit: monotonic ms.
     now_ms: u64,
-    /// Number of SENDs in flight that this hub has currently added to the gauge, which all hubs share.
-    reported_in_flight: i64,
+    in_flight_gauge: GaugeShare,
+    queued_logins_gauge: GaugeShare,
 }
 
 impl std::fmt::Debug for Hub {
@@ -89,15 +93,18 @@ impl std::fmt::Debug for Hub {
 }
 
 impl Hub {
-    /// Creates a hub without links. They must be attached before the first event.
-    pub fn new(deps: HubDeps) -> Self {
+    /// Creates one of `hub_count` hubs, without links. They must be attached before the first event.
+    pub fn new(deps: HubDeps, hub_count: usize) -> Self {
         let HubDeps { settings, shared, metrics } = deps;
         Self {
+            in_flight_gauge: GaugeShare::new(&metrics.in_flight),
+            queued_logins_gauge: GaugeShare::new(&metrics.logins_queued),
             settings,
             shared,
             metrics,
             uplink: None,
             sessions: SessionMap::default(),
+            logins: LoginAdmission::new(hub_count),
             in_flight: InFlightSends::default(),
             commands: Vec::new(),
             encoder: Encoder::default(),
@@ -109,8 +116,8 @@ impl Hub {
             pending_subacks: HashMap::new(),
             needs_flush: false,
             has_urgent_send: false,
+            shrink_timer: ShrinkTimer::default(),
             now_ms: 0,
-            reported_in_flight: 0,
         }
     }
 
@@ -251,8 +258,13 @@ impl Hub {
         }
     }
 
-    /// Next time when [`Hub::expire`] has something to do. Unit: monotonic ms.
+    /// Next time when the hub needs a round, even without an event. Unit: monotonic ms.
     pub fn next_due_ms(&self) -> Option<u64> {
+        self.next_expiry_ms().into_iter().chain(self.logins.next_due_ms()).min()
+    }
+
+    /// Next time when [`Hub::expire`] has something to do.
+    fn next_expiry_ms(&self) -> Option<u64> {
         let expiry_ms = self.in_flight.next_due_ms()? + self.outcome_wait_ms();
         Some(self.in_flight.next_release_ms().map_or(expiry_ms, |release_ms| release_ms.min(expiry_ms)))
     }
@@ -275,12 +287,16 @@ impl Hub {
             uplink.expedite_sends();
         }
         self.flush_recvacks();
+        self.admit_logins();
+        self.report_queued_logins();
         if !self.commands.is_empty() {
             std::mem::swap(commands, &mut self.commands);
         }
-        let pending = i64::try_from(self.in_flight.pending_count()).unwrap_or(i64::MAX);
-        if pending != self.reported_in_flight {
-            self.metrics.in_flight.add(pending - std::mem::replace(&mut self.reported_in_flight, pending));
+        self.in_flight_gauge.set(self.in_flight.pending_count());
+        if self.shrink_timer.poll(self.now_ms) {
+            self.commands.shrink_to_fit();
+            self.pending_recvacks.shrink_to_fit();
+            self.scratch = Vec::new();
         }
         std::mem::take(&mut self.needs_flush)
     }
@@ -292,14 +308,8 @@ impl Hub {
 
     /// Number of unanswered SENDs and CONNECTs.
     pub fn pending_requests(&self) -> u64 {
-        let logins = self
-            .sessions
-            .values()
-            .filter(|session| {
-                matches!(session.state, LoginState::Authenticating { .. } | LoginState::Registering { .. })
-            })
-            .count();
-        self.in_flight.pending_count() + logins as u64
+        let is_logging_in = |session: &&Session| !matches!(session.state, LoginState::Open | LoginState::Refused);
+        self.in_flight.pending_count() + self.sessions.values().filter(is_logging_in).count() as u64
     }
 
     /// Number of sessions, including those whose login is not complete.
@@ -310,27 +320,6 @@ impl Hub {
     /// Session of an authenticated connection.
     pub fn session(&self, conn: ConnId) -> Option<&Session> {
         self.sessions.get(&conn).filter(|session| session.is_authenticated())
-    }
-
-    fn on_login(&mut self, mut login: Login) {
-        self.shared.dec_pre_login_conns();
-        let connect = &login.connect;
-        let body = self.encoder.encode(&item::Connect {
-            conn: login.location.conn,
-            accepted_ms: login.accepted_ms,
-            version: login.protocol.version().get(),
-            json: login.protocol.is_json(),
-            device_flag: connect.device_flag,
-            client_timestamp_ms: connect.client_timestamp,
-            device_id: &connect.device_id,
-            uid: &connect.uid,
-            token: &connect.token,
-            client_key: &connect.client_key,
-            peer_addr: &login.peer,
-        });
-        let bucket = login.bucket;
-        self.sessions.insert(login.location.conn, Session::from_login(&mut login));
-        self.send_to_user_worker(bucket, Kind::Connect, body);
     }
 
     fn on_send(&mut self, send: SendEvent) {
@@ -361,9 +350,11 @@ impl Hub {
                 self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
             self.send_to_push_worker(session.bucket, Kind::SessionDown, body, None);
         }
-        if matches!(session.state, LoginState::Refused) {
-            // The user worker refused the login, so it has no state to remove.
-            return;
+        // In these states the user worker has nothing to remove.
+        match session.state {
+            LoginState::Queued { .. } => return self.logins.cancel(conn, session.bucket),
+            LoginState::Refused => return,
+            LoginState::Authenticating { .. } | LoginState::Registering { .. } | LoginState::Open => {}
         }
         let body = self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
         self.send_to_user_worker(session.bucket, Kind::Closed, body);

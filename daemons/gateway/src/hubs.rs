@@ -23,6 +23,7 @@ use wk_types::{Bucket, ConnId, MessageId, Pool, ProcessAddr};
 
 use crate::hub::{Hub, HubDeps, SessionItem};
 use crate::limits::MAILBOX_BYTES_MAX;
+use crate::login_admission::BucketOwners;
 use crate::messages::{Event, Mailbox, MemoryBudget, SharedState, WorkerMessage};
 use crate::metrics::Metrics;
 use crate::reactor::{Command, EventHandler, MailboxMessage};
@@ -82,7 +83,7 @@ impl Hubs {
             shared: Arc::clone(&deps.shared),
             metrics: deps.metrics.clone(),
             router: ReactorRouter::new(count),
-            hubs: (0..count).map(|_| Mutex::new(Hub::new(deps.clone()))).collect(),
+            hubs: (0..count).map(|_| Mutex::new(Hub::new(deps.clone(), count))).collect(),
             mailboxes: OnceLock::new(),
             uplink: OnceLock::new(),
             batches: Mutex::new((0..count).map(|_| Vec::new()).collect()),
@@ -193,6 +194,16 @@ impl Hubs {
     pub fn refuse_unsent(&self, ids: &[MessageId]) {
         self.metrics.sends_expired.inc_by(ids.len() as u64);
         self.for_each_hub(|hub| ids.iter().for_each(|id| hub.refuse_unsent(*id)));
+    }
+
+    /// Applies a change of the user workers that own the buckets.
+    pub fn set_user_workers(&self, owners: &BucketOwners) {
+        self.for_each_hub(|hub| hub.set_user_workers(Arc::clone(owners)));
+    }
+
+    /// Closes the connections whose logins are queued, because a reexec cannot hand the queue over.
+    pub fn close_queued_logins(&self) {
+        self.for_each_hub(Hub::close_queued_logins);
     }
 
     /// Posts each message to its reactor, or to all reactors.

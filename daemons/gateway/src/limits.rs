@@ -91,6 +91,18 @@ pub const COPY_BURST_MS: u64 = 1_000;
 /// The limit ends after this time without full mailboxes and without a refusal. Unit: ms.
 pub const COPY_LIMIT_HOLD_MS: u64 = 5_000;
 
+/// Maximum number of CONNECTs that a gateway has in flight to one user worker. A SEND may have to wait for all of them.
+pub const LOGIN_WINDOW: usize = 256;
+/// The hubs share [`LOGIN_WINDOW`] equally, but each gets at least this many places.
+pub const LOGIN_WINDOW_PER_HUB_MIN: usize = 16;
+/// A CONNECT without a response gives up its place after this time. So a window cannot stay full because responses
+/// were lost, or because all its logins wait for a stalled shard. Unit: ms.
+pub const LOGIN_IN_FLIGHT_MS_MAX: u64 = 2_000;
+/// When the oldest queued login has waited for longer, the newest is served first. Unit: ms.
+pub const LOGIN_FIFO_WAIT_MS_MAX: u64 = 1_000;
+/// The status reports queued logins once there have been some for this time. Unit: ms.
+pub const LOGIN_WAVE_MS_MIN: u64 = 1_000;
+
 /// Output buffers up to this capacity are reused. Unit: bytes.
 pub const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of output buffers that one reactor keeps for reuse.
@@ -128,7 +140,7 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The two timeouts above are extended up to this time after accept: for a complete binary CONNECT, and for JSON-RPC
-/// while no worker is available for the user. Source: client.md §8.1.
+/// while logins are queued or no worker is available for the user. Source: client.md §8.1.
 pub const EXTENDED_LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why:
 /// `docs/internals/supervisor.md` §5.
@@ -195,6 +207,10 @@ pub const LISTED_CONNS_MAX: u32 = 10_000;
 const _: () = assert!(
     REEXEC_TLS_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(),
     "a TLS client that waits for a reexec must not time out"
+);
+const _: () = assert!(
+    (LOGIN_IN_FLIGHT_MS_MAX as u128) < LOGIN_TIMEOUT.as_millis(),
+    "a hub with queued logins must run often enough to extend their timeouts"
 );
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");
 const _: () =

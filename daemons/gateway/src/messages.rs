@@ -297,8 +297,8 @@ pub struct SharedState {
     /// Last id that was assigned to a SUB.
     last_sub_id: AtomicU64,
     unavailable_buckets: AtomicBucketSet,
-    /// Last time when a bucket had no available worker. Unit: monotonic ms.
-    last_unavailable_ms: AtomicU64,
+    /// Last time when logins were queued, or a bucket had no available worker. Unit: monotonic ms.
+    last_login_delay_ms: AtomicU64,
     /// Last time when the node table changed. Unit: monotonic ms.
     pub table_changed_ms: AtomicU64,
 }
@@ -359,14 +359,19 @@ impl SharedState {
     /// Sets the buckets that have no available worker.
     pub fn set_unavailable_buckets(&self, now_ms: u64, is_unavailable: impl Fn(Bucket) -> bool) {
         if self.unavailable_buckets.any() {
-            self.last_unavailable_ms.store(now_ms, Ordering::Relaxed);
+            self.on_logins_delayed(now_ms);
         }
         self.unavailable_buckets.set(is_unavailable);
     }
 
-    /// Last time when a bucket had no available worker; 0: never. Unit: monotonic ms.
-    pub fn last_unavailable_ms(&self) -> u64 {
-        self.last_unavailable_ms.load(Ordering::Relaxed)
+    /// Records that logins have to wait for a worker. Their timeouts are then extended.
+    pub fn on_logins_delayed(&self, now_ms: u64) {
+        self.last_login_delay_ms.fetch_max(now_ms, Ordering::Relaxed);
+    }
+
+    /// Last time when logins had to wait for a worker; 0: never. Unit: monotonic ms.
+    pub fn last_login_delay_ms(&self) -> u64 {
+        self.last_login_delay_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -437,10 +442,10 @@ mod tests {
         for bucket in Bucket::all() {
             assert_eq!(shared.is_bucket_unavailable(bucket), bucket.index() % 3 == 0);
         }
-        assert_eq!(shared.last_unavailable_ms(), 0);
+        assert_eq!(shared.last_login_delay_ms(), 0);
         shared.set_unavailable_buckets(9, |_| false);
         shared.set_unavailable_buckets(12, |_| false);
-        assert_eq!(shared.last_unavailable_ms(), 9);
+        assert_eq!(shared.last_login_delay_ms(), 9);
     }
 
     #[test]

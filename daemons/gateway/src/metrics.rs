@@ -25,6 +25,27 @@ impl PacketCounters {
     }
 }
 
+/// Part of a gauge that one thread contributes.
+#[derive(Debug)]
+pub struct GaugeShare {
+    gauge: IntGauge,
+    value: i64,
+}
+
+impl GaugeShare {
+    pub fn new(gauge: &IntGauge) -> Self {
+        Self { gauge: gauge.clone(), value: 0 }
+    }
+
+    pub fn set(&mut self, value: impl TryInto<i64>) {
+        let value = value.try_into().unwrap_or(i64::MAX);
+        if value != self.value {
+            self.gauge.add(value - self.value);
+            self.value = value;
+        }
+    }
+}
+
 macro_rules! metrics {
     ($(#[$doc:meta])* counters { $($counter:ident = $cname:literal, $chelp:literal;)* }
      gauges { $($gauge:ident = $gname:literal, $ghelp:literal;)* }
@@ -113,6 +134,7 @@ metrics! {
     gauges {
         conns = "app_conn_count_total", "Open client connections of this gateway.";
         sessions = "wk_gateway_sessions", "Connections that are logged in.";
+        logins_queued = "wk_gateway_logins_queued", "Clients that wait for a TLS handshake or for a user worker.";
         in_flight = "wk_gateway_sends_in_flight", "SENDs that a worker has and that are not answered yet.";
         ids_available = "wk_gateway_ids", "Message ids that can still be made before the lease is renewed.";
         output_bytes = "wk_gateway_output_bytes",

@@ -35,6 +35,7 @@ mod epoll;
 mod event_loop;
 mod fd_limit;
 mod handover;
+mod handshake_queue;
 mod io_op;
 mod json_rpc;
 mod listener;

@@ -54,7 +54,7 @@ use crate::uplink::{Links, Uplink};
 mod monitor;
 mod reexec;
 
-use monitor::LOAD_COMPONENT;
+use monitor::{LOAD_COMPONENT, LOGINS_COMPONENT};
 pub use reexec::respond_to_trial;
 use reexec::{LinksHandover, ParsedHandover, RestoredClients};
 
@@ -67,6 +67,7 @@ pub const SPEC: DaemonSpec = DaemonSpec {
         "wk.gateway.ids",
         "wk.gateway.accept",
         LOAD_COMPONENT,
+        LOGINS_COMPONENT,
         TLS_COMPONENT,
     ],
 };

@@ -16,6 +16,11 @@ use crate::messages::{ConnLocation, Login};
 /// Progress of a login.
 #[derive(Debug)]
 pub enum LoginState {
+    /// The CONNECT waits until its user worker has capacity.
+    Queued {
+        /// JSON-RPC: id of the request.
+        id: Option<Id>,
+    },
     /// The user worker has the CONNECT.
     Authenticating {
         /// JSON-RPC: id of the request.
@@ -63,12 +68,12 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates a session for a CONNECT that goes to the user worker.
+    /// Creates a session for a CONNECT that has just arrived.
     #[must_use]
     pub fn from_login(login: &mut Login) -> Self {
         Self {
             location: login.location,
-            state: LoginState::Authenticating { id: login.id.take() },
+            state: LoginState::Queued { id: login.id.take() },
             uid: login.connect.uid.as_str().into(),
             bucket: login.bucket,
             device_id: login.connect.device_id.as_str().into(),
@@ -138,7 +143,8 @@ impl Session {
             LoginState::Authenticating { id } => (0, id.as_ref(), Bytes::new()),
             LoginState::Registering { connack } => (1, None, connack.clone()),
             LoginState::Open => (2, None, Bytes::new()),
-            LoginState::Refused => (3, None, Bytes::new()),
+            // Queued logins are closed before a reexec. One that has arrived since then runs into its timeout.
+            LoginState::Queued { .. } | LoginState::Refused => (3, None, Bytes::new()),
         };
         pb::SessionState {
             conn: location.conn.0,

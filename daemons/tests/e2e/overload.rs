@@ -148,6 +148,26 @@ async fn status_names_a_delivery_backlog_until_it_is_delivered() -> anyhow::Resu
     node.wait_status("no backlog", |status| !status.instances.iter().any(|i| names_backlog(&i.why))).await.map(drop)
 }
 
+#[tokio::test]
+async fn status_counts_a_wave_of_logins_and_nobody_is_refused() -> anyhow::Result<()> {
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let addr = node.tcp_addr().await?;
+    node.wkctl_ok(&["stop", "worker.user", "--force-alone"]).await?;
+    let mut logins = JoinSet::new();
+    for number in 0..2_000 {
+        logins.spawn(async move { Client::connect(addr, &Login::new(&format!("user{number}"))).await });
+    }
+    let names_wave = |why: &str| why.contains("a wave of logins: ");
+    node.wait_status("a wave", |status| status.instances.iter().any(|i| names_wave(&i.why))).await?;
+    node.wkctl_ok(&["start", "worker.user"]).await?;
+    for login in logins.join_all().await {
+        login?;
+    }
+    node.wait_status("no wave", |status| !status.instances.iter().any(|i| names_wave(&i.why))).await.map(drop)
+}
+
 fn message(number: u32) -> Value {
     json!({
         "from_uid": "ann", "channel_id": "ben", "channel_type": 1, "payload": "aGk=", "client_msg_no": number.to_string(),

@@ -40,6 +40,7 @@ impl Hub {
     }
 
     pub(super) fn on_connack(&mut self, from: ProcessAddr, connack: &item::Connack<'_>) {
+        self.logins.on_response(connack.conn);
         let validity = self.response_validity(from, connack.conn);
         // Ignore a refusal from a worker that no longer owns the bucket, but keep an accepted login. The CONNECT may
         // already be removed from the link, and then no other worker would answer it.

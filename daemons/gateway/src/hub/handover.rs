@@ -75,6 +75,7 @@ impl Hub {
             metrics: _,
             uplink: _,
             sessions,
+            logins: _,
             in_flight,
             commands,
             encoder: _,
@@ -86,8 +87,10 @@ impl Hub {
             pending_subacks,
             needs_flush: _,
             has_urgent_send: _,
+            shrink_timer: _,
             now_ms: _,
-            reported_in_flight: _,
+            in_flight_gauge: _,
+            queued_logins_gauge: _,
         } = self;
         debug_assert!(commands.is_empty(), "a frozen reactor has no pending output");
         debug_assert!(pending_recvacks.is_empty(), "a frozen reactor has no pending output");

@@ -8,7 +8,9 @@ use wk_wire::jsonrpc::Id;
 use wk_wire::{Connect, ServerFrame, Version, decode_server, frame};
 
 use super::*;
+use crate::messages::Login;
 
+mod logins;
 mod pacing;
 mod sends;
 mod subscriptions;
@@ -88,7 +90,7 @@ impl Fixture {
 
     fn with_settings(settings: Settings) -> Self {
         let metrics = Metrics::new(&wk_telemetry::Metrics::new());
-        let mut hub = Hub::new(HubDeps { settings: Arc::new(settings), shared: Arc::default(), metrics });
+        let mut hub = Hub::new(HubDeps { settings: Arc::new(settings), shared: Arc::default(), metrics }, 1);
         let uplink = FakeUplink::default();
         hub.attach_uplink(Arc::new(uplink.clone()));
         Self { hub, uplink }
@@ -107,14 +109,20 @@ impl Fixture {
         let state = self.hub.pack();
         let Hub { settings, shared, metrics, sessions, .. } = &self.hub;
         let locations = sessions.values().map(|session| (session.location.conn, session.location)).collect();
-        let mut hub =
-            Hub::new(HubDeps { settings: Arc::clone(settings), shared: Arc::clone(shared), metrics: metrics.clone() });
+        let mut hub = Hub::new(
+            HubDeps { settings: Arc::clone(settings), shared: Arc::clone(shared), metrics: metrics.clone() },
+            1,
+        );
         hub.attach_uplink(Arc::new(self.uplink.clone()));
         assert_eq!(hub.restore(HubHandover::unpack(state, &locations).unwrap()), []);
         self.hub = hub;
     }
 
     fn login(&mut self, version: u8, json: bool) {
+        self.login_at(LOCATION, version, json);
+    }
+
+    fn login_at(&mut self, location: ConnLocation, version: u8, json: bool) {
         let connect = Connect {
             version,
             device_flag: DeviceFlag(1),
@@ -127,7 +135,7 @@ impl Fixture {
         let protocol = item::ClientProtocol::binary(Version::negotiate(version));
         self.hub.shared.inc_pre_login_conns();
         self.hub.on_event(Event::Login(Box::new(Login {
-            location: LOCATION,
+            location,
             connect,
             protocol: if json { protocol.to_json_rpc() } else { protocol },
             id: json.then(|| Id::string("1")),

@@ -79,7 +79,10 @@ impl Conn {
         }
         match self.stage {
             // The gateway itself has postponed the TLS handshake, so the delay is not the client's fault.
-            _ if self.handshake_deferred => Ok(cx.now_ms + cx.settings.first_bytes_timeout_ms),
+            _ if self.handshake_deferred => {
+                self.accepted_ms = cx.now_ms;
+                Ok(cx.now_ms + cx.settings.first_bytes_timeout_ms)
+            }
             Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol if cx.quiesced && self.is_silent() => {
                 Err(CloseRequest::immediate(CloseReason::Stopping))
             }
@@ -91,12 +94,12 @@ impl Conn {
                 }))
             }
             Stage::AwaitingConnack => {
-                // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets
-                // the full timeout again. A binary login also waits for stalled storage, because the SDK for Flutter
-                // does not retry.
+                // Extend the deadline while logins are queued, or a needed worker is unavailable. Afterwards the login
+                // gets the full timeout again. A binary login also waits for stalled storage, because the SDK for
+                // Flutter does not retry.
                 let extended_ms = match !self.protocol.is_json() || cx.shared.is_bucket_unavailable(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_timeout_ms,
-                    false => cx.shared.last_unavailable_ms() + cx.settings.login_timeout_ms,
+                    false => cx.shared.last_login_delay_ms() + cx.settings.login_timeout_ms,
                 };
                 let extended_ms = extended_ms.min(self.accepted_ms + cx.settings.extended_login_timeout_ms);
                 if extended_ms > cx.now_ms {

@@ -24,6 +24,7 @@ use super::conn::{Conn, ConnContext, HubRegistration, Stage};
 use super::control::{Command, FreezeRequest, MailboxMessage};
 use super::deps::ReactorDeps;
 use super::driver::{Completion, Driver};
+use super::handshake_queue::HandshakeQueue;
 use super::io_op::{EntryKey, IoOp};
 use super::listener::{AddressLimiter, Listener};
 use super::message_ids::MessageIds;
@@ -32,6 +33,7 @@ use super::timer_wheel::TimerWheel;
 use super::ws;
 use crate::limits::{PROCESS_PAUSE_MS_MIN, TLS_HANDSHAKES_PER_ROUND};
 use crate::messages::{CloseReason, Event, Mailbox, Transport};
+use crate::metrics::Metrics;
 use wk_os::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
@@ -105,7 +107,7 @@ pub(super) struct LoopState {
     /// Number of TLS handshake steps that the reactor may still do in this round.
     pub(super) tls_handshake_budget: u32,
     /// Connections whose next TLS handshake step was postponed to a later round.
-    pub(super) deferred_handshakes: VecDeque<EntryKey>,
+    pub(super) deferred_handshakes: HandshakeQueue,
     /// Connections that wait for [`Command::Resume`]: see [`Conn::awaits_resume`].
     pub(super) blocked_conns: Vec<EntryKey>,
     /// Start of this round. Unit: monotonic ms.
@@ -127,7 +129,7 @@ impl Reactor {
         let sendack_latency = deps.metrics.sendack_seconds.local();
         let listeners =
             listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
-        let state = LoopState::new(deps.id_allocator.clone(), deps.settings.pending_sends_max, now_ms);
+        let state = LoopState::new(deps.id_allocator.clone(), deps.settings.pending_sends_max, &deps.metrics, now_ms);
         Self {
             driver,
             deps,
@@ -338,6 +340,7 @@ impl Reactor {
             } else if !entry.conn.is_registered() {
                 self.deps.shared.dec_pre_login_conns();
             }
+            self.state.deferred_handshakes.on_conn_ended(entry.conn.location.conn);
             entry.conn.mark_ended(close_deadline_ms);
             if !closing.request.flush {
                 self.state.buffer_pool.put(std::mem::take(&mut entry.out));
@@ -427,7 +430,7 @@ impl Reactor {
 }
 
 impl LoopState {
-    fn new(id_allocator: IdAllocator, pending_sends_max: u32, now_ms: u64) -> Self {
+    fn new(id_allocator: IdAllocator, pending_sends_max: u32, metrics: &Metrics, now_ms: u64) -> Self {
         Self {
             events: Vec::new(),
             encoder: Encoder::default(),
@@ -439,7 +442,7 @@ impl LoopState {
             ws_payload_buf: Vec::new(),
             tls_buf: Vec::new(),
             tls_handshake_budget: TLS_HANDSHAKES_PER_ROUND,
-            deferred_handshakes: VecDeque::new(),
+            deferred_handshakes: HandshakeQueue::new(&metrics.logins_queued),
             blocked_conns: Vec::new(),
             now_ms,
             now_us: 0,
@@ -511,9 +514,12 @@ pub(super) fn run_catching_panics(
         state.blocked_conns.push(EntryKey { index: entry.conn.location.index, generation: entry.generation });
     }
     if entry.conn.handshake_deferred && !was_deferred {
-        state
-            .deferred_handshakes
-            .push_back(EntryKey { index: entry.conn.location.index, generation: entry.generation });
+        let key = EntryKey { index: entry.conn.location.index, generation: entry.generation };
+        if entry.conn.tls.is_some() {
+            state.deferred_handshakes.push_started(key);
+        } else {
+            state.deferred_handshakes.push_new(entry.conn.location.conn, key, state.now_ms);
+        }
     }
     match result {
         Ok(Ok(())) => {}
@@ -539,7 +545,8 @@ mod tests {
 
     #[test]
     fn shrink_frees_the_shared_buffers() {
-        let mut state = LoopState::new(IdAllocator::new(1, IdSource::Gateway), 64, 0);
+        let metrics = Metrics::new(&wk_telemetry::Metrics::new());
+        let mut state = LoopState::new(IdAllocator::new(1, IdSource::Gateway), 64, &metrics, 0);
         state.events.reserve(200);
         state.buffer_pool.put(vec![0; 1_000]);
         state.scratch.resize(1_000, 0);

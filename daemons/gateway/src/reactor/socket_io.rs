@@ -84,7 +84,7 @@ impl Reactor {
     pub(super) fn run_deferred_handshakes(&mut self) {
         self.state.tls_handshake_budget = TLS_HANDSHAKES_PER_ROUND;
         for _ in 0..TLS_HANDSHAKES_PER_ROUND {
-            let Some(key) = self.state.deferred_handshakes.pop_front() else { return };
+            let Some(key) = self.state.deferred_handshakes.pop(self.state.now_ms) else { return };
             let index = key.index as usize;
             if self.entries.get(index).is_some_and(|entry| entry.generation == key.generation) {
                 self.with_conn_at(index, |conn, cx| conn.on_tls_bytes(&[], cx));

@@ -50,7 +50,7 @@ impl Gateway {
         let links = Mutex::new(Links::new(pid, Daemon::Gateway, slot));
         let uplink = Arc::new(SimUplink { links, push_tokens: Mutex::default() });
         let mut hub =
-            Hub::new(HubDeps { settings: Arc::default(), shared: Arc::clone(&shared), metrics: METRICS.clone() });
+            Hub::new(HubDeps { settings: Arc::default(), shared: Arc::clone(&shared), metrics: METRICS.clone() }, 1);
         hub.attach_uplink(uplink.clone());
         Self { pid, hub, shared, uplink, conns: BTreeMap::new(), last_id: 0 }
     }

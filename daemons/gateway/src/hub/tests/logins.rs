@@ -1,0 +1,54 @@
+//! Logins that wait for their user worker.
+
+use super::*;
+use crate::limits::{LOGIN_IN_FLIGHT_MS_MAX, LOGIN_WINDOW};
+
+/// Returns a hub whose window is full, and in which the login of [`LOCATION`] is queued.
+fn with_queued_login() -> Fixture {
+    let mut fixture = Fixture::new();
+    for index in 0..LOGIN_WINDOW {
+        fixture.login_at(ConnLocation { conn: ConnId(1_000 + index as u64), ..LOCATION }, 5, false);
+    }
+    fixture.uplink.0.lock().user_items.clear();
+    fixture.login(5, true);
+    fixture.hub.finish_round(&mut Vec::new());
+    fixture
+}
+
+fn sent_kinds(fixture: &Fixture) -> Vec<Kind> {
+    fixture.uplink.0.lock().user_items.iter().map(|(kind, ..)| *kind).collect()
+}
+
+#[test]
+fn queued_login_counts_as_pending_and_is_answered_later() {
+    let mut fixture = with_queued_login();
+    assert_eq!(sent_kinds(&fixture), []);
+    assert_eq!(fixture.hub.pending_requests(), LOGIN_WINDOW as u64 + 1);
+    assert_eq!(fixture.hub.metrics.logins_queued.get(), 1);
+    assert_eq!(fixture.hub.next_due_ms(), Some(LOGIN_IN_FLIGHT_MS_MAX));
+    fixture.hub.begin_round(LOGIN_IN_FLIGHT_MS_MAX);
+    fixture.take_commands();
+    assert_eq!(sent_kinds(&fixture), [Kind::Connect]);
+    assert_eq!(fixture.hub.metrics.logins_queued.get(), 0);
+    fixture.connack(Reason::SUCCESS);
+    assert!(fixture.hub.session(LOCATION.conn).is_some());
+}
+
+#[test]
+fn no_worker_hears_of_a_client_that_left_the_queue() {
+    let mut fixture = with_queued_login();
+    fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::PeerClosed));
+    fixture.hub.begin_round(LOGIN_IN_FLIGHT_MS_MAX);
+    fixture.take_commands();
+    assert_eq!(sent_kinds(&fixture), []);
+}
+
+#[test]
+fn only_queued_logins_are_closed_for_a_reexec() {
+    let mut fixture = with_queued_login();
+    fixture.hub.close_queued_logins();
+    let commands = Vec::from(fixture.take_commands());
+    assert!(matches!(commands[..], [Command::Close(LOCATION, _)]), "{commands:?}");
+    fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::Refused));
+    assert_eq!(sent_kinds(&fixture), []);
+}

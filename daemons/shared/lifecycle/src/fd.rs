@@ -1,4 +1,4 @@
-//! Inherited descriptors by name. This file has the only unsafe code of the crate.
+//! Inherited descriptors by name.
 #![expect(unsafe_code, reason = "taking over inherited descriptors has no safe form")]
 
 use std::collections::{BTreeMap, BTreeSet};

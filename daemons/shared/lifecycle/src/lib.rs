@@ -18,6 +18,7 @@ mod context;
 mod exit;
 mod fd;
 mod health;
+mod heap;
 mod hooks;
 mod last_exit;
 mod launch;

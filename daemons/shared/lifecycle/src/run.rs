@@ -24,7 +24,7 @@ use crate::launch::{Launch, record_exit};
 use crate::log_file::follow_log_rotation;
 use crate::membership::Membership;
 use crate::reexec::ReexecStep;
-use crate::{panic, reexec, rpc};
+use crate::{heap, panic, reexec, rpc};
 
 /// Interval at which `wk.drain` is updated during the drain.
 const DRAIN_TICK: Duration = Duration::from_millis(100);
@@ -77,6 +77,9 @@ fn start(spec: DaemonSpec, args: &Args, main: BoxedMain<'_>) -> Result<Exit, Fai
             .map_err(|e| Failure::new(e.exit_code(), e));
     }
     panic::install_hook();
+    if spec.daemon == Daemon::Gateway {
+        heap::limit_thread_heaps();
+    }
     let launch = Launch::from_env(spec.daemon, args, &env).map_err(|e| Failure::new(e.exit_code(), e))?;
     reexec::inject_fault(ReexecStep::Start, launch.config.mode, &launch.reexec_state)?;
     if args.check_config {
@@ -138,6 +141,7 @@ where
         tokio::spawn(wk_rpc::serve(health, rpc::routes(&context), options, server_shutdown.clone().cancelled_owned()));
     let log_rotation = context.take_listener("log").map(|socket| tokio::spawn(follow_log_rotation(socket)));
     let watchdog = tokio::spawn(context.notifier().run_watchdog(context.inner.health.clone()));
+    let heap_trim = tokio::spawn(heap::trim_periodically(context.instance().daemon));
     let membership = membership.map(|m| tokio::spawn(m.run(context.clone())));
     // After a reexec, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the
     // previous program.
@@ -192,6 +196,7 @@ where
     context.begin_drain();
     join_tasks(&context).await;
     watchdog.abort();
+    heap_trim.abort();
     log_rotation.iter().for_each(tokio::task::JoinHandle::abort);
     // The end of the stream tells the host that this process has left.
     membership.iter().for_each(tokio::task::JoinHandle::abort);

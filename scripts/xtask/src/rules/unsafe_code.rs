@@ -1,21 +1,21 @@
-//! Allows unsafe code in three files only.
+//! Allows unsafe code in four files only.
 
 use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
 
-const ALLOWED_FILES: &[&str] =
-    &["daemons/gateway/src/reactor/uring.rs", "supervisor/src/os/sys.rs", "daemons/shared/lifecycle/src/fd.rs"];
+const ALLOWED_FILES: &[&str] = &[
+    "daemons/gateway/src/reactor/uring.rs",
+    "supervisor/src/os/sys.rs",
+    "daemons/shared/lifecycle/src/fd.rs",
+    "daemons/shared/lifecycle/src/heap.rs",
+];
 
 pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for source_file in sources.iter().filter(|source| !ALLOWED_FILES.contains(&source.path.as_str())) {
         for (index, line) in source_file.text.lines().enumerate() {
             if is_unsafe(line) {
-                problems.push(format!(
-                    "{}:{}: unsafe code is allowed in three files only",
-                    source_file.path,
-                    index + 1
-                ));
+                problems.push(format!("{}:{}: unsafe code is allowed in four files only", source_file.path, index + 1));
             }
         }
     }

@@ -109,6 +109,14 @@ groups:
           summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} was restarted {{ $value }} times in 10 minutes"
           description: "`wkctl why {{ $labels.daemon }}@{{ $labels.slot }}` shows how it ended, and its last log lines."
 
+      # The rule above misses a program that ends before it serves its metrics.
+      - alert: WuKongIMCrashLoop
+        expr: wk_supervisor_instance_crash_loop{job="wukongim"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} is in a crash loop"
+          description: "`wkctl why {{ $labels.daemon }}@{{ $labels.slot }}` shows the last lines before its crash."
+
       - alert: WuKongIMFallback
         expr: wk_supervisor_instance_fallback{job="wukongim"} == 1
         for: 1m
@@ -130,6 +138,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is overloaded, and refuses {{ $value | humanize }} messages a second"
           description: "The heaviest senders are refused first. Reduce the load, or add processors."
+
+      - alert: WuKongIMLoginsWait
+        expr: wk_gateway_logins_queued{job="wukongim"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} clients wait for their login on {{ $labels.instance }}"
+          description: "Logins arrive faster than they are answered. `wkctl status` shows whether a pool is the limit."
 
       # A busy disk is left out: group commit keeps it busy long before its limit.
       - alert: WuKongIMPoolSaturated

@@ -95,6 +95,36 @@ tests:
               description: "The installed one has failed, and the previous one is only kept until the node stops. `wkctl why api@0` says why."
       - {eval_time: 9m, alertname: WuKongIMFallback}
 
+  - name: a crash loop begins and ends
+    interval: 1m
+    input_series:
+      - {series: 'wk_supervisor_instance_crash_loop{job="wukongim", instance="im:5300", id="1001", daemon="api", slot="0"}', values: "0 1 0"}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: WuKongIMCrashLoop}
+      - eval_time: 1m
+        alertname: WuKongIMCrashLoop
+        exp_alerts:
+          - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: api, slot: "0"}
+            exp_annotations:
+              summary: api@0 of im:5300 is in a crash loop
+              description: "`wkctl why api@0` shows the last lines before its crash."
+      - {eval_time: 2m, alertname: WuKongIMCrashLoop}
+
+  - name: a short wave of logins is followed by a long one
+    interval: 1m
+    input_series:
+      - {series: 'wk_gateway_logins_queued{job="wukongim", instance="im:5300", id="1001", daemon="gateway", slot="0"}', values: "0 900 0 900 800 700 0"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: WuKongIMLoginsWait}
+      - eval_time: 5m
+        alertname: WuKongIMLoginsWait
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: gateway, slot: "0"}
+            exp_annotations:
+              summary: 700 clients wait for their login on im:5300
+              description: Logins arrive faster than they are answered. `wkctl status` shows whether a pool is the limit.
+      - {eval_time: 6m, alertname: WuKongIMLoginsWait}
+
   - name: two pools are saturated for a while, and the third only has a busy disk
     interval: 1m
     input_series:

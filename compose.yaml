@@ -12,6 +12,7 @@ services:
       - "127.0.0.1:5001:5001"     # HTTP API: full access for anybody who reaches it, unless WK_MANAGERTOKEN is set
       # - "127.0.0.1:5172:5172"   # chat demo, /chatdemo; with WK_DEMO_ON
       - "127.0.0.1:5300:5300"     # manager (/web/), /metrics, /healthz, /readyz
+      - "127.0.0.1:5400:5400"     # client HTTP API; with the configuration of `wksupervisor init`
     environment:
       # Address of this machine that /route returns to clients. Set it with
       # `WK_EXTERNAL_IP=203.0.113.7 docker compose up`, or in the file .env.

@@ -8,6 +8,9 @@ use wk_config::{Config, ListenAddr, LoadedConfig, Source};
 use super::cluster_nodes::{ClusterNodes, file_name};
 use super::installation::{Installation, Kind};
 
+/// Runs a command in the container of `compose.yaml`, without letting it read the commands that follow.
+const COMPOSE_EXEC: &str = "docker compose exec -T wukongim </dev/null ";
+
 pub(super) fn for_cluster(nodes: &ClusterNodes, program: &Path) -> String {
     let count = nodes.all().len();
     let mut text = format!("Wrote the files of {count} nodes into this folder, with the same new secrets.\n");
@@ -35,12 +38,9 @@ pub(super) fn for_node(installation: &Installation, loaded: &LoadedConfig, progr
             text += &format!("warning: {source} overrides its key in the file\n");
         }
     }
-    if installation.kind == Kind::Container {
-        return text + "\nStart the container, with the ports 5001, 5300 and 5400 published only on 127.0.0.1.";
-    }
     text += &start_commands(installation, config, program);
     if matches!(loaded.sources.get("managertoken"), Some(Source::File(_))) {
-        text += &chat_commands(config, &installation.file).unwrap_or_default();
+        text += &chat_commands(config, installation).unwrap_or_default();
     }
     if config.manager.on {
         let manager = local_addr(config.manager.addr);
@@ -55,7 +55,8 @@ fn start_commands(installation: &Installation, config: &Config, program: &Path) 
     let start = match installation.kind {
         Kind::Package if is_cluster => "systemctl enable --now --no-block wukongim".to_owned(),
         Kind::Package => "systemctl enable --now wukongim".to_owned(),
-        Kind::Container | Kind::Standalone => {
+        Kind::Container => "docker compose up --wait".to_owned(),
+        Kind::Standalone => {
             let mut command = format!("{} start --config {file}", quote(&program.with_file_name("wkctl")));
             // Without this option, `wkctl` means the node of the package.
             if wk_ctl::installation::is_installed() {
@@ -65,8 +66,15 @@ fn start_commands(installation: &Installation, config: &Config, program: &Path) 
         }
     };
     let user = if installation.kind == Kind::Package { ", as root" } else { "" };
-    let mut text = format!("\nCheck the machine and start the node{user}:\n");
-    text += &format!("  {} check --strict --production --config {file}\n  {start}\n", quote(program));
+    let mut text = if installation.kind == Kind::Container {
+        format!(
+            "\nStart the node on the host, in the folder of compose.yaml:\n  {start}\n\
+             With other tools, publish the ports 5001, 5300 and 5400 only on 127.0.0.1.\n"
+        )
+    } else {
+        let check = format!("{} check --strict --production --config {file}", quote(program));
+        format!("\nCheck the machine and start the node{user}:\n  {check}\n  {start}\n")
+    };
     if is_cluster {
         text += "The node waits for the others. Go on when `wkctl nodes` lists them all.\n";
     }
@@ -74,18 +82,19 @@ fn start_commands(installation: &Installation, config: &Config, program: &Path) 
 }
 
 /// `None`: the node has no client HTTP API that works without a certificate.
-fn chat_commands(config: &Config, file: &Path) -> Option<String> {
+fn chat_commands(config: &Config, installation: &Installation) -> Option<String> {
     if config.clients.tls {
         return None;
     }
     let clients = local_addr(config.clients_addr()?);
     let api = local_addr(config.http_addr);
-    let file = quote(file);
+    let file = quote(&installation.file);
+    let on_node = if installation.kind == Kind::Container { COMPOSE_EXEC } else { "" };
     Some(format!(
         r#"
 Give a test user a token, send him "hi", and read it with his token:
-  manager_token=$(sed -n 's/^managerToken: //p' {file})
-  user_token=$(cat /proc/sys/kernel/random/uuid)
+  manager_token=$({on_node}sed -n 's/^managerToken: //p' {file})
+  user_token=$({on_node}cat /proc/sys/kernel/random/uuid)
   api() {{ curl -fsS -w '\n' -H "token: $manager_token" "http://{api}$@"; }}
   api /user/token -d '{{"uid":"test-ben","token":"'$user_token'","device_flag":1,"device_level":0}}'
   api /message/send -d '{{"from_uid":"test-ann","channel_id":"test-ben","channel_type":1,"payload":"aGk="}}'

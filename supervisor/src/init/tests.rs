@@ -206,6 +206,18 @@ fn container_gets_its_file_on_the_volume_and_reachable_addresses() {
 }
 
 #[test]
+fn container_gets_commands_for_the_ports_that_compose_publishes() {
+    let output = Machine::container().init(Options::default()).unwrap();
+    assert!(output.contains("\n  docker compose up --wait\n"), "{output}");
+    assert!(output.contains("$(docker compose exec -T wukongim </dev/null sed -n"), "{output}");
+    let compose = read_from_checkout("compose.yaml");
+    for port in [5001, 5300, 5400] {
+        assert!(output.contains(&format!("http://127.0.0.1:{port}")), "{output}");
+        assert!(compose.contains(&format!("\n      - \"127.0.0.1:{port}:{port}\"")), "{port}");
+    }
+}
+
+#[test]
 fn files_of_a_cluster_differ_only_in_the_node_id() {
     for (count, shards) in [(3, 16), (10, 48)] {
         let machine = Machine::bare();

@@ -16,7 +16,7 @@ pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
     fn propose(&self, commands: Vec<pb::Command>) -> impl Future<Output = Result<u64, CallError>> + Send;
     /// See [`ClusterDataClient::lookup`].
     fn lookup(&self, queries: Vec<pb::Query>) -> impl Future<Output = Result<Vec<pb::QueryResult>, CallError>> + Send;
-    /// See [`ClusterDataClient::scan_list`].
+    /// Reads one page of a list, see [`ClusterDataClient::call`].
     fn scan(&self, request: pb::ScanRequest) -> impl Future<Output = Result<pb::ScanReply, CallError>> + Send;
     /// See [`ClusterDataClient::pending_updates`].
     fn pending_updates(

@@ -11,8 +11,9 @@
 //!    the next owners;
 //! 3. *switch*: the new assignment applies, and senders send the held items to the new owners.
 //!
-//! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A
-//! process that dies during a move restarts as the old owner, so items never bypass it. One pool moves at a time.
+//! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later, with
+//! more time. A process that dies during a move restarts as the old owner, so items never bypass it. One pool moves at
+//! a time, and pools take turns after a cancellation.
 //!
 //! If the supervisor dies during a move, the buckets stay on hold until the next one cancels the move and begins again.
 //! Requests that change rows of a moving key are answered with NotReady, and the api repeats them. If an old owner
@@ -23,10 +24,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wk_types::Daemon;
+use wk_types::limits::SEND_DEADLINE;
 
 /// Maximum time for which buckets are held during a move. It is well below the deadline of a SEND (5 s), so that no
 /// client notices.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces [`MOVE_TIMEOUT`] when a move between slots is retried, because overloaded workers need longer. A still
+/// longer hold would make SENDs miss their deadline.
+const RETRIED_MOVE_TIMEOUT: Duration = Duration::from_secs(4);
+const _: () = assert!(RETRIED_MOVE_TIMEOUT.as_millis() < SEND_DEADLINE.as_millis());
 /// Pause before a cancelled move is retried.
 pub const MOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -71,6 +77,8 @@ pub enum MoveProgress {
 pub struct Assignments<S> {
     owners: BTreeMap<Daemon, S>,
     current_move: Option<BucketMove<S>>,
+    /// Pools whose move waits for a retry, with the time of its last cancellation.
+    cancelled_at: BTreeMap<Daemon, Duration>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,14 +104,14 @@ enum MoveStep {
 
 impl<S> Default for Assignments<S> {
     fn default() -> Self {
-        Self { owners: BTreeMap::new(), current_move: None }
+        Self { owners: BTreeMap::new(), current_move: None, cancelled_at: BTreeMap::new() }
     }
 }
 
 impl<S> FromIterator<(Daemon, S)> for Assignments<S> {
     /// Creates the assignments of a node without a move.
     fn from_iter<I: IntoIterator<Item = (Daemon, S)>>(owners: I) -> Self {
-        Self { owners: owners.into_iter().collect(), current_move: None }
+        Self { owners: owners.into_iter().collect(), ..Self::default() }
     }
 }
 
@@ -169,10 +177,12 @@ impl<S: Clone + PartialEq> Assignments<S> {
             MoveStep::Drain { .. } if node.epoch_applied => {
                 let target = current_move.target.clone();
                 self.owners.insert(pool, target);
+                self.cancelled_at.remove(&pool);
                 self.current_move = None;
             }
             MoveStep::Hold { until } | MoveStep::Drain { until } if until <= node.now => {
                 current_move.step = MoveStep::Backoff { until: node.now + MOVE_RETRY_DELAY };
+                self.cancelled_at.insert(pool, node.now);
                 return MoveProgress::Cancelled(pool);
             }
             MoveStep::Backoff { until } if until <= node.now && node.epoch_applied => {
@@ -187,19 +197,22 @@ impl<S: Clone + PartialEq> Assignments<S> {
     }
 
     /// Begins to move the first pool whose assignment is not the desired one, once all its instances are Ready.
+    /// The pool that was cancelled last comes last, because it may be waiting for the pool that limits the node.
     fn begin_move(&mut self, node: NodeConditions, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
-        for DesiredSlots { pool, slots, ready } in desired {
-            if self.owners.get(&pool) == Some(&slots) {
-                continue;
-            }
+        let mut changes: Vec<_> =
+            desired.into_iter().filter(|desired| self.owners.get(&desired.pool) != Some(&desired.slots)).collect();
+        self.cancelled_at.retain(|pool, _| changes.iter().any(|change| change.pool == *pool));
+        changes.sort_by_key(|change| self.cancelled_at.get(&change.pool).copied());
+        for DesiredSlots { pool, slots, ready } in changes {
             if !node.accepts_clients {
                 // No messages are in flight, so no move is needed.
                 self.owners.insert(pool, slots);
                 return MoveProgress::Changed;
             }
             if ready && !node.quiescing {
+                let timeout = if self.cancelled_at.contains_key(&pool) { RETRIED_MOVE_TIMEOUT } else { MOVE_TIMEOUT };
                 self.current_move =
-                    Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + MOVE_TIMEOUT } });
+                    Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + timeout } });
                 return MoveProgress::Changed;
             }
         }
@@ -271,6 +284,31 @@ mod tests {
             (assignments.advance(state_at(2_600, true), [desired(USER, 3)]), assignments.next_slots(USER)),
             (MoveProgress::Changed, Some((&3, false)))
         );
+    }
+
+    #[test]
+    fn only_a_retry_gets_more_time() {
+        let mut assignments = assignments();
+        assignments.advance(state_at(0, true), [desired(USER, 2)]);
+        assignments.advance(state_at(2_000, false), []);
+        assignments.advance(state_at(2_500, true), [desired(USER, 2)]);
+        assert_eq!(assignments.deadline(false), Some(Duration::from_millis(6_500)));
+        assignments.advance(state_at(5_000, true), []);
+        assignments.advance(state_at(6_000, true), []);
+        assert_eq!(assignments.get(USER), Some(&2));
+        assignments.advance(state_at(7_000, true), [desired(USER, 3)]);
+        assert_eq!(assignments.deadline(false), Some(Duration::from_millis(9_000)));
+    }
+
+    #[test]
+    fn pool_that_cannot_move_does_not_block_the_others() {
+        let mut assignments = assignments();
+        let mut attempts = Vec::new();
+        for start_ms in [0, 10_000, 20_000, 30_000] {
+            assignments.advance(state_at(start_ms, true), [desired(USER, 2), desired(PUSH, 2)]);
+            attempts.push(assignments.advance(state_at(start_ms + 5_000, false), []));
+        }
+        assert_eq!(attempts, [USER, PUSH, USER, PUSH].map(MoveProgress::Cancelled));
     }
 
     #[test]

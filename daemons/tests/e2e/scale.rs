@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -19,6 +20,7 @@ use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::systemd::SystemdNode;
 use wk_types::{Daemon, InstanceName, ProcessAddr};
+use wk_wire::Flags;
 
 use crate::roll_worker::WORKER_POOLS;
 
@@ -81,6 +83,56 @@ async fn worker_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
         load.check_undisturbed(Duplicates::Allowed).await
     };
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
+}
+
+/// The only push worker delivers nothing, so the move cannot wait for its backlog.
+#[tokio::test]
+async fn push_pool_grows_with_a_backlog_that_then_arrives_once_and_in_order() -> anyhow::Result<()> {
+    const BACKLOG: usize = 300;
+    let options = NodeOptions { extra_yaml: "mode: test".into() };
+    let node = Node::start_with_env(&options, &[("WK_FAULT_BUG", "sole-push-stalls")]).await?;
+    let tcp = node.tcp_addr().await?;
+    let uids = ["ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal", "ida"];
+    node.api().await?.create_group("news", &uids).await?;
+    let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
+    let mut readers = Vec::new();
+    for uid in &uids[1..] {
+        readers.push(Client::connect(tcp, &Login::new(uid)).await?);
+    }
+    for number in 0..=BACKLOG {
+        if number == BACKLOG {
+            scale(&node, "worker.push", 3).await.with_context(|| node.log_tail())?;
+        }
+        // An unstored message is acknowledged when the push worker has queued it, and is in no journal.
+        let flags = if number % 3 == 2 { Flags::NO_PERSIST } else { Flags::RED_DOT };
+        let client_seq = ann.send_with_flags(flags, "news", 2, &number.to_string(), b"hello").await?;
+        assert!(ann.wait_ack(client_seq).await?.reason.is_success());
+    }
+    for reader in &mut readers {
+        for number in 0..=BACKLOG {
+            assert_eq!(reader.next_message().await?.client_msg_no, number.to_string());
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn user_pool_grows_in_a_wave_of_logins_and_everybody_can_send() -> anyhow::Result<()> {
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+    let node = Node::start(&NodeOptions { extra_yaml: "limits: {shedLoad: false}".into() }).await?;
+    let tcp = node.tcp_addr().await?;
+    let mut logins = JoinSet::new();
+    for number in 0..800 {
+        logins.spawn(async move { Client::connect(tcp, &Login::new(&format!("user{number}"))).await });
+    }
+    scale(&node, "worker.user", 2).await?;
+    for client in logins.join_all().await {
+        let mut client = client?;
+        let client_seq = client.send_with_flags(Flags::NO_PERSIST, "friend", 1, "first", b"hello").await?;
+        assert!(client.wait_ack(client_seq).await?.reason.is_success());
+    }
+    Ok(())
 }
 
 #[tokio::test]

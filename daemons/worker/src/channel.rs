@@ -41,6 +41,7 @@ pub mod output;
 mod ownership;
 mod permissions;
 mod queries;
+pub mod recall;
 mod receiver_cache;
 pub mod receiver_tag;
 mod refusals;

@@ -24,6 +24,8 @@ pub enum InjectedBug {
     NoConversationWait,
     /// `absorbed-twice`: a new owner of a stream applies events that are already part of the stored text.
     EventsAppliedTwice,
+    /// `sole-push-stalls`: a push worker delivers nothing while it owns all buckets, like one that cannot keep up.
+    SolePushStalls,
 }
 
 impl InjectedBug {
@@ -35,6 +37,7 @@ impl InjectedBug {
             "no-owed-row" => Self::NoPendingUpdate,
             "no-row-wait" => Self::NoConversationWait,
             "absorbed-twice" => Self::EventsAppliedTwice,
+            "sole-push-stalls" => Self::SolePushStalls,
             _ => return None,
         })
     }

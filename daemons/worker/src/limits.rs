@@ -145,6 +145,11 @@ pub const CHANNEL_RECEIVERS_IN_FLIGHT_MAX: u64 = 50_000;
 /// If a channel stays above [`CHANNEL_RECEIVERS_IN_FLIGHT_MAX`] for this time, these receivers no longer count. The
 /// cause is then a slow node or backend, which must not stop the delivery to other receivers. Unit: ms.
 pub const DELIVERY_WINDOW_GROWTH_MS: u64 = 1_000;
+/// Recalled items that a channel worker sends again before it lets other tasks run.
+pub const RESENT_ITEMS_PER_ROUND: usize = 256;
+/// Items that a push worker returns for one Recall. It delivers older ones itself. A link is congested long before.
+pub const RETURNED_ITEMS_MAX: usize = 100_000;
+const _: () = assert!(RETURNED_ITEMS_MAX <= wk_link::inbox::FAILED_MAX, "a forgotten refusal would lose a message");
 /// The status names an older backlog of deliveries, and a channel that causes it is throttled. Unit: ms.
 pub const BACKLOG_AGE_MAX_MS: u64 = 10_000;
 /// Interval at which the age of the backlog is measured. Unit: ms.

@@ -199,6 +199,7 @@ impl WorkerContext {
         if target == Daemon::Gateway {
             config.outbox_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
+        config.allows_recall = target == Daemon::Worker(Pool::Push);
         let done_inbox = Arc::clone(inbox);
         let refused_inbox = Arc::clone(inbox);
         let poison_inbox = Arc::clone(inbox);
@@ -435,6 +436,7 @@ impl WorkerContext {
             metrics,
             fault: self.fault_injector(Pool::Push),
             bug: self.bug,
+            is_stalled: false,
             ticks: 0,
             jitter_seed: RandomState::new(),
         };

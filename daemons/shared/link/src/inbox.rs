@@ -82,7 +82,7 @@ const SKIP_MAX: u64 = 1 << 24;
 /// Maximum number of failed positions that are kept to be acknowledged again. It is far above the outbox size of a
 /// sender (`LinkSetConfig::outbox_items_max`). So the sender must already know about older failures: otherwise its
 /// outbox would have been too full for the later items.
-const FAILED_MAX: usize = 1 << 17;
+pub const FAILED_MAX: usize = 1 << 17;
 
 /// Acknowledgements for the sender, sent together as one *ack*.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -122,6 +122,9 @@ kinds! {
     MessagesDeleted = 36,
     /// [`RefusedSend`], user → channel.
     RefusedSend = 37,
+    /// [`crate::routes::BucketSet`], channel → push: refuse the items of this link that are not begun, except those of
+    /// these buckets.
+    Recall = 38,
 }
 
 /// Set of kinds that a peer understands.

@@ -22,6 +22,7 @@ use crate::routes::BucketSet;
 mod handover;
 mod pacing;
 mod poison;
+mod recall;
 mod window;
 
 pub use poison::{CRASHES_MAX, PoisonedEntry};
@@ -181,6 +182,8 @@ pub struct Outbox {
     unsettled_count: u64,
     window: Window,
     pacing: Pacing,
+    /// See [`Outbox::with_recall`].
+    allows_recall: bool,
 }
 
 impl Default for Outbox {
@@ -206,6 +209,7 @@ impl Outbox {
             unsettled_count: 0,
             window,
             pacing: Pacing::default(),
+            allows_recall: false,
         }
     }
 
@@ -323,6 +327,9 @@ impl Outbox {
     pub fn on_stream_open(&mut self, received: Position, restart: Restart) -> Option<PoisonedEntry> {
         self.in_flight_batches.clear();
         self.bytes_since_ack_request = 0;
+        if restart != Restart::NotRestarted {
+            self.drop_received_copies();
+        }
         let mut poisoned = None;
         if let Restart::AfterCrash(in_progress) = restart {
             poisoned = self.record_crash(in_progress);
@@ -429,7 +436,9 @@ impl Outbox {
             if let Some(entry) = self.entry(position)
                 && !entry.done
             {
-                refused.push(RefusedItem { body: entry.body.clone(), token: entry.completion.token(), refusal });
+                let Entry { kind, bucket, .. } = *entry;
+                let token = entry.completion.token();
+                refused.push(RefusedItem { kind, bucket, body: entry.body.clone(), token, refusal });
             }
         }
         for &position in &acks.failed {
@@ -442,7 +451,7 @@ impl Outbox {
         let received = acks.received.min(self.next.saturating_sub(1));
         for position in self.received.max(self.base - 1) + 1..=received {
             if self.entry(position).is_some_and(|e| !e.done && e.retain_until != RetainUntil::Settled) {
-                done.push(self.finish(position));
+                done.push(self.finish_received(position));
             }
         }
         self.received = self.received.max(received);

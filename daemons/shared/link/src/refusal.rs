@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use wk_proto::cluster::v1::Code;
 use wk_proto::link::v1 as pb;
-use wk_types::{MessageId, Reason};
+use wk_types::{Bucket, MessageId, Reason};
 
-use crate::item::Sendack;
+use crate::item::{Kind, Sendack};
 
 /// Why a message is not stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +21,10 @@ pub struct SendRefusal {
 /// An item that its receiver has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedItem {
+    /// Kind of the item.
+    pub kind: Kind,
+    /// Bucket of the item.
+    pub bucket: Bucket,
     /// Encoded body.
     pub body: Bytes,
     /// Token of the item; 0: none.

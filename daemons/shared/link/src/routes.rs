@@ -8,6 +8,7 @@
 //!
 //! INVARIANT: an item never overtakes an earlier one of its bucket, whichever process owns the bucket.
 
+use bytes::Bytes;
 use wk_rpc::Table;
 use wk_types::{BUCKETS, Bucket, Daemon, ProcessAddr};
 
@@ -27,6 +28,26 @@ impl BucketSet {
         let mut buckets = Bucket::all();
         let word = |_| (0..64).fold(0, |bits, bit| bits | u64::from(buckets.next().is_some_and(&is_member)) << bit);
         Self(std::array::from_fn(word))
+    }
+
+    /// Decodes the result of [`BucketSet::to_bytes`]. `None`: the length is wrong.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (words, []) = bytes.as_chunks() else { return None };
+        let words: [[u8; 8]; BITSET_WORDS] = words.try_into().ok()?;
+        Some(Self(words.map(u64::from_le_bytes)))
+    }
+
+    /// Encodes the set with one bit for each bucket.
+    pub fn to_bytes(&self) -> Bytes {
+        self.0.iter().flat_map(|word| word.to_le_bytes()).collect()
+    }
+
+    /// Adds a bucket.
+    pub fn insert(&mut self, bucket: Bucket) {
+        let index = usize::from(bucket.index());
+        if let Some(word) = self.0.get_mut(index / 64) {
+            *word |= 1 << (index % 64);
+        }
     }
 
     /// True when the bucket is in the set.

@@ -28,9 +28,11 @@ mod expiry;
 mod handover;
 mod lag;
 mod moves;
+mod recall;
 mod stream;
 
 pub use handover::SenderHandover;
+pub use recall::StartedRecall;
 use stream::LastReceiver;
 
 /// Default size limit of the items in an outbox. Unit: bytes.
@@ -140,6 +142,8 @@ pub struct LinkSetConfig {
     /// After a batch, SENDs and RECVACKs wait for the next multiple of this interval, so that the batches of all links
     /// leave together. Zero: they do not wait.
     pub batch_interval: Duration,
+    /// The owner calls [`LinkSet::recall`], so every item is kept until it is settled.
+    pub allows_recall: bool,
 }
 
 impl LinkSetConfig {
@@ -153,6 +157,7 @@ impl LinkSetConfig {
             outbox_bytes_max: OUTBOX_BYTES_DEFAULT.get(),
             window: Window::default(),
             batch_interval: Duration::ZERO,
+            allows_recall: false,
         }
     }
 
@@ -511,7 +516,7 @@ impl Shared {
             addr,
             is_receiver_gone,
             supported_kinds,
-            outbox: Mutex::new(outbox),
+            outbox: Mutex::new(outbox.with_recall(self.config.allows_recall)),
             last_receiver: Mutex::new(last_receiver),
             wake: Notify::new(),
         });

@@ -153,8 +153,17 @@ impl Output for SimOutput<'_> {
         self.links.inbox(token).refuse(token.position(), refusal);
     }
 
-    fn send_deliver(&mut self, _: ProcessAddr, _: Bucket, _: &item::Deliver<'_>, _: RetainUntil, message: InFlightId) {
-        self.reply_after(1, Packet::DeliverSettled(message));
+    fn send_deliver(
+        &mut self,
+        _: ProcessAddr,
+        _: Bucket,
+        _: &item::Deliver<'_>,
+        _: RetainUntil,
+        message: Option<InFlightId>,
+    ) {
+        if let Some(message) = message {
+            self.reply_after(1, Packet::DeliverSettled(message));
+        }
     }
 
     /// While there are faults, the hook is sometimes slow, and decides differently each time.

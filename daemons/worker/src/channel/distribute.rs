@@ -18,6 +18,7 @@ use super::cursor_schedule::{CursorSchedule, CursorScope};
 use super::delivery_window::DeliveryWindow;
 use super::handler::{Output, Rules};
 use super::outgoing::{CursorHold, DeferredAck, OutgoingMessage};
+use super::recall::{Recall, RecalledItem};
 use super::receiver_tag::PushOwners;
 use super::registry::{ChannelIndex, ChannelMut, ChannelRegistry};
 use super::state::{Channel, IncomingMessage};
@@ -45,8 +46,8 @@ struct InFlightMessage {
     cursor_hold: Option<CursorHold>,
     /// Delivers that are not settled, plus one until all are sent and the conversations exist.
     unsettled: u32,
-    /// Number of open Delivers whose push worker is permanently gone. They wait until their receivers have an owner
-    /// again.
+    /// Number of open Delivers that are recalled, or whose push worker is permanently gone. They wait until their
+    /// receivers have an owner again.
     lost: u32,
     /// Response to an unstored message, sent when all Delivers are settled.
     deferred_ack: Option<(DeferredAck, ConnId)>,
@@ -91,6 +92,7 @@ pub(super) struct Distribution {
     in_flight: Slab<InFlightMessage>,
     /// Delivers that were returned because their push worker is permanently gone, in order.
     lost_delivers: Vec<(InFlightId, LostItem)>,
+    recall: Recall,
     /// Push workers that own receivers but have no process.
     missing_workers: BTreeSet<ProcessAddr>,
     /// Bytes of messages that wait for distribution.
@@ -141,7 +143,46 @@ impl Distribution {
     }
 
     fn is_paused(&self, output: &impl Output) -> bool {
-        self.owners.version == 0 || self.receivers_moving || output.is_congested()
+        self.owners.version == 0 || self.receivers_moving || !self.recall.is_done() || output.is_congested()
+    }
+
+    /// True when a move waits for the backlog of the push workers, and they are not being asked for it.
+    pub(super) fn needs_recall(&self) -> bool {
+        self.is_planned_move && !self.recall.is_unanswered()
+    }
+
+    /// Keeps the items that were not sent yet, and waits for the answers of `request_count` push workers.
+    pub(super) fn begin_recall(&mut self, unsent: Vec<RecalledItem>, request_count: usize) {
+        for id in unsent.iter().filter_map(|item| item.message) {
+            if let Some(message) = self.message_mut(id) {
+                message.lost += 1;
+            }
+        }
+        self.recall.begin(unsent, request_count);
+    }
+
+    /// Keeps an item that a push worker has returned. Its link reports it as settled next.
+    pub(super) fn on_returned(&mut self, item: RecalledItem) {
+        if let Some(id) = item.message
+            && let Some(message) = self.message_mut(id)
+        {
+            message.unsettled += 1;
+            message.lost += 1;
+        }
+        self.recall.on_returned(item);
+    }
+
+    pub(super) fn on_recall_answered(&mut self) {
+        self.recall.on_answered();
+    }
+
+    pub(super) fn is_recall_done(&self) -> bool {
+        self.recall.is_done()
+    }
+
+    /// True when a recalled item can be sent again now.
+    pub(super) fn can_resend_recalled(&self, output: &impl Output) -> bool {
+        self.recall.can_pop() && !self.receivers_moving && !output.is_congested()
     }
 
     /// True while more messages may be queued for distribution.
@@ -178,9 +219,10 @@ impl Distribution {
         undelivered.map(|message| (message.queued_ms, message.channel_index))
     }
 
-    /// True when a message of one of these buckets has Delivers in flight.
+    /// True when one of these buckets has Delivers in flight, or recalled items.
     pub(super) fn is_delivering(&self, is_match: impl Fn(Bucket) -> bool) -> bool {
         self.in_flight.iter().any(|(_, message)| is_match(message.bucket))
+            || self.recall.items().any(|item| is_match(item.bucket))
     }
 
     /// Returns the scope of the save of cursors that must begin now, if any.
@@ -279,7 +321,8 @@ impl Distribution {
             receivers += message.receivers;
             lost_count += message.lost as usize;
         }
-        assert_eq!(lost_count, self.lost_delivers.len(), "the messages count their lost Delivers");
+        let kept_count = self.lost_delivers.len() + self.recall.items().filter(|item| item.message.is_some()).count();
+        assert_eq!(lost_count, kept_count, "the messages count their lost and recalled Delivers");
         let mut window_receivers = 0;
         let mut blocked_count = 0;
         let mut bytes = 0;

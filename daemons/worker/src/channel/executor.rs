@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use wk_link::sender::{LostItem, PoisonedItem};
-use wk_link::{Delivery, Kind};
+use wk_link::routes::BucketSet;
+use wk_link::sender::{LostItem, PoisonedItem, StartedRecall};
+use wk_link::{Delivery, Kind, RefusedItem};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::reasons::delivery_backlog;
 use wk_proto::worker::v1::{TagsReply, TagsRequest};
@@ -19,6 +20,7 @@ use super::counters::update_metrics;
 use super::cursor_schedule::CursorScope;
 use super::handler::ChannelWorker;
 use super::output::Links;
+use super::recall::{RecalledItem, must_stay};
 use super::stream::handler::Streams;
 use super::token::LinkToken;
 use crate::changes::members::MemberChange;
@@ -139,6 +141,9 @@ impl PoolHandler for ChannelPool {
         if self.worker.on_table(table, self.caller.instance.process_addr(), &mut self.links) {
             self.background.last_gain_epoch = table.owner_epoch();
         }
+        if self.worker.needs_recall() {
+            self.recall_backlog();
+        }
     }
 
     /// A stopping pool still accepts responses of hooks and backends, because messages in progress wait for them.
@@ -164,8 +169,15 @@ impl PoolHandler for ChannelPool {
             match LinkToken::from_raw(*token) {
                 LinkToken::Deliver(message) => self.worker.on_deliver_settled(message, &mut self.links),
                 LinkToken::Response(settle_token) => self.links.peers.settle(settle_token),
+                LinkToken::Recall => self.worker.on_recall_answered(),
                 LinkToken::None => {}
             }
+        }
+    }
+
+    fn on_refused(&mut self, item: &RefusedItem) {
+        if matches!(item.kind, Kind::Deliver | Kind::EventOut | Kind::EditNotice) {
+            self.worker.on_returned(RecalledItem::new(item.kind, item.bucket, item.body.clone(), item.token));
         }
     }
 
@@ -173,7 +185,7 @@ impl PoolHandler for ChannelPool {
         for item in lost_items {
             match LinkToken::from_raw(item.token) {
                 LinkToken::Deliver(message) => self.worker.on_deliver_lost(message, item),
-                LinkToken::Response(_) | LinkToken::None => self.on_settled(&[item.token]),
+                LinkToken::Response(_) | LinkToken::Recall | LinkToken::None => self.on_settled(&[item.token]),
             }
         }
     }
@@ -299,6 +311,10 @@ impl PoolHandler for ChannelPool {
         }
     }
 
+    fn has_more_work(&self) -> bool {
+        self.worker.can_resend_recalled(&self.links)
+    }
+
     fn is_ready(&self) -> bool {
         self.worker.are_all_buckets_open()
     }
@@ -307,15 +323,23 @@ impl PoolHandler for ChannelPool {
         let unsettled_delivers =
             if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.push_workers.pending_count() } else { 0 };
         let daemon = self.caller.instance.daemon;
-        let streams_idle =
-            !table.is_pool_draining(daemon) || self.streams.is_idle(|bucket| table.is_bucket_moving(daemon, bucket));
-        streams_idle
-            && self.worker.can_move_buckets(table, unsettled_delivers)
-            && self.change_tracker.can_move_buckets(table, daemon)
+        if table.is_pool_draining(daemon) {
+            let moving = BucketSet::from_fn(|bucket| table.is_bucket_moving(daemon, bucket));
+            // No message waits for an event on a link, but the next owner must not overtake it.
+            if !self.streams.is_idle(|bucket| moving.contains(bucket))
+                || self.links.push_workers.has_pending_in(&moving)
+            {
+                return false;
+            }
+        }
+        self.worker.can_move_buckets(table, unsettled_delivers) && self.change_tracker.can_move_buckets(table, daemon)
     }
 
     fn is_idle(&self) -> bool {
-        self.streams.is_idle(|_| true) && self.worker.in_flight() == 0 && self.links.pending_count() == 0
+        self.streams.is_idle(|_| true)
+            && self.worker.in_flight() == 0
+            && self.worker.is_recall_done()
+            && self.links.pending_count() == 0
     }
 
     /// Saves the cursors of all settled messages.
@@ -332,6 +356,14 @@ impl PoolHandler for ChannelPool {
 }
 
 impl ChannelPool {
+    fn recall_backlog(&mut self) {
+        let StartedRecall { unsent, request_count } =
+            self.links.push_workers.recall(must_stay, LinkToken::Recall.to_raw());
+        let unsent =
+            unsent.into_iter().map(|(item, token)| RecalledItem::new(item.kind, item.bucket, item.body, token));
+        self.worker.begin_recall(unsent.collect(), request_count);
+    }
+
     fn report_backlog(&mut self, now: Now) {
         if now.mono_ms < self.background.next_backlog_check_ms {
             return;

@@ -71,7 +71,7 @@ pub trait Output {
         bucket: Bucket,
         item: &item::Deliver<'_>,
         retain_until: RetainUntil,
-        message: InFlightId,
+        message: Option<InFlightId>,
     );
     /// Sends an event to a push worker.
     fn send_event(&mut self, push_worker: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>);

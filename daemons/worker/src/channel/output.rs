@@ -117,11 +117,11 @@ impl Output for Links {
         bucket: Bucket,
         deliver: &item::Deliver<'_>,
         retain_until: RetainUntil,
-        message: InFlightId,
+        message: Option<InFlightId>,
     ) {
         trace::record_partial(Step::Distributed, deliver.message.message_id, deliver.receivers.len().into());
         let body = self.encoder.encode(deliver);
-        let token = LinkToken::Deliver(message).to_raw();
+        let token = message.map_or(LinkToken::None, LinkToken::Deliver).to_raw();
         self.push_workers.push_to(push_worker, Outgoing { bucket, kind: Kind::Deliver, body, retain_until }, token);
     }
 

@@ -5,6 +5,9 @@ use crate::types::SettleToken;
 /// Top bit of the raw token of every Deliver. A [`SettleToken`] never has it.
 const DELIVER_BIT: u64 = 1 << 63;
 
+/// Raw token of a Recall. No Deliver has it, because that many messages are never in flight.
+const RECALL: u64 = u64::MAX - 1;
+
 /// Names a message whose Delivers are in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InFlightId(pub(super) usize);
@@ -18,6 +21,8 @@ pub enum LinkToken {
     Response(SettleToken),
     /// The item is a Deliver of this message.
     Deliver(InFlightId),
+    /// The item asks a push worker for its backlog.
+    Recall,
 }
 
 impl LinkToken {
@@ -27,11 +32,15 @@ impl LinkToken {
             Self::None => 0,
             Self::Response(settle_token) => settle_token.to_raw(),
             Self::Deliver(InFlightId(key)) => DELIVER_BIT | key as u64,
+            Self::Recall => RECALL,
         }
     }
 
     /// Inverse of [`LinkToken::to_raw`].
     pub fn from_raw(raw: u64) -> Self {
+        if raw == RECALL {
+            return Self::Recall;
+        }
         if raw & DELIVER_BIT != 0 {
             return Self::Deliver(InFlightId(usize::try_from(raw & !DELIVER_BIT).unwrap_or(usize::MAX)));
         }
@@ -47,7 +56,8 @@ mod tests {
     #[test]
     fn each_kind_survives_the_round_trip() {
         let response = LinkToken::Response(SettleToken::new(PeerId(PEER_ID_MAX), u64::MAX));
-        for token in [LinkToken::None, response, LinkToken::Deliver(InFlightId(0)), LinkToken::Deliver(InFlightId(7))] {
+        let delivers = [0, 7].map(|key| LinkToken::Deliver(InFlightId(key)));
+        for token in [LinkToken::None, response, LinkToken::Recall].into_iter().chain(delivers) {
             assert_eq!(LinkToken::from_raw(token.to_raw()), token);
         }
     }

@@ -45,6 +45,8 @@ pub struct PushPool {
     pub fault: FaultInjector,
     /// Fixed bug that a test has enabled again.
     pub bug: Option<InjectedBug>,
+    /// [`InjectedBug::SolePushStalls`] applies at the moment.
+    pub is_stalled: bool,
     /// Number of ticks so far.
     pub ticks: u64,
     /// Random seed that spreads the resends of several workers over time.
@@ -80,6 +82,8 @@ impl PoolHandler for PushPool {
         }
         let daemon = self.instance.daemon;
         self.worker.on_table(table);
+        self.is_stalled = self.bug == Some(InjectedBug::SolePushStalls)
+            && table.owners(daemon).all(|[owner, _]| owner == Some(self.instance.process_addr()));
         let owners_changed = !table.has_same_owners(previous, daemon);
         if !table.is_moving(daemon) && (owners_changed || previous.is_moving(daemon)) {
             // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
@@ -139,7 +143,9 @@ impl PoolHandler for PushPool {
     }
 
     fn flush(&mut self, calls: &PendingCalls<Reply>, now: Now) {
-        self.worker.process_queue(now, &mut self.links);
+        if !self.is_stalled {
+            self.worker.process_queue(now, &mut self.links);
+        }
         if let Some(updates) = self.worker.command_acks.take_due(now.mono_ms) {
             calls.push(Box::pin(write_acks(self.cluster.clone(), updates).map(Reply::FailedAcks)));
         }

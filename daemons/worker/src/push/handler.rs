@@ -7,9 +7,10 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use slab::Slab;
 use wk_link::item::{self, Body as _};
-use wk_link::{Delivery, Kind, ShrinkTimer};
+use wk_link::routes::BucketSet;
+use wk_link::{DecodeError, Delivery, Kind, ShrinkTimer};
 use wk_telemetry::{Damaged, report_broken_invariant};
-use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
+use wk_types::{Bucket, ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 
 use super::backlog::{Backlog, DeferredItem};
 use super::command_acks::CommandAcks;
@@ -19,9 +20,9 @@ use super::missed::MissedMessages;
 use super::retry::RetryPolicy;
 use super::sessions::{Conn, Sessions};
 use crate::gateways::{GatewayTracker, SessionFilter};
-use crate::limits::YIELD_AFTER_BYTES;
+use crate::limits::{RETURNED_ITEMS_MAX, YIELD_AFTER_BYTES};
 use crate::plugin_host::PluginHostState;
-use crate::types::{Now, SenderInfo, SettleToken};
+use crate::types::{Now, PeerId, SenderInfo, SettleToken};
 use resend::Resends;
 
 mod fan_out;
@@ -40,6 +41,8 @@ pub trait Output {
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
     fn settle(&mut self, settle_token: SettleToken);
+    /// Settles an item that is not begun, with a refusal. Its channel worker sends it again.
+    fn return_item(&mut self, settle_token: SettleToken);
     /// Sends a frame to connections of one gateway. `job` waits until the gateway has received it.
     fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>);
     /// Sends a frame again that a client has not acknowledged.
@@ -97,10 +100,20 @@ pub struct Counts {
 
 impl Counts {
     /// Counts and reports an item that cannot be decoded.
-    pub(super) fn record_malformed(&mut self, what: &str, err: &wk_link::codec::DecodeError) {
+    pub(super) fn record_malformed(&mut self, what: &str, err: &DecodeError) {
         self.malformed += 1;
         Damaged::LinkItem.report(what, err);
     }
+}
+
+/// A Deliver, an event or the notice of an edit that is not begun.
+#[derive(Debug)]
+struct QueuedItem {
+    settle_token: SettleToken,
+    kind: Kind,
+    /// Bucket of the channel.
+    bucket: Bucket,
+    body: Bytes,
 }
 
 /// A Deliver in progress.
@@ -119,7 +132,7 @@ pub struct PushWorker {
     pub(super) sessions: Sessions,
     /// Delivers and events of streams that wait for sessions or for link capacity, in order. The send windows of the
     /// channel workers bound the queue.
-    queue: VecDeque<(SettleToken, Kind, Bytes)>,
+    queue: VecDeque<QueuedItem>,
     /// Items that wait for a gateway of another node whose link is full.
     pub(super) backlog: Backlog,
     jobs: Slab<DeliveryJob>,
@@ -214,9 +227,14 @@ impl PushWorker {
         let settle_token = SettleToken::new(sender.id, delivery.position);
         match delivery.kind {
             Kind::Deliver | Kind::EventOut | Kind::EditNotice => {
-                self.queue.push_back((settle_token, delivery.kind, delivery.body));
+                let Delivery { kind, bucket, body, .. } = delivery;
+                self.queue.push_back(QueuedItem { settle_token, kind, bucket, body });
                 return;
             }
+            Kind::Recall => match BucketSet::from_bytes(&delivery.body) {
+                Some(staying) => self.return_queued(sender.id, &staying, output),
+                None => self.counts.record_malformed("recall", &DecodeError::OutOfRange("buckets")),
+            },
             Kind::SnapshotBegin => {
                 // The gateway reports all its sessions again right after this.
                 let filter = self.gateways.begin_snapshot(sender.gateway_incarnation());
@@ -259,6 +277,22 @@ impl PushWorker {
             _ => self.counts.malformed += 1,
         }
         output.settle(settle_token);
+    }
+
+    /// Returns the queued items of a channel worker, in order, except those of the `staying` buckets.
+    fn return_queued(&mut self, sender: PeerId, staying: &BucketSet, output: &mut impl Output) {
+        let is_recalled = |item: &QueuedItem| item.settle_token.peer() == sender && !staying.contains(item.bucket);
+        let mut excess = self.queue.iter().filter(|item| is_recalled(item)).count().saturating_sub(RETURNED_ITEMS_MAX);
+        for item in std::mem::take(&mut self.queue) {
+            if !is_recalled(&item) {
+                self.queue.push_back(item);
+            } else if excess > 0 {
+                excess -= 1;
+                self.queue.push_back(item);
+            } else {
+                output.return_item(item.settle_token);
+            }
+        }
     }
 
     /// Records whether a plugin host runs. If one runs when this worker starts, Delivers wait until the host has
@@ -333,7 +367,7 @@ impl PushWorker {
             }
             self.backlog.set_blocked(full_gateways);
             let next = if self.backlog.is_full() { None } else { self.queue.pop_front() };
-            let Some((settle_token, kind, body)) = next else {
+            let Some(QueuedItem { settle_token, kind, body, .. }) = next else {
                 if deferred.is_some() {
                     continue;
                 }

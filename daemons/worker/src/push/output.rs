@@ -1,7 +1,7 @@
 //! Carries out decisions of the push pool: frames to the gateways, settlements.
 
 use wk_link::item::{Encoder, FrameOut, OfflineNotice};
-use wk_link::{Kind, LinkSet, Outgoing, RetainUntil};
+use wk_link::{Kind, LinkSet, Outgoing, RetainUntil, SendRefusal};
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, MessageId, ProcessAddr};
 
@@ -54,6 +54,10 @@ impl Output for Links {
 
     fn settle(&mut self, settle_token: SettleToken) {
         self.peers.settle(settle_token);
+    }
+
+    fn return_item(&mut self, settle_token: SettleToken) {
+        self.peers.refuse(settle_token, SendRefusal::SYSTEM_ERROR);
     }
 
     fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>) {

@@ -28,6 +28,7 @@ impl Outbox {
             unsettled_count: _,
             window: _,
             pacing: _,
+            allows_recall: _,
         } = self;
         pb::RingState {
             first: *base,
@@ -75,6 +76,7 @@ impl Outbox {
                 .sum(),
             window,
             pacing: Pacing::default(),
+            allows_recall: false,
             entries,
         })
     }

@@ -17,6 +17,7 @@ use crate::channel::counters::Counts;
 use crate::channel::handler::Output;
 use crate::channel::outgoing::{CursorHold, DeferredAck, OutgoingMessage};
 use crate::channel::queries::channel_ref;
+use crate::channel::recall::RecalledItem;
 use crate::channel::receiver_tag::ReceiverTag;
 use crate::channel::registry::{ChannelMut, ChannelRegistry};
 use crate::channel::state::Channel;
@@ -25,7 +26,7 @@ use crate::channel::throttle::Throttle;
 use crate::channel::token::InFlightId;
 use crate::conversations::cluster::MemberHistory;
 use crate::fault::InjectedBug;
-use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, RECEIVERS_PER_DELIVER};
+use crate::limits::{EDIT_NOTICE_ID_MEMBERS_MAX, RECEIVERS_PER_DELIVER, RESENT_ITEMS_PER_ROUND};
 use crate::types::Now;
 
 pub(in crate::channel) struct DistributionHandler<'a> {
@@ -209,7 +210,7 @@ impl DistributionHandler<'_> {
                     message,
                     receivers: Receivers::new(part.count, &part.bytes),
                 };
-                output.send_deliver(part.worker, channel.bucket, &deliver, retain_until(&in_flight), id);
+                output.send_deliver(part.worker, channel.bucket, &deliver, retain_until(&in_flight), Some(id));
                 self.counts.delivers += 1;
                 in_flight.unsettled += 1;
             }
@@ -226,7 +227,7 @@ impl DistributionHandler<'_> {
         }
     }
 
-    /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. After a
+    /// Sends lost Delivers again, before anything newer, as soon as all their receivers have an owner. After a
     /// cancelled move, this owner can be the same slot as before.
     fn resend_lost_delivers(&mut self, channels: &mut ChannelRegistry, output: &mut impl Output) {
         let Distribution { missing_workers, receivers_moving, lost_delivers, .. } = &*self.distribution;
@@ -237,23 +238,66 @@ impl DistributionHandler<'_> {
             return;
         }
         for (id, LostItem { bucket, body, .. }) in std::mem::take(&mut self.distribution.lost_delivers) {
-            let resent = item::Deliver::decode(&body).map(|deliver| {
-                let owners = &self.distribution.owners;
-                let tag = ReceiverTag::build(deliver.receivers.iter(), owners);
-                // In a data channel, the Deliver was also for connections that had subscribed at that push worker.
-                (deliver, if deliver.channel_type == ChannelType::DATA { tag.with_all_workers(owners) } else { tag })
-            });
-            let Some(message) = self.distribution.message_mut(id) else { continue };
-            message.lost -= 1;
-            if let Ok((deliver, tag)) = resent {
-                for part in &tag.parts {
-                    let deliver = item::Deliver { receivers: Receivers::new(part.count, &part.bytes), ..deliver };
-                    output.send_deliver(part.worker, bucket, &deliver, retain_until(message), id);
-                    message.unsettled += 1;
-                }
-            } else {
-                report_broken_invariant("a Deliver of this worker can be decoded");
+            self.resend_deliver(bucket, &body, Some(id), channels, output);
+        }
+    }
+
+    /// Sends some of the recalled items to the present owners of their receivers.
+    fn resend_recalled(&mut self, channels: &mut ChannelRegistry, output: &mut impl Output) {
+        for _ in 0..RESENT_ITEMS_PER_ROUND {
+            if !self.distribution.can_resend_recalled(output) {
+                return;
             }
+            let Some(RecalledItem { kind, bucket, body, message }) = self.distribution.recall.pop() else { return };
+            let regroup = |receivers: Receivers<'_>| ReceiverTag::build(receivers.iter(), &self.distribution.owners);
+            if kind == Kind::Deliver {
+                self.resend_deliver(bucket, &body, message, channels, output);
+            } else if kind == Kind::EventOut
+                && let Ok(event) = item::EventOut::decode(&body)
+            {
+                send_event(bucket, &body, &regroup(event.receivers), output);
+            } else if kind == Kind::EditNotice
+                && let Ok(notice) = item::EditNotice::decode(&body)
+            {
+                send_edit_notice(bucket, &body, &regroup(notice.receivers), output);
+            } else {
+                report_broken_invariant("a recalled item can be decoded");
+            }
+        }
+    }
+
+    /// Sends a lost or recalled Deliver to the present owners of its receivers. `id` is the message that waits for it.
+    fn resend_deliver(
+        &mut self,
+        bucket: Bucket,
+        body: &[u8],
+        id: Option<InFlightId>,
+        channels: &mut ChannelRegistry,
+        output: &mut impl Output,
+    ) {
+        let message = id.and_then(|id| self.distribution.in_flight.get(id.0));
+        let retain_until = message.map_or(RetainUntil::Received, retain_until);
+        let mut sent_count = 0;
+        if let Ok(deliver) = item::Deliver::decode(body) {
+            let owners = &self.distribution.owners;
+            let mut tag = ReceiverTag::build(deliver.receivers.iter(), owners);
+            // In a data channel, the Deliver was also for connections that had subscribed at that push worker.
+            if deliver.channel_type == ChannelType::DATA {
+                tag = tag.with_all_workers(owners);
+            }
+            for part in &tag.parts {
+                let deliver = item::Deliver { receivers: Receivers::new(part.count, &part.bytes), ..deliver };
+                output.send_deliver(part.worker, bucket, &deliver, retain_until, id);
+                sent_count += 1;
+            }
+        } else {
+            report_broken_invariant("a Deliver of this worker can be decoded");
+        }
+        if let Some(id) = id
+            && let Some(message) = self.distribution.message_mut(id)
+        {
+            message.lost -= 1;
+            message.unsettled += sent_count;
             self.on_deliver_settled(id, channels, output);
         }
     }
@@ -315,7 +359,9 @@ impl DistributionHandler<'_> {
         now: Now,
         output: &mut impl Output,
     ) {
+        // A push worker had its lost Delivers before those that were recalled from it.
         self.resend_lost_delivers(channels, output);
+        self.resend_recalled(channels, output);
         while !self.distribution.is_paused(output)
             && let Some(index) = self.distribution.blocked.pop_front()
         {

@@ -12,6 +12,7 @@ use super::{ChannelWorker, Output, Parts};
 use crate::changes::members::MemberChange;
 use crate::channel::counters::{Counts, Sizes};
 use crate::channel::cursor_schedule::CursorScope;
+use crate::channel::recall::RecalledItem;
 use crate::channel::state::Channel;
 use crate::channel::tag_listing::list_tags;
 use crate::types::{Now, SenderInfo};
@@ -162,6 +163,36 @@ impl ChannelWorker {
         buckets.can_release(is_moving)
             && !distribution.is_delivering(is_moving)
             && !self.channels.iter().any(|channel| channel.has_messages() && is_moving(channel.bucket))
+    }
+
+    /// True when the backlog of the push workers has to be taken back now.
+    pub fn needs_recall(&self) -> bool {
+        self.parts.distribution.needs_recall()
+    }
+
+    /// Keeps the items that were not sent yet, and waits for the answers of `request_count` push workers.
+    pub fn begin_recall(&mut self, unsent: Vec<RecalledItem>, request_count: usize) {
+        self.parts.distribution.begin_recall(unsent, request_count);
+    }
+
+    /// Keeps an item that a push worker has returned. If a message waits for it, [`Self::on_deliver_settled`] follows.
+    pub fn on_returned(&mut self, item: RecalledItem) {
+        self.parts.distribution.on_returned(item);
+    }
+
+    /// Records that a push worker returns nothing more.
+    pub fn on_recall_answered(&mut self) {
+        self.parts.distribution.on_recall_answered();
+    }
+
+    /// True when all recalled items are sent again.
+    pub fn is_recall_done(&self) -> bool {
+        self.parts.distribution.is_recall_done()
+    }
+
+    /// True when [`Self::unblock_all`] has more recalled items to send.
+    pub fn can_resend_recalled(&self, output: &impl Output) -> bool {
+        self.parts.distribution.can_resend_recalled(output)
     }
 
     /// Returns the scope of the save of cursors that must begin now, if any.

@@ -26,6 +26,7 @@ mod hooks;
 mod invariants;
 mod message_flow;
 mod ownership;
+mod recall;
 mod receiver_tags;
 mod recent_refusals;
 mod refusals;
@@ -101,13 +102,15 @@ impl Output for FakeOutput {
         _bucket: Bucket,
         deliver: &Deliver<'_>,
         retain_until: RetainUntil,
-        message: InFlightId,
+        message: Option<InFlightId>,
     ) {
         let uids = deliver.receivers.iter().map(str::to_owned).collect();
         self.deliver_bodies.push((push_worker, Encoder::default().encode(deliver)));
         self.audiences.push(deliver.audience);
         self.channel_ids.push((deliver.channel_id.to_owned(), deliver.sender_channel_id.to_owned()));
-        self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, message));
+        if let Some(message) = message {
+            self.delivers.push((deliver.message.message_id, deliver.message_seq, uids, retain_until, message));
+        }
     }
     fn send_event(&mut self, _push_worker: ProcessAddr, _bucket: Bucket, event: &EventOut<'_>) {
         self.events.push((event.id.to_owned(), event.receivers.iter().map(str::to_owned).collect()));

@@ -14,11 +14,14 @@ use crate::types::PeerId;
 
 mod backlog;
 mod memory;
+mod recall;
 mod suspended;
 
 #[derive(Default)]
 struct FakeOutput {
     settled: Vec<SettleToken>,
+    /// Positions of returned items.
+    returned: Vec<u64>,
     /// Number of items for gateways.
     items: usize,
     /// Connection, frame, token of the item. Only the last connection of an item has the token; the others have 0.
@@ -47,6 +50,9 @@ impl Output for FakeOutput {
         if settle_token.position() > 0 {
             self.settled.push(settle_token);
         }
+    }
+    fn return_item(&mut self, settle_token: SettleToken) {
+        self.returned.push(settle_token.position());
     }
     fn send_frame(&mut self, targets: &[FrameTarget], frame: &[u8], job: Option<JobId>) {
         self.items += 1;

@@ -96,6 +96,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".wk.supervisor.v1.InstanceStatus.waits_for", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.InstanceStatus.next_attempt_ms", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.InstanceStatus.waits_for_nodes", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.InstanceStatus.removed", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.OpEvent.verified", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.PlanStep.instances", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.WhyReply.cause", "#[serde(skip)]")

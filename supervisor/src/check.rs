@@ -97,6 +97,11 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
         let text = format!("{TARGET_UNIT} and its sockets were generated from an older configuration");
         findings.push(warning("units", text, "systemctl daemon-reload, before the target is started"));
     }
+    if let Some((config, _)) = &loaded
+        && (enabled_modes.contains(&SystemdMode::UnitPerDaemon) || installation::last_ran_as_units())
+    {
+        findings.extend(check_ranges_with_units(config));
+    }
     findings.push(check_processor());
     findings.extend(check_kernel());
     findings.extend(io_uring::check(loaded.as_ref().map(|(config, _)| config), &run_as));
@@ -104,6 +109,16 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
     findings.extend(run_as.usable_memory().map(|bytes| resource_limits::check_memory(bytes, shards)));
     findings.push(check_open_files(&run_as));
     (findings, loaded.filter(|(_, is_valid)| *is_valid).map(|(config, _)| config))
+}
+
+/// Only the supervisor scales pools by itself.
+fn check_ranges_with_units(config: &Config) -> Option<Finding> {
+    let pools: Vec<&str> = config.spec.pool_maxima.keys().map(|pool| pool.name()).collect();
+    if pools.is_empty() {
+        return None;
+    }
+    let text = format!("with {TARGET_UNIT}, a pool with a range runs its minimum: {}", pools.join(", "));
+    Some(warning("workers", text, format!("write numbers instead, or use {SUPERVISOR_UNIT}")))
 }
 
 fn check_graph(config: &Config) -> Finding {

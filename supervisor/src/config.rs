@@ -506,6 +506,14 @@ pub(crate) fn node_spec(config: &wk_config::Config) -> NodeSpec {
     if config.workers.one_process {
         spec = spec.with_single_worker_process();
     }
+    for pool in Pool::ALL {
+        let daemon = Daemon::Worker(pool);
+        if let Some(max) = config.workers.max(pool)
+            && spec.daemons.contains_key(&daemon)
+        {
+            spec.pool_maxima.insert(daemon, max);
+        }
+    }
     spec.fallback = config.supervisor.fallback;
     spec.stop_timeout = config.supervisor.stop_timeout;
     for (daemon, daemon_spec) in &mut spec.daemons {

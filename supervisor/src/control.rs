@@ -25,7 +25,7 @@ use crate::engine::control_sockets::SocketKind;
 use crate::limits::{ADMIN_CALL_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::observe::snapshot::Snapshot;
 use crate::os::blocking::run_blocking;
-use crate::process_table::{self, CommandRefusal, NodeState, OpKind, State, severity};
+use crate::process_table::{self, CommandRefusal, NodeState, OpKind, SizeOrigin, State, severity};
 use crate::roles::Actor;
 use responses::is_selected;
 use state::BoxStream;
@@ -109,7 +109,14 @@ impl ControlState {
         request: Request<pb::OpRequest>,
     ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
-        let request = process_table::Request::with_params(kind, request.into_inner());
+        self.begin_request(process_table::Request::with_params(kind, request.into_inner()), actor).await
+    }
+
+    async fn begin_request(
+        &self,
+        request: process_table::Request,
+        actor: Actor,
+    ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         if let Err(refusal) = check_request(self, &request, &actor).await? {
             return Ok(op_stream(Err(refusal)));
         }
@@ -139,14 +146,16 @@ fn is_worker_instance(name: &str) -> bool {
 }
 
 /// Turns a scale request into a general request for an operation.
-fn scale_request(scale: pb::ScaleRequest) -> Result<(OpKind, pb::OpRequest), CommandRefusal> {
+fn scale_request(scale: pb::ScaleRequest) -> Result<process_table::Request, CommandRefusal> {
     let daemon = scale
         .daemon
         .parse()
         .map_err(|_| CommandRefusal::new(Exit::NotFound, names::not_a_pool_message(&scale.daemon)))?;
     let pb::ScaleRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = scale;
     let op = pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, ..Default::default() };
-    Ok((OpKind::Scale(daemon, u16::try_from(scale.replicas).unwrap_or(u16::MAX)), op))
+    let kind = OpKind::Scale(daemon, u16::try_from(scale.replicas).unwrap_or(u16::MAX));
+    let size_origin = if scale.configured { SizeOrigin::Configuration } else { SizeOrigin::Command };
+    Ok(process_table::Request { size_origin, ..process_table::Request::with_params(kind, op) })
 }
 
 fn op_stream(result: Result<mpsc::Receiver<pb::OpEvent>, CommandRefusal>) -> Response<BoxStream<pb::OpEvent>> {
@@ -217,10 +226,10 @@ impl Supervisor for ControlService {
     type ScaleStream = BoxStream<pb::OpEvent>;
 
     async fn scale(&self, request: Request<pb::ScaleRequest>) -> Result<Response<Self::ScaleStream>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        match scale_request(request) {
+        let actor = peer::actor(&request);
+        match scale_request(request.into_inner()) {
             Err(refusal) => Ok(op_stream(Err(refusal))),
-            Ok((kind, request)) => self.0.begin_op(kind, Request::from_parts(metadata, extensions, request)).await,
+            Ok(request) => self.0.begin_request(request, actor).await,
         }
     }
 
@@ -229,22 +238,19 @@ impl Supervisor for ControlService {
         let pb::PlanRequest { kind, op, scale } = request.into_inner();
         let op = op.unwrap_or_default();
         let request = match kind.as_str() {
-            "start" => Ok((OpKind::Start, op)),
-            "stop" => Ok((OpKind::Stop, op)),
-            "restart" => Ok((OpKind::Restart, op)),
-            "roll" => Ok((OpKind::Roll, op)),
+            "start" => Ok(process_table::Request::with_params(OpKind::Start, op)),
+            "stop" => Ok(process_table::Request::with_params(OpKind::Stop, op)),
+            "restart" => Ok(process_table::Request::with_params(OpKind::Restart, op)),
+            "roll" => Ok(process_table::Request::with_params(OpKind::Roll, op)),
             "scale" => scale_request(scale.unwrap_or_default()),
             _ => return Err(Status::invalid_argument("kind must be one of start, stop, restart, roll, scale")),
         };
         let planned = match request {
             Err(refusal) => Err(refusal),
-            Ok((kind, params)) => {
-                let request = process_table::Request::with_params(kind, params);
-                match check_request(&self.0, &request, &actor).await? {
-                    Err(refusal) => Err(refusal),
-                    Ok(()) => self.0.call_engine(move |engine| engine.plan(&request)).await?,
-                }
-            }
+            Ok(request) => match check_request(&self.0, &request, &actor).await? {
+                Err(refusal) => Err(refusal),
+                Ok(()) => self.0.call_engine(move |engine| engine.plan(&request)).await?,
+            },
         };
         Ok(Response::new(responses::plan_response(planned)))
     }

@@ -7,6 +7,7 @@
 mod actions;
 mod address_wait;
 mod children;
+mod cluster_watch;
 mod command;
 pub mod control_sockets;
 mod crash_recorder;
@@ -62,6 +63,7 @@ use crate::systemd::notify::{Notifier, PassedFds};
 use crate::takeover::predecessor::{InheritedState, InitialState};
 use crate::takeover::reexec::ReexecContext;
 use children::Children;
+use cluster_watch::ClusterWatch;
 use crash_recorder::EndedProcess;
 use first_start::FirstStart;
 use inbox::{Inbox, Input};
@@ -142,6 +144,7 @@ pub struct Engine {
     children: Children,
     launcher: Launcher,
     load_meter: LoadMeter,
+    cluster_watch: ClusterWatch,
     programs: Programs,
     ports: Ports,
     inbox: Inbox,
@@ -184,6 +187,7 @@ impl Engine {
             reexec: Reexec::new(reexec_context),
             launcher: Launcher::new(clock_origin),
             load_meter: LoadMeter::new(UsageReader::new(&config.data_dir)),
+            cluster_watch: ClusterWatch::default(),
             programs: Programs::default(),
             first_start: FirstStart::new(&config),
             shutdown: Shutdown::default(),
@@ -289,6 +293,9 @@ impl Engine {
         }
         let now = self.now();
         let sample = self.load_meter.measure(now, &workers);
+        if self.cluster_watch.poll(self.config.get()) {
+            self.process_table.on_cluster_change(now);
+        }
         self.process_table.on_load_sample(now, sample);
     }
 

@@ -59,7 +59,8 @@ pub fn run(options: &Options, program: &Path, env: &Env, unit_dirs: &[&Path]) ->
         Some(file) => read_prepared(file, installation.kind, data.as_deref())?,
         None => template::settings(&Secrets::generate()?) + &template::folders(installation.kind, data.as_deref()),
     };
-    let text = template::adapt_listeners(text, installation.kind);
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let text = template::adapt_pools(&template::adapt_listeners(text, installation.kind), cores);
     let loaded = installation.load(&text)?;
     ensure_unused(&loaded.config)?;
     files::write_all(&[(new_file, text)])?;

@@ -167,3 +167,21 @@ const _: () = assert!(SOCKET_CHECK_INTERVAL.as_millis() == LOG_CHECK_INTERVAL.as
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Delay after a failed accept. The usual cause is that no descriptors are free.
 pub const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
+/// A pool grows when its saturated load samples outnumber the others by this count.
+pub const GROW_AFTER_SAMPLES: u32 = 4;
+/// Least memory that is planned for a new worker.
+pub const WORKER_MEMORY_BYTES_MIN: u64 = 64 << 20;
+/// A pool shrinks only to a size at which its workers would be at most this busy. It is far below saturation.
+pub const SHRINK_BUSY_SHARE: f64 = 0.6;
+/// Time for which fewer workers must suffice before a pool shrinks. It doubles with each premature shrink.
+pub const SHRINK_DELAY: Backoff = Backoff::new(Duration::from_secs(180), Duration::from_secs(3_600));
+/// A shrink was premature if the pool has to grow again within this time.
+pub const PREMATURE_SHRINK_WINDOW: Duration = Duration::from_secs(1_800);
+/// An automatic growth is given up if its buckets have not moved in this time.
+pub const GROW_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for an automatic shrink. It is not urgent, so it may hold messages back only briefly.
+pub const SHRINK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after an automatic scale that was given up.
+pub const AUTOSCALE_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
+/// No automatic scale begins for this time after a change in the cluster, because a drain moves shards in steps.
+pub const CLUSTER_SETTLE_TIME: Duration = Duration::from_secs(5);

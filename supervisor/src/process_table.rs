@@ -28,6 +28,7 @@ use crate::process_table::cause::{FailureCause, ProcessExit};
 
 mod activity;
 mod admission;
+mod autoscale;
 pub mod backoff;
 mod blockers;
 mod bucket_ownership;
@@ -81,6 +82,7 @@ pub use instance::{
 pub use measurement::Measurement;
 pub use op::Op;
 pub use op_queue::QueuedRequest;
+pub use pool_sizes::SizeOrigin;
 pub use program_history::{Fallback, ProgramHistory, ProgramId};
 pub use request::{CommandRefusal, OpKind, OpResult, Request, StopOutcome};
 pub use saved_state::{DesiredState, UnfinishedOp};
@@ -197,6 +199,8 @@ pub enum Action {
         /// Time left.
         deadline: Duration,
     },
+    /// Begin this automatic scale in the same way as the command of an operator.
+    Autoscale(Box<Request>),
     /// Report one line about a running operation.
     OpText {
         op: u64,

@@ -90,7 +90,7 @@ pub fn graph_for_config(config: &Config) -> pb::GraphReply {
 pub fn plan(source: &ConfigSource, env: &Env) -> Result<pb::PlanReply, ServiceError> {
     let config = Config::load(source, env)?;
     let mut table = ProcessTable::new(config.spec.clone(), config.slots.clone(), 1, 1);
-    table.preset_slots(&Overrides::open(&config).effective(&config.slots));
+    table.preset_slots(&Overrides::open(&config).effective(&config.slots, &config.spec.pool_maxima));
     let request = Request::new(OpKind::Start, Vec::new());
     let starts = crate::observe::start_history::load(&config.start_history_path());
     Ok(crate::control::plan_response(table.plan(&request, &StartEstimates::from_history(&starts))))

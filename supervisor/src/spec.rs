@@ -62,6 +62,8 @@ pub struct NodeSpec {
     pub start_parallelism: Option<NonZeroU16>,
     /// Whether daemons return to their previous program when a newly installed one fails.
     pub fallback: bool,
+    /// Upper ends of the ranges of pools. The lower end is the configured size.
+    pub pool_maxima: BTreeMap<Daemon, u16>,
 }
 
 /// The requirements of the daemons are invalid.
@@ -138,7 +140,13 @@ impl NodeSpec {
             (Worker(Pool::Push), worker(Pool::Push)),
             (PluginHost, DaemonSpec { oom_score: 900, ..default_spec("wk-plugin-host", PluginHost) }),
         ]);
-        Self { daemons, stop_timeout: STOP_TIMEOUT, start_parallelism: None, fallback: true }
+        Self {
+            daemons,
+            stop_timeout: STOP_TIMEOUT,
+            start_parallelism: None,
+            fallback: true,
+            pool_maxima: BTreeMap::new(),
+        }
     }
 
     /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash

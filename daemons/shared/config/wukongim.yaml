@@ -232,6 +232,9 @@ workers:                          # processes of each pool, 1 to 64. auto: an ei
   user: 1
   channel: 1
   push: 1
+  # push:                         # instead of a number: a range, within which the pool follows the load
+  #   min: 1
+  #   max: 8
   oneProcess: false               # true: each user worker also does the work of the other two pools, which saves a little CPU
 links:
   batches: 2                      # batches in flight to a daemon

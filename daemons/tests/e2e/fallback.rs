@@ -227,7 +227,9 @@ async fn failed_roll_after_reexec_returns_all_daemons_and_keeps_clients() -> any
     let (code, text) = run(&node, &["roll", "--min-ready", "10ms"]).await?;
     ensure!(code == Some(8), "{text}");
     let readme = code_block("README.md", "console", "wkctl roll")?;
-    for part in readme.lines().skip(1).flat_map(|line| line.split('…')) {
+    for part in
+        readme.lines().skip_while(|line| !line.starts_with("$ wkctl roll")).skip(1).flat_map(|line| line.split('…'))
+    {
         ensure!(text.contains(part.trim()), "the README shows `{part}`:\n{text}");
     }
     ensure!(text.matches("clients stayed connected").count() == 2, "{text}");

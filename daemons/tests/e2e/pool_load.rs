@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use wk_testkit::client::{Client, Login};
+use wk_testkit::load::plan::LoadPlan;
+use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::{skip, wait_until};
 
@@ -67,5 +69,38 @@ async fn pools_show_their_load_and_a_throttled_one_names_the_command() -> anyhow
     })
     .await?;
     assert_eq!(node.instance("worker.user@0").await?.why, "", "load alone is no problem");
+    Ok(())
+}
+
+#[tokio::test]
+async fn pool_with_a_range_grows_under_load_and_loses_nothing() -> anyhow::Result<()> {
+    let extra_yaml = "workers: {user: {min: 1, max: 2}}\nlimits: {shedLoad: false}".into();
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let load = Load::on_node(LoadPlan::chat(), &node).await?;
+    load.wait_more_acks(200).await?;
+    let Ok(quota) = Quota::apply(node.instance("worker.user@0").await?.pid) else {
+        skip("a CPU quota needs root, and writable control groups");
+        return Ok(());
+    };
+    let events = wait_until("a second worker", async || {
+        let events = node.wkctl_ok(&["events"]).await?;
+        Ok(Some(events).filter(|events| events.contains("scale ended with 0: worker.user has 2 workers")))
+    })
+    .await?;
+    drop(quota);
+    assert!(events.contains("scale worker.user=2: the pool was "), "{events}");
+    load.wait_more_acks(200).await?;
+    load.check_undisturbed(Duplicates::Forbidden).await?;
+
+    node.wkctl_ok(&["reexec"]).await?;
+    let status = node.wait_state("ready").await?;
+    assert_eq!(status.ranges[0].slots, 2);
+    assert_eq!(status.overrides, []);
+    node.wkctl_ok(&["scale", "worker.user=-1"]).await?;
+    let status = node.wkctl_ok(&["status"]).await?;
+    assert!(status.contains("override: worker.user=1 by command, the configuration says 1 to 2"), "{status}");
+    node.wkctl_ok(&["scale", "worker.user=auto"]).await?;
+    let status = node.wkctl_ok(&["status"]).await?;
+    assert!(status.contains("automatic: worker.user=1 follows the load, from 1 to 2"), "{status}");
     Ok(())
 }

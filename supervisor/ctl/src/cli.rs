@@ -220,10 +220,10 @@ pub(crate) enum Command {
     },
     /// Sets the number of workers in pools, or adds or removes some
     ///
-    /// The new number overrides the configuration until the configured number changes. Several pools are checked first,
-    /// and then scaled one after another.
+    /// The new number overrides the configuration until POOL=auto, or until the configured size changes. Several pools
+    /// are checked first, and then scaled one after another.
     Scale {
-        /// worker.push=4 sets the number, worker.push=+1 adds a worker, worker.push=-1 removes one
+        /// worker.push=4 sets the number, =+1 adds a worker, =-1 removes one, =auto returns to the configuration
         #[arg(value_name = "POOL=N", required = true, value_delimiter = ',')]
         pools: Vec<PoolResize>,
         #[command(flatten)]

@@ -12,12 +12,19 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::ops::{self, Operation};
 
-/// `POOL=N`, `POOL=+N` or `POOL=-N`.
+/// `POOL=N`, `POOL=+N`, `POOL=-N` or `POOL=auto`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PoolResize {
     pub(crate) pool: String,
-    workers: i32,
-    is_relative: bool,
+    size: Size,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Size {
+    Absolute(u32),
+    Relative(i32),
+    /// The size or range of the configuration.
+    Configured,
 }
 
 impl FromStr for PoolResize {
@@ -26,28 +33,45 @@ impl FromStr for PoolResize {
     fn from_str(text: &str) -> Result<Self, String> {
         let (pool, workers) =
             text.split_once('=').ok_or("expected POOL=N, such as worker.channel=4 or worker.channel=+1")?;
-        let is_relative = workers.starts_with(['+', '-']);
-        let workers = workers.parse().map_err(|_| format!("{workers:?} is not a number of workers"))?;
-        Ok(Self { pool: pool.to_owned(), workers, is_relative })
+        let size = if workers.eq_ignore_ascii_case("auto") {
+            Ok(Size::Configured)
+        } else if workers.starts_with(['+', '-']) {
+            workers.parse().map(Size::Relative)
+        } else {
+            workers.parse().map(Size::Absolute)
+        };
+        let size = size.map_err(|_| format!("{workers:?} is not a number of workers"))?;
+        Ok(Self { pool: pool.to_owned(), size })
     }
 }
 
 impl PoolResize {
-    /// New size of a pool that has `current` workers. Its range is not checked.
-    pub(crate) fn apply_to(&self, current: u32) -> u32 {
-        (if self.is_relative { current } else { 0 }).saturating_add_signed(self.workers)
+    /// New size of a pool that has `current` workers. Its range is not checked. `None`: the configured size.
+    pub(crate) fn apply_to(&self, current: u32) -> Option<u32> {
+        match self.size {
+            Size::Absolute(workers) => Some(workers),
+            Size::Relative(change) => Some(current.saturating_add_signed(change)),
+            Size::Configured => None,
+        }
     }
 
     async fn to_operation(&self, client: &mut Client, op_options: &OpOptions) -> Result<Operation, Failure> {
         let daemon = self.pool.clone();
-        let replicas = self.target_size(client).await?;
+        let size = self.target_size(client).await?;
         let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = op_options.to_request();
-        Ok(Operation::Scale(pb::ScaleRequest { daemon, replicas, idempotency_key, no_wait, cancel_on_disconnect }))
+        Ok(Operation::Scale(pb::ScaleRequest {
+            daemon,
+            replicas: size.unwrap_or(0),
+            configured: size.is_none(),
+            idempotency_key,
+            no_wait,
+            cancel_on_disconnect,
+        }))
     }
 
     /// New size of a pool of this supervisor.
-    async fn target_size(&self, client: &mut Client) -> Result<u32, Failure> {
-        if !self.is_relative {
+    async fn target_size(&self, client: &mut Client) -> Result<Option<u32>, Failure> {
+        if !matches!(self.size, Size::Relative(_)) {
             return Ok(self.apply_to(0));
         }
         let settings = client.settings(pb::SettingsRequest::default()).await?.into_inner().settings;
@@ -87,8 +111,9 @@ async fn check_all(client: &mut Client, pools: &[PoolResize], op_options: &OpOpt
     refuse_duplicates(pools)?;
     for resize in pools {
         // A repeated command may have applied its relative change already. So only the name can be checked.
-        let may_be_applied = resize.is_relative && !op_options.key.is_empty();
-        let checked = PoolResize { workers: if may_be_applied { 0 } else { resize.workers }, ..resize.clone() };
+        let may_be_applied = matches!(resize.size, Size::Relative(_)) && !op_options.key.is_empty();
+        let checked =
+            PoolResize { size: if may_be_applied { Size::Relative(0) } else { resize.size }, ..resize.clone() };
         let request = checked.to_operation(client, op_options).await?.into_plan_request();
         let plan = client.plan(request).await?.into_inner();
         if plan.code != 0 {
@@ -117,14 +142,18 @@ pub(crate) fn with_skipped_pools(mut failure: Failure, skipped: &[PoolResize]) -
     failure
 }
 
-/// Size that was last requested: by an unfinished operation, an earlier command, or the configuration. The number of
-/// processes can differ from it, because a roll adds temporary workers, and removed workers take time to stop.
+/// Size that was last requested: by an unfinished operation, an earlier command, the load, or the configuration. The
+/// number of processes can differ from it, because a roll adds temporary workers, and removed ones take time to stop.
 fn requested_size(pool: &str, snapshot: &pb::Snapshot, settings: &[pb::Setting]) -> Option<u32> {
     let scale_ops = snapshot.ops.iter().filter(|op| op.kind == "scale");
     let pending = scale_ops.filter_map(|op| op_and_size(op, pool)).max().map(|(_, size)| size);
     let overridden = snapshot.overrides.iter().find(|o| o.daemon == pool).map(|o| o.slots);
     let key = pool.replacen("worker.", "workers.", 1);
-    pending.or(overridden).or_else(|| settings.iter().find(|setting| setting.key == key)?.value.parse().ok())
+    let in_range = snapshot.ranges.iter().find(|range| range.daemon == pool).map(|range| range.slots);
+    pending
+        .or(overridden)
+        .or(in_range)
+        .or_else(|| settings.iter().find(|setting| setting.key == key)?.value.parse().ok())
 }
 
 /// The number of an operation, and the size that it requests for `pool`.
@@ -138,10 +167,16 @@ mod tests {
 
     #[test]
     fn signed_number_is_relative() {
-        let apply_to_four =
-            |number: &str| format!("worker.push={number}").parse::<PoolResize>().ok().map(|resize| resize.apply_to(4));
+        let apply_to_four = |number: &str| {
+            format!("worker.push={number}").parse::<PoolResize>().ok().and_then(|resize| resize.apply_to(4))
+        };
         assert_eq!(["1", "+1", "-1", "+0", "-9"].map(apply_to_four), [1, 5, 3, 4, 0].map(Some));
         assert_eq!(["", "+", "++1", "+-1", " 1", "1.5", "+99999999999"].map(apply_to_four), [None; 7]);
+    }
+
+    #[test]
+    fn auto_means_the_configured_size() {
+        assert_eq!("worker.push=auto".parse::<PoolResize>().unwrap().apply_to(4), None);
     }
 
     #[test]

@@ -87,12 +87,7 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     if !snapshot.waiting_keys.is_empty() {
         text.push_str(&format!("\n  with the next start of the supervisor: {}", snapshot.waiting_keys.join(", ")));
     }
-    for o in &snapshot.overrides {
-        text.push_str(&format!(
-            "\n  override: {}={} by command, the configuration says {}",
-            o.daemon, o.slots, o.configured
-        ));
-    }
+    text.push_str(&pool_size_lines(snapshot));
     for pool in snapshot.pools.iter().filter(|pool| !pool.advice.is_empty()) {
         text.push_str(&format!("\n  {}", paint.warn(&pool.advice)));
     }
@@ -106,6 +101,23 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
             o.kind,
             format_duration(o.age_ms)
         ));
+    }
+    text
+}
+
+/// Lines about the pools that follow the load, and about those whose size a command has set.
+fn pool_size_lines(snapshot: &pb::Snapshot) -> String {
+    let mut text = String::new();
+    for pb::PoolRange { daemon, slots, min, max } in &snapshot.ranges {
+        if snapshot.overrides.iter().all(|o| o.daemon != *daemon) {
+            text.push_str(&format!("\n  automatic: {daemon}={slots} follows the load, from {min} to {max}"));
+        }
+    }
+    for pb::Override { daemon, slots, configured } in &snapshot.overrides {
+        text.push_str(&format!("\n  override: {daemon}={slots} by command, the configuration says {configured}"));
+        if let Some(range) = snapshot.ranges.iter().find(|range| range.daemon == *daemon) {
+            text.push_str(&format!(" to {}\n    `wkctl scale {daemon}=auto` lets it follow the load", range.max));
+        }
     }
     text
 }

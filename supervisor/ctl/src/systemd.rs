@@ -229,10 +229,11 @@ fn checked_size(resize: &PoolResize) -> Result<(Pool, u16), Failure> {
         Ok(_) => return Err(Failure::new(Exit::Usage, names::not_a_pool_message(&resize.pool))),
         Err(_) => return Err(Failure::new(Exit::NotFound, names::not_a_pool_message(&resize.pool))),
     };
-    let slots = resize.apply_to(units::pool_size(pool, &list_units("--state=active,activating")?));
+    let configured = configured_slots().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
+    let current = units::pool_size(pool, &list_units("--state=active,activating")?);
+    let slots = resize.apply_to(current).unwrap_or(configured.into());
     let slots = u16::try_from(slots).ok().filter(|s| (1..=SLOTS_MAX).contains(s));
     let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, names::out_of_range_message(Daemon::Worker(pool))))?;
-    let configured = configured_slots().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
     if slots < configured {
         let text = format!(
             "workers.{} is {configured} in {CONFIG_PATH}: lower it there, run `wkctl restart`, and try again",

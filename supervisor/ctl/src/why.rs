@@ -27,7 +27,8 @@ pub(crate) async fn run(
         Some(name) => name,
         None => {
             let instances = client.status(pb::StatusRequest::default()).await?.into_inner().instances;
-            stopped.extend(instances.iter().filter(|instance| !instance.wanted).map(|instance| instance.name.clone()));
+            let unwanted = instances.iter().filter(|instance| !instance.wanted && !instance.removed);
+            stopped.extend(unwanted.map(|instance| instance.name.clone()));
             match find_culprit(&instances) {
                 Some(name) => name,
                 None if stopped.is_empty() => return json::print_success(output, &describe_ready(&instances)),

@@ -116,6 +116,7 @@ impl ControlState {
             held: view.on_hold,
             pending_restart,
             wanted: view.wanted,
+            removed: view.is_removed,
             fds_max: sample.fds_max,
             memory_max: sample.memory_max,
             adopted: view.adopted,

@@ -52,6 +52,12 @@ impl Engine {
                 self.children.signal(name, generation, step);
             }
             Action::Quiesce { op, deadline } => self.children.quiesce(op, deadline),
+            Action::Autoscale(request) => {
+                if let Err(refusal) = self.begin_op(*request) {
+                    tracing::warn!(%refusal, "automatic scale refused");
+                }
+                return true;
+            }
             Action::OpText { op, instance, text } => {
                 if instance.is_none() {
                     self.reporter.console().print_line(&text);

@@ -16,7 +16,7 @@ use crate::observe::events::new_event;
 use crate::observe::start_history::StartHistory;
 use crate::process_table::event_cause::EventCause;
 use crate::process_table::timing::StartTiming;
-use crate::process_table::{OpKind, OpResult, Request};
+use crate::process_table::{OpKind, OpResult, Request, SizeOrigin};
 use crate::roles::Actor;
 
 /// Interval between two lines of progress.
@@ -85,8 +85,11 @@ impl OperationLog {
         let names = target_names(request);
         let targets = if names.is_empty() { "everything".to_owned() } else { names.join(", ") };
         let cause = EventCause::for_op(request.kind);
-        let text = format!("operation {op}: {} {targets}", request.kind.name());
-        let details = pb::EventDetails { op, names, ..Default::default() };
+        let mut text = format!("operation {op}: {} {targets}", request.kind.name());
+        if let Some(reason) = &request.reason {
+            text += &format!(": {reason}");
+        }
+        let details = pb::EventDetails { op, names, reason: request.reason.clone(), ..Default::default() };
         reporter.send_event(new_event(actor.map(Arc::as_ref), "operation", cause, text, details));
     }
 
@@ -234,6 +237,7 @@ impl OperationLog {
 /// Targets of a request as they are shown to users. Empty: the whole node.
 fn target_names(request: &Request) -> Vec<String> {
     match request.kind {
+        OpKind::Scale(daemon, _) if request.size_origin == SizeOrigin::Configuration => vec![format!("{daemon}=auto")],
         OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
         _ => request.params.names.clone(),
     }

@@ -127,6 +127,15 @@ fn node_status(
             configured: configured.into(),
         });
     }
+    let mut ranges = Vec::new();
+    for (daemon, max) in &config.spec.pool_maxima {
+        ranges.push(pb::PoolRange {
+            daemon: daemon.name().into(),
+            slots: table.slots(*daemon).into(),
+            min: config.slots.get(daemon).copied().unwrap_or(1).into(),
+            max: (*max).into(),
+        });
+    }
     pb::Snapshot {
         node_id: config.node_id().into(),
         supervisor_pid: std::process::id(),
@@ -141,6 +150,7 @@ fn node_status(
         runtime_dir: config.runtime_dir.display().to_string(),
         ops: operations.list(blockers_for),
         overrides,
+        ranges,
         waiting_keys: config.pending_keys.clone(),
         config_refused: config.refusal_reason.clone().unwrap_or_default(),
         risks: config.settings.production_risks().into_iter().map(Into::into).collect(),

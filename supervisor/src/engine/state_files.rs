@@ -131,7 +131,7 @@ impl StateFiles {
 
     /// Saves the pool sizes that commands have set. If that fails, the next call tries again.
     pub(super) fn save_overrides(&mut self, config: &Config, table: &ProcessTable) {
-        if let Err(err) = self.overrides.save(&table.slot_overrides(), &config.slots)
+        if let Err(err) = self.overrides.save(&table.slot_overrides(), &config.slots, &config.spec.pool_maxima)
             && let Some(suppressed) = OVERRIDES_FAILURE_LOG.check()
         {
             tracing::error!(%err, suppressed, "overrides not saved");

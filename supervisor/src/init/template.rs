@@ -1,10 +1,11 @@
 //! Text of the files, and their secrets.
 
-use wk_config::PeerNode;
+use wk_config::{PeerNode, PoolSize};
 
 use super::InitError;
 use super::cluster_nodes::{ClusterNodes, ip_of};
 use super::installation::Kind;
+use crate::limits::SLOTS_MAX;
 
 /// The file that the package installs.
 pub(super) const PACKAGE_FILE: &str = include_str!("../../../systemd/debian/wukongim.yaml");
@@ -16,6 +17,8 @@ const SETTINGS: &str = include_str!("wukongim.yaml");
 /// Beginnings of the lines of [`SETTINGS`] whose listeners only this machine reaches.
 const LOCAL_LISTENERS: [&str; 3] =
     ["\nhttpAddr: 127.0.0.1:5001 ", "\n  addr: 127.0.0.1:5300 ", "\n  addr: 127.0.0.1:5400 "];
+/// Lines of [`SETTINGS`] that stand for the ranges of the pools, until the machine is known.
+const POOL_SIZES: &str = "\n  user: auto\n  channel: auto\n  push: auto\n";
 /// The keys of [`PACKAGE_FILE`] that [`SETTINGS`] lacks.
 const PACKAGE_KEYS: &str = "
 rootDir: /var/lib/wukongim
@@ -56,6 +59,14 @@ pub(super) fn adapt_listeners(mut text: String, kind: Kind) -> String {
         }
     }
     text
+}
+
+/// Gives each pool a range from `auto` up to half of the cores. Sizes that somebody has edited stay.
+pub(super) fn adapt_pools(text: &str, cores: usize) -> String {
+    let PoolSize(min) = PoolSize::for_cores(cores);
+    // A roll with `--surge` needs further slots.
+    let max = (cores / 2).clamp(2, usize::from(SLOTS_MAX / 2));
+    text.replace(POOL_SIZES, &POOL_SIZES.replace("auto", &format!("{{min: {min}, max: {max}}}")))
 }
 
 /// The section `cluster` of one node.

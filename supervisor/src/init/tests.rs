@@ -327,6 +327,18 @@ fn recommended_keys(page: &str) -> Vec<Row<'_>> {
 }
 
 #[test]
+fn pools_get_ranges_for_the_machine() {
+    let settings = template::settings(&Secrets::generate().unwrap());
+    for (cores, range) in [(1, (1, 2)), (8, (1, 4)), (32, (4, 16)), (256, (4, 32))] {
+        let workers = load(&template::adapt_pools(&settings, cores)).config.workers;
+        assert_eq!((workers.push.0, workers.push_max), range);
+    }
+    let machine = Machine::container();
+    machine.init(Options::default()).unwrap();
+    assert!(load(&machine.read("wukongim/wk.yaml")).config.workers.user_max > 1);
+}
+
+#[test]
 fn table_of_recommended_keys_matches_the_file() {
     let page = read_from_checkout("docs/operate/production.md");
     let machine = Machine::bare();

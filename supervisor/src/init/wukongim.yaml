@@ -30,7 +30,7 @@ webhook:                          # add httpAddr to get the events
 limits:
   messagesPerSecond: 20           # for each user
   connectionsPerUser: 20          # for each user and device flag
-workers:                          # processes of each pool; auto follows the number of cores
+workers:                          # processes of each pool; within a range, they follow the load
   user: auto
   channel: auto
   push: auto

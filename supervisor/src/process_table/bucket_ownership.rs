@@ -72,6 +72,14 @@ impl BucketOwners {
         self.assignments.pending_move().map(|(pool, to)| (pool, *to))
     }
 
+    /// Cancels the current move at once, so that the held items go to their old owners.
+    pub(super) fn cancel_move(&mut self) {
+        if let Some((pool, target)) = self.current_move() {
+            self.epoch += u64::from(self.assignments.next_slots(pool).is_some());
+            self.assignments.cancel_move(Time::ZERO, pool, target);
+        }
+    }
+
     /// Number of slots of a pool after the current move, and whether the move is in its second step. The number is 0 if
     /// no buckets of this pool are moving.
     pub(super) fn move_target(&self, pool: Daemon) -> (u16, bool) {

@@ -11,7 +11,7 @@ use super::bucket_ownership::BucketOwners;
 use super::instances::Instances;
 use super::marks::InstanceMarks;
 use super::op_queue::OpQueue;
-use super::pool_sizes::PoolSizes;
+use super::pool_sizes::{PoolSizes, SizeOrigin};
 use crate::limits::{SLOTS_MAX, START_ATTEMPTS};
 use crate::spec::NodeSpec;
 
@@ -73,6 +73,18 @@ impl Demand {
         self.spec.daemons_in_process(host).all(|pool| self.owners.owner_count(pool) == self.active_slots(host))
     }
 
+    /// Whether the supervisor itself has chosen the number of slots in use, and no roll adds any.
+    pub(super) fn is_sized_by_load(&self, host: Daemon) -> bool {
+        self.pool_sizes.origin(host) == SizeOrigin::Load
+            && self.ops.running().iter().all(|op| op.is_automatic() || op.resized_pool() != Some(host))
+    }
+
+    /// Whether the supervisor has added this worker by itself, and it owns no buckets. The node is complete without it.
+    pub(super) fn is_spare(&self, name: InstanceName) -> bool {
+        self.is_sized_by_load(name.daemon)
+            && self.spec.daemons_in_process(name.daemon).all(|pool| self.owners.owner_count(pool) <= name.slot)
+    }
+
     /// Pools whose owner count differs from the wanted one.
     pub(super) fn ownership_changes(&self, instances: &Instances) -> Vec<DesiredSlots<u16>> {
         let mut changes = Vec::new();
@@ -114,7 +126,7 @@ impl Demand {
 
     /// Readiness of each wanted instance of a daemon.
     fn readiness<'a>(&'a self, instances: &'a Instances, daemon: Daemon) -> impl Iterator<Item = bool> {
-        self.wanted_instances(instances, daemon).map(Instance::is_ready)
+        self.wanted_instances(instances, daemon).filter(|i| !self.is_spare(i.name)).map(Instance::is_ready)
     }
 
     /// Whether a crashed instance gets no further attempt, because its start is being rolled back or is about to be.

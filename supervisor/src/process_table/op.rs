@@ -20,7 +20,7 @@ use super::rollback::{FailedStart, Rollback};
 use super::start::Start;
 use super::stop::{Stop, shorten_terminations};
 use super::timing::StartTiming;
-use super::{InFlightCounts, OpKind, OpResult, Request, StopOutcome};
+use super::{InFlightCounts, OpKind, OpResult, Request, StopOutcome, scale};
 use crate::spec::NodeSpec;
 
 /// Maximum number of rows in the table of a stop. An instance in a crash loop during a long quiesce could otherwise
@@ -88,6 +88,11 @@ impl Op {
     /// Whether the operation is about the whole node.
     pub fn is_whole_node(&self) -> bool {
         self.record.request.is_whole_node()
+    }
+
+    /// See [`Request::is_automatic`].
+    pub fn is_automatic(&self) -> bool {
+        self.record.request.is_automatic()
     }
 
     pub(super) fn record(&self) -> &OpRecord {
@@ -173,7 +178,8 @@ impl Op {
             Phase::Stop(stop) => stop.quiesce_until().into_iter().chain(self.stop_overdue_at(&demand.spec)).min(),
             Phase::Roll(roll) => roll.deadline(),
             Phase::FailedRoll(failed_roll) => Some(failed_roll.deadline),
-            Phase::Rollback(_) | Phase::Scale(_) => None,
+            Phase::Scale(pool) => scale::give_up_at(&self.record, *pool, demand),
+            Phase::Rollback(_) => None,
         }
     }
 

@@ -98,7 +98,9 @@ impl Planner<'_> {
                 plan
             }
             OpKind::Restart | OpKind::Roll => self.plan_replacements(request, targets, estimates),
-            OpKind::Scale(daemon, slots) => self.plan_scale(daemon, slots, estimates),
+            OpKind::Scale(daemon, slots) => {
+                self.plan_scale(daemon, self.demand.pool_sizes.target(daemon, slots, request.size_origin), estimates)
+            }
         };
         let running_ops: Vec<String> =
             self.demand.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();

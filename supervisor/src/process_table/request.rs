@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use wk_ctl::quiesce::InFlightCounts;
+use wk_proto::Reason;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::MIN_READY_TIME;
+use crate::process_table::SizeOrigin;
 use crate::process_table::timing::StartTiming;
 
 /// Kind of an operation.
@@ -42,6 +44,10 @@ pub struct Request {
     pub params: pb::OpRequest,
     /// Whether a roll only applies a configuration, so that a daemon in a fallback keeps its previous program.
     pub keeps_fallbacks: bool,
+    /// Source of the size of a scale. With [`SizeOrigin::Configuration`], the number in [`Self::kind`] is not used.
+    pub size_origin: SizeOrigin,
+    /// Why the supervisor scales by itself.
+    pub reason: Option<Reason>,
 }
 
 impl Request {
@@ -50,7 +56,20 @@ impl Request {
     }
 
     pub fn with_params(kind: OpKind, params: pb::OpRequest) -> Self {
-        Self { kind, params, keeps_fallbacks: false }
+        Self { kind, params, keeps_fallbacks: false, size_origin: SizeOrigin::Command, reason: None }
+    }
+
+    pub(super) fn automatic_scale(pool: Daemon, slots: u16, reason: Reason) -> Self {
+        Self {
+            size_origin: SizeOrigin::Load,
+            reason: Some(reason),
+            ..Self::new(OpKind::Scale(pool, slots), Vec::new())
+        }
+    }
+
+    /// Whether this is a scale that follows the load. It gives way to every command.
+    pub fn is_automatic(&self) -> bool {
+        self.size_origin == SizeOrigin::Load
     }
 
     /// Number of instances of one daemon that a roll replaces at a time. By default it is one, or the number of added
@@ -88,6 +107,7 @@ impl Request {
         let key = &self.params.idempotency_key;
         let same_key = !key.is_empty() && earlier.params.idempotency_key == *key;
         let is_identical = earlier.kind == self.kind
+            && earlier.size_origin == self.size_origin
             && earlier.params.names == self.params.names
             && !matches!(self.kind, OpKind::Restart | OpKind::Roll);
         same_key || is_identical

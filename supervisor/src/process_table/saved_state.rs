@@ -12,6 +12,9 @@ use super::{OpKind, ProgramHistory, Request};
 pub struct DesiredState {
     /// Wanted slots, by daemon name.
     pub slots: BTreeMap<String, u16>,
+    /// Sizes of the pools that follow the load. For these, [`Self::slots`] has the lower end of the range.
+    #[serde(default)]
+    pub automatic_slots: BTreeMap<String, u16>,
     /// Instances that an operator (or a rollback) stopped.
     pub stopped: Vec<String>,
     /// Instances that an operator has put on hold.

@@ -4,12 +4,17 @@
 use wk_types::{Daemon, Exit};
 
 use super::Instance;
+use super::backoff::Time;
 use super::demand::Demand;
 use super::instances::Instances;
 use super::op::{OpRecord, Phase, Step};
+use crate::limits::{GROW_TIMEOUT, SHRINK_TIMEOUT};
 
 /// Advances a scale. Its targets are the instances that it has added.
-pub(super) fn advance(op: &mut OpRecord, pool: Daemon, demand: &Demand, instances: &Instances) -> Step {
+pub(super) fn advance(now: Time, op: &mut OpRecord, pool: Daemon, demand: &Demand, instances: &Instances) -> Step {
+    if give_up_at(op, pool, demand).is_some_and(|at| at <= now) {
+        return Step::End(Exit::Cancelled, format!("the buckets of {pool} did not move in time; it is tried later"));
+    }
     let added = op.targets().iter().copied().filter(|name| demand.is_wanted(*name));
     let failure = added.clone().find_map(|name| Some((name, instances.get(name)?.failure_reason()?)));
     if let Some((name, text)) = failure {
@@ -30,4 +35,12 @@ pub(super) fn advance(op: &mut OpRecord, pool: Daemon, demand: &Demand, instance
     } else {
         Step::End(Exit::Bug, message + "; one of the old ones cannot be killed")
     }
+}
+
+/// Time at which an automatic scale is given up, because each attempt to move its buckets delays messages.
+pub(super) fn give_up_at(op: &OpRecord, pool: Daemon, demand: &Demand) -> Option<Time> {
+    if !op.request().is_automatic() || demand.is_ownership_settled(pool) {
+        return None;
+    }
+    Some(op.started_at() + if op.targets().is_empty() { SHRINK_TIMEOUT } else { GROW_TIMEOUT })
 }

@@ -10,6 +10,7 @@ use wk_telemetry::report_broken_invariant;
 use wk_types::{Daemon, InstanceName};
 
 use super::admission::Admission;
+use super::autoscale::{Autoscaler, ScaleConditions};
 use super::backoff::Time;
 use super::bucket_ownership::{BucketMover, BucketOwners};
 use super::crash_loop::CrashLoopMonitor;
@@ -49,6 +50,7 @@ pub struct ProcessTable {
     demand: Demand,
     instances: Instances,
     admission: Admission,
+    autoscaler: Autoscaler,
     restart_limiter: RestartLimiter,
     crash_loops: CrashLoopMonitor,
     programs: ProgramHistory,
@@ -64,8 +66,8 @@ impl ProcessTable {
     /// backoff.
     pub fn new(spec: NodeSpec, slots: BTreeMap<Daemon, u16>, epoch: u64, seed: u64) -> Self {
         let demand = Demand {
+            pool_sizes: PoolSizes::new(slots, spec.pool_maxima.clone()),
             spec,
-            pool_sizes: PoolSizes::new(slots),
             marks: InstanceMarks::default(),
             owners: BucketOwners::new(epoch),
             ops: OpQueue::new(1),
@@ -74,6 +76,7 @@ impl ProcessTable {
             demand,
             instances: Instances::default(),
             admission: Admission::new(false),
+            autoscaler: Autoscaler::default(),
             restart_limiter: RestartLimiter::new(seed),
             crash_loops: CrashLoopMonitor::default(),
             programs: ProgramHistory::default(),
@@ -154,8 +157,23 @@ impl ProcessTable {
     }
 
     /// Records the load of the last interval. The engine calls this about once a second, and then [`Self::tick`].
-    pub fn on_load_sample(&mut self, _now: Time, sample: LoadSample) {
+    pub fn on_load_sample(&mut self, now: Time, sample: LoadSample) {
+        let conditions = ScaleConditions {
+            demand: &self.demand,
+            instances: &self.instances,
+            programs: &self.programs,
+            accepts_clients: self.admission.accepts_clients(),
+        };
+        if let Some(request) = self.autoscaler.on_sample(now, &sample, conditions) {
+            self.outbox.push(Action::Autoscale(Box::new(request)));
+        }
         self.load = sample;
+    }
+
+    /// Records that shards move between nodes, as in a drain or a failover. Automatic scales would delay that.
+    pub fn on_cluster_change(&mut self, now: Time) {
+        self.autoscaler.on_cluster_change(now);
+        self.cancel_automatic_scales("a change in the cluster");
     }
 
     /// Records that a process has applied the node table of this epoch.
@@ -370,9 +388,9 @@ impl ProcessTable {
         self.demand.ops.waiting()
     }
 
-    /// Whether an operation is running or waiting.
+    /// Whether an operation is running or waiting. Automatic scales do not count, because nothing has to wait for them.
     pub fn is_busy(&self) -> bool {
-        !self.demand.ops.is_empty()
+        !self.ops().iter().all(Op::is_automatic) || self.queued_requests().next().is_some()
     }
 
     /// Whether nothing is wanted, nothing runs, and no operation is under way.

@@ -12,6 +12,7 @@ use super::*;
 use crate::process_table::cause::{FailureCause, ProcessExit};
 use crate::spec::NodeSpec;
 
+mod autoscale;
 mod fallback;
 mod faults;
 mod node_table;
@@ -73,6 +74,7 @@ struct Simulation {
     executed: Vec<(InstanceName, ProgramId)>,
     /// Reported fallbacks.
     fallbacks: Vec<(InstanceName, String)>,
+    automatic_scales: Vec<OpKind>,
 }
 
 mod bucket_moves;
@@ -117,6 +119,7 @@ impl Simulation {
             hanging_programs: Vec::new(),
             executed: Vec::new(),
             fallbacks: Vec::new(),
+            automatic_scales: Vec::new(),
         }
     }
 
@@ -292,6 +295,11 @@ impl Simulation {
                 }
             }
             Action::ReportTransition(event) => self.transitions.push(*event),
+            Action::Autoscale(request) => {
+                self.automatic_scales.push(request.kind);
+                self.table.begin_op(self.now, *request).unwrap();
+                self.tick();
+            }
             Action::Probe(..)
             | Action::OpText { .. }
             | Action::OpVerified { .. }
@@ -558,6 +566,9 @@ enum Step {
     Unhold(usize),
     Reset(usize),
     Scale(u16),
+    /// Load of the channel pool in fully busy workers, and its duration in seconds.
+    Load(u8, u32),
+    ResetScale,
     IgnoreSigterm(usize),
     NeverReady(usize),
     RemoveBinary(usize),
@@ -584,6 +595,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => target.clone().prop_map(Step::Unhold),
         1 => target.clone().prop_map(Step::Reset),
         2 => (1..4u16).prop_map(Step::Scale),
+        4 => (0..4u8, prop::sample::select(vec![5, 5, 5, 185])).prop_map(|(load, seconds)| Step::Load(load, seconds)),
+        1 => Just(Step::ResetScale),
         1 => target.clone().prop_map(Step::IgnoreSigterm),
         1 => target.clone().prop_map(Step::NeverReady),
         1 => target.prop_map(Step::RemoveBinary),
@@ -651,6 +664,8 @@ impl Simulation {
                 self.tick();
             }
             Step::Scale(slots) => drop(self.begin(OpKind::Scale(CHANNEL, slots), &[], Flags::default())),
+            Step::Load(load, seconds) => self.run_load(load.into(), seconds),
+            Step::ResetScale => drop(self.reset_scale()),
             Step::IgnoreSigterm(index) => self.ignore_sigterm.push(self.pick(index)),
             Step::NeverReady(index) => self.never_ready.push(self.pick(index)),
             Step::RemoveBinary(index) => self.missing_binaries.push(self.pick(index).daemon),
@@ -675,6 +690,7 @@ proptest! {
     #[test]
     fn invariants_hold_and_node_can_always_restart(steps in prop::collection::vec(step(), 1..60),
         start_parallelism in 0u16..4, spec in tuning::any_spec()) {
+        let spec = NodeSpec { pool_maxima: BTreeMap::from([(CHANNEL, 3)]), ..spec };
         let mut sim = Simulation::with_spec(NodeSpec { start_parallelism: NonZeroU16::new(start_parallelism), ..spec });
         sim.start();
         for step in steps {

@@ -20,16 +20,24 @@ pub(super) struct Validator<'a> {
 impl Validator<'_> {
     /// Checks a request, and returns the instances that it would change.
     pub(super) fn validate(&self, request: &Request) -> Result<BTreeSet<InstanceName>, CommandRefusal> {
-        let named = self.resolve_names(&request.params.names)?;
+        let mut named = self.resolve_names(&request.params.names)?;
+        // A command for a pool must not fail because the supervisor is just removing some of its workers.
+        if request.kind != OpKind::Stop && !named.iter().all(|name| self.is_removed_by_load(*name)) {
+            named.retain(|name| !self.is_removed_by_load(*name));
+        }
         match request.kind {
             OpKind::Start => Ok(self.start_targets(&named)),
             OpKind::Stop => self.stop_targets(request, named),
             OpKind::Restart | OpKind::Roll => self.restart_targets(request, named),
             OpKind::Scale(daemon, slots) => {
-                self.check_scale(daemon, slots)?;
+                self.check_scale(daemon, self.demand.pool_sizes.target(daemon, slots, request.size_origin))?;
                 Ok(BTreeSet::new())
             }
         }
+    }
+
+    fn is_removed_by_load(&self, name: InstanceName) -> bool {
+        self.demand.is_sized_by_load(name.daemon) && name.slot >= self.demand.pool_sizes.get(name.daemon)
     }
 
     /// Turns names into instances. A name can be a daemon, `worker` for all pools, or an instance. No name means all.
@@ -56,7 +64,7 @@ impl Validator<'_> {
             return Err(CommandRefusal::new(Exit::Temporary, format!("{name} is held: nothing would start it again")));
         }
         for name in names {
-            if let Some(op) = self.demand.ops.for_instance(*name).next() {
+            if let Some(op) = self.demand.ops.for_instance(*name).find(|op| !op.is_automatic()) {
                 return Err(CommandRefusal::new(Exit::Temporary, format!("operation {} changes {name} now", op.id())));
             }
         }

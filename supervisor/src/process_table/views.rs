@@ -50,6 +50,8 @@ pub struct InstanceView {
     pub crash_loop: bool,
     /// Whether the instance should run.
     pub wanted: bool,
+    /// Whether its pool has shrunk, so that it ends and does not return.
+    pub is_removed: bool,
     /// Whether an earlier supervisor started the process.
     pub adopted: bool,
     /// Whether an operator has put it on hold (`wkctl hold`).
@@ -116,7 +118,10 @@ impl Viewer<'_> {
             NodeState::Starting
         } else if self.accepts_clients
             && self.demand.all_required_ready(self.instances)
-            && self.instances.iter().filter(|i| self.demand.is_wanted(i.name)).all(Instance::is_ready)
+            && self
+                .instances
+                .iter()
+                .all(|i| i.is_ready() || !self.demand.is_wanted(i.name) || self.demand.is_spare(i.name))
         {
             NodeState::Ready
         } else {
@@ -151,6 +156,7 @@ impl Viewer<'_> {
             },
             crash_loop: instance.backoff.crash_loop_since().is_some() && self.demand.is_wanted(name),
             wanted: self.demand.is_wanted(name),
+            is_removed: !self.demand.has_slot(name),
             adopted: process.is_some_and(|p| p.adopted),
             on_hold: self.demand.marks.is_on_hold(name),
             last_exit: instance.last_exit.clone(),
@@ -417,7 +423,9 @@ impl Viewer<'_> {
             accepts_clients: self.accepts_clients,
             quiescing: self.demand.ops.is_quiescing(),
         };
-        wk_topology::table::build(table_header, rows, pools)
+        let moving_host = self.demand.owners.current_move().map(|(pool, _)| self.demand.spec.host_for(pool));
+        let automatic_move = moving_host.is_some_and(|host| self.demand.is_sized_by_load(host));
+        node::Table { automatic_move, ..wk_topology::table::build(table_header, rows, pools) }
     }
 
     /// Checks that each state other than Ready has a reason.

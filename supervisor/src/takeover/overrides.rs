@@ -1,5 +1,5 @@
 //! Stores pool sizes that a command has set. Such an override survives a restart of the supervisor. It ends when it
-//! equals the configured size, or when the configured size changes.
+//! equals the configured size, or when the configured size or range changes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +18,9 @@ struct Entry {
     slots: u16,
     /// Configured size at the time of the command. If it has changed since then, the configuration wins.
     configured: u16,
+    /// Upper end of the configured range at that time. `None`: the size was fixed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    max: Option<u16>,
 }
 
 /// The file and its present content.
@@ -48,11 +51,16 @@ impl Overrides {
     }
 
     /// Pool sizes that replace the configured ones.
-    pub fn effective(&self, configured: &BTreeMap<Daemon, u16>) -> BTreeMap<Daemon, u16> {
+    pub fn effective(
+        &self,
+        configured: &BTreeMap<Daemon, u16>,
+        maxima: &BTreeMap<Daemon, u16>,
+    ) -> BTreeMap<Daemon, u16> {
         let mut sizes = BTreeMap::new();
         for (name, entry) in &self.entries {
             let Ok(daemon) = name.parse::<Daemon>() else { continue };
-            let is_unchanged = configured.get(&daemon) == Some(&entry.configured);
+            let is_unchanged =
+                configured.get(&daemon) == Some(&entry.configured) && maxima.get(&daemon) == entry.max.as_ref();
             let is_in_range = matches!(daemon, Daemon::Worker(_)) && (1..=SLOTS_MAX).contains(&entry.slots);
             if is_unchanged && is_in_range {
                 sizes.insert(daemon, entry.slots);
@@ -62,11 +70,19 @@ impl Overrides {
     }
 
     /// Writes the file if anything has changed. Removes it if no size is overridden. Both survive a power failure.
-    pub fn save(&mut self, slots: &BTreeMap<Daemon, u16>, configured: &BTreeMap<Daemon, u16>) -> io::Result<()> {
+    pub fn save(
+        &mut self,
+        slots: &BTreeMap<Daemon, u16>,
+        configured: &BTreeMap<Daemon, u16>,
+        maxima: &BTreeMap<Daemon, u16>,
+    ) -> io::Result<()> {
         let mut current = BTreeMap::new();
         for (daemon, slots) in slots {
             let configured = configured.get(daemon).copied().unwrap_or(1);
-            current.insert(daemon.name().to_owned(), Entry { slots: *slots, configured });
+            current.insert(
+                daemon.name().to_owned(),
+                Entry { slots: *slots, configured, max: maxima.get(daemon).copied() },
+            );
         }
         if current == self.entries {
             return Ok(());
@@ -94,15 +110,20 @@ mod tests {
         let slots = BTreeMap::from([(channel, 4)]);
         let configured = BTreeMap::from([(channel, 1)]);
         let open = || Overrides::read(path.clone());
-        assert!(open().effective(&configured).is_empty());
-        open().save(&slots, &configured).unwrap();
-        assert_eq!(open().effective(&configured), slots);
-        assert!(open().effective(&BTreeMap::from([(channel, 2)])).is_empty(), "the changed configuration wins");
+        let maxima = BTreeMap::from([(channel, 8)]);
+        assert!(open().effective(&configured, &maxima).is_empty());
+        open().save(&slots, &configured, &maxima).unwrap();
+        assert_eq!(open().effective(&configured, &maxima), slots);
+        assert!(open().effective(&configured, &BTreeMap::new()).is_empty(), "the changed range wins");
+        assert!(
+            open().effective(&BTreeMap::from([(channel, 2)]), &maxima).is_empty(),
+            "the changed configuration wins"
+        );
         for text in ["{", r#"{"api":{"slots":3,"configured":1},"worker.channel":{"slots":9999,"configured":1}}"#] {
             std::fs::write(&path, text).unwrap();
-            assert!(open().effective(&configured).is_empty(), "{text}");
+            assert!(open().effective(&configured, &BTreeMap::new()).is_empty(), "{text}");
         }
-        open().save(&BTreeMap::new(), &configured).unwrap();
+        open().save(&BTreeMap::new(), &configured, &maxima).unwrap();
         assert!(!path.exists());
     }
 }

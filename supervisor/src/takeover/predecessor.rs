@@ -56,7 +56,7 @@ pub struct InheritedState {
 fn new_table(config: &Config, epoch: u64) -> ProcessTable {
     let seed = u64::from(std::process::id()) << 32 | u64::from(config.node_id());
     let mut table = ProcessTable::new(config.spec.clone(), config.slots.clone(), epoch, seed);
-    table.preset_slots(&Overrides::open(config).effective(&config.slots));
+    table.preset_slots(&Overrides::open(config).effective(&config.slots, &config.spec.pool_maxima));
     table
 }
 

@@ -26,7 +26,10 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
     if known_keys.keys().any(|key| is_in_section(key, &lower)) {
         return ", it is a section: write its keys below it, indented, each as `key: value`".to_owned();
     }
-    if let Some((_, key)) = known_keys.iter().find(|(key, _)| is_in_section(&lower, key)) {
+    if let Some((parent, key)) = known_keys.iter().find(|(key, _)| is_in_section(&lower, key)) {
+        if known_keys.contains_key(&format!("{parent}.max")) {
+            return format!(", {key} takes a value, or the keys min and max");
+        }
         return format!(", {key} takes a value and no keys");
     }
     let nearest =

@@ -26,6 +26,7 @@ mod load;
 mod machine;
 mod paths;
 mod plausibility;
+mod pool_ranges;
 mod problem;
 mod production;
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::unused::{is_in_new_section, is_original_only, is_unused};
 use crate::value::{ITEM_TERMINATOR, RawValue, Value, format_human};
 use crate::{access, check, encoding, paths, secret_file};
-use crate::{key_hints, plausibility};
+use crate::{key_hints, plausibility, pool_ranges};
 
 /// Maximum size of the file. Unit: bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 1 << 20;
@@ -123,6 +123,7 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     loader.report_remaining_typos(inputs.strict);
     let is_from_original = loader.entries.keys().any(|key| is_original_only(key));
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
+    pool_ranges::resolve(&mut config.workers, &mut loader.sources, &mut loader.problems, &mut loader.warnings);
     check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
     check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
     if inputs.env.is_kubernetes() {

@@ -222,6 +222,20 @@ impl Table {
         self.is_moving(daemon) && self.next_owner(daemon, bucket) != self.owner(daemon, bucket)
     }
 
+    /// True when the move of `bucket` is inside one node, whose supervisor has begun it because of the load.
+    pub fn is_move_automatic(&self, daemon: Daemon, bucket: Bucket) -> bool {
+        let Some((shard_owner, next_shard_owner)) = self.shard_owner(daemon, bucket) else { return false };
+        shard_owner == next_shard_owner && self.node(shard_owner).is_some_and(|node| node.is_move_automatic)
+    }
+
+    /// True while shards move between nodes, or a process of another node is suspected to have failed.
+    pub fn is_cluster_changing(&self) -> bool {
+        Pool::ALL.into_iter().map(Daemon::Worker).any(|pool| {
+            self.shard_owners(pool).is_some_and(ShardOwners::is_moving)
+                || self.rows_on_all_nodes(pool).any(|(addr, row)| !addr.is_local() && row.state == RowState::Suspect)
+        })
+    }
+
     /// True in the second step of a move: no items for moving buckets are sent any more.
     pub fn is_pool_draining(&self, daemon: Daemon) -> bool {
         self.shard_owners(daemon).is_some_and(ShardOwners::is_draining)

@@ -60,6 +60,7 @@ pub fn build(
         client_addrs: None,
         settings: Vec::new(),
         fallbacks: Vec::new(),
+        automatic_move: false,
     }
 }
 

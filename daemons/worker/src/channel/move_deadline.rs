@@ -3,6 +3,8 @@
 //! All messages of a bucket must be settled before the bucket gets another owner. A message that waits for a hook or
 //! for rows of the backend is not settled. So during a move, a backend has less time to respond than usual. After that
 //! time, the message continues as if there were no response.
+//!
+//! An automatic move has no such deadline: nobody has asked for it, so no message may skip its check because of it.
 
 use wk_link::routes::BucketSet;
 use wk_rpc::Table;
@@ -49,9 +51,8 @@ pub(super) struct MoveDeadline {
 impl MoveDeadline {
     /// Records the move that a node table shows, or its end.
     pub(super) fn on_table(&mut self, table: &Table, now: Now) {
-        let moving_buckets = |pool| BucketSet::from_fn(|bucket| table.is_bucket_moving(Daemon::Worker(pool), bucket));
-        let channel_buckets = moving_buckets(Pool::Channel);
-        let user_buckets = moving_buckets(Pool::User);
+        let channel_buckets = buckets_with_deadline(table, Daemon::Worker(Pool::Channel));
+        let user_buckets = buckets_with_deadline(table, Daemon::Worker(Pool::User));
         // All steps of a move share one deadline.
         let deadline_ms = self
             .bucket_move
@@ -78,4 +79,8 @@ impl MoveDeadline {
             && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
             && channels.get_if_loaded(channel_index).is_some_and(|channel| bucket_move.is_waiting_for(channel))
     }
+}
+
+fn buckets_with_deadline(table: &Table, pool: Daemon) -> BucketSet {
+    BucketSet::from_fn(|bucket| table.is_bucket_moving(pool, bucket) && !table.is_move_automatic(pool, bucket))
 }

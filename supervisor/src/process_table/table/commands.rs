@@ -9,7 +9,7 @@ use super::ProcessTable;
 use crate::process_table::backoff::Time;
 use crate::process_table::cause::SentSignal;
 use crate::process_table::termination::Terminator;
-use crate::process_table::{CommandRefusal, LiveProcess, TerminationStep};
+use crate::process_table::{CommandRefusal, LiveProcess, SizeOrigin, TerminationStep};
 use crate::spec::NodeSpec;
 
 impl ProcessTable {
@@ -20,6 +20,7 @@ impl ProcessTable {
     /// Unknown names (exit code 4).
     pub fn hold(&mut self, names: &[String]) -> Result<Vec<InstanceName>, CommandRefusal> {
         let found = self.resolve_names(names)?;
+        self.cancel_automatic_scales("a command");
         self.demand.marks.hold(found.iter().copied());
         Ok(found.into_iter().collect())
     }
@@ -72,9 +73,11 @@ impl ProcessTable {
     /// Applies new policies, deadlines and pool sizes. A pool size set by a command stays until this value changes in
     /// the configuration.
     pub fn reconfigure(&mut self, spec: NodeSpec, configured_slots: BTreeMap<Daemon, u16>) {
+        self.cancel_automatic_scales("a reload");
+        let maxima = spec.pool_maxima.clone();
         self.demand.spec = spec;
-        for (pool, slots) in self.demand.pool_sizes.reconfigure(configured_slots) {
-            self.resize_pool(pool, slots);
+        for (pool, slots) in self.demand.pool_sizes.reconfigure(configured_slots, maxima) {
+            self.resize_pool(pool, slots, SizeOrigin::Configuration);
         }
     }
 
@@ -100,9 +103,9 @@ impl ProcessTable {
 
     /// Changes the number of wanted slots. Returns the new instances. They get their part of the pool's work when they
     /// are ready ([`crate::process_table::bucket_ownership`]).
-    pub(super) fn resize_pool(&mut self, pool: Daemon, slots: u16) -> BTreeSet<InstanceName> {
+    pub(super) fn resize_pool(&mut self, pool: Daemon, slots: u16, origin: SizeOrigin) -> BTreeSet<InstanceName> {
         let is_stopped = self.instances.for_daemon(pool).all(|i| self.demand.marks.is_stopped(i.name));
-        self.demand.pool_sizes.set(pool, slots);
+        self.demand.pool_sizes.set(pool, slots, origin);
         let added = self.add_slots();
         if is_stopped {
             self.demand.marks.stop(added.iter().copied());

@@ -2,7 +2,8 @@
 //!
 //! A request that needs a locked daemon waits ([`crate::process_table::op_queue`]). Exceptions: an identical request
 //! joins the running operation. A stop cancels conflicting starts, rolling restarts (*rolls*) and pool resizes
-//! (*scales*), and a cancelled start is rolled back. A later scale of a pool replaces an earlier one.
+//! (*scales*), and a cancelled start is rolled back. A later scale of a pool replaces an earlier one. Every request of
+//! an operator cancels the automatic scales.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use crate::process_table::rollback::RollbackHandler;
 use crate::process_table::start::{Start, StartProgress};
 use crate::process_table::stop::{Stop, StopHandler};
 use crate::process_table::{
-    Action, CommandRefusal, InFlightCounts, Op, OpKind, OpResult, QueuedRequest, Request, scale,
+    Action, CommandRefusal, InFlightCounts, Op, OpKind, OpResult, QueuedRequest, Request, SizeOrigin, scale,
 };
 
 impl ProcessTable {
@@ -28,6 +29,9 @@ impl ProcessTable {
     /// # Errors
     /// Unknown names (exit code 4), misuse (64), a conflicting operation (75).
     pub fn begin_op(&mut self, now: Time, request: Request) -> Result<u64, CommandRefusal> {
+        if !request.is_automatic() {
+            self.cancel_automatic_scales("a command");
+        }
         if request.kind == OpKind::Stop {
             self.drop_superseded(&request);
         }
@@ -126,7 +130,7 @@ impl ProcessTable {
             Phase::Stop(stop) => StopHandler { marks: &mut demand.marks, admission, instances }.advance(now, op, stop),
             Phase::Roll(roll) => RollHandler { demand, programs, instances, outbox }.advance(now, op, roll),
             Phase::FailedRoll(failed_roll) => failed_roll.advance(now, demand, programs, instances),
-            Phase::Scale(pool) => scale::advance(op, pool, demand, instances),
+            Phase::Scale(pool) => scale::advance(now, op, pool, demand, instances),
         }
     }
 
@@ -159,10 +163,32 @@ impl ProcessTable {
                 }
             }
             Step::End(exit, message) => {
+                if let OpKind::Scale(pool, _) = op.request().kind
+                    && op.request().is_automatic()
+                {
+                    self.keep_present_owners(pool);
+                }
                 let id = op.id();
                 self.demand.ops.remove(id);
                 self.outbox.push(Action::OpEnd(id, Box::new(op.into_result(exit, message))));
             }
+        }
+    }
+
+    /// Ends the automatic scales. `cause` names what they give way to.
+    pub(super) fn cancel_automatic_scales(&mut self, cause: &str) {
+        for op in self.ops().to_vec().into_iter().filter(Op::is_automatic) {
+            let (op, _) = op.into_parts();
+            self.apply_step(op, Step::End(Exit::Cancelled, format!("the automatic scale gives way to {cause}")));
+        }
+    }
+
+    /// Undoes an automatic scale whose buckets have not moved, so that nothing of it outlasts its operation.
+    fn keep_present_owners(&mut self, pool: Daemon) {
+        let owner_count = self.owner_count(pool);
+        self.demand.pool_sizes.set(pool, owner_count, SizeOrigin::Load);
+        if self.demand.current_move(pool).is_some() {
+            self.demand.owners.cancel_move();
         }
     }
 
@@ -203,7 +229,8 @@ impl ProcessTable {
                 Phase::Stop(Stop::begin(now, id, &request, &self.instances, &mut self.outbox))
             }
             OpKind::Scale(pool, slots) => {
-                targets = self.resize_pool(pool, slots);
+                let slots = self.demand.pool_sizes.target(pool, slots, request.size_origin);
+                targets = self.resize_pool(pool, slots, request.size_origin);
                 Phase::Scale(pool)
             }
         };

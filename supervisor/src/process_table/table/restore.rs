@@ -11,7 +11,7 @@ use crate::process_table::backoff::Time;
 use crate::process_table::marks::InstanceMarks;
 use crate::process_table::op_queue::OpQueue;
 use crate::process_table::termination::{Terminator, kills_orphans};
-use crate::process_table::{DesiredState, InactiveState, Instance, LineKind, LiveProcess, UnfinishedOp};
+use crate::process_table::{DesiredState, InactiveState, Instance, LineKind, LiveProcess, SizeOrigin, UnfinishedOp};
 
 impl ProcessTable {
     /// Desired state, to be saved for the next supervisor.
@@ -19,7 +19,13 @@ impl ProcessTable {
         let demand = &self.demand;
         let node_stop = self.ops().iter().find(|op| op.is_taking_node_down());
         DesiredState {
-            slots: demand.spec.daemons.keys().map(|d| (d.name().to_owned(), self.slots(*d))).collect(),
+            slots: demand
+                .spec
+                .daemons
+                .keys()
+                .map(|d| (d.name().to_owned(), demand.pool_sizes.size_without_load(*d)))
+                .collect(),
+            automatic_slots: self.automatic_slots(),
             stopped: demand.marks.stopped().map(|name| name.to_string()).collect(),
             on_hold: demand.marks.on_hold().map(|name| name.to_string()).collect(),
             accepts_clients: self.accepts_clients(),
@@ -38,10 +44,22 @@ impl ProcessTable {
         }
     }
 
+    /// Sizes of the pools that follow the load. An unfinished automatic scale is left out: the next supervisor decides
+    /// again.
+    fn automatic_slots(&self) -> BTreeMap<String, u16> {
+        let demand = &self.demand;
+        let mut slots = BTreeMap::new();
+        for &pool in demand.spec.daemons.keys().filter(|pool| demand.pool_sizes.automatic_range(**pool).is_some()) {
+            let size = if demand.is_sized_by_load(pool) { self.owner_count(pool) } else { self.slots(pool) };
+            slots.insert(pool.name().to_owned(), size);
+        }
+        slots
+    }
+
     /// Restores pool sizes that an earlier command has set. Only for a node that is down.
     pub fn preset_slots(&mut self, slots: &BTreeMap<Daemon, u16>) {
         for (daemon, count) in slots {
-            self.demand.pool_sizes.set(*daemon, *count);
+            self.demand.pool_sizes.set(*daemon, *count, SizeOrigin::Command);
         }
         self.create_stopped_slots();
     }
@@ -51,7 +69,7 @@ impl ProcessTable {
     /// processes yet.
     pub fn restore(&mut self, desired: DesiredState, configured_slots: &BTreeMap<String, u16>) {
         let demand = &mut self.demand;
-        let is_resized = demand.pool_sizes.restore(&desired.slots, configured_slots);
+        let is_resized = demand.pool_sizes.restore(&desired.slots, &desired.automatic_slots, configured_slots);
         demand.owners.reset(&demand.spec, &demand.pool_sizes);
         for (name, owner_count) in &desired.owner_counts {
             let Ok(pool) = name.parse::<Daemon>() else { continue };

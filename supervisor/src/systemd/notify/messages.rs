@@ -166,6 +166,7 @@ mod tests {
             crash_loop: false,
             fallback: None,
             wanted: true,
+            is_removed: false,
             adopted: false,
             on_hold: false,
             last_exit: None,

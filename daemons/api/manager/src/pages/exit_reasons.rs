@@ -63,7 +63,13 @@ pub(crate) fn describe_exit(t: Lang, exit: &LastExit) -> String {
 /// Describes an event: `restart api`.
 pub(super) fn describe_event(t: Lang, event: &Event) -> String {
     match (event.kind.as_str(), &event.details) {
-        ("operation", Some(details)) if details.code.is_none() => describe_command(t, event, &details.names),
+        ("operation", Some(details)) if details.code.is_none() => {
+            let command = describe_command(t, event, &details.names);
+            match &details.reason {
+                Some(reason) => t.command_with_result(command, t.reason_or(&details.reason, &reason.text)),
+                None => command,
+            }
+        }
         ("crash-loop", _) if t != Lang::English => t.keeps_crashing().to_owned(),
         _ => event_text(t, event),
     }

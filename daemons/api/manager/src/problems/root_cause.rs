@@ -75,7 +75,7 @@ fn is_failing(instance: &InstanceStatus) -> bool {
         State::Waiting => instance.held,
         State::Degraded => !is_missing_dependency(instance),
         // If the process is supposed to run, its replacement starts at once.
-        State::Draining | State::Stopping => !instance.wanted,
+        State::Draining | State::Stopping => !instance.wanted && !instance.removed,
         _ => !is_starting(instance) || instance.up_ms > STARTUP_MS_MAX,
     }
 }

@@ -264,14 +264,27 @@ section! {
 }
 
 section! {
-    /// Sizes of the worker pools: 1 to 64, or `auto`, which is an eighth of the cores, between 1 and 4.
+    /// Sizes of the worker pools: 1 to 64, or `auto`, which is an eighth of the cores, between 1 and 4. A pool with a
+    /// range, such as `push: {min: 1, max: 8}`, [follows the load](../operate/tasks.md#pools-that-scale-themselves).
     Workers {
         /// Number of user workers.
         user: PoolSize = PoolSize(1), "user" => LIVE;
+        /// Lower end of a range; 0: `workers.user`.
+        user_min: u16 = 0, "user.min", 0..=64 => LIVE;
+        /// Upper end of a range; 0: the size is fixed.
+        user_max: u16 = 0, "user.max", 0..=64 => LIVE;
         /// Number of channel workers.
         channel: PoolSize = PoolSize(1), "channel" => LIVE;
+        /// Lower end of a range; 0: `workers.channel`.
+        channel_min: u16 = 0, "channel.min", 0..=64 => LIVE;
+        /// Upper end of a range; 0: the size is fixed.
+        channel_max: u16 = 0, "channel.max", 0..=64 => LIVE;
         /// Number of push workers.
         push: PoolSize = PoolSize(1), "push" => LIVE;
+        /// Lower end of a range; 0: `workers.push`.
+        push_min: u16 = 0, "push.min", 0..=64 => LIVE;
+        /// Upper end of a range; 0: the size is fixed.
+        push_max: u16 = 0, "push.max", 0..=64 => LIVE;
         /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
         /// crash affects all three.
         one_process: bool = false, "oneProcess" => pinned(WORKERS);

@@ -10,7 +10,7 @@ pub struct PoolSize(pub u16);
 
 impl PoolSize {
     /// Size for `auto`. It grows slowly, because each further worker splits the batches.
-    fn for_cores(cores: usize) -> Self {
+    pub fn for_cores(cores: usize) -> Self {
         Self(u16::try_from(cores / 8).unwrap_or(u16::MAX).clamp(1, 4))
     }
 }

@@ -16,6 +16,7 @@ pub(super) struct Node {
     pools: BTreeMap<Daemon, PoolSlots>,
     /// Set for another node that accepts clients.
     pub(super) client_addrs: Option<pb::Addresses>,
+    pub(super) is_move_automatic: bool,
 }
 
 /// Slots of a pool, now and after a move.
@@ -58,6 +59,7 @@ impl From<pb::Table> for Node {
             instances: table.instances.into_iter().filter_map(parse_row).map(|row| (row.name, row)).collect(),
             pools: table.pools.into_iter().filter_map(parse_pool).collect(),
             client_addrs: if table.admitted && !table.quiescing { table.client_addrs } else { None },
+            is_move_automatic: table.automatic_move,
         }
     }
 }

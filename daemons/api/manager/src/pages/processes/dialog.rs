@@ -1,13 +1,24 @@
 //! Confirmation dialogs for commands such as restart and upgrade. Each dialog explains what clients will notice.
 
 use wk_business::operators::rights::RESOURCE_NODE;
-use wk_proto::supervisor::v1::{OpRequest, PlanRequest, Snapshot};
+use wk_proto::supervisor::v1::{OpRequest, PlanRequest, PoolRange, Snapshot};
 use wk_types::{Daemon, InstanceName, Pool};
 
 use crate::lang::Lang;
 use crate::pages::Pages;
 use crate::pages::context::PageContext;
 use crate::supervisor_client::{Supervisor, call_with_timeout, call_with_trial, describe_error};
+
+/// A pool in the dialog that scales.
+#[derive(Debug)]
+pub(super) struct PoolSize {
+    pub(super) name: &'static str,
+    pub(super) workers: u32,
+    /// Set if the configuration has a range.
+    pub(super) range: Option<PoolRange>,
+    /// Whether a command has set the size.
+    pub(super) is_overridden: bool,
+}
 
 /// The open dialog.
 #[derive(Debug, Default)]
@@ -23,7 +34,7 @@ pub(super) enum Dialog {
         name: String,
     },
     Scale {
-        pools: Vec<(&'static str, u32)>,
+        pools: Vec<PoolSize>,
         cores: usize,
     },
     Upgrade(UpgradePlan),
@@ -72,10 +83,15 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
     }
 }
 
-fn pool_size(status: &Snapshot, pool: Pool) -> (&'static str, u32) {
+fn pool_size(status: &Snapshot, pool: Pool) -> PoolSize {
     let daemon = Daemon::Worker(pool).name();
     let current = status.instances.iter().filter(|entry| entry.wanted && entry.name.split('@').next() == Some(daemon));
-    (daemon, u32::try_from(current.count()).unwrap_or(1))
+    PoolSize {
+        name: daemon,
+        workers: u32::try_from(current.count()).unwrap_or(1),
+        range: status.ranges.iter().find(|range| range.daemon == daemon).cloned(),
+        is_overridden: status.overrides.iter().any(|entry| entry.daemon == daemon),
+    }
 }
 
 async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status: &Snapshot) -> UpgradePlan {

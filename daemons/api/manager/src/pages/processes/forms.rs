@@ -135,8 +135,10 @@ async fn scale(mut supervisor: Supervisor, form: &PostedForm) -> Result<(), Stri
     for pool in Pool::ALL {
         let daemon = Daemon::Worker(pool).name();
         let Ok(replicas) = form.field(daemon).parse() else { continue };
-        if form.field(&format!("{daemon}.was")).parse() != Ok(replicas) {
-            let request = ScaleRequest { daemon: daemon.into(), replicas, ..ScaleRequest::default() };
+        let configured = !form.field(&format!("{daemon}.auto")).is_empty();
+        if configured || form.field(&format!("{daemon}.was")).parse() != Ok(replicas) {
+            let replicas = if configured { 0 } else { replicas };
+            let request = ScaleRequest { daemon: daemon.into(), replicas, configured, ..ScaleRequest::default() };
             start_operation(form.ctx.t, supervisor.scale(request), false).await?;
         }
     }

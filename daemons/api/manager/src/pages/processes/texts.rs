@@ -145,6 +145,10 @@ texts! {
 
     scale_workers = "Scale workers", "调整工作进程数";
     scale = "Scale", "调整";
+    scale_reset(pool) = "Return {pool} to its configured size or range", "将 {pool} 恢复为配置的数量或范围";
+    scale_automatic(pool, min, max) =
+        "{pool} follows the load, from {min} to {max}. Another number here stops that.",
+        "{pool} 随负载在 {min} 到 {max} 之间自动调整。在此改为其他数量后将不再自动调整。";
     scale_help(cores) =
         "Work moves to the new processes while clients stay connected. This machine has {cores} cores.",
         "工作会移交到新进程，客户端保持连接。本机有 {cores} 个核心。";

@@ -254,6 +254,25 @@ fn lost_deliver_reaches_new_owners_before_newer_messages() {
 }
 
 #[test]
+fn automatic_move_leaves_a_hook_its_time() {
+    let moving_id = id_for_slot(1);
+    for pool in ["worker.channel", "worker.user"] {
+        let before_send =
+            Some(BeforeSendConfig { channel_types: Vec::new(), timeout_ms: 4_000, allow_on_timeout: true });
+        let mut fixture = Fixture::new(Rules { before_send, ..Rules::default() });
+        fixture.cluster.rows.insert(format!("member {moving_id} {moving_id}"));
+        fixture.send(1, &moving_id, GROUP, &moving_id);
+        fixture.run_until_idle();
+        let pools = vec![node::PoolSlots { daemon: pool.into(), slots: vec![0], next: vec![0, 1], draining: false }];
+        let table = node::Table { epoch: 1, pools, automatic_move: true, ..node::Table::default() };
+        fixture.worker.track_move(&table.into(), fixture.now);
+        fixture.now.mono_ms += 3_900;
+        fixture.worker.tick(fixture.now, &mut fixture.out);
+        assert_eq!(fixture.run_until_idle().out.acks, [], "{pool}");
+    }
+}
+
+#[test]
 fn bucket_move_shortens_hook_timeout() {
     let moving_id = id_for_slot(1);
     let staying_id = id_for_slot(0);

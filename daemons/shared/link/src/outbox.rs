@@ -184,6 +184,8 @@ pub struct Outbox {
     pacing: Pacing,
     /// See [`Outbox::with_recall`].
     allows_recall: bool,
+    /// Position of the last Recall; 0: there was none.
+    last_recall: Position,
 }
 
 impl Default for Outbox {
@@ -210,6 +212,7 @@ impl Outbox {
             window,
             pacing: Pacing::default(),
             allows_recall: false,
+            last_recall: 0,
         }
     }
 
@@ -311,9 +314,9 @@ impl Outbox {
         self.unsettled_count
     }
 
-    /// True when an item of one of these buckets is not done.
+    /// True when an item of one of these buckets is not done. A Recall belongs to no bucket.
     pub fn has_pending_in(&self, buckets: &BucketSet) -> bool {
-        self.entries.iter().any(|e| !e.done && buckets.contains(e.bucket))
+        self.entries.iter().any(|e| !e.done && e.kind != Kind::Recall && buckets.contains(e.bucket))
     }
 
     /// Lowest position that is still held. All lower ones are done.

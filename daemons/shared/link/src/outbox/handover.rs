@@ -29,6 +29,7 @@ impl Outbox {
             window: _,
             pacing: _,
             allows_recall: _,
+            last_recall: _,
         } = self;
         pb::RingState {
             first: *base,
@@ -77,6 +78,7 @@ impl Outbox {
             window,
             pacing: Pacing::default(),
             allows_recall: false,
+            last_recall: 0,
             entries,
         })
     }

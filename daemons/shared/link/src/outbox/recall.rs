@@ -39,9 +39,17 @@ impl Outbox {
             let body = staying.to_bytes();
             let request =
                 Outgoing { bucket: Bucket::default(), kind: Kind::Recall, body, retain_until: RetainUntil::Settled };
-            self.push(request, Completion::Token(token));
+            self.last_recall = self.push(request, Completion::Token(token));
         }
         (unsent, needs_request)
+    }
+
+    /// Removes an unanswered Recall, because the run of the receiver has ended. The items before it stay, so the next
+    /// run gets them before those that were taken back.
+    pub fn take_recall(&mut self) -> Option<(Outgoing, Completion)> {
+        let request = self.take(self.last_recall)?;
+        self.pop_done();
+        Some(request)
     }
 
     /// Returns the notification of an item that only had to be received.
@@ -131,6 +139,38 @@ mod tests {
         assert_eq!(refused.iter().map(|item| (item.body[0], item.token)).collect::<Vec<_>>(), [(1, 0), (2, 2)]);
         assert_eq!(done, [2, RECALL_TOKEN]);
         assert!(outbox.is_empty());
+    }
+
+    #[test]
+    fn recall_of_a_dead_receiver_is_removed_and_its_items_keep_their_order() {
+        let mut outbox = Outbox::default().with_recall(true);
+        let mut inbox = Inbox::default();
+        push(&mut outbox, 1, bucket(0), RetainUntil::Settled);
+        send(&mut outbox, &mut inbox);
+        push(&mut outbox, 2, bucket(0), RetainUntil::Settled);
+        assert!(outbox.take_recall().is_none());
+        let (unsent, _) = outbox.recall(|_, _| false, RECALL_TOKEN);
+        send(&mut outbox, &mut inbox);
+
+        assert_eq!(outbox.take_recall().unwrap().1.token(), RECALL_TOKEN);
+        assert!(outbox.take_recall().is_none(), "it is reported once");
+        assert_eq!(outbox.unsettled_count(), 1, "the sent item still blocks the move");
+        for (item, completion) in unsent {
+            outbox.push(item, completion);
+        }
+        outbox.on_stream_open(0, Restart::AfterCrash(None));
+        let replayed = send(&mut outbox, &mut Inbox::default());
+        assert_eq!(replayed.iter().map(|item| item.body[0]).collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn recall_is_pending_in_no_bucket() {
+        let mut outbox = Outbox::default().with_recall(true);
+        push(&mut outbox, 1, bucket(700), RetainUntil::Settled);
+        send(&mut outbox, &mut Inbox::default());
+        let (_, has_request) = outbox.recall(|_, _| false, RECALL_TOKEN);
+        assert!(has_request);
+        assert!(!outbox.has_pending_in(&BucketSet::from_fn(|other| other != bucket(700))));
     }
 
     #[test]

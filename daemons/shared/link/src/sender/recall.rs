@@ -12,7 +12,7 @@ pub struct StartedRecall {
     /// for them.
     pub unsent: Vec<(Outgoing, u64)>,
     /// Number of receivers that are asked for older items. These come back as refusals. The token of the recall follows
-    /// them, once for each receiver; it is reported as lost if the receiver is gone or of an earlier release.
+    /// them, once for each receiver; it is reported as lost if the receiver is dead or of an earlier release.
     pub request_count: usize,
 }
 

@@ -12,7 +12,7 @@ use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, UNIT_DIRS, Unit};
 use wk_ctl::systemd_mode::{self, SystemdMode};
 use wk_os::error::error_chain;
-use wk_types::Daemon;
+use wk_types::{Daemon, Pool};
 
 use crate::config::{Config, ConfigSource};
 
@@ -102,6 +102,9 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
     {
         findings.extend(check_ranges_with_units(config));
     }
+    if let Some((config, _)) = &loaded {
+        findings.extend(check_ranges_with_one_process(&config.settings));
+    }
     findings.push(check_processor());
     findings.extend(check_kernel());
     findings.extend(io_uring::check(loaded.as_ref().map(|(config, _)| config), &run_as));
@@ -119,6 +122,14 @@ fn check_ranges_with_units(config: &Config) -> Option<Finding> {
     }
     let text = format!("with {TARGET_UNIT}, a pool with a range runs its minimum: {}", pools.join(", "));
     Some(warning("workers", text, format!("write numbers instead, or use {SUPERVISOR_UNIT}")))
+}
+
+fn check_ranges_with_one_process(settings: &wk_config::Config) -> Option<Finding> {
+    if !settings.workers.one_process || settings.workers.max(Pool::User).is_none() {
+        return None;
+    }
+    let text = "with workers.oneProcess, a pool with a range runs its minimum: worker.user";
+    Some(warning("workers", text, "write a number instead, or turn workers.oneProcess off"))
 }
 
 fn check_graph(config: &Config) -> Finding {

@@ -507,11 +507,11 @@ pub(crate) fn node_spec(config: &wk_config::Config) -> NodeSpec {
         spec = spec.with_single_worker_process();
     }
     for pool in Pool::ALL {
-        let daemon = Daemon::Worker(pool);
+        // Pools in one process move in turn, so an automatic scale could not be undone at once.
         if let Some(max) = config.workers.max(pool)
-            && spec.daemons.contains_key(&daemon)
+            && !config.workers.one_process
         {
-            spec.pool_maxima.insert(daemon, max);
+            spec.pool_maxima.insert(Daemon::Worker(pool), max);
         }
     }
     spec.fallback = config.supervisor.fallback;

@@ -173,6 +173,9 @@ pub const GROW_AFTER_SAMPLES: u32 = 4;
 pub const WORKER_MEMORY_BYTES_MIN: u64 = 64 << 20;
 /// A pool shrinks only to a size at which its workers would be at most this busy. It is far below saturation.
 pub const SHRINK_BUSY_SHARE: f64 = 0.6;
+/// A pool grows only if its workers are this busy on average. Otherwise the same load would make it shrink again.
+pub const GROW_BUSY_SHARE: f64 = 0.75;
+const _: () = assert!(GROW_BUSY_SHARE > SHRINK_BUSY_SHARE, "a constant load must not make a pool flap");
 /// Time for which fewer workers must suffice before a pool shrinks. It doubles with each premature shrink.
 pub const SHRINK_DELAY: Backoff = Backoff::new(Duration::from_secs(180), Duration::from_secs(3_600));
 /// A shrink was premature if the pool has to grow again within this time.

@@ -14,7 +14,7 @@ use crate::process_table::pool_load::{LoadSample, NodeLoad, PoolLoad};
 #[cfg(test)]
 mod tests;
 
-/// A worker can only be throttled if it waits for a CPU for at least this share. Below it, its quota is not read.
+/// A worker can only be throttled if it waits for a CPU for at least this share.
 const THROTTLED_WAIT_MIN: f64 = 0.05;
 /// A worker is throttled if its main thread uses this fraction of its quota. Other threads use a little of it too.
 const THROTTLED_QUOTA_FRACTION: f64 = 0.7;
@@ -32,6 +32,7 @@ pub struct WorkerLoad {
     pub busy: f64,
     pub cpu_wait: f64,
     is_throttled: bool,
+    quota: Option<f64>,
     memory_bytes: u64,
 }
 
@@ -102,13 +103,11 @@ impl LoadMeter {
             let running = rate(before.running, times.running, elapsed).min(1.0);
             // The kernel adds a wait when it ends, so a part of it may belong to the previous interval.
             let cpu_wait = rate(before.waiting, times.waiting, elapsed).min(1.0 - running);
-            let is_throttled = cpu_wait >= THROTTLED_WAIT_MIN
-                && self
-                    .reader
-                    .own_quota(pid)
-                    .is_some_and(|cpus| cpus < 1.0 && running >= cpus * THROTTLED_QUOTA_FRACTION);
+            let quota = self.reader.own_quota(pid).filter(|cpus| *cpus < 1.0);
+            let is_throttled =
+                cpu_wait >= THROTTLED_WAIT_MIN && quota.is_some_and(|cpus| running >= cpus * THROTTLED_QUOTA_FRACTION);
             let memory_bytes = self.reader.resident_bytes(pid);
-            let worker = WorkerLoad { busy: running + cpu_wait, cpu_wait, is_throttled, memory_bytes };
+            let worker = WorkerLoad { busy: running + cpu_wait, cpu_wait, is_throttled, quota, memory_bytes };
             add_worker(report.sample.pools.entry(name.daemon).or_default(), &worker);
             report.workers.insert(name, worker);
         }
@@ -124,6 +123,7 @@ fn add_worker(pool: &mut PoolLoad, worker: &WorkerLoad) {
     if worker.busy > pool.busiest {
         pool.busiest = worker.busy;
         pool.is_throttled = worker.is_throttled;
+        pool.quota = worker.quota;
     }
 }
 

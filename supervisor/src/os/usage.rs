@@ -62,11 +62,19 @@ impl UsageReader {
         }
     }
 
-    /// Times of the main thread. `None`: the process is gone, or the kernel keeps no such statistics.
+    /// Times of the main thread. `None`: the process is gone.
     pub(crate) fn thread_times(&self, pid: u32) -> Option<ThreadTimes> {
         let text = self.read_process_file(pid, "schedstat");
-        let running = Duration::from_nanos(field(&text, 0).filter(|ns| *ns > 0)?);
-        Some(ThreadTimes { running, waiting: Duration::from_nanos(field(&text, 1)?) })
+        if let Some(running) = field(&text, 0).filter(|ns| *ns > 0).map(Duration::from_nanos) {
+            return Some(ThreadTimes { running, waiting: Duration::from_nanos(field(&text, 1)?) });
+        }
+        // A kernel without scheduler statistics counts only the user and system time. They follow the thread's name.
+        let stat = self.read_process_file(pid, &format!("task/{pid}/stat"));
+        let (_, fields) = stat.rsplit_once(')')?;
+        Some(ThreadTimes {
+            running: ticks_to_duration(field(fields, 11)? + field(fields, 12)?),
+            waiting: Duration::ZERO,
+        })
     }
 
     pub(crate) fn resident_bytes(&self, pid: u32) -> u64 {
@@ -84,7 +92,7 @@ impl UsageReader {
                 ticks += field(times, 3).unwrap_or(0) + field(times, 4).unwrap_or(0);
             }
         }
-        Duration::from_millis(ticks * 1000 / procfs::ticks_per_second().max(1))
+        ticks_to_duration(ticks)
     }
 
     /// Time in which the disk had requests in flight.
@@ -147,6 +155,10 @@ fn quota_cpus(dir: &Path) -> Option<f64> {
         Err(_) => (read_number(dir, "cpu.cfs_quota_us")?, read_number(dir, "cpu.cfs_period_us")?),
     };
     Some(quota as f64 / period.max(1) as f64)
+}
+
+fn ticks_to_duration(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / procfs::ticks_per_second().max(1))
 }
 
 fn has_only(dir: &Path, pid: u32) -> bool {

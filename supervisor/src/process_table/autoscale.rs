@@ -16,14 +16,12 @@ use super::instances::Instances;
 use super::pool_load::{Bottleneck, LoadSample, NodeLoad, PoolLoad};
 use super::{Op, ProgramHistory, Request, fallback};
 use crate::limits::{
-    AUTOSCALE_RETRY_BACKOFF, CLUSTER_SETTLE_TIME, GROW_AFTER_SAMPLES, PREMATURE_SHRINK_WINDOW, SHRINK_BUSY_SHARE,
-    SHRINK_DELAY, WORKER_MEMORY_BYTES_MIN,
+    AUTOSCALE_RETRY_BACKOFF, CLUSTER_SETTLE_TIME, GROW_AFTER_SAMPLES, GROW_BUSY_SHARE, PREMATURE_SHRINK_WINDOW,
+    SHRINK_BUSY_SHARE, SHRINK_DELAY, WORKER_MEMORY_BYTES_MIN,
 };
 
 /// Weight of the latest sample in the smoothed load. A burst that makes a pool grow also keeps it from shrinking.
 const SMOOTHING: f64 = 0.3;
-/// Smallest CPU quota that is assumed for a worker.
-const QUOTA_MIN: f64 = 0.01;
 
 #[derive(Debug, Default)]
 pub(super) struct Autoscaler {
@@ -45,8 +43,6 @@ pub(super) struct ScaleConditions<'a> {
 #[derive(Debug, Default)]
 struct PoolScaler {
     trend: Trend,
-    /// Share of a CPU that a worker got when its quota last held it back. `None`: no quota is known.
-    quota: Option<f64>,
     /// Requested scale whose outcome is not known yet: the old and the new size.
     pending: Option<(u16, u16)>,
     /// Scales in a row that were given up.
@@ -155,14 +151,13 @@ impl PoolScaler {
     fn observe(&mut self, now: Time, load: &PoolLoad, bottleneck: Bottleneck, range: &RangeInclusive<u16>) {
         let trend = &mut self.trend;
         let running = load.busy - load.cpu_wait;
-        if bottleneck == Bottleneck::Pool {
+        // A worker just below its quota never waits, so its busy share hides how little it has left.
+        let share = load.busy.max(running / load.worker_cpus()).min(1.0);
+        if bottleneck == Bottleneck::Pool && share >= GROW_BUSY_SHARE {
             trend.saturation = (trend.saturation + 1).min(GROW_AFTER_SAMPLES);
-            self.quota = if load.is_throttled { Some((running / load.busy).max(QUOTA_MIN)) } else { None };
         } else {
             trend.saturation = trend.saturation.saturating_sub(1);
         }
-        // A worker just below its quota never waits, so its busy share hides how little it has left.
-        let share = self.quota.map_or(load.busy, |quota| load.busy.max(running / quota).min(1.0));
         trend.load += SMOOTHING * (share * f64::from(load.workers) - trend.load);
         let sufficient = (*range.start()..load.workers).find(|size| trend.load <= f64::from(*size) * SHRINK_BUSY_SHARE);
         trend.surplus = match (sufficient, trend.surplus) {
@@ -178,7 +173,7 @@ impl PoolScaler {
         }
         let worker_bytes = load.worker_memory_bytes.max(WORKER_MEMORY_BYTES_MIN);
         let fits = |added: &u16| {
-            let has_cpu = load.is_throttled || f64::from(*added - 1) < node.idle_cpus;
+            let has_cpu = f64::from(*added - 1) * load.worker_cpus() < node.idle_cpus;
             let has_memory = worker_bytes.saturating_mul(u64::from(*added)) <= node.free_memory_bytes / 2;
             has_cpu && has_memory && load.workers + *added <= *range.end()
         };

@@ -12,7 +12,8 @@ use wk_types::{Daemon, Pool};
 const SATURATED_SHARE: f64 = 0.85;
 /// The load of a pool is uneven if the other workers are less than this fraction as busy as the busiest one.
 const UNEVEN_FRACTION: f64 = 0.5;
-/// With fewer idle CPUs, another worker would only take CPU time from the others.
+/// With fewer idle CPUs, another worker would only take CPU time from the others. A worker with a quota needs this
+/// fraction of its quota.
 const IDLE_CPUS_MIN: f64 = 0.3;
 /// The disk is saturated from this share on.
 const DISK_SATURATED_SHARE: f64 = 0.8;
@@ -37,6 +38,8 @@ pub struct PoolLoad {
     pub cpu_wait: f64,
     /// Whether the busiest worker is held back by a CPU quota that it shares with no other process.
     pub is_throttled: bool,
+    /// CPU quota that the busiest worker shares with no other process, if it is less than one CPU. Unit: CPUs.
+    pub quota: Option<f64>,
     /// Resident memory of the largest worker.
     pub worker_memory_bytes: u64,
 }
@@ -75,8 +78,7 @@ impl LoadSample {
             let waits_for_disk = pool == Daemon::Worker(Pool::Channel) && self.node.is_disk_bound();
             return if waits_for_disk { Bottleneck::Disk } else { Bottleneck::None };
         }
-        // A new worker gets a quota of its own, so a throttled pool does not depend on idle CPUs.
-        if !load.is_throttled && self.node.idle_cpus < IDLE_CPUS_MIN {
+        if self.node.idle_cpus < IDLE_CPUS_MIN * load.worker_cpus() {
             return Bottleneck::Machine;
         }
         if load.is_uneven() { Bottleneck::HotChannel } else { Bottleneck::Pool }
@@ -84,6 +86,11 @@ impl LoadSample {
 }
 
 impl PoolLoad {
+    /// Most CPU time that one worker can use. A new worker is assumed to get the same quota. Unit: CPUs.
+    pub(super) fn worker_cpus(&self) -> f64 {
+        self.quota.unwrap_or(1.0)
+    }
+
     /// A single worker is never uneven: only a second one shows whether its load can be divided.
     fn is_uneven(&self) -> bool {
         if self.workers < 2 {

@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 
 use wk_types::Daemon;
 
+use super::DesiredState;
+
 /// Source of the wanted size of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SizeOrigin {
@@ -99,19 +101,16 @@ impl PoolSizes {
     /// Applies the sizes of an earlier supervisor, except those that have changed in the configuration since then. A
     /// pool that follows the load keeps its size as far as its range allows. Returns whether any size now differs from
     /// the saved one.
-    pub(super) fn restore(
-        &mut self,
-        wanted: &BTreeMap<String, u16>,
-        automatic: &BTreeMap<String, u16>,
-        configured: &BTreeMap<String, u16>,
-    ) -> bool {
+    pub(super) fn restore(&mut self, desired: &DesiredState, configured: &BTreeMap<String, u16>) -> bool {
         let mut changed = false;
-        for (name, slots) in wanted {
+        for (name, slots) in &desired.slots {
             let Ok(daemon) = name.parse::<Daemon>() else { continue };
-            let saved = *automatic.get(name).unwrap_or(slots);
+            let saved = *desired.automatic_slots.get(name).unwrap_or(slots);
             if self.automatic_range(daemon).is_some() {
                 self.wanted.insert(daemon, self.clamp(daemon, saved));
-            } else if configured.get(name) == self.configured.get(&daemon) {
+            } else if configured.get(name) == self.configured.get(&daemon)
+                && desired.pool_maxima.get(name) == self.maxima.get(&daemon)
+            {
                 self.wanted.insert(daemon, *slots);
             }
             changed |= self.wanted.get(&daemon) != Some(&saved);

@@ -15,6 +15,9 @@ pub struct DesiredState {
     /// Sizes of the pools that follow the load. For these, [`Self::slots`] has the lower end of the range.
     #[serde(default)]
     pub automatic_slots: BTreeMap<String, u16>,
+    /// Upper ends of the configured ranges. A size that a command has set ends when its range changes.
+    #[serde(default)]
+    pub pool_maxima: BTreeMap<String, u16>,
     /// Instances that an operator (or a rollback) stopped.
     pub stopped: Vec<String>,
     /// Instances that an operator has put on hold.

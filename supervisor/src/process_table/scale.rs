@@ -10,7 +10,7 @@ use super::instances::Instances;
 use super::op::{OpRecord, Phase, Step};
 use crate::limits::{GROW_TIMEOUT, SHRINK_TIMEOUT};
 
-/// Advances a scale. Its targets are the instances that it has added.
+/// Advances a scale. Its targets are the instances that get buckets for the first time.
 pub(super) fn advance(now: Time, op: &mut OpRecord, pool: Daemon, demand: &Demand, instances: &Instances) -> Step {
     if give_up_at(op, pool, demand).is_some_and(|at| at <= now) {
         return Step::End(Exit::Cancelled, format!("the buckets of {pool} did not move in time; it is tried later"));

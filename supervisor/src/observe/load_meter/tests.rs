@@ -54,8 +54,14 @@ fn wait_for_a_cpu_counts_as_busy_and_is_told_apart() {
     machine.write("proc/2/statm", "900 20 1");
     let pool = machine.measure_first_second(0, &[(250, 250), (125, 125)]).pools[&PUSH];
     let worker_memory_bytes = 30 * procfs::page_size();
-    let expected =
-        PoolLoad { workers: 2, busy: 0.375, busiest: 0.5, cpu_wait: 0.1875, is_throttled: false, worker_memory_bytes };
+    let expected = PoolLoad {
+        workers: 2,
+        busy: 0.375,
+        busiest: 0.5,
+        cpu_wait: 0.1875,
+        worker_memory_bytes,
+        ..PoolLoad::default()
+    };
     assert_eq!(pool, expected);
 }
 
@@ -70,7 +76,7 @@ fn bottleneck_follows_the_workers_and_the_allowed_cpus() {
 }
 
 #[test]
-fn own_quota_makes_the_pool_the_limit_even_on_a_full_machine() {
+fn own_quota_makes_the_pool_the_limit_unless_the_machine_is_full() {
     let v2 = [("cpu.max", "1000 20000\n")];
     let v1 = [("cpu.cfs_quota_us", "1000\n"), ("cpu.cfs_period_us", "20000\n")];
     for (cgroups, dir, files) in [("0::/own\n", "own", &v2[..]), ("1:cpu:/own\n0::/\n", "cpu/own", &v1[..])] {
@@ -80,9 +86,12 @@ fn own_quota_makes_the_pool_the_limit_even_on_a_full_machine() {
         for (file, text) in files {
             machine.write(&format!("cgroup/{dir}/{file}"), text);
         }
-        assert_eq!(machine.measure_first_second(0, &[(50, 940)]).bottleneck(PUSH), Bottleneck::Pool);
-        let starved = machine.measure(2, 0, &[(60, 1930)]);
-        assert_eq!(starved.bottleneck(PUSH), Bottleneck::Machine, "the worker does not even get its quota");
+        let throttled = machine.measure_first_second(50, &[(50, 940)]);
+        assert!(throttled.pools[&PUSH].is_throttled);
+        assert_eq!(throttled.bottleneck(PUSH), Bottleneck::Pool);
+        assert_eq!(machine.measure(2, 50, &[(100, 1880)]).bottleneck(PUSH), Bottleneck::Machine);
+        let starved = machine.measure(3, 50, &[(110, 2870)]);
+        assert!(!starved.pools[&PUSH].is_throttled, "the worker does not even get its quota");
     }
 }
 
@@ -145,6 +154,16 @@ fn new_process_is_measured_after_a_whole_interval() {
     machine.workers[0].1 = 2;
     assert_eq!(machine.measure(1, 0, &[(0, 0), (900, 0)]), LoadSample::default());
     assert_eq!(machine.measure(2, 0, &[(0, 0), (1400, 0)]).pools[&PUSH].busy, 0.5);
+}
+
+#[test]
+fn running_time_is_measured_without_schedstat() {
+    let mut machine = Machine::new(1);
+    let stat = |ticks: u64| format!("1 (a) b) R 0 1 1 0 -1 4 9 9 9 9 {ticks} {ticks} 7 7\n");
+    machine.write("proc/1/task/1/stat", &stat(0));
+    machine.measure(0, 0, &[]);
+    machine.write("proc/1/task/1/stat", &stat(procfs::ticks_per_second()));
+    assert_eq!(machine.measure(4, 0, &[]).pools[&PUSH].busy, 0.5);
 }
 
 #[test]

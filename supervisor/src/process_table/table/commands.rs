@@ -101,15 +101,17 @@ impl ProcessTable {
             && self.ops().iter().any(|op| op.is_starting(name))
     }
 
-    /// Changes the number of wanted slots. Returns the new instances. They get their part of the pool's work when they
-    /// are ready ([`crate::process_table::bucket_ownership`]).
+    /// Changes the number of wanted slots. Returns those that own no buckets yet, also if an earlier scale has
+    /// created them. They get their part of the work when they are ready
+    /// ([`crate::process_table::bucket_ownership`]).
     pub(super) fn resize_pool(&mut self, pool: Daemon, slots: u16, origin: SizeOrigin) -> BTreeSet<InstanceName> {
         let is_stopped = self.instances.for_daemon(pool).all(|i| self.demand.marks.is_stopped(i.name));
         self.demand.pool_sizes.set(pool, slots, origin);
-        let added = self.add_slots();
+        let mut added = self.add_slots();
         if is_stopped {
             self.demand.marks.stop(added.iter().copied());
         }
+        added.extend((self.owner_count(pool)..slots).map(|slot| InstanceName { daemon: pool, slot }));
         added
     }
 }

@@ -26,6 +26,7 @@ impl ProcessTable {
                 .map(|d| (d.name().to_owned(), demand.pool_sizes.size_without_load(*d)))
                 .collect(),
             automatic_slots: self.automatic_slots(),
+            pool_maxima: demand.spec.pool_maxima.iter().map(|(d, max)| (d.name().to_owned(), *max)).collect(),
             stopped: demand.marks.stopped().map(|name| name.to_string()).collect(),
             on_hold: demand.marks.on_hold().map(|name| name.to_string()).collect(),
             accepts_clients: self.accepts_clients(),
@@ -69,7 +70,7 @@ impl ProcessTable {
     /// processes yet.
     pub fn restore(&mut self, desired: DesiredState, configured_slots: &BTreeMap<String, u16>) {
         let demand = &mut self.demand;
-        let is_resized = demand.pool_sizes.restore(&desired.slots, &desired.automatic_slots, configured_slots);
+        let is_resized = demand.pool_sizes.restore(&desired, configured_slots);
         demand.owners.reset(&demand.spec, &demand.pool_sizes);
         for (name, owner_count) in &desired.owner_counts {
             let Ok(pool) = name.parse::<Daemon>() else { continue };

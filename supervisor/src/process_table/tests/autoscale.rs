@@ -129,7 +129,11 @@ fn periodic_load_stops_causing_scales() {
 
 #[test]
 fn worker_is_added_only_if_it_can_help() {
-    let shortages: [fn(&mut PoolLoad, &mut NodeLoad); 3] = [
+    let shortages: [fn(&mut PoolLoad, &mut NodeLoad); 4] = [
+        |pool, node| {
+            *pool = PoolLoad { cpu_wait: 0.4, is_throttled: true, quota: Some(0.8), ..*pool };
+            node.idle_cpus = 0.1;
+        },
         |_, node| node.idle_cpus = 0.1,
         |_, node| node.free_memory_bytes = 100 << 20,
         |pool, _| pool.worker_memory_bytes = 40 << 30,
@@ -156,9 +160,10 @@ fn hot_channel_gets_one_more_worker_and_keeps_it() {
 }
 
 #[test]
-fn pool_with_quotas_grows_without_idle_cpus_and_keeps_what_it_needs() {
+fn pool_with_quotas_grows_with_little_idle_cpu_and_keeps_what_it_needs() {
     let quota_of_a_tenth = |pool: &mut PoolLoad, node: &mut NodeLoad| {
-        node.idle_cpus = 0.0;
+        node.idle_cpus = 0.05;
+        pool.quota = Some(0.1);
         if pool.busy > 0.1 {
             *pool = PoolLoad { busy: 1.0, busiest: 1.0, cpu_wait: 0.9, is_throttled: true, ..*pool };
         }
@@ -168,6 +173,47 @@ fn pool_with_quotas_grows_without_idle_cpus_and_keeps_what_it_needs() {
     assert_eq!(sim.automatic_scales, [OpKind::Scale(CHANNEL, 2)]);
     sim.run_load_with(0.05, 600, quota_of_a_tenth);
     assert_eq!(sim.workers(), 1);
+}
+
+#[test]
+fn pool_shrinks_after_its_quota_is_lifted() {
+    let mut sim = Simulation::with_range(2);
+    sim.run_load_with(2.0, 15, |pool, _| {
+        *pool = PoolLoad { cpu_wait: 0.9, is_throttled: true, quota: Some(0.1), ..*pool };
+    });
+    assert_eq!(sim.workers(), 2);
+    sim.run_load(0.3, 600);
+    assert_eq!(sim.workers(), 1);
+}
+
+#[test]
+fn one_saturated_worker_does_not_grow_a_pool_that_would_shrink_again() {
+    let mut sim = Simulation::with_range(8);
+    sim.run_load(2.34, 30);
+    assert_eq!(sim.workers(), 4);
+    sim.run_load_with(2.34, 30, |pool, _| pool.busiest = 0.9);
+    assert_eq!(sim.workers(), 4);
+}
+
+#[test]
+fn command_notices_the_failure_of_a_worker_that_an_automatic_scale_has_added() {
+    let mut sim = Simulation::with_range(2);
+    sim.never_ready.push(SECOND_WORKER);
+    sim.run_load(2.0, 5);
+    sim.begin(OpKind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
+    sim.advance_ms(600_000);
+    let message = &sim.last_result().message;
+    assert!(message.starts_with("worker.channel@1 failed"), "{message}");
+}
+
+#[test]
+fn next_supervisor_drops_an_override_if_the_range_has_become_a_number() {
+    let mut sim = Simulation::with_range(8);
+    sim.begin(OpKind::Scale(CHANNEL, 5), &[], Flags::default()).unwrap();
+    let mut table =
+        ProcessTable::new(NodeSpec::standard(Duration::from_secs(60)), BTreeMap::from([(CHANNEL, 1)]), 1, 7);
+    table.restore(sim.table.desired_state(), &BTreeMap::from([(CHANNEL.name().to_owned(), 1)]));
+    assert_eq!(table.slots(CHANNEL), 1);
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! CPU quotas for processes of a running server. Processes that start later get none.
 
 use std::convert::Infallible;
+use std::process::Command;
 use std::str::FromStr;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use crate::bench::cgroup::{Cgroup, PERIOD_US};
 use crate::bench::procfs::Pids;
@@ -65,9 +66,19 @@ impl Quota {
         let cgroup = Cgroup::create(&format!("wk-bench-{}-wave{}", std::process::id(), self.0.len()))?;
         cgroup.set_quota(Some(PERIOD_US / 100 * percent))?;
         for pid in pids {
+            drop_realtime_priority(pid)?;
             cgroup.add_process(pid)?;
         }
         self.0.push(cgroup);
         Ok(())
     }
+}
+
+/// A quota does not limit real-time threads, such as the writer of the raft log, and a control group may refuse them.
+fn drop_realtime_priority(pid: u64) -> anyhow::Result<()> {
+    let mut command = Command::new("chrt");
+    let status =
+        command.args(["--all-tasks", "--other", "--pid", "0", &pid.to_string()]).status().context("run chrt")?;
+    ensure!(status.success(), "chrt ended with {status}");
+    Ok(())
 }

@@ -95,9 +95,9 @@ pub const COPY_LIMIT_HOLD_MS: u64 = 5_000;
 pub const LOGIN_WINDOW: usize = 256;
 /// The hubs share [`LOGIN_WINDOW`] equally, but each gets at least this many places.
 pub const LOGIN_WINDOW_PER_HUB_MIN: usize = 16;
-/// A CONNECT without a response gives up its place after this time. So a window cannot stay full because responses
-/// were lost, or because all its logins wait for a stalled shard. Unit: ms.
-pub const LOGIN_IN_FLIGHT_MS_MAX: u64 = 2_000;
+/// A full window admits one more login after this time. Its response shows whether the others wait for a slow worker,
+/// or for a stalled shard. Unit: ms.
+pub const LOGIN_PROBE_INTERVAL_MS: u64 = 250;
 /// When the oldest queued login has waited for longer, the newest is served first. Unit: ms.
 pub const LOGIN_FIFO_WAIT_MS_MAX: u64 = 1_000;
 /// The status reports queued logins once there have been some for this time. Unit: ms.
@@ -209,7 +209,7 @@ const _: () = assert!(
     "a TLS client that waits for a reexec must not time out"
 );
 const _: () = assert!(
-    (LOGIN_IN_FLIGHT_MS_MAX as u128) < LOGIN_TIMEOUT.as_millis(),
+    (LOGIN_PROBE_INTERVAL_MS as u128) < LOGIN_TIMEOUT.as_millis(),
     "a hub with queued logins must run often enough to extend their timeouts"
 );
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");

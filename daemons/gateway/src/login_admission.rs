@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use wk_types::{Bucket, ConnId, ProcessAddr};
 
-use crate::limits::{LOGIN_IN_FLIGHT_MS_MAX, LOGIN_WINDOW, LOGIN_WINDOW_PER_HUB_MIN};
+use crate::limits::{LOGIN_PROBE_INTERVAL_MS, LOGIN_WINDOW, LOGIN_WINDOW_PER_HUB_MIN};
 use crate::wait_queue::WaitQueue;
 
 /// User worker of each bucket, by its index. `None`: the bucket has no owner.
@@ -64,7 +64,7 @@ impl LoginAdmission {
     /// Returns a login that may be sent to its worker now.
     pub fn admit_next(&mut self, now_ms: u64) -> Option<(ConnId, ConnectItem)> {
         for worker in self.workers.values_mut().filter(|worker| !worker.queued.is_empty()) {
-            while worker.next_timeout_ms().is_some_and(|timeout_ms| timeout_ms <= now_ms) {
+            if worker.in_flight.len() >= self.window && worker.next_probe_ms().is_some_and(|due_ms| due_ms <= now_ms) {
                 worker.in_flight.pop_front();
             }
             if worker.in_flight.len() < self.window
@@ -116,7 +116,7 @@ impl LoginAdmission {
     /// Time when a queued login is admitted even if no response comes. Unit: monotonic ms.
     pub fn next_due_ms(&self) -> Option<u64> {
         let with_queue = self.workers.values().filter(|worker| !worker.queued.is_empty());
-        with_queue.filter_map(WorkerLogins::next_timeout_ms).min()
+        with_queue.filter_map(WorkerLogins::next_probe_ms).min()
     }
 
     fn worker_mut(&mut self, bucket: Bucket) -> &mut WorkerLogins {
@@ -126,8 +126,8 @@ impl LoginAdmission {
 }
 
 impl WorkerLogins {
-    fn next_timeout_ms(&self) -> Option<u64> {
-        self.in_flight.front().map(|login| login.admitted_ms + LOGIN_IN_FLIGHT_MS_MAX)
+    fn next_probe_ms(&self) -> Option<u64> {
+        self.in_flight.back().map(|login| login.admitted_ms + LOGIN_PROBE_INTERVAL_MS)
     }
 }
 
@@ -200,14 +200,16 @@ mod tests {
     }
 
     #[test]
-    fn logins_without_a_response_give_up_their_places() {
+    fn full_window_without_responses_is_probed_by_single_logins() {
         let mut admission = LoginAdmission::new(1);
-        enqueue(&mut admission, 0..WINDOW + 1, bucket(0));
+        enqueue(&mut admission, 0..2 * WINDOW, bucket(0));
         admit_all(&mut admission, 0);
-        assert_eq!(admission.next_due_ms(), Some(LOGIN_IN_FLIGHT_MS_MAX));
-        assert!(admission.admit_next(LOGIN_IN_FLIGHT_MS_MAX - 1).is_none());
-        assert_eq!(admit_all(&mut admission, LOGIN_IN_FLIGHT_MS_MAX), [WINDOW]);
-        assert_eq!(admission.next_due_ms(), None);
+        assert_eq!(admission.next_due_ms(), Some(LOGIN_PROBE_INTERVAL_MS));
+        assert!(admission.admit_next(LOGIN_PROBE_INTERVAL_MS - 1).is_none());
+        assert_eq!(admit_all(&mut admission, LOGIN_PROBE_INTERVAL_MS), [WINDOW]);
+        assert_eq!(admission.next_due_ms(), Some(2 * LOGIN_PROBE_INTERVAL_MS));
+        admission.on_response(ConnId(WINDOW));
+        assert_eq!(admit_all(&mut admission, LOGIN_PROBE_INTERVAL_MS).len(), LOGIN_WINDOW / 2);
     }
 
     #[test]

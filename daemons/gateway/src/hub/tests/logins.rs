@@ -1,7 +1,7 @@
 //! Logins that wait for their user worker.
 
 use super::*;
-use crate::limits::{LOGIN_IN_FLIGHT_MS_MAX, LOGIN_WINDOW};
+use crate::limits::{LOGIN_PROBE_INTERVAL_MS, LOGIN_WINDOW};
 
 /// Returns a hub whose window is full, and in which the login of [`LOCATION`] is queued.
 fn with_queued_login() -> Fixture {
@@ -25,8 +25,8 @@ fn queued_login_counts_as_pending_and_is_answered_later() {
     assert_eq!(sent_kinds(&fixture), []);
     assert_eq!(fixture.hub.pending_requests(), LOGIN_WINDOW as u64 + 1);
     assert_eq!(fixture.hub.metrics.logins_queued.get(), 1);
-    assert_eq!(fixture.hub.next_due_ms(), Some(LOGIN_IN_FLIGHT_MS_MAX));
-    fixture.hub.begin_round(LOGIN_IN_FLIGHT_MS_MAX);
+    assert_eq!(fixture.hub.next_due_ms(), Some(LOGIN_PROBE_INTERVAL_MS));
+    fixture.hub.begin_round(LOGIN_PROBE_INTERVAL_MS);
     fixture.take_commands();
     assert_eq!(sent_kinds(&fixture), [Kind::Connect]);
     assert_eq!(fixture.hub.metrics.logins_queued.get(), 0);
@@ -38,7 +38,7 @@ fn queued_login_counts_as_pending_and_is_answered_later() {
 fn no_worker_hears_of_a_client_that_left_the_queue() {
     let mut fixture = with_queued_login();
     fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::PeerClosed));
-    fixture.hub.begin_round(LOGIN_IN_FLIGHT_MS_MAX);
+    fixture.hub.begin_round(LOGIN_PROBE_INTERVAL_MS);
     fixture.take_commands();
     assert_eq!(sent_kinds(&fixture), []);
 }

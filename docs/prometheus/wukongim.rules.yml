@@ -154,7 +154,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.daemon }} of {{ $labels.instance }} is saturated (limit: {{ $labels.cause }})"
-          description: '{{ if eq $labels.cause "pool" }}`wkctl scale {{ $labels.daemon }}=+1` adds a worker.{{ else }}More workers do not help. `wkctl status` says why.{{ end }}'
+          description: '{{ if eq $labels.cause "pool" }}Another worker would help. `wkctl status` names the command or key.{{ else }}More workers do not help. `wkctl status` says why.{{ end }}'
 
       - alert: WuKongIMDeliveryBacklog
         expr: max by (job, instance, id) (wk_worker_channel_backlog_age_seconds{job="wukongim"}) > 10

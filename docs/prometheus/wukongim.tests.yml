@@ -139,7 +139,7 @@ tests:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: worker.push, cause: pool}
             exp_annotations:
               summary: "worker.push of im:5300 is saturated (limit: pool)"
-              description: "`wkctl scale worker.push=+1` adds a worker."
+              description: "Another worker would help. `wkctl status` names the command or key."
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: worker.user, cause: machine}
             exp_annotations:
               summary: "worker.user of im:5300 is saturated (limit: machine)"

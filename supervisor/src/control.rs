@@ -90,9 +90,9 @@ impl ControlState {
                 instance.components = list
                     .map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why, reason: c.reason })
                     .collect();
-                let load = self.snapshot.borrow().load.clone();
+                let snapshot = self.snapshot.borrow().clone();
                 for component in &mut instance.components {
-                    pool_status::explain_problem(&load.sample, component);
+                    pool_status::explain_problem(&snapshot.load.sample, &snapshot.node_status, component);
                 }
                 let degraded = responses::apply_component_health(instance);
                 if !deep {

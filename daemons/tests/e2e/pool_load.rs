@@ -65,7 +65,7 @@ async fn pools_show_their_load_and_a_throttled_one_names_the_command() -> anyhow
     }
     wait_until("the advice to scale", async || {
         let output = node.wkctl(&["status", "worker.user"]).await?;
-        Ok(String::from_utf8_lossy(&output.stdout).contains("`wkctl scale worker.user=2`").then_some(()))
+        Ok(String::from_utf8_lossy(&output.stdout).contains("`wkctl scale worker.user=+1`").then_some(()))
     })
     .await?;
     assert_eq!(node.instance("worker.user@0").await?.why, "", "load alone is no problem");

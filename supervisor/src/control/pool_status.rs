@@ -13,10 +13,10 @@ pub(super) fn percent(share: f64) -> u32 {
     (share * 100.0).round() as u32
 }
 
-pub(super) fn pool_loads(sample: &LoadSample) -> Vec<pb::PoolLoad> {
+pub(super) fn pool_loads(sample: &LoadSample, status: &pb::Snapshot) -> Vec<pb::PoolLoad> {
     let mut pools = Vec::new();
     for (daemon, load) in &sample.pools {
-        let reason = advice(sample, *daemon);
+        let reason = advice(sample, status, *daemon);
         pools.push(pb::PoolLoad {
             daemon: daemon.name().into(),
             workers: load.workers.into(),
@@ -33,9 +33,9 @@ pub(super) fn pool_loads(sample: &LoadSample) -> Vec<pb::PoolLoad> {
 }
 
 /// Adds the bottlenecks of the node to a problem that too much load causes.
-pub(super) fn explain_problem(sample: &LoadSample, component: &mut pb::Component) {
+pub(super) fn explain_problem(sample: &LoadSample, status: &pb::Snapshot, component: &mut pb::Component) {
     let Some(problem) = &component.reason else { return };
-    let cause = sample.pools.keys().filter_map(|pool| advice(sample, *pool)).reduce(reasons::both);
+    let cause = sample.pools.keys().filter_map(|pool| advice(sample, status, *pool)).reduce(reasons::both);
     let explained = match (problem.code.as_str(), problem.values.as_slice(), cause) {
         (reasons::OVERLOADED, [count], Some(cause)) => reasons::overloaded_by(count.clone(), cause),
         (reasons::OVERLOADED, [count], None) if sample.node.is_disk_bound() => {
@@ -49,14 +49,27 @@ pub(super) fn explain_problem(sample: &LoadSample, component: &mut pb::Component
 }
 
 /// `None`: no worker of the pool is saturated.
-fn advice(sample: &LoadSample, pool: Daemon) -> Option<Reason> {
+fn advice(sample: &LoadSample, status: &pb::Snapshot, pool: Daemon) -> Option<Reason> {
     let workers = sample.pools.get(&pool)?.workers;
     match sample.bottleneck(pool) {
         Bottleneck::None | Bottleneck::Disk => None,
         Bottleneck::Pool if workers >= SLOTS_MAX => Some(reasons::limit_largest_pool(pool.name())),
-        Bottleneck::Pool => Some(reasons::limit_pool(pool.name(), workers + 1)),
+        Bottleneck::Pool => Some(growth_advice(status, pool.name(), workers.into())),
         Bottleneck::Machine => Some(reasons::limit_machine(pool.name())),
         Bottleneck::HotChannel => Some(reasons::limit_hot_channel(pool.name())),
+    }
+}
+
+/// Says how a saturated pool gets another worker. `workers`: the measured ones.
+fn growth_advice(status: &pb::Snapshot, pool: &str, workers: u32) -> Reason {
+    let range = status.ranges.iter().find(|range| range.daemon == pool);
+    let is_overridden = status.overrides.iter().any(|entry| entry.daemon == pool);
+    match (range, is_overridden) {
+        (Some(range), false) if workers < range.max => reasons::limit_growing_pool(pool, range.max),
+        (Some(_), false) => reasons::limit_range(pool, format!("{}.max", pool.replacen("worker.", "workers.", 1))),
+        (Some(range), true) if range.slots < range.max => reasons::limit_overridden_pool(pool),
+        // Relative, because a number that is based on the measured workers would shrink a pool of which some are down.
+        _ => reasons::limit_pool(pool, "+1"),
     }
 }
 
@@ -76,14 +89,14 @@ mod tests {
 
     fn explained(sample: &LoadSample, problem: Reason) -> String {
         let mut component = pb::Component { why: problem.to_string(), reason: Some(problem), ..Default::default() };
-        explain_problem(sample, &mut component);
+        explain_problem(sample, &pb::Snapshot::default(), &mut component);
         component.why
     }
 
     #[test]
     fn overload_names_a_command_only_if_the_pool_is_the_limit() {
         let cases = [
-            (sample(0.9, 0.95, 2.0), "`wkctl scale worker.channel=3`"),
+            (sample(0.9, 0.95, 2.0), "`wkctl scale worker.channel=+1`"),
             (sample(0.9, 0.95, 0.0), "the machine is the limit"),
             (sample(0.5, 0.95, 2.0), "one channel or user is the limit"),
             (sample(0.2, 0.2, 2.0), "the disk is the limit"),
@@ -98,6 +111,23 @@ mod tests {
     }
 
     #[test]
+    fn advice_does_not_override_a_range() {
+        let advice = |max, is_overridden| {
+            let daemon = "worker.channel".to_owned();
+            let ranges = vec![pb::PoolRange { daemon: daemon.clone(), slots: 2, min: 1, max }];
+            let mut status = pb::Snapshot { ranges, ..Default::default() };
+            if is_overridden {
+                status.overrides.push(pb::Override { daemon, slots: 2, configured: 1 });
+            }
+            pool_loads(&sample(0.9, 0.95, 2.0), &status).remove(0).advice
+        };
+        assert!(advice(4, false).contains("it grows by itself, up to 4 workers"));
+        assert!(advice(2, false).contains("raise workers.channel.max, and run `wkctl reload`"));
+        assert!(advice(4, true).contains("`wkctl scale worker.channel=auto`"));
+        assert!(advice(2, true).contains("`wkctl scale worker.channel=+1`"), "its range has no room");
+    }
+
+    #[test]
     fn only_problems_of_load_are_explained() {
         let saturated = sample(0.9, 0.95, 2.0);
         assert!(explained(&saturated, reasons::login_wave(7)).contains("wkctl scale"));
@@ -107,7 +137,7 @@ mod tests {
 
     #[test]
     fn busy_disk_alone_gives_no_advice() {
-        let pools = pool_loads(&sample(0.2, 0.2, 2.0));
+        let pools = pool_loads(&sample(0.2, 0.2, 2.0), &pb::Snapshot::default());
         assert_eq!(pools[0].bottleneck, "disk");
         assert_eq!(pools[0].advice, "");
     }

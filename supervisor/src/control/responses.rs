@@ -72,7 +72,7 @@ impl ControlState {
                 .collect(),
             ops: snapshot.node_status.ops.iter().filter(|o| o.state != "done").cloned().collect(),
             containment: self.containment.clone(),
-            pools: pool_loads(&snapshot.load.sample),
+            pools: pool_loads(&snapshot.load.sample, &snapshot.node_status),
             ..snapshot.node_status.clone()
         }
     }

@@ -36,6 +36,10 @@ const DATA_ALIGN: usize = 16;
 /// Maximum number of retries when the submission queue is full and the kernel reports a temporary error. After that,
 /// the driver fails.
 const PUSH_TRIES_MAX: u32 = 10_000;
+/// Since Linux 6.13, one call finishes only this many deferred requests, or as many as it waits for.
+const DEFERRED_REQUESTS_PER_CALL: usize = 20;
+/// With this many completions, a round begins even if the kernel has more.
+const ROUND_COMPLETIONS: usize = 512;
 
 /// The ring could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -213,6 +217,7 @@ impl Driver for Uring {
             }
             None => self.ring.submit_and_wait(1),
         };
+        let result = result.and_then(|_| finish_deferred_requests(&mut self.ring));
         out.append(&mut self.early_completions);
         reap(&mut self.ring, out);
         match result {
@@ -236,6 +241,20 @@ impl Driver for Uring {
 /// (EAGAIN).
 fn is_transient(err: &io::Error) -> bool {
     matches!(err.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN))
+}
+
+/// Calls the kernel until it has no deferred requests left, without blocking. Otherwise slow rounds, such as those with
+/// TLS handshakes, would fall ever further behind the sockets.
+fn finish_deferred_requests(ring: &mut IoUring) -> io::Result<()> {
+    let mut ready_before = 0;
+    loop {
+        let ready = ring.completion().len();
+        if ready < ready_before + DEFERRED_REQUESTS_PER_CALL || ready >= ROUND_COMPLETIONS {
+            return Ok(());
+        }
+        ring.submit_and_wait(ready)?;
+        ready_before = ready;
+    }
 }
 
 /// Takes the completions that are ready.
@@ -428,6 +447,24 @@ mod tests {
             remote.read_exact(&mut [0; 16]).unwrap();
         }
         assert_eq!(ring.sends_in_flight, 0);
+    }
+
+    #[test]
+    fn one_wait_reports_all_clients_that_have_left() {
+        let options = DriverOptions { sq_entries: 256, cq_entries: 512, buffer_count: 4, buffer_bytes: 8 };
+        let mut ring = Uring::new(options).unwrap();
+        let (locals, remotes): (Vec<_>, Vec<_>) = (0..200).map(|_| UnixStream::pair().unwrap()).unzip();
+        for (token, local) in locals.iter().enumerate() {
+            ring.receive(local.as_fd(), token as u64).unwrap();
+        }
+        let mut completions = Vec::new();
+        ring.submit_and_wait(Some(Duration::ZERO), &|_| None, &mut completions).unwrap();
+        assert!(completions.is_empty());
+        for remote in &remotes {
+            remote.shutdown(std::net::Shutdown::Write).unwrap();
+        }
+        ring.submit_and_wait(Some(Duration::from_secs(60)), &|_| None, &mut completions).unwrap();
+        assert_eq!(completions.len(), locals.len());
     }
 
     #[test]

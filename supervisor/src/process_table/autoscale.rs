@@ -1,8 +1,8 @@
 //! Decides when a pool with a range grows or shrinks (`docs/internals/supervisor.md` §8). The result is a request for
 //! an ordinary scale.
 //!
-//! A saturated pool does not show how much it lacks, so it doubles. It shrinks after minutes, to a size that leaves a
-//! wide margin. If it then has to grow again soon, the next shrink waits twice as long.
+//! A saturated pool does not show how much it lacks, so it doubles. It shrinks after minutes, to a size at which it
+//! would not be saturated. If it then has to grow again soon, the next shrink waits twice as long.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -150,9 +150,13 @@ impl PoolScaler {
 
     fn observe(&mut self, now: Time, load: &PoolLoad, bottleneck: Bottleneck, range: &RangeInclusive<u16>) {
         let trend = &mut self.trend;
-        let running = load.busy - load.cpu_wait;
-        // A worker just below its quota never waits, so its busy share hides how little it has left.
-        let share = load.busy.max(running / load.worker_cpus()).min(1.0);
+        // A worker near its quota usually has much left, because its batches grow with the load. If a shrink has shown
+        // otherwise, the used part of the quota counts too.
+        let mut share = load.busy;
+        if self.premature_shrinks > 0 {
+            let running = load.busy - load.cpu_wait;
+            share = share.max(running / load.worker_cpus()).min(1.0);
+        }
         if bottleneck == Bottleneck::Pool && share >= GROW_BUSY_SHARE {
             trend.saturation = (trend.saturation + 1).min(GROW_AFTER_SAMPLES);
         } else {

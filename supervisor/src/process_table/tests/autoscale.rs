@@ -70,7 +70,7 @@ fn pool_follows_a_load_that_triples_and_drops() {
         sim.run_load(load, 15);
         assert_eq!(sim.workers(), workers);
     }
-    sim.run_load(1.5, 600);
+    sim.run_load(1.6, 600);
     assert_eq!(sim.workers(), 3);
     sim.run_load(0.5, 600);
     assert_eq!(sim.workers(), 1);
@@ -169,9 +169,22 @@ fn pool_with_quotas_grows_with_little_idle_cpu_and_keeps_what_it_needs() {
         }
     };
     let mut sim = Simulation::with_range(8);
-    sim.run_load_with(0.15, 900, quota_of_a_tenth);
-    assert_eq!(sim.automatic_scales, [OpKind::Scale(CHANNEL, 2)]);
+    // This load gains nothing from batches. Only a shrink can show that, and one is enough.
+    sim.run_load_with(0.15, 4_000, quota_of_a_tenth);
+    assert_eq!(sim.automatic_scales, [2, 1, 2].map(|size| OpKind::Scale(CHANNEL, size)));
     sim.run_load_with(0.05, 600, quota_of_a_tenth);
+    assert_eq!(sim.workers(), 1);
+}
+
+#[test]
+fn pool_shrinks_although_small_batches_use_up_its_quotas() {
+    let uses_whole_quota = |pool: &mut PoolLoad, _: &mut NodeLoad| {
+        *pool = PoolLoad { cpu_wait: pool.busy - 0.05, is_throttled: true, quota: Some(0.05), ..*pool };
+    };
+    let mut sim = Simulation::with_range(8);
+    sim.run_load_with(1.2, 30, uses_whole_quota);
+    assert_eq!(sim.workers(), 2);
+    sim.run_load_with(0.6, 600, uses_whole_quota);
     assert_eq!(sim.workers(), 1);
 }
 

@@ -73,6 +73,9 @@ enum Command {
         /// Users in each channel.
         #[arg(long, default_value_t = 2)]
         members: usize,
+        /// Interval at which messages become due. Unit: ms.
+        #[arg(long, default_value_t = 2)]
+        tick_ms: u64,
         #[command(flatten)]
         options: Options,
     },
@@ -250,7 +253,9 @@ fn main() -> anyhow::Result<()> {
             Command::Idle(options) => idle::run(options).await.map(|()| None),
             Command::Reexec(options) => reexec::run(options).await.map(|()| None),
             Command::AppLaunch(options) => app_launch::run(options).await.map(Some),
-            Command::Paced { members, options } => paced::run(options, *members).await.map(|()| None),
+            Command::Paced { members, tick_ms, options } => {
+                paced::run(options, *members, Duration::from_millis(*tick_ms)).await.map(|()| None)
+            }
             Command::Pauses(options) => pauses::run(options).await.map(|()| None),
             Command::Wave { sender_addr, timeout, options } => {
                 wave::run(options, *sender_addr, timeout.map(Duration::from_secs)).await.map(|()| None)

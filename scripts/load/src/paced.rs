@@ -24,9 +24,6 @@ use tally::Tally;
 
 mod tally;
 
-/// Interval at which messages become due.
-const TICK: Duration = Duration::from_millis(2);
-
 struct Run {
     options: Options,
     members: usize,
@@ -47,7 +44,7 @@ struct Outbox {
     filled: Notify,
 }
 
-pub(crate) async fn run(options: &Options, members: usize) -> anyhow::Result<()> {
+pub(crate) async fn run(options: &Options, members: usize, tick: Duration) -> anyhow::Result<()> {
     ensure!(members >= 2, "--members must be at least 2");
     ensure!(options.connections >= members, "--connections must be at least --members");
     ensure!(options.connections.is_multiple_of(members), "--connections must be a multiple of --members");
@@ -72,7 +69,7 @@ pub(crate) async fn run(options: &Options, members: usize) -> anyhow::Result<()>
                 run.tally.borrow_mut().on_disconnect();
             });
         }
-        spawn_local(Rc::clone(&run).pace());
+        spawn_local(Rc::clone(&run).pace(tick));
         run.serve_commands().await
     });
     work.await
@@ -93,12 +90,12 @@ impl Run {
     }
 
     /// Assigns the messages that become due to random users.
-    async fn pace(self: Rc<Self>) {
+    async fn pace(self: Rc<Self>, tick: Duration) {
         let receivers = as_f64(self.members as u64 - 1);
         let mut previous = self.start.elapsed();
         let mut due_messages = 0.0;
         loop {
-            sleep(TICK).await;
+            sleep(tick).await;
             let now = self.start.elapsed();
             due_messages += self.rate.get() / receivers * now.saturating_sub(previous).as_secs_f64();
             previous = now;

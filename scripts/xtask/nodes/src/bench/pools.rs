@@ -32,6 +32,8 @@ const WAVE_LOAD: f64 = 0.25;
 const WAVE_CPU_PERCENT: f64 = 5.0;
 /// Longest duration of a wave. Unit: seconds.
 const WAVE_SECONDS: u32 = 90;
+/// Interval at which messages become due. Unit: ms.
+const TICK_MS: f64 = 2.0;
 /// Time for which the load continues after a move.
 const AFTER_MOVE: Duration = Duration::from_secs(2);
 
@@ -39,7 +41,7 @@ const AFTER_MOVE: Duration = Duration::from_secs(2);
 pub(super) struct PoolsOptions {
     #[command(subcommand)]
     measure: Measure,
-    /// Pools to measure; by default all, and `push` for `follow`
+    /// Pools to measure; by default all, and `user` for `follow`
     #[arg(long, value_enum, value_delimiter = ',', global = true)]
     pools: Vec<Pool>,
     /// CPU quota of each worker, 0.5 to 100; by default 1, 2 for `follow`, and 5 in a wave. Unit: percent of a core
@@ -67,8 +69,8 @@ enum Measure {
 
 #[derive(Debug, Clone, Args)]
 struct FollowOptions {
-    /// Share of its quota that one worker needs for the first load. Unit: percent
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(10..=100))]
+    /// Busy share of one worker under the first load. Unit: percent
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(10..=80))]
     base_percent: u32,
     /// Duration of the tripled load. Unit: seconds
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
@@ -94,6 +96,7 @@ struct PoolBench<'a> {
     pool: Pool,
     cpu_percent: f64,
     members: usize,
+    tick_ms: f64,
     interrupted: Arc<AtomicBool>,
 }
 
@@ -127,14 +130,20 @@ impl Pool {
 impl Bench {
     pub(super) fn pools(&self, options: &PoolsOptions) -> anyhow::Result<()> {
         let (default_pools, default_percent) = match options.measure {
-            Measure::Follow(_) => ([Pool::Push].as_slice(), 2.0),
+            Measure::Follow(_) => ([Pool::User].as_slice(), 2.0),
             _ => (Pool::value_variants(), 1.0),
         };
         let pools = if options.pools.is_empty() { default_pools } else { &options.pools };
         let cpu_percent = options.cpu_percent.unwrap_or(default_percent);
+        let tick_ms = match options.measure {
+            // Wakeups must become as rare as CPU time. Otherwise they alone keep every worker busy, whatever its load.
+            Measure::Follow(_) => TICK_MS * 100.0 / cpu_percent,
+            _ => TICK_MS,
+        };
+        let members = options.members;
         for &pool in pools {
-            let pool_bench =
-                PoolBench { bench: self, pool, cpu_percent, members: options.members, interrupted: interrupt_flag()? };
+            let interrupted = interrupt_flag()?;
+            let pool_bench = PoolBench { bench: self, pool, cpu_percent, members, tick_ms, interrupted };
             match &options.measure {
                 Measure::Goodput => pool_bench.goodput()?,
                 Measure::Move { wave_clients } => {

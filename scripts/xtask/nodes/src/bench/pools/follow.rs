@@ -3,21 +3,22 @@
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use xtask::steps::print_status;
 
 use super::FollowOptions;
-use super::load::{PoolLoad, Sample};
+use super::load::{CONNECTIONS, PoolLoad, Sample};
 use crate::bench::overload::draw;
-use crate::bench::report::as_f64;
 use crate::bench::startup::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The search for the first load begins far below it, so that the pool does not grow yet. Unit: deliveries a second.
-const SEARCH_START_RATE: f64 = 100.0;
-const SEARCH_STEPS: usize = 8;
-const SEARCH_STEP: Duration = Duration::from_secs(2);
+const SEARCH_START_RATE: f64 = 200.0;
+const SEARCH_STEPS: usize = 10;
+const SEARCH_STEP: Duration = Duration::from_secs(3);
+/// Largest increase of the rate in a step of the search.
+const SEARCH_MULTIPLE_MAX: f64 = 2.0;
 /// Time that is recorded before the load rises, and after the pool has shrunk. Unit: seconds.
 const MARGIN_S: u32 = 15;
 const PEAK_MULTIPLE: f64 = 3.0;
@@ -25,6 +26,8 @@ const PEAK_MULTIPLE: f64 = 3.0;
 const PROMPT_MS: f64 = 1000.0;
 
 pub(super) fn run(load: &mut PoolLoad<'_>, options: &FollowOptions) -> anyhow::Result<Value> {
+    // The clients send no PINGs, so silent ones would reach the idle timeout.
+    load.senders = CONNECTIONS;
     let base_rate = find_base_rate(load, f64::from(options.base_percent) / 100.0)?;
     let base = record(load, base_rate, MARGIN_S, |_| false)?;
     let base_workers = base.last().context("no sample")?.workers;
@@ -49,13 +52,14 @@ pub(super) fn run(load: &mut PoolLoad<'_>, options: &FollowOptions) -> anyhow::R
     }))
 }
 
-/// Finds the rate at which the workers use this share of one quota. Larger batches are cheaper, so it is approached
-/// from below.
+/// Finds the rate at which one worker is busy for this share of the time.
 fn find_base_rate(load: &mut PoolLoad<'_>, share: f64) -> anyhow::Result<f64> {
     let mut rate = SEARCH_START_RATE;
     for _ in 0..SEARCH_STEPS {
         let sample = load.offer(rate, SEARCH_STEP)?;
-        rate *= (share / (sample.quota_share * as_f64(sample.workers as u64))).min(PEAK_MULTIPLE);
+        ensure!(sample.workers == 1, "the pool has grown during the search for the first load");
+        // The busy share rises steeply once the quota is reached, so a step corrects only a part of the difference.
+        rate *= (share / sample.busy_share).sqrt().min(SEARCH_MULTIPLE_MAX);
     }
     Ok(rate)
 }

@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::PoolBench;
-use super::quota::WorkerQuota;
+use super::quota::{WorkerQuota, WorkerTimes};
 use crate::bench::node::BenchNode;
 use crate::bench::report::{as_f64, round};
 use crate::bench::startup::sleep;
 
 /// Users who send, in the load for one worker.
 pub(super) const SENDERS: usize = 500;
-const CONNECTIONS: usize = 4 * SENDERS;
+pub(super) const CONNECTIONS: usize = 4 * SENDERS;
 /// With this prefix, the users are spread evenly over the buckets.
 const PREFIX: &str = "partner0x";
 /// Load that loads the channels before the workers get their quotas. Unit: deliveries a second.
@@ -54,6 +54,8 @@ pub(super) struct Sample {
     pub(super) workers: usize,
     /// Share of their quotas that the workers have used.
     pub(super) quota_share: f64,
+    /// Mean share of the time in which the workers ran, or waited for a CPU.
+    pub(super) busy_share: f64,
     /// Share of the machine's CPU time that was idle.
     pub(super) idle_share: f64,
     /// Counts since the start of the load.
@@ -77,7 +79,7 @@ pub(super) struct PoolLoad<'a> {
 /// Counters at one time.
 struct CpuUsage {
     time: Instant,
-    worker_ns: BTreeMap<u32, u64>,
+    workers: BTreeMap<u32, WorkerTimes>,
     idle_ms: u64,
 }
 
@@ -98,6 +100,7 @@ impl<'a> PoolLoad<'a> {
         let mut command = Command::new(settings.bench.bin_dir.join("wk-load"));
         command.args(["paced", "--addr", &node.address("tcp")?, "--prefix", PREFIX]);
         command.args(["--connections", &CONNECTIONS.to_string(), "--members", &members.to_string()]);
+        command.args(["--tick-ms", &format!("{:.0}", settings.tick_ms)]);
         let usage = CpuUsage::read(quota)?;
         let mut generator = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("run wk-load")?;
         let responses = BufReader::new(generator.stdout.take().context("wk-load has no pipe")?);
@@ -166,16 +169,20 @@ impl<'a> PoolLoad<'a> {
         let sample: Sample = serde_json::from_str(&line).context("read the response of wk-load")?;
         let before = std::mem::replace(&mut self.usage, CpuUsage::read(self.quota)?);
         let seconds = self.usage.time.duration_since(before.time).as_secs_f64();
-        let workers = self.usage.worker_ns.len();
+        let workers = self.usage.workers.len();
         let mut spent_ns = 0;
-        for (pid, ns) in &self.usage.worker_ns {
-            spent_ns += ns.saturating_sub(before.worker_ns.get(pid).copied().unwrap_or(0));
+        let mut busy_ns = 0;
+        for (pid, times) in &self.usage.workers {
+            let earlier = before.workers.get(pid).copied().unwrap_or_default();
+            spent_ns += times.cpu_ns.saturating_sub(earlier.cpu_ns);
+            busy_ns += times.busy_ns.saturating_sub(earlier.busy_ns);
         }
-        let quota_s = seconds * self.quota.cores * as_f64(workers.max(1) as u64);
+        let worker_s = seconds * as_f64(workers.max(1) as u64);
         let machine_s = seconds * as_f64(std::thread::available_parallelism()?.get() as u64);
-        let quota_share = round(as_f64(spent_ns) / 1e9 / quota_s);
+        let quota_share = round(as_f64(spent_ns) / 1e9 / (worker_s * self.quota.cores));
+        let busy_share = round(as_f64(busy_ns) / 1e9 / worker_s);
         let idle_share = round(as_f64(self.usage.idle_ms.saturating_sub(before.idle_ms)) / 1e3 / machine_s);
-        Ok(Sample { workers, quota_share, idle_share, ..sample })
+        Ok(Sample { workers, quota_share, busy_share, idle_share, ..sample })
     }
 
     fn run(&mut self, rate: f64, window: f64, duration: Duration) -> anyhow::Result<Sample> {
@@ -199,6 +206,6 @@ impl CpuUsage {
     fn read(quota: &WorkerQuota) -> anyhow::Result<Self> {
         let cpu = KernelStats::current()?.total;
         let idle_ms = cpu.idle_ms() + cpu.iowait_ms().unwrap_or(0);
-        Ok(Self { time: Instant::now(), worker_ns: quota.cpu_times(), idle_ms })
+        Ok(Self { time: Instant::now(), workers: quota.worker_times(), idle_ms })
     }
 }

@@ -28,6 +28,22 @@ pub(super) struct WorkerQuota {
     groups: Mutex<BTreeMap<u32, Cgroup>>,
 }
 
+/// Counters of a worker since its start.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct WorkerTimes {
+    pub(super) cpu_ns: u64,
+    /// Time in which its main thread ran, or waited for a CPU.
+    pub(super) busy_ns: u64,
+}
+
+impl WorkerTimes {
+    /// `None`: the process has ended.
+    fn read(pid: u32) -> Option<Self> {
+        let thread = Process::new(i32::try_from(pid).ok()?).ok()?.schedstat().ok()?;
+        Some(Self { cpu_ns: cpu_ns(pid.into()), busy_ns: thread.sum_exec_runtime + thread.run_delay })
+    }
+}
+
 impl WorkerQuota {
     pub(super) fn new(pool: &'static str, cpu_percent: f64) -> Self {
         Self { pool, cores: cpu_percent / 100.0, groups: Mutex::default() }
@@ -61,10 +77,13 @@ impl WorkerQuota {
         outcome
     }
 
-    /// CPU time so far of each running worker, by process id. Unit: ns.
-    pub(super) fn cpu_times(&self) -> BTreeMap<u32, u64> {
+    /// Counters of each running worker, by process id.
+    pub(super) fn worker_times(&self) -> BTreeMap<u32, WorkerTimes> {
         let pids: Vec<u32> = self.groups().keys().copied().collect();
-        pids.into_iter().filter(|pid| self.is_worker(*pid)).map(|pid| (pid, cpu_ns(pid.into()))).collect()
+        pids.into_iter()
+            .filter(|pid| self.is_worker(*pid))
+            .filter_map(|pid| Some((pid, WorkerTimes::read(pid)?)))
+            .collect()
     }
 
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "both are 1,000 to 200,000")]

@@ -75,11 +75,7 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
         text.push_str(&format!("\n  {}", snapshot.containment));
     }
     if !snapshot.config_refused.is_empty() {
-        let words: Vec<String> = snapshot.config_refused.split(' ').map(|word| paint.warn(word)).collect();
-        text.push_str(&format!(
-            "\n  {}",
-            screen::wrap_parts(&words, " ", "    ", layout.width.map(|w| w.saturating_sub(2)))
-        ));
+        text.push_str(&warning_lines(&snapshot.config_refused, layout));
     }
     for value in &snapshot.left_out {
         text.push_str(&format!("\n  {}", paint.warn(value)));
@@ -89,7 +85,7 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     }
     text.push_str(&pool_size_lines(snapshot));
     for pool in snapshot.pools.iter().filter(|pool| !pool.advice.is_empty()) {
-        text.push_str(&format!("\n  {}", paint.warn(&pool.advice)));
+        text.push_str(&warning_lines(&pool.advice, layout));
     }
     for o in &snapshot.ops {
         let names = if o.names.is_empty() { "everything".to_owned() } else { o.names.join(" ") };
@@ -103,6 +99,12 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
         ));
     }
     text
+}
+
+/// Wraps a warning, because a live view cuts long lines, and the advice is at the end.
+fn warning_lines(warning: &str, layout: Layout) -> String {
+    let words: Vec<String> = warning.split(' ').map(|word| layout.paint.warn(word)).collect();
+    format!("\n  {}", screen::wrap_parts(&words, " ", "    ", layout.width.map(|w| w.saturating_sub(2))))
 }
 
 /// Lines about the pools that follow the load, and about those whose size a command has set.
@@ -482,6 +484,7 @@ mod tests {
         assert!(text.lines().any(|line| line.starts_with("worker.user ") && line.contains("91%")), "{text}");
         assert!(render_flat(&status, layout(Some(80)), &CpuRates::new()).contains("97%"));
         assert!(render_header(&status, layout(None)).contains("\n  scale it"));
+        assert!(render_header(&status, layout(Some(9))).contains("\n  scale\n    it"), "a live view would cut it");
     }
 
     #[test]

@@ -61,6 +61,11 @@ pub fn build_timelines(events: &[Event]) -> BTreeMap<String, Timeline> {
     for event in events.iter().filter(|event| event.kind == "state" && !is_adoption(event)) {
         let is_known = timelines.contains_key(event.instance.as_str());
         let timeline = timelines.entry(event.instance.clone()).or_default();
+        // A pool that shrinks and grows again has had no outage. Crashes are kept for the list of events.
+        if is_removal(event) && !timeline.outages.iter().any(Outage::is_crash) {
+            timelines.remove(&event.instance);
+            continue;
+        }
         let is_working = matches!(event.to.as_str(), "ready" | "degraded" | "suspect");
         let is_starting = timeline.outages.is_empty() && timeline.since_ms.is_some() && is_first_start(event);
         let ongoing = timeline.outages.last_mut().filter(|outage| outage.to_ms.is_none());
@@ -82,6 +87,11 @@ pub fn build_timelines(events: &[Event]) -> BTreeMap<String, Timeline> {
 /// Returns whether a new supervisor has found the process running. A new process is `spawning` first.
 fn is_adoption(event: &Event) -> bool {
     event.from == "down" && event.to == "starting"
+}
+
+/// Returns whether a worker has ended because its pool has shrunk.
+fn is_removal(event: &Event) -> bool {
+    event.to == "down" && event.cause == "scale"
 }
 
 /// Returns whether this is a step of a start that has not failed.
@@ -129,6 +139,17 @@ mod tests {
         assert_eq!(timeline.outages, [outage(30, Some(35), "signal"), outage(90, None, "restart")]);
         assert!(timeline.outages[0].is_crash());
         assert!(!timeline.outages[1].is_crash());
+    }
+
+    #[test]
+    fn worker_that_is_removed_and_added_again_has_no_outage() {
+        let start =
+            |at_ms| [event(at_ms, "down", "spawning", "start"), event(at_ms + 1, "spawning", "ready", "serving")];
+        let removal = [event(20, "ready", "draining", "scale"), event(21, "draining", "down", "scale")];
+        let timelines = build_timelines(&[start(10), removal.clone(), start(30)].concat());
+        assert_eq!(timelines["api@0"], Timeline { since_ms: Some(30), outages: Vec::new() });
+        let crash = [event(15, "ready", "backoff", "signal"), event(16, "backoff", "ready", "serving")];
+        assert!(build_timelines(&[start(10), crash, removal].concat())["api@0"].crash_streak().is_some());
     }
 
     #[test]

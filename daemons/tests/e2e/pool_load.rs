@@ -3,11 +3,13 @@
 use std::fs;
 use std::path::PathBuf;
 
+use anyhow::Context;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::load::{Duplicates, Load};
+use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::{skip, wait_until};
 
@@ -102,5 +104,22 @@ async fn pool_with_a_range_grows_under_load_and_loses_nothing() -> anyhow::Resul
     node.wkctl_ok(&["scale", "worker.user=auto"]).await?;
     let status = node.wkctl_ok(&["status"]).await?;
     assert!(status.contains("automatic: worker.user=1 follows the load, from 1 to 2"), "{status}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn manager_shows_the_load_and_ends_an_override() -> anyhow::Result<()> {
+    let extra_yaml = "workers: {push: {min: 1, max: 2}}\nauth: {users: ['root:eight-letters:*']}".into();
+    let node = Node::start(&NodeOptions { extra_yaml }).await?;
+    let manager = ManagerSession::sign_in(&node, "root", "eight-letters").await?.context("root")?;
+    let wait_for_text = async |text: &str| {
+        wait_until(text, async || Ok(manager.get("/web/processes?ask=scale").await?.contains(text).then_some(()))).await
+    };
+    wait_for_text("% waiting for a CPU\">worker.push").await?;
+    wait_for_text("worker.push follows the load, from 1 to 2").await?;
+    manager.submit("/web/processes", "do=scale&worker.push.was=1&worker.push=2").await?;
+    wait_for_text("name=\"worker.push.auto\"").await?;
+    manager.submit("/web/processes", "do=scale&worker.push.was=2&worker.push=2&worker.push.auto=on").await?;
+    node.wait_status("no override", |status| status.overrides.is_empty()).await?;
     Ok(())
 }

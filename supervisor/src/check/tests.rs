@@ -345,3 +345,21 @@ fn cluster_port_is_checked_unless_the_node_is_alone() {
     assert_eq!(texts(dir.path(), &alone, false, Level::Error), [""; 0]);
     assert_one_error(dir.path(), &format!("{alone}  token: 0123456789abcdef"), "cluster.addr");
 }
+
+#[test]
+fn range_that_runs_its_minimum_is_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let warnings = texts(dir.path(), "workers: {user: {min: 1, max: 4}, oneProcess: true}", false, Level::Warning);
+    assert!(warnings.iter().any(|text| text.starts_with("with workers.oneProcess")), "{warnings:?}");
+
+    let file = dir.path().join("wukongim.yaml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace(", oneProcess: true", "")).unwrap();
+    let wants_dir = dir.path().join("multi-user.target.wants");
+    fs::create_dir(&wants_dir).unwrap();
+    std::os::unix::fs::symlink(dir.path().join(TARGET_UNIT), wants_dir.join(TARGET_UNIT)).unwrap();
+    let source = ConfigSource { file: Some(file), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+    let (findings, _) = run(&source, &Env::default(), &[dir.path()]);
+    let finding = expect_finding(&findings, "workers", "with wukongim.target");
+    assert_eq!(finding.level, Level::Warning);
+    assert!(finding.text.ends_with("runs its minimum: worker.user"), "{finding:?}");
+}

@@ -1,6 +1,6 @@
-//! Tests of `wkctl scale` with a relative number, and with several pools.
+//! Tests of `wkctl scale` with a relative number, with several pools, and with a range.
 
-use crate::harness::{NodeBuilder, TestNode};
+use crate::harness::{NodeBuilder, TestNode, edit_config};
 
 async fn push_worker_count(node: &TestNode) -> usize {
     node.status().await.instances.iter().filter(|i| i.name.starts_with("worker.push@")).count()
@@ -49,4 +49,29 @@ async fn mistake_in_one_pool_changes_no_pool() {
         node.wkctl_expect_code(&["scale", "worker.push=2", second], code).await;
         assert_eq!(push_worker_count(&node).await, 1, "{second}");
     }
+}
+
+#[tokio::test]
+async fn override_of_a_range_survives_the_supervisor_and_ends_with_a_new_range() {
+    let mut node = NodeBuilder::new("workers: {push: {min: 2, max: 3}}").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert_eq!(push_worker_count(&node).await, 2);
+    // Even the minimum is an override, because it keeps the pool from growing.
+    node.wkctl_ok(&["scale", "worker.push=2"]).await;
+    node.wait_for_status("the override", |s| s.overrides.len() == 1).await;
+    node.kill_and_respawn_supervisor().await;
+    let status =
+        node.wait_for_status("adopted", |s| s.overall == "ready" && s.instances.iter().all(|i| i.adopted)).await;
+    assert_eq!(status.overrides.len(), 1);
+
+    edit_config(&node, "min: 2, max: 3", "min: 5, max: 4");
+    node.wkctl_expect_code(&["reload"], 78).await;
+    edit_config(&node, "min: 5", "min: 3");
+    node.wkctl_ok(&["reload"]).await;
+    let status = node.wait_for_status("the new range", |s| s.ranges[0].min == 3 && s.overall == "ready").await;
+    assert_eq!(status.overrides, []);
+    assert_eq!(push_worker_count(&node).await, 3);
+
+    node.wkctl_ok(&["scale", "worker.push=1"]).await;
+    assert!(node.wkctl_ok(&["scale", "worker.push=auto"]).await.ends_with("worker.push has 3 workers\n"));
 }

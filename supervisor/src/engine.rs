@@ -238,7 +238,12 @@ impl Engine {
 
     async fn wait_for_input(&mut self, signals: &mut Signals) {
         let wake_at = self.next_wakeup();
-        match self.inbox.next(signals, wake_at).await {
+        // Both branches are cancel-safe.
+        let input = tokio::select! {
+            input = self.inbox.next(signals, wake_at) => input,
+            () = self.cluster_watch.wait_failing_over(!self.process_table.is_failing_over()) => return,
+        };
+        match input {
             Input::Messages(messages) => {
                 for msg in messages {
                     self.on_message(msg);
@@ -266,8 +271,10 @@ impl Engine {
         if has_candidate {
             self.programs.refresh(self.config.get(), &mut self.process_table);
         }
+        self.process_table.set_failing_over(self.cluster_watch.is_failing_over());
         let actions = self.process_table.tick(self.now());
         self.run_actions(actions);
+        self.cluster_watch.update(self.config.get(), self.process_table.has_bucket_move());
         if has_candidate {
             self.programs.close_unneeded(&self.process_table);
         }
@@ -293,7 +300,7 @@ impl Engine {
         }
         let now = self.now();
         let sample = self.load_meter.measure(now, &workers);
-        if self.cluster_watch.poll(self.config.get()) {
+        if self.cluster_watch.poll() {
             self.process_table.on_cluster_change(now);
         }
         self.process_table.on_load_sample(now, sample);

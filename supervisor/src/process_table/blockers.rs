@@ -56,5 +56,12 @@ fn bucket_move_text(viewer: Viewer<'_>, op: &Op) -> Option<String> {
     let (pool, to) = viewer.demand.current_move(op.resized_pool()?)?;
     let unacked = viewer.demand.owners.unacked_instances(viewer.instances);
     let names: Vec<String> = unacked.take(SHOWN_MAX).map(|name| name.to_string()).collect();
-    Some(format!("buckets of {pool} move to {to} workers: waits for {}", names.join(", ")))
+    let cause = if viewer.demand.owners.is_failing_over() {
+        "a failover in the cluster".to_owned()
+    } else if names.is_empty() {
+        "the next attempt".to_owned()
+    } else {
+        names.join(", ")
+    };
+    Some(format!("buckets of {pool} move to {to} workers: waits for {cause}"))
 }

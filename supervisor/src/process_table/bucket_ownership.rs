@@ -3,7 +3,7 @@
 //! file tells that module which daemons have acknowledged the current *epoch* (version) of the node table.
 
 use wk_topology::assignment::{Assignments, DesiredSlots, MoveProgress, NodeConditions};
-use wk_types::{Daemon, InstanceName};
+use wk_types::{Daemon, InstanceName, Pool};
 
 use super::backoff::Time;
 use super::instances::Instances;
@@ -80,6 +80,14 @@ impl BucketOwners {
         }
     }
 
+    pub(super) fn set_failing_over(&mut self, is_failing_over: bool) {
+        self.assignments.set_failing_over(is_failing_over);
+    }
+
+    pub(super) fn is_failing_over(&self) -> bool {
+        self.assignments.is_failing_over()
+    }
+
     /// Number of slots of a pool after the current move, and whether the move is in its second step. The number is 0 if
     /// no buckets of this pool are moving.
     pub(super) fn move_target(&self, pool: Daemon) -> (u16, bool) {
@@ -115,19 +123,26 @@ impl BucketMover<'_> {
             quiescing: self.ops.is_quiescing(),
             epoch_applied: unacked.is_empty(),
         };
+        let (_, was_draining_channels) = self.owners.move_target(Daemon::Worker(Pool::Channel));
         match self.owners.assignments.advance(observed, changes) {
             MoveProgress::Unchanged => return false,
             MoveProgress::Changed => {}
-            MoveProgress::Cancelled(pool) => self.report_cancelled_move(pool, &unacked),
+            MoveProgress::Cancelled(pool) => self.report_cancelled_move(pool, &unacked, was_draining_channels),
         }
         self.owners.epoch += 1;
         true
     }
 
-    fn report_cancelled_move(&mut self, pool: Daemon, unacked: &[InstanceName]) {
+    fn report_cancelled_move(&mut self, pool: Daemon, unacked: &[InstanceName], was_draining_channels: bool) {
         let unacked: Vec<String> = unacked.iter().map(ToString::to_string).collect();
-        let text =
+        let mut text =
             format!("buckets of {pool} do not move yet: {} did not get ready for it; retrying", unacked.join(", "));
+        if was_draining_channels {
+            text.push_str(
+                ". A channel moves only when its messages are delivered. If there is a backlog of deliveries, scale \
+                 worker.push first",
+            );
+        }
         for op in self.ops.running().iter().filter(|op| op.locks().contains(&pool)) {
             self.outbox.op_text(op.id(), text.clone());
         }

@@ -176,6 +176,20 @@ impl ProcessTable {
         self.cancel_automatic_scales("a change in the cluster");
     }
 
+    /// Records whether the cluster is in a failover. No buckets move meanwhile.
+    pub fn set_failing_over(&mut self, is_failing_over: bool) {
+        self.demand.owners.set_failing_over(is_failing_over);
+    }
+
+    pub fn is_failing_over(&self) -> bool {
+        self.demand.owners.is_failing_over()
+    }
+
+    /// Whether buckets are moving, or wait for the next attempt.
+    pub fn has_bucket_move(&self) -> bool {
+        self.demand.owners.current_move().is_some()
+    }
+
     /// Records that a process has applied the node table of this epoch.
     pub fn ack_epoch(&mut self, name: InstanceName, incarnation: u64, epoch: u64) {
         if let Some(process) = self.instances.process_mut(name)

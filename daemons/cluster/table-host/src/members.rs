@@ -275,6 +275,16 @@ impl LocalMembers {
         }
     }
 
+    /// Whether buckets are moving, or wait for the next attempt.
+    pub fn has_bucket_move(&self) -> bool {
+        self.assignments.pending_move().is_some()
+    }
+
+    /// Records whether the cluster is in a failover. No buckets move meanwhile. Call [`Self::tick`] afterwards.
+    pub fn set_failing_over(&mut self, is_failing_over: bool) {
+        self.assignments.set_failing_over(is_failing_over);
+    }
+
     /// Records that a process has ended.
     pub fn mark_exited(&mut self, now: Duration, id: MemberId) {
         if let Some(member) = self.members.get_mut(&id.name).filter(|m| m.id == id) {

@@ -25,7 +25,7 @@ use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_rpc::ServeOptions;
 use wk_rpc::serve::ServeError;
-use wk_rpc::table::NODE_SOCKET;
+use wk_rpc::table::{NODE_SOCKET, NodeTableWatch, watch_in_cluster};
 use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_topology::EpochFile;
 use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
@@ -151,10 +151,19 @@ fn unit_name(name: InstanceName) -> String {
     }
 }
 
-/// Handles the deadlines of the members, and reports which ones are missing. Never returns.
+/// Handles the deadlines of the members, and reports which ones are missing. While buckets have to move, it also
+/// watches the cluster for a failover. Never returns.
 async fn run_timers(host: &Arc<TableHost>, context: &Context) {
     let mut last_status = String::new();
+    let mut cluster_table: Option<NodeTableWatch> = None;
+    let mut is_failing_over = false;
     loop {
+        let has_move = host.lock().members.has_bucket_move();
+        if !(has_move || is_failing_over) || !context.config().cluster.is_multi_node() {
+            cluster_table = None;
+        } else if cluster_table.is_none() {
+            cluster_table = Some(watch_in_cluster(context.runtime_dir().join(NODE_SOCKET), "table host", 0));
+        }
         let (next_deadline, text) = {
             let state = host.lock();
             (state.next_deadline(), status_text(&state.members.missing_instances(), state.members.accepts_clients()))
@@ -165,6 +174,12 @@ async fn run_timers(host: &Arc<TableHost>, context: &Context) {
         }
         tokio::select! {
             () = host.changed.notified() => {}
+            Some(table) = async { Some(cluster_table.as_mut()?.changed().await) } => {
+                is_failing_over = table.is_failing_over();
+                let mut state = host.lock();
+                state.members.set_failing_over(is_failing_over);
+                state.tick();
+            }
             () = async {
                 match next_deadline {
                     Some(deadline) => tokio::time::sleep_until(deadline.into()).await,

@@ -236,6 +236,14 @@ impl Table {
         })
     }
 
+    /// True while shards of a node that is down move to other nodes.
+    pub fn is_failing_over(&self) -> bool {
+        Pool::ALL.into_iter().map(Daemon::Worker).any(|pool| {
+            self.shard_owners(pool).is_some_and(ShardOwners::is_moving)
+                && self.owners(pool).any(|[current, next]| current.is_none() && next.is_some())
+        })
+    }
+
     /// True in the second step of a move: no items for moving buckets are sent any more.
     pub fn is_pool_draining(&self, daemon: Daemon) -> bool {
         self.shard_owners(daemon).is_some_and(ShardOwners::is_draining)

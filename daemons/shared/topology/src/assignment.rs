@@ -15,6 +15,9 @@
 //! more time. A process that dies during a move restarts as the old owner, so items never bypass it. One pool moves at
 //! a time, and pools take turns after a cancellation.
 //!
+//! A failover waits until every process has applied the node table, including the steps of a move. So it cancels the
+//! move, which is retried afterwards.
+//!
 //! If the supervisor dies during a move, the buckets stay on hold until the next one cancels the move and begins again.
 //! Requests that change rows of a moving key are answered with NotReady, and the api repeats them. If an old owner
 //! answers a login after the switch, the gateway accepts that, and sends the session to the new owner. It ignores
@@ -23,6 +26,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use wk_os::backoff::Backoff;
 use wk_types::Daemon;
 use wk_types::limits::SEND_DEADLINE;
 
@@ -33,8 +37,10 @@ pub const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// longer hold would make SENDs miss their deadline.
 const RETRIED_MOVE_TIMEOUT: Duration = Duration::from_secs(4);
 const _: () = assert!(RETRIED_MOVE_TIMEOUT.as_millis() < SEND_DEADLINE.as_millis());
-/// Pause before a cancelled move is retried.
+/// Shortest pause before a cancelled move is retried.
 pub const MOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Pauses after cancelled moves. They grow, because each attempt holds items back.
+pub(crate) const MOVE_RETRY_BACKOFF: Backoff = Backoff::new(MOVE_RETRY_DELAY, Duration::from_secs(30));
 
 /// State of the node, as its host sees it. Times are from the host's monotonic clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +85,12 @@ pub struct Assignments<S> {
     current_move: Option<BucketMove<S>>,
     /// Pools whose move waits for a retry, with the time of its last cancellation.
     cancelled_at: BTreeMap<Daemon, Duration>,
+    /// Desired slots of the pools that have to move.
+    requested: Vec<(Daemon, S)>,
+    /// Number of moves in a row that took too long, since `requested` last changed.
+    timeout_count: u32,
+    /// Shards of a node that is down are moving to other nodes.
+    is_failing_over: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,7 +116,14 @@ enum MoveStep {
 
 impl<S> Default for Assignments<S> {
     fn default() -> Self {
-        Self { owners: BTreeMap::new(), current_move: None, cancelled_at: BTreeMap::new() }
+        Self {
+            owners: BTreeMap::new(),
+            current_move: None,
+            cancelled_at: BTreeMap::new(),
+            requested: Vec::new(),
+            timeout_count: 0,
+            is_failing_over: false,
+        }
     }
 }
 
@@ -137,6 +156,16 @@ impl<S: Clone + PartialEq> Assignments<S> {
         self.current_move = Some(BucketMove { pool, target, step: MoveStep::Backoff { until: now } });
     }
 
+    /// Records whether the cluster is in a failover. No buckets move meanwhile. Call [`Self::advance`] afterwards.
+    pub fn set_failing_over(&mut self, is_failing_over: bool) {
+        self.is_failing_over = is_failing_over;
+    }
+
+    /// See [`Self::set_failing_over`].
+    pub fn is_failing_over(&self) -> bool {
+        self.is_failing_over
+    }
+
     /// The pool that moves or waits for a retry, and its future assignment.
     pub fn pending_move(&self) -> Option<(Daemon, &S)> {
         self.current_move.as_ref().map(|s| (s.pool, &s.target))
@@ -158,8 +187,8 @@ impl<S: Clone + PartialEq> Assignments<S> {
     pub fn deadline(&self, epoch_applied: bool) -> Option<Duration> {
         match self.current_move.as_ref()?.step {
             MoveStep::Hold { until } | MoveStep::Drain { until } => Some(until),
-            // Until all processes have applied the epoch, no timer is needed: their next report calls `advance`.
-            MoveStep::Backoff { until } => epoch_applied.then_some(until),
+            // Otherwise no timer is needed: the next report, or the end of the failover, calls `advance`.
+            MoveStep::Backoff { until } => (epoch_applied && !self.is_failing_over).then_some(until),
         }
     }
 
@@ -169,25 +198,33 @@ impl<S: Clone + PartialEq> Assignments<S> {
         node: NodeConditions,
         desired: impl IntoIterator<Item = DesiredSlots<S>>,
     ) -> MoveProgress {
-        let Some(current_move) = self.current_move.as_mut() else { return self.begin_move(node, desired) };
+        let changes: Vec<_> =
+            desired.into_iter().filter(|desired| self.owners.get(&desired.pool) != Some(&desired.slots)).collect();
+        self.record_requests(node.now, &changes);
+        let Some(current_move) = self.current_move.as_mut() else { return self.begin_move(node, changes) };
         let pool = current_move.pool;
         match current_move.step {
             _ if node.quiescing || !node.accepts_clients => self.current_move = None,
+            MoveStep::Backoff { .. } if self.is_failing_over => return MoveProgress::Unchanged,
+            _ if self.is_failing_over => current_move.step = MoveStep::Backoff { until: node.now },
             MoveStep::Hold { until } if node.epoch_applied => current_move.step = MoveStep::Drain { until },
             MoveStep::Drain { .. } if node.epoch_applied => {
                 let target = current_move.target.clone();
                 self.owners.insert(pool, target);
                 self.cancelled_at.remove(&pool);
+                self.timeout_count = 0;
                 self.current_move = None;
             }
             MoveStep::Hold { until } | MoveStep::Drain { until } if until <= node.now => {
-                current_move.step = MoveStep::Backoff { until: node.now + MOVE_RETRY_DELAY };
+                self.timeout_count = self.timeout_count.saturating_add(1);
+                let pause = MOVE_RETRY_BACKOFF.delay_after(self.timeout_count);
+                current_move.step = MoveStep::Backoff { until: node.now + pause };
                 self.cancelled_at.insert(pool, node.now);
                 return MoveProgress::Cancelled(pool);
             }
             MoveStep::Backoff { until } if until <= node.now && node.epoch_applied => {
                 self.current_move = None;
-                return self.begin_move(node, desired);
+                return self.begin_move(node, changes);
             }
             MoveStep::Hold { .. } | MoveStep::Drain { .. } | MoveStep::Backoff { .. } => {
                 return MoveProgress::Unchanged;
@@ -196,11 +233,22 @@ impl<S: Clone + PartialEq> Assignments<S> {
         MoveProgress::Changed
     }
 
+    /// Ends a long pause when other slots are requested, because they may remove the cause of the timeouts.
+    fn record_requests(&mut self, now: Duration, changes: &[DesiredSlots<S>]) {
+        let requested: Vec<_> = changes.iter().map(|change| (change.pool, change.slots.clone())).collect();
+        if requested == self.requested {
+            return;
+        }
+        self.requested = requested;
+        self.timeout_count = 0;
+        if let Some(BucketMove { step: MoveStep::Backoff { until }, .. }) = &mut self.current_move {
+            *until = (*until).min(now + MOVE_RETRY_DELAY);
+        }
+    }
+
     /// Begins to move the first pool whose assignment is not the desired one, once all its instances are Ready.
     /// The pool that was cancelled last comes last, because it may be waiting for the pool that limits the node.
-    fn begin_move(&mut self, node: NodeConditions, desired: impl IntoIterator<Item = DesiredSlots<S>>) -> MoveProgress {
-        let mut changes: Vec<_> =
-            desired.into_iter().filter(|desired| self.owners.get(&desired.pool) != Some(&desired.slots)).collect();
+    fn begin_move(&mut self, node: NodeConditions, mut changes: Vec<DesiredSlots<S>>) -> MoveProgress {
         self.cancelled_at.retain(|pool, _| changes.iter().any(|change| change.pool == *pool));
         changes.sort_by_key(|change| self.cancelled_at.get(&change.pool).copied());
         for DesiredSlots { pool, slots, ready } in changes {
@@ -209,7 +257,7 @@ impl<S: Clone + PartialEq> Assignments<S> {
                 self.owners.insert(pool, slots);
                 return MoveProgress::Changed;
             }
-            if ready && !node.quiescing {
+            if ready && !node.quiescing && !self.is_failing_over {
                 let timeout = if self.cancelled_at.contains_key(&pool) { RETRIED_MOVE_TIMEOUT } else { MOVE_TIMEOUT };
                 self.current_move =
                     Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + timeout } });
@@ -309,6 +357,44 @@ mod tests {
             attempts.push(assignments.advance(state_at(start_ms + 5_000, false), []));
         }
         assert_eq!(attempts, [USER, PUSH, USER, PUSH].map(MoveProgress::Cancelled));
+    }
+
+    #[test]
+    fn pauses_grow_until_other_slots_are_requested() {
+        let mut assignments = assignments();
+        let mut now = Duration::ZERO;
+        let mut pauses_ms = Vec::new();
+        let mut cancelled_at = now;
+        for _ in 0..8 {
+            assignments.advance(NodeConditions { now, ..state_at(0, true) }, [desired(USER, 2)]);
+            cancelled_at = assignments.deadline(false).unwrap();
+            assignments.advance(NodeConditions { now: cancelled_at, ..state_at(0, false) }, [desired(USER, 2)]);
+            now = assignments.deadline(true).unwrap();
+            pauses_ms.push((now - cancelled_at).as_millis());
+        }
+        assert_eq!(pauses_ms, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000]);
+        for now in [cancelled_at, cancelled_at + MOVE_RETRY_DELAY] {
+            assignments.advance(NodeConditions { now, ..state_at(0, true) }, [desired(USER, 2), desired(PUSH, 2)]);
+        }
+        assert_eq!(assignments.next_slots(PUSH), Some((&2, false)));
+    }
+
+    #[test]
+    fn failover_cancels_a_move_until_it_has_ended() {
+        let mut assignments = assignments();
+        assignments.set_failing_over(true);
+        assert_eq!(assignments.advance(state_at(0, true), [desired(USER, 2)]), MoveProgress::Unchanged);
+        for is_draining in [false, true] {
+            assignments.set_failing_over(false);
+            assignments.advance(state_at(0, true), [desired(USER, 2)]);
+            assignments.advance(state_at(0, is_draining), [desired(USER, 2)]);
+            assert_eq!(assignments.next_slots(USER), Some((&2, is_draining)));
+            assignments.set_failing_over(true);
+            assert_eq!(assignments.advance(state_at(0, false), [desired(USER, 2)]), MoveProgress::Changed);
+            assert_eq!(assignments.next_slots(USER), None);
+            assert_eq!(assignments.advance(state_at(9_000, true), [desired(USER, 2)]), MoveProgress::Unchanged);
+            assert_eq!(assignments.deadline(true), None);
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use wk_os::backoff::Backoff;
 use wk_types::{NodeId, Pool};
 
-use crate::assignment::{MOVE_RETRY_DELAY, MOVE_TIMEOUT};
+use crate::assignment::{MOVE_RETRY_BACKOFF, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
 pub use mesh::{best_mesh, has_any_fault};
 use mesh::{can_lead, keeps_majorities};
@@ -46,8 +46,6 @@ const CANCELLED_MOVES_MAX: u32 = 4;
 /// Time without shards for a node that has stalled. Its fault may show only while it has shards, so the time grows with
 /// each stall.
 const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1_800));
-/// Pauses after cancelled moves. They grow, because each attempt holds items back for [`MOVE_TIMEOUT`].
-const RETRY_BACKOFF: Backoff = Backoff::new(MOVE_RETRY_DELAY, Duration::from_secs(30));
 
 /// Whether a node should have shards, the best first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -217,7 +215,7 @@ impl Planner {
             if !is_failover && (is_scaling || deadline.is_none_or(|deadline| deadline <= view.now)) {
                 if self.last_move.take().is_some() {
                     self.cancelled_moves += u32::from(!is_scaling);
-                    self.paused_until = view.now + RETRY_BACKOFF.delay_after(self.cancelled_moves);
+                    self.paused_until = view.now + MOVE_RETRY_BACKOFF.delay_after(self.cancelled_moves);
                 }
                 return Some(MapChange::Cancel);
             }

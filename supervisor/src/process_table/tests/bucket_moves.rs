@@ -78,6 +78,43 @@ fn timed_out_move_is_cancelled_and_retried() {
 }
 
 #[test]
+fn scale_gives_way_to_a_failover_and_then_completes() {
+    let mut sim = Simulation::new();
+    sim.start();
+    sim.never_ack = vec![slot0(Daemon::Api)];
+    sim.scale(USER, 2);
+    sim.table.set_failing_over(true);
+    sim.tick();
+    assert_eq!(sim.pool_state(USER), (1, 0, false));
+    sim.never_ack.clear();
+    sim.ack_epochs();
+    sim.advance_ms(5_000);
+    assert_eq!(
+        sim.table.blockers(sim.now, &sim.table.ops()[0]),
+        ["buckets of worker.user move to 2 workers: waits for a failover in the cluster"]
+    );
+    sim.table.set_failing_over(false);
+    sim.tick();
+    sim.ack_epochs();
+    assert_eq!(sim.pool_state(USER), (2, 0, false));
+    assert_eq!(sim.last_result().code(), 0);
+}
+
+#[test]
+fn channel_move_that_cannot_drain_says_what_helps() {
+    let mut sim = Simulation::new();
+    sim.start();
+    sim.never_ack = vec![slot0(CHANNEL)];
+    sim.scale(CHANNEL, 2);
+    sim.table.ack_epoch(slot0(CHANNEL), 1, 2);
+    sim.tick();
+    let actions = sim.table.tick(sim.now + wk_topology::assignment::MOVE_TIMEOUT);
+    let is_advice =
+        |action: &Action| matches!(action, Action::OpText { text, .. } if text.contains("worker.push first"));
+    assert!(actions.iter().any(is_advice), "{actions:?}");
+}
+
+#[test]
 fn one_pool_moves_at_a_time_and_latest_scale_wins() {
     let mut sim = Simulation::new();
     sim.start();

@@ -274,6 +274,21 @@ fn crashed_extra_slot_keeps_buckets_until_restart_timeout() {
 }
 
 #[test]
+fn move_gives_way_to_a_failover_and_then_completes() {
+    let (mut members, _) = ready_node();
+    members.add_extra_worker(1, 50);
+    members.set_failing_over(true);
+    members.tick(NOW);
+    members.ack_epoch_except("");
+    assert_eq!(members.channel_pool(), (vec![0], vec![], false));
+    assert!(members.has_bucket_move());
+    members.set_failing_over(false);
+    members.tick(NOW);
+    finish_move(&mut members);
+    assert_eq!(members.channel_pool().0, [0, 1]);
+}
+
+#[test]
 fn move_times_out_retries_and_survives_exit_of_leaver() {
     let (mut members, _) = ready_node();
     let id = members.add_extra_worker(1, 50);

@@ -71,6 +71,18 @@ fn buckets_have_no_owner_while_serving_node_is_down() {
 }
 
 #[test]
+fn only_a_move_from_a_node_that_is_down_is_a_failover() {
+    let is_failing_over = |up_nodes: &[u32], next: &[u32]| {
+        let mut cluster = cluster(3, 3, up_nodes);
+        cluster.pools[0].next = next.to_vec();
+        Table::merged(node(1, 4, [1, 2]), cluster, &Table::default()).is_failing_over()
+    };
+    assert!(is_failing_over(&[2], &[2]));
+    assert!(!is_failing_over(&[2, 3], &[2]), "a planned move");
+    assert!(!is_failing_over(&[2], &[]), "there is no successor");
+}
+
+#[test]
 fn owners_matches_per_bucket_lookups() {
     for (serving_node, slots) in [(1, [2, 0]), (1, [2, 3]), (2, [2, 3]), (3, [1, 0])] {
         let table = Table::merged(node(1, 4, slots), cluster(3, serving_node, &[2]), &Table::default());

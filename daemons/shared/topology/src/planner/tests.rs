@@ -2,6 +2,7 @@ use proptest::prelude::*;
 use wk_types::Pool;
 
 use super::*;
+use crate::assignment::MOVE_RETRY_DELAY;
 
 mod replacement;
 mod replication_factor;
@@ -166,7 +167,7 @@ fn drain_that_cannot_finish_becomes_a_failover() {
     for count in 1..CANCELLED_MOVES_MAX {
         assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), Some(MapChange::Cancel));
         assert_eq!(
-            cluster.all_apply().wait(RETRY_BACKOFF.delay_after(count)).step(),
+            cluster.all_apply().wait(MOVE_RETRY_BACKOFF.delay_after(count)).step(),
             Some(MapChange::Hold(Pool::User))
         );
     }

@@ -19,7 +19,7 @@ use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::systemd::SystemdNode;
-use wk_types::{Daemon, InstanceName, ProcessAddr};
+use wk_types::{Bucket, Daemon, InstanceName, ProcessAddr, owner_slot};
 use wk_wire::Flags;
 
 use crate::roll_worker::WORKER_POOLS;
@@ -38,6 +38,28 @@ pub(crate) fn bucket_owners(table: &wk_rpc::Table, pool: Daemon) -> [Vec<u16>; 2
 
 async fn scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
     node.wkctl_ok(&["scale", &format!("{pool}={slots}")]).await.map(drop)
+}
+
+/// Begins a scale that cannot complete, and waits until its first attempt is cancelled.
+async fn begin_blocked_scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
+    let daemon = pool.parse()?;
+    let mut table = wk_rpc::table::watch(node.runtime_dir().join(wk_rpc::table::NODE_SOCKET), "test", 0);
+    let epoch = timeout(TEST_TIMEOUT, table.wait_for(|table| (table.epoch > 0).then_some(table.epoch))).await?;
+    node.wkctl_ok(&["scale", "--no-wait", &format!("{pool}={slots}")]).await?;
+    let cancelled = table.wait_for(|table| (table.epoch > epoch && !table.is_moving(daemon)).then_some(()));
+    timeout(TEST_TIMEOUT, cancelled).await.with_context(|| node.log_tail())
+}
+
+/// Returns a uid or channel id that belongs to `slot`, if a pool has these `slots`.
+fn key_for_slot(slot: u16, slots: &[u16]) -> anyhow::Result<String> {
+    let mut keys = (0..1_000).map(|number| format!("key{number}"));
+    keys.find(|key| owner_slot(Bucket::for_key(key), slots) == Some(slot)).context("the slot has no bucket")
+}
+
+async fn send_numbered(sender: &mut Client, group: &str, number: usize) -> anyhow::Result<()> {
+    let client_seq = sender.send(group, 2, &number.to_string(), b"hello").await?;
+    ensure!(sender.wait_ack(client_seq).await?.reason.is_success(), "message {number} is refused");
+    Ok(())
 }
 
 #[tokio::test]
@@ -112,6 +134,56 @@ async fn push_pool_grows_with_a_backlog_that_then_arrives_once_and_in_order() ->
         for number in 0..=BACKLOG {
             assert_eq!(reader.next_message().await?.client_msg_no, number.to_string());
         }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn hanging_push_worker_delays_only_its_own_receivers_after_a_cancelled_move() -> anyhow::Result<()> {
+    let node = Node::start(&NodeOptions { extra_yaml: "workers: {push: 3}".into() }).await?;
+    let tcp = node.tcp_addr().await?;
+    let delayed_uid = key_for_slot(1, &[0, 1, 2])?;
+    let served_uid = key_for_slot(2, &[0, 1, 2])?;
+    node.api().await?.create_group("news", &["ann", &delayed_uid, &served_uid]).await?;
+    let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
+    let mut delayed = Client::connect(tcp, &Login::new(&delayed_uid)).await?;
+    let mut served = Client::connect(tcp, &Login::new(&served_uid)).await?;
+    send_numbered(&mut ann, "news", 0).await?;
+    delayed.next_message().await?;
+    served.next_message().await?;
+    node.wkctl_ok(&["hold", "worker.push@1"]).await?;
+    node.signal("worker.push@1", Signal::SIGSTOP).await?;
+    for number in 1..=3 {
+        if number == 2 {
+            begin_blocked_scale(&node, "worker.push", 2).await?;
+        }
+        send_numbered(&mut ann, "news", number).await?;
+        assert_eq!(served.next_message().await?.client_msg_no, number.to_string());
+    }
+    node.signal("worker.push@1", Signal::SIGCONT).await?;
+    for number in 1..=3 {
+        assert_eq!(delayed.next_message().await?.client_msg_no, number.to_string());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn channel_pool_with_a_backlog_grows_after_the_push_pool() -> anyhow::Result<()> {
+    let options = NodeOptions { extra_yaml: "mode: test".into() };
+    let node = Node::start_with_env(&options, &[("WK_FAULT_BUG", "sole-push-stalls")]).await?;
+    let tcp = node.tcp_addr().await?;
+    let group = key_for_slot(1, &[0, 1])?;
+    node.api().await?.create_group(&group, &["ann", "ben"]).await?;
+    let mut ann = Client::connect(tcp, &Login::new("ann")).await?;
+    let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
+    send_numbered(&mut ann, &group, 0).await?;
+    begin_blocked_scale(&node, "worker.channel", 2).await?;
+    scale(&node, "worker.push", 2).await?;
+    send_numbered(&mut ann, &group, 1).await?;
+    scale(&node, "worker.channel", 2).await?;
+    send_numbered(&mut ann, &group, 2).await?;
+    for number in 0..=2 {
+        assert_eq!(ben.next_message().await?.client_msg_no, number.to_string());
     }
     Ok(())
 }

@@ -109,6 +109,8 @@ struct Entry {
     /// Number of receivers that died while they had the item.
     crash_count: u8,
     done: bool,
+    /// The receiver has refused the item because of a Recall. It stays until [`Outbox::end_recall`].
+    is_returned: bool,
     /// True for an item for the owner of the bucket, false for an item for this slot only.
     routed: bool,
     /// Applies until the item is sent on this link. After that, it is a replay.
@@ -125,6 +127,7 @@ impl Entry {
             retain_until,
             crash_count: 0,
             done: false,
+            is_returned: false,
             routed: false,
             attempt: Attempt::First,
             body,
@@ -184,8 +187,8 @@ pub struct Outbox {
     pacing: Pacing,
     /// See [`Outbox::with_recall`].
     allows_recall: bool,
-    /// Position of the last Recall; 0: there was none.
-    last_recall: Position,
+    /// Position of the Recall, until [`Outbox::end_recall`]. No later item is sent meanwhile.
+    recall_position: Option<Position>,
 }
 
 impl Default for Outbox {
@@ -212,7 +215,7 @@ impl Outbox {
             window,
             pacing: Pacing::default(),
             allows_recall: false,
-            last_recall: 0,
+            recall_position: None,
         }
     }
 
@@ -331,7 +334,7 @@ impl Outbox {
         self.in_flight_batches.clear();
         self.bytes_since_ack_request = 0;
         if restart != Restart::NotRestarted {
-            self.drop_received_copies();
+            self.reset_for_new_run();
         }
         let mut poisoned = None;
         if let Restart::AfterCrash(in_progress) = restart {
@@ -357,7 +360,7 @@ impl Outbox {
 
     /// True when an item waits that is not held, and there is credit for it.
     pub fn can_send(&self) -> bool {
-        self.in_flight_batches.len() < self.window.batches && self.next < self.end_position() && !self.is_held()
+        self.in_flight_batches.len() < self.window.batches && self.next < self.send_limit() && !self.is_held()
     }
 
     /// Returns the next batch, if an item waits and there is credit.
@@ -370,7 +373,7 @@ impl Outbox {
             self.next += 1;
         }
         let first = self.next;
-        if first >= self.end_position() {
+        if first >= self.send_limit() {
             return None;
         }
         let items_max =
@@ -384,7 +387,7 @@ impl Outbox {
         let mut count: u32 = 0;
         let mut output_bytes = 0;
         let mut position = first;
-        while position < self.end_position()
+        while position < self.send_limit()
             && position <= last_max
             && (count as usize) < items_max
             && items.len() < BATCH_BYTES_MAX
@@ -432,13 +435,15 @@ impl Outbox {
     }
 
     /// Applies an ack of the receiver. `done` gets the notifications for the owner. For an item that failed, the
-    /// channel of its waiter is dropped. Returns the refused items, which are done too.
+    /// channel of its waiter is dropped. Returns the refused items, which are done too. During a recall they stay.
     pub fn on_acks(&mut self, acks: &Acks, done: &mut Vec<Completion>) -> Vec<RefusedItem> {
         let mut refused = Vec::new();
+        let is_recalling = self.recall_position.is_some();
         for &(position, refusal) in &acks.refused {
-            if let Some(entry) = self.entry(position)
-                && !entry.done
-            {
+            let Some(entry) = self.entry(position).filter(|e| !e.done) else { continue };
+            if is_recalling {
+                entry.is_returned = true;
+            } else {
                 let Entry { kind, bucket, .. } = *entry;
                 let token = entry.completion.token();
                 refused.push(RefusedItem { kind, bucket, body: entry.body.clone(), token, refusal });
@@ -461,7 +466,7 @@ impl Outbox {
         for &(first, count) in &acks.settled {
             let end = first.saturating_add(count).min(self.end_position());
             for position in first.max(self.base)..end {
-                if self.entry(position).is_some_and(|e| !e.done) {
+                if self.entry(position).is_some_and(|e| !e.done && !e.is_returned) {
                     done.push(self.finish(position));
                 }
             }

@@ -32,7 +32,6 @@ mod recall;
 mod stream;
 
 pub use handover::SenderHandover;
-pub use recall::StartedRecall;
 use stream::LastReceiver;
 
 /// Default size limit of the items in an outbox. Unit: bytes.

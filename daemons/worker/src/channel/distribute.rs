@@ -146,34 +146,19 @@ impl Distribution {
         self.owners.version == 0 || self.receivers_moving || !self.recall.is_done() || output.is_congested()
     }
 
-    /// True when a move waits for the backlog of the push workers, and they are not being asked for it.
+    /// True when a move waits for the backlog of the push workers.
     pub(super) fn needs_recall(&self) -> bool {
-        self.is_planned_move && !self.recall.is_unanswered()
+        self.is_planned_move
     }
 
-    /// Keeps the items that were not sent yet, and waits for the answers of `request_count` push workers.
-    pub(super) fn begin_recall(&mut self, unsent: Vec<RecalledItem>, request_count: usize) {
-        for id in unsent.iter().filter_map(|item| item.message) {
+    /// Keeps items that were taken back from the links, until they can be sent again.
+    pub(super) fn on_recalled(&mut self, items: Vec<RecalledItem>) {
+        for id in items.iter().filter_map(|item| item.message) {
             if let Some(message) = self.message_mut(id) {
                 message.lost += 1;
             }
         }
-        self.recall.begin(unsent, request_count);
-    }
-
-    /// Keeps an item that a push worker has returned. Its link reports it as settled next.
-    pub(super) fn on_returned(&mut self, item: RecalledItem) {
-        if let Some(id) = item.message
-            && let Some(message) = self.message_mut(id)
-        {
-            message.unsettled += 1;
-            message.lost += 1;
-        }
-        self.recall.on_returned(item);
-    }
-
-    pub(super) fn on_recall_answered(&mut self) {
-        self.recall.on_answered();
+        self.recall.prepend(items);
     }
 
     pub(super) fn is_recall_done(&self) -> bool {
@@ -182,7 +167,7 @@ impl Distribution {
 
     /// True when a recalled item can be sent again now.
     pub(super) fn can_resend_recalled(&self, output: &impl Output) -> bool {
-        self.recall.can_pop() && !self.receivers_moving && !output.is_congested()
+        !self.recall.is_done() && !self.receivers_moving && !output.is_congested()
     }
 
     /// True while more messages may be queued for distribution.

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use wk_link::routes::BucketSet;
-use wk_link::sender::{LostItem, PoisonedItem, StartedRecall};
-use wk_link::{Delivery, Kind, RefusedItem};
+use wk_link::sender::{LostItem, PoisonedItem};
+use wk_link::{Delivery, Kind, Outgoing};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::reasons::delivery_backlog;
 use wk_proto::worker::v1::{TagsReply, TagsRequest};
@@ -142,7 +142,7 @@ impl PoolHandler for ChannelPool {
             self.background.last_gain_epoch = table.owner_epoch();
         }
         if self.worker.needs_recall() {
-            self.recall_backlog();
+            self.keep_recalled(self.links.push_workers.recall(must_stay, LinkToken::Recall.to_raw()));
         }
     }
 
@@ -169,15 +169,9 @@ impl PoolHandler for ChannelPool {
             match LinkToken::from_raw(*token) {
                 LinkToken::Deliver(message) => self.worker.on_deliver_settled(message, &mut self.links),
                 LinkToken::Response(settle_token) => self.links.peers.settle(settle_token),
-                LinkToken::Recall => self.worker.on_recall_answered(),
+                LinkToken::Recall => self.keep_recalled(self.links.push_workers.end_recalls(must_stay)),
                 LinkToken::None => {}
             }
-        }
-    }
-
-    fn on_refused(&mut self, item: &RefusedItem) {
-        if matches!(item.kind, Kind::Deliver | Kind::EventOut | Kind::EditNotice) {
-            self.worker.on_returned(RecalledItem::new(item.kind, item.bucket, item.body.clone(), item.token));
         }
     }
 
@@ -356,12 +350,8 @@ impl PoolHandler for ChannelPool {
 }
 
 impl ChannelPool {
-    fn recall_backlog(&mut self) {
-        let StartedRecall { unsent, request_count } =
-            self.links.push_workers.recall(must_stay, LinkToken::Recall.to_raw());
-        let unsent =
-            unsent.into_iter().map(|(item, token)| RecalledItem::new(item.kind, item.bucket, item.body, token));
-        self.worker.begin_recall(unsent.collect(), request_count);
+    fn keep_recalled(&mut self, items: Vec<(Outgoing, u64)>) {
+        self.worker.on_recalled(items.into_iter().map(|(item, token)| RecalledItem::new(item, token)).collect());
     }
 
     fn report_backlog(&mut self, now: Now) {

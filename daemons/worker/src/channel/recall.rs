@@ -1,13 +1,14 @@
 //! Backlog that was taken back from the push workers, so that a move of receivers need not wait for it
 //! (`docs/internals/delivery.md` §8). It is sent again when the move has ended or is cancelled.
 //!
-//! INVARIANT: nothing newer is distributed until every push worker has answered, and all items are sent again.
+//! INVARIANT: nothing newer is distributed until all items are sent again. While a push worker has not
+//! answered, its link holds what it is given, so the other push workers need not wait.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use wk_link::Kind;
 use wk_link::item::{Body as _, Deliver};
+use wk_link::{Kind, Outgoing};
 use wk_types::{Bucket, ChannelType};
 
 use super::token::{InFlightId, LinkToken};
@@ -25,59 +26,27 @@ pub struct RecalledItem {
 
 #[derive(Debug, Default)]
 pub(super) struct Recall {
-    /// Number of push workers that have not answered.
-    unanswered: usize,
-    /// Items that push workers have returned so far. They are older than those in `queue`.
-    returned: Vec<RecalledItem>,
     /// Items to send again. Those for one user are in order.
     queue: VecDeque<RecalledItem>,
 }
 
 impl RecalledItem {
-    pub fn new(kind: Kind, bucket: Bucket, body: Bytes, token: u64) -> Self {
+    pub fn new(Outgoing { kind, bucket, body, .. }: Outgoing, token: u64) -> Self {
         let message = if let LinkToken::Deliver(message) = LinkToken::from_raw(token) { Some(message) } else { None };
         Self { kind, bucket, body, message }
     }
 }
 
 impl Recall {
-    /// Begins a recall. The `unsent` items are older than those that an earlier recall has left.
-    pub(super) fn begin(&mut self, unsent: Vec<RecalledItem>, request_count: usize) {
-        debug_assert!(!self.is_unanswered(), "one recall at a time");
-        self.unanswered = request_count;
-        self.prepend(unsent);
-    }
-
-    pub(super) fn on_returned(&mut self, item: RecalledItem) {
-        self.returned.push(item);
-    }
-
-    /// Records that a push worker returns nothing more.
-    pub(super) fn on_answered(&mut self) {
-        self.unanswered -= 1;
-        if self.unanswered == 0 {
-            let returned = std::mem::take(&mut self.returned);
-            self.prepend(returned);
-        }
-    }
-
-    fn prepend(&mut self, mut items: Vec<RecalledItem>) {
+    /// Adds items that come from the links. They are older than those that are still here.
+    pub(super) fn prepend(&mut self, mut items: Vec<RecalledItem>) {
         items.extend(self.queue.drain(..));
         self.queue = items.into();
     }
 
-    pub(super) fn is_unanswered(&self) -> bool {
-        self.unanswered > 0
-    }
-
     /// True when newer messages may be distributed.
     pub(super) fn is_done(&self) -> bool {
-        !self.is_unanswered() && self.queue.is_empty()
-    }
-
-    /// True when the oldest item is known.
-    pub(super) fn can_pop(&self) -> bool {
-        !self.is_unanswered() && !self.queue.is_empty()
+        self.queue.is_empty()
     }
 
     pub(super) fn pop(&mut self) -> Option<RecalledItem> {
@@ -89,7 +58,7 @@ impl Recall {
     }
 
     pub(super) fn items(&self) -> impl Iterator<Item = &RecalledItem> {
-        self.returned.iter().chain(&self.queue)
+        self.queue.iter()
     }
 }
 

@@ -29,7 +29,7 @@ impl Outbox {
             window: _,
             pacing: _,
             allows_recall: _,
-            last_recall: _,
+            recall_position: _,
         } = self;
         pb::RingState {
             first: *base,
@@ -78,7 +78,7 @@ impl Outbox {
             window,
             pacing: Pacing::default(),
             allows_recall: false,
-            last_recall: 0,
+            recall_position: None,
             entries,
         })
     }
@@ -86,7 +86,8 @@ impl Outbox {
 
 impl Entry {
     fn pack(&self) -> pb::ItemState {
-        let Self { kind, bucket, retain_until, crash_count, done, routed, attempt, body, completion } = self;
+        let Self { kind, bucket, retain_until, crash_count, done, is_returned: _, routed, attempt, body, completion } =
+            self;
         pb::ItemState {
             kind: u32::from(*kind as u8),
             bucket: bucket.index().into(),
@@ -129,6 +130,7 @@ impl Entry {
             },
             crash_count: u8::try_from(crash_count).unwrap_or(u8::MAX),
             done,
+            is_returned: false,
             routed,
             attempt: match (seen, possible_retry) {
                 (true, _) => Attempt::Replay,

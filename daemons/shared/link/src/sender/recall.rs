@@ -2,34 +2,36 @@
 
 use super::LinkSet;
 use crate::item::Kind;
-use crate::outbox::Outgoing;
+use crate::outbox::{Completion, Outbox, Outgoing};
 use crate::routes::BucketSet;
 
-/// Result of [`LinkSet::recall`].
-#[derive(Debug, Default)]
-pub struct StartedRecall {
-    /// Items that no receiver has seen, with their tokens, in the order of each link. The done callback is not called
-    /// for them.
-    pub unsent: Vec<(Outgoing, u64)>,
-    /// Number of receivers that are asked for older items. These come back as refusals. The token of the recall follows
-    /// them, once for each receiver; it is reported as lost if the receiver is dead or of an earlier release.
-    pub request_count: usize,
-}
-
 impl LinkSet {
-    /// Takes back the items that the receivers have not begun, as [`crate::outbox::Outbox::recall`] describes. Needs
-    /// [`super::LinkSetConfig::allows_recall`].
+    /// Takes back the items that the receivers have not begun. Needs [`super::LinkSetConfig::allows_recall`].
+    ///
+    /// Returns the unsent items with their tokens, in the order of each link. The done callback is not called for them.
+    /// `token` is reported as done or lost for each receiver that was asked for older items. Then call
+    /// [`LinkSet::end_recalls`].
     #[must_use]
-    pub fn recall(&self, must_stay: fn(Kind, &[u8]) -> bool, token: u64) -> StartedRecall {
-        let mut recall = StartedRecall::default();
+    pub fn recall(&self, must_stay: fn(Kind, &[u8]) -> bool, token: u64) -> Vec<(Outgoing, u64)> {
+        self.take_from_links(|outbox| outbox.recall(must_stay, token))
+    }
+
+    /// Returns the items of the links whose receivers have answered, as [`Outbox::end_recall`] describes. They are
+    /// older than the items that were taken from the same link before, and have not been pushed again.
+    #[must_use]
+    pub fn end_recalls(&self, must_stay: fn(Kind, &[u8]) -> bool) -> Vec<(Outgoing, u64)> {
+        self.take_from_links(|outbox| outbox.end_recall(must_stay))
+    }
+
+    fn take_from_links(&self, take: impl Fn(&mut Outbox) -> Vec<(Outgoing, Completion)>) -> Vec<(Outgoing, u64)> {
+        let mut items = Vec::new();
         for link in self.shared.routing.read().links.values() {
-            let (unsent, has_request) = link.outbox.lock().recall(must_stay, token);
-            recall.unsent.extend(unsent.into_iter().map(|(item, completion)| (item, completion.token())));
-            recall.request_count += usize::from(has_request);
+            let taken = take(&mut link.outbox.lock());
+            items.extend(taken.into_iter().map(|(item, completion)| (item, completion.token())));
             link.wake.notify_one();
         }
         self.shared.notify_item_done();
-        recall
+        items
     }
 
     /// True when a link has an item of one of these buckets that is not done.

@@ -47,15 +47,10 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let mut lag_detector = LagDetector::default();
     let mut failures = DialFailures::default();
     loop {
-        let row = active_row(&table.get(), target, link.addr);
-        if row.as_ref().is_none_or(|row| row.incarnation != link.last_receiver.lock().incarnation) {
-            drop_recall(&shared, &link);
-        }
-        let Some(row) = row else {
+        let Some(row) = active_row(&table.get(), target, link.addr) else {
             tokio::select! {
                 // Cancel safe: all futures keep their state elsewhere.
                 _ = table.changed() => continue,
-                () = link.wake.notified(), if shared.config.allows_recall => continue,
                 () = shared.stop.cancelled() => return,
             }
         };
@@ -245,15 +240,6 @@ fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
         on_refused(refused);
     }
     shared.notify_done(done);
-}
-
-/// Reports the Recall for a run that has ended as lost, so that the owner does not wait for the next run. Call it only
-/// between streams, so that no refusal follows the report.
-fn drop_recall(shared: &Shared, link: &Link) {
-    let request = link.outbox.lock().take_recall();
-    if let Some((item, completion)) = request {
-        shared.notify_lost(vec![(link.addr, item, completion)]);
-    }
 }
 
 /// COMPAT: removes items that a receiver of an earlier release does not support. The channel of a waiter is dropped.

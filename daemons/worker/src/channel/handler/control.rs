@@ -170,19 +170,9 @@ impl ChannelWorker {
         self.parts.distribution.needs_recall()
     }
 
-    /// Keeps the items that were not sent yet, and waits for the answers of `request_count` push workers.
-    pub fn begin_recall(&mut self, unsent: Vec<RecalledItem>, request_count: usize) {
-        self.parts.distribution.begin_recall(unsent, request_count);
-    }
-
-    /// Keeps an item that a push worker has returned. If a message waits for it, [`Self::on_deliver_settled`] follows.
-    pub fn on_returned(&mut self, item: RecalledItem) {
-        self.parts.distribution.on_returned(item);
-    }
-
-    /// Records that a push worker returns nothing more.
-    pub fn on_recall_answered(&mut self) {
-        self.parts.distribution.on_recall_answered();
+    /// Keeps items that were taken back from the links, until they can be sent again.
+    pub fn on_recalled(&mut self, items: Vec<RecalledItem>) {
+        self.parts.distribution.on_recalled(items);
     }
 
     /// True when all recalled items are sent again.

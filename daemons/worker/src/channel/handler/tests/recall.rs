@@ -40,17 +40,6 @@ impl Fixture {
             .collect()
     }
 
-    fn answer_recall(&mut self, returned: Vec<RecalledItem>) {
-        for item in returned {
-            let message = item.message;
-            self.worker.on_returned(item);
-            if let Some(message) = message {
-                self.worker.on_deliver_settled(message, &mut self.out);
-            }
-        }
-        self.worker.on_recall_answered();
-    }
-
     /// Runs one round. Returns the ids of the messages that a push worker has got since the backlog was taken.
     fn resume_for(&mut self, slot: u16) -> Vec<i64> {
         self.worker.unblock_all(self.now, &mut self.out);
@@ -68,9 +57,9 @@ fn backlog_does_not_block_a_move_and_reaches_the_new_owners_in_order() {
     let hold_table = fixture.set_push_slots(&[0], &[0, 1]);
     assert!(fixture.worker.needs_recall());
     let mut queued = fixture.take_backlog();
-    fixture.worker.begin_recall(queued.split_off(2), 1);
+    fixture.worker.on_recalled(queued.split_off(2));
     assert!(!fixture.worker.can_move_buckets(&hold_table, 0));
-    fixture.answer_recall(queued);
+    fixture.worker.on_recalled(queued);
     fixture.send_to_group(5..=5);
     assert!(fixture.worker.can_move_buckets(&hold_table, 0));
     assert!(fixture.resume_for(0).is_empty());
@@ -85,30 +74,13 @@ fn backlog_does_not_block_a_move_and_reaches_the_new_owners_in_order() {
 }
 
 #[test]
-fn nothing_overtakes_items_that_return_after_the_move_is_cancelled() {
-    let mut fixture = with_group();
-    fixture.send_to_group(1..=2);
-    fixture.set_push_slots(&[0], &[0, 1]);
-    let mut queued = fixture.take_backlog();
-    fixture.worker.begin_recall(queued.split_off(1), 1);
-    fixture.set_push_slots(&[0], &[]);
-    fixture.send_to_group(3..=3);
-    assert!(fixture.resume_for(0).is_empty());
-    fixture.set_push_slots(&[0], &[0, 1]);
-    assert!(!fixture.worker.needs_recall(), "the first recall is not answered yet");
-    fixture.set_push_slots(&[0], &[]);
-    fixture.answer_recall(queued);
-    assert_eq!(fixture.resume_for(0), [1, 2, 3]);
-}
-
-#[test]
 fn second_recall_goes_before_the_remainder_of_the_first() {
     let last = i64::try_from(RESENT_ITEMS_PER_ROUND).unwrap() + 10;
     let mut fixture = with_group();
     fixture.send_to_group(1..=last);
     fixture.set_push_slots(&[0], &[0, 1]);
     let unsent = fixture.take_backlog();
-    fixture.worker.begin_recall(unsent, 0);
+    fixture.worker.on_recalled(unsent);
     fixture.set_push_slots(&[0], &[]);
     fixture.out.congested = true;
     assert!(fixture.resume_for(0).is_empty());
@@ -118,8 +90,8 @@ fn second_recall_goes_before_the_remainder_of_the_first() {
 
     fixture.set_push_slots(&[0], &[0, 1]);
     let mut queued = fixture.take_backlog();
-    fixture.worker.begin_recall(queued.split_off(100), 1);
-    fixture.answer_recall(queued);
+    fixture.worker.on_recalled(queued.split_off(100));
+    fixture.worker.on_recalled(queued);
     fixture.set_push_slots(&[0, 1], &[]);
     fixture.resume_for(1);
     assert!(fixture.resume_for(1).into_iter().eq(1..=last));
@@ -137,8 +109,9 @@ fn items_for_which_no_message_waits_are_sent_again_too() {
     let event = EventOut { occurred_at_ms: 0, id: "e", kind: "k", data: b"", receivers: Receivers::new(count, &list) };
     let items = [(Kind::Deliver, received), (Kind::EventOut, Encoder::default().encode(&event))];
     fixture.set_push_slots(&[0], &[0, 1]);
-    fixture.worker.begin_recall(Vec::new(), 1);
-    fixture.answer_recall(items.map(|(kind, body)| RecalledItem::new(kind, Bucket::for_key("g"), body, 0)).into());
+    fixture.worker.on_recalled(
+        items.map(|(kind, body)| RecalledItem { kind, bucket: Bucket::for_key("g"), body, message: None }).into(),
+    );
     fixture.set_push_slots(&[0, 1], &[]);
     assert_eq!(fixture.resume_for(1), [1]);
     assert_eq!(fixture.out.events, uids.map(|uid| ("e".to_owned(), vec![uid])));

@@ -368,6 +368,23 @@ mod tests {
         }
     }
 
+    /// The handler waits without reading the body, like a request that waits for a permit.
+    #[tokio::test]
+    async fn request_is_cancelled_when_its_client_leaves() {
+        let (started_tx, mut started_rx) = tokio::sync::mpsc::channel(1);
+        let handler = move |_request: axum::extract::Request| async move {
+            let (_alive_tx, alive_rx) = tokio::sync::oneshot::channel::<()>();
+            started_tx.send(alive_rx).await.unwrap();
+            std::future::pending::<()>().await;
+        };
+        let port = TlsPort::serve(Router::new().route("/", axum::routing::post(handler)));
+        let mut client = port.connect().await;
+        client.write_all(b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+        let alive_rx = started_rx.recv().await.unwrap();
+        drop(client);
+        assert!(timeout(wk_testkit::TEST_TIMEOUT, alive_rx).await.is_ok());
+    }
+
     /// Two clients at once: the first one never ends its handshake, and does not delay the other.
     #[tokio::test]
     async fn slow_tls_handshake_does_not_block_other_clients() {

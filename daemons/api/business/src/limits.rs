@@ -10,7 +10,8 @@ pub const BODY_BYTES_MAX: usize = 8 << 20;
 /// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get
 /// a 503. Unit: bytes.
 pub const BODY_BUDGET_BYTES: ScaledLimit = ScaledLimit::new(256 << 20);
-/// Requests in flight. Further ones get a 503. A `/message/send` may take up to [`SEND_DEADLINE`].
+/// Requests in flight. Further ones get a 503. A `/message/send` may take up to [`SEND_DEADLINE`]. Syncs of
+/// conversations and commands have a separate limit of the same size.
 pub const REQUESTS_MAX: usize = 4096;
 /// Maximum number of threads for slow requests, even if the machine has more processors.
 pub const REQUEST_THREADS_MAX: usize = 16;
@@ -153,6 +154,8 @@ pub const CONCURRENT_READS_MAX: usize = 64;
 /// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads
 /// wait.
 pub const CONCURRENT_SYNCS_MAX: usize = 64;
+/// When the oldest request in the queue of a sync or of the proxy has waited for longer, the newest is served first.
+pub const FIFO_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts
 /// such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;

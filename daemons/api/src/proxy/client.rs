@@ -18,11 +18,12 @@ use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::copy_bidirectional;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use wk_business::client_info::PeerAddr;
 use wk_business::error::ApiError;
+use wk_business::infra::adaptive_semaphore::{AdaptivePermit, AdaptiveSemaphore};
 use wk_business::limits::REQUESTS_MAX;
 use wk_business::metrics::{ApiMetrics, UnavailableReason};
 use wk_business::sending::new_client_msg_no;
@@ -56,10 +57,10 @@ pub struct Proxy {
     upstream: watch::Sender<Upstream>,
     client: Client<Connector, Upload>,
     /// Permits for requests in flight.
-    request_permits: Arc<Semaphore>,
+    request_permits: AdaptiveSemaphore,
     /// Separate permits for requests whose body is still arriving, so that slow senders delay only each other. Set only
     /// for clients.
-    upload_permits: Option<Arc<Semaphore>>,
+    upload_permits: Option<AdaptiveSemaphore>,
     /// Permits for the memory of buffered bodies.
     replay_budget_kib: Arc<Semaphore>,
     metrics: ApiMetrics,
@@ -107,7 +108,7 @@ impl Proxy {
             .pool_idle_timeout(PROXY_IDLE_TIMEOUT)
             .pool_max_idle_per_host(PROXY_IDLE_CONNS_MAX)
             .build(Connector(upstream.subscribe()));
-        let request_permits = new_semaphore(REQUESTS_MAX);
+        let request_permits = AdaptiveSemaphore::new(REQUESTS_MAX);
         let replay_budget_kib = new_semaphore(REPLAY_BUDGET_KIB.get());
         Self {
             upstream,
@@ -125,8 +126,8 @@ impl Proxy {
     /// backends. Requests share a few connections, and wait for them.
     #[must_use]
     pub fn for_clients(&self) -> Self {
-        let request_permits = new_semaphore(PROXY_CLIENT_REQUESTS_MAX);
-        let upload_permits = Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX));
+        let request_permits = AdaptiveSemaphore::new(PROXY_CLIENT_REQUESTS_MAX);
+        let upload_permits = Some(AdaptiveSemaphore::new(PROXY_CLIENT_UPLOADS_MAX));
         Self {
             request_permits,
             upload_permits,
@@ -210,11 +211,11 @@ impl Proxy {
     }
 
     /// Returns the permit to forward a request. Only requests of clients wait for it.
-    async fn acquire_permit(&self, body: &ReplayBody) -> Option<SemaphorePermit<'_>> {
-        let Some(upload_permits) = &self.upload_permits else { return self.request_permits.try_acquire().ok() };
+    async fn acquire_permit(&self, body: &ReplayBody) -> Option<AdaptivePermit> {
+        let Some(upload_permits) = &self.upload_permits else { return self.request_permits.try_acquire() };
         let is_complete = timeout(READ_AHEAD_TIMEOUT, body.read_ahead(CLIENT_BODY_BYTES_MAX)).await == Ok(true);
         let permits = if is_complete { &self.request_permits } else { upload_permits };
-        timeout(CLIENT_PERMIT_TIMEOUT, permits.acquire()).await.ok()?.ok()
+        timeout(CLIENT_PERMIT_TIMEOUT, permits.acquire()).await.ok()
     }
 
     /// Returns at `deadline`, or when this process ends or its node is removed.

@@ -3,16 +3,21 @@
 //! two pages.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
+use std::hash::BuildHasher as _;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tokio::sync::{MutexGuard, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
 use wk_telemetry::IntCounter;
-use wk_types::{BUCKETS, Bucket, ChannelKey};
+use wk_types::ChannelKey;
 
+use crate::infra::adaptive_semaphore::AdaptiveSemaphore;
 use crate::infra::memory_budget;
 use crate::limits::{CONCURRENT_SYNCS_MAX, CONCURRENT_UNREAD_TOTALS_MAX, ORDER_CACHE_CHANNELS_MAX, ORDER_CACHE_TTL};
+
+/// Allows one read at a time.
+type ReadLock = tokio::sync::Mutex<()>;
 
 /// Shared by all requests. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -20,10 +25,11 @@ pub struct ReadPermits(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    semaphore: Arc<Semaphore>,
-    /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number
-    /// of users. The last lock is for [`ReadPermits::acquire_for_scan`].
-    user_locks: Box<[tokio::sync::Mutex<()>]>,
+    semaphore: AdaptiveSemaphore,
+    /// Locks of the users who read or wait, by the hash of the uid. Users share no lock, because its queue would serve
+    /// the oldest first.
+    user_locks: Mutex<HashMap<u64, Weak<ReadLock>>>,
+    scan_lock: Arc<ReadLock>,
     /// One permit for each user whose unread messages are being added up.
     totals: Semaphore,
     /// Locked for a few instructions only.
@@ -33,18 +39,18 @@ struct Shared {
 
 /// Permit to read. Other requests wait until it is dropped.
 #[derive(Debug)]
-pub struct ReadPermit<'a> {
-    _user_guard: MutexGuard<'a, ()>,
+pub struct ReadPermit {
+    _guard: OwnedMutexGuard<()>,
     _permit: Arc<memory_budget::YieldablePermit>,
 }
 
 impl ReadPermits {
     /// `truncated_reads` counts reads that leave conversations out.
     pub fn new(truncated_reads: IntCounter) -> Self {
-        let user_locks = (0..=BUCKETS).map(|_| tokio::sync::Mutex::new(())).collect();
         Self(Arc::new(Shared {
-            semaphore: Arc::new(Semaphore::new(CONCURRENT_SYNCS_MAX)),
-            user_locks,
+            semaphore: AdaptiveSemaphore::new(CONCURRENT_SYNCS_MAX),
+            user_locks: Mutex::default(),
+            scan_lock: Arc::default(),
             totals: Semaphore::new(CONCURRENT_UNREAD_TOTALS_MAX),
             order_cache: Mutex::default(),
             truncated_reads,
@@ -56,16 +62,16 @@ impl ReadPermits {
     ///
     /// # Cancel safety
     /// Cancelling gives the place in the queue back.
-    pub async fn acquire(&self, uid: &str) -> ReadPermit<'_> {
-        self.acquire_stripe(Bucket::for_key(uid).index()).await
+    pub async fn acquire(&self, uid: &str) -> ReadPermit {
+        self.acquire_with(self.user_lock(uid)).await
     }
 
     /// Waits for the permit of lists and searches over all data. These run one at a time, so that users can still read.
     ///
     /// # Cancel safety
     /// Same as [`ReadPermits::acquire`].
-    pub async fn acquire_for_scan(&self) -> ReadPermit<'_> {
-        self.acquire_stripe(BUCKETS).await
+    pub async fn acquire_for_scan(&self) -> ReadPermit {
+        self.acquire_with(Arc::clone(&self.0.scan_lock)).await
     }
 
     /// Waits until the unread messages of this many users may be added up.
@@ -74,10 +80,27 @@ impl ReadPermits {
         self.0.totals.acquire_many(count).await.expect("the semaphore is never closed")
     }
 
-    async fn acquire_stripe(&self, stripe: u16) -> ReadPermit<'_> {
-        let user_guard = self.0.user_locks[usize::from(stripe)].lock().await;
-        let permit = Arc::clone(&self.0.semaphore).acquire_owned().await.expect("the semaphore is never closed");
-        ReadPermit { _user_guard: user_guard, _permit: memory_budget::YieldablePermit::new(permit) }
+    async fn acquire_with(&self, lock: Arc<ReadLock>) -> ReadPermit {
+        let guard = lock.lock_owned().await;
+        let permit = self.0.semaphore.acquire().await;
+        ReadPermit { _guard: guard, _permit: memory_budget::YieldablePermit::new(permit) }
+    }
+
+    fn user_lock(&self, uid: &str) -> Arc<ReadLock> {
+        let mut locks = self.0.user_locks.lock();
+        let key = locks.hasher().hash_one(uid);
+        if let Some(lock) = locks.get(&key).and_then(Weak::upgrade) {
+            return lock;
+        }
+        if locks.len() == locks.capacity() {
+            // Remove the unused locks, and leave enough room that this is rare.
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let used = locks.len();
+            locks.reserve(used);
+        }
+        let lock = Arc::default();
+        locks.insert(key, Arc::downgrade(&lock));
+        lock
     }
 
     /// Caches the order of a user's conversations for the next pages. `cache_key` identifies the user, the filters and
@@ -196,12 +219,39 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn locks_of_finished_reads_are_removed() {
+        let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
+        for number in 0..1_000 {
+            drop(permits.acquire(&number.to_string()).await);
+        }
+        assert!(permits.0.user_locks.lock().len() < 10);
+    }
+
+    /// A read takes a second, and clients give up after 10 s. Five times as many arrive as can be served.
+    #[tokio::test(start_paused = true)]
+    async fn reads_keep_their_throughput_while_clients_give_up() {
+        const SECONDS: usize = 40;
+        let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
+        let mut clients = tokio::task::JoinSet::new();
+        for number in 0..5 * CONCURRENT_SYNCS_MAX * SECONDS {
+            let permits = permits.clone();
+            clients.spawn(tokio::time::timeout(Duration::from_secs(10), async move {
+                let _permit = permits.acquire(&number.to_string()).await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }));
+            if number % (CONCURRENT_SYNCS_MAX / 2) == 0 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        let served = clients.join_all().await.into_iter().filter(Result::is_ok).count();
+        assert!(served >= CONCURRENT_SYNCS_MAX * SECONDS, "{served}");
+    }
+
+    #[tokio::test]
     async fn scan_permit_blocks_only_other_scans() {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
         let _scan = permits.acquire_for_scan().await;
-        for bucket in 0..BUCKETS {
-            drop(permits.acquire_stripe(bucket).await);
-        }
+        drop(permits.acquire("a").await);
         assert!(
             tokio::time::timeout(Duration::from_millis(20), permits.acquire_for_scan()).await.is_err(),
             "one at a time"

@@ -15,6 +15,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use axum::body::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use crate::infra::adaptive_semaphore::{AdaptivePermit, AdaptiveSemaphore};
 use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
     CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX,
@@ -67,11 +68,11 @@ struct Reservation {
 
 /// A permit that a response gives back while it waits for memory, so that smaller responses can go on.
 #[derive(Debug)]
-pub struct YieldablePermit(parking_lot::Mutex<Option<OwnedSemaphorePermit>>);
+pub struct YieldablePermit(parking_lot::Mutex<Option<AdaptivePermit>>);
 
 impl YieldablePermit {
     /// Wraps a permit, and attaches it to the response that this task builds.
-    pub fn new(permit: OwnedSemaphorePermit) -> Arc<Self> {
+    pub fn new(permit: AdaptivePermit) -> Arc<Self> {
         let yieldable = Arc::new(Self(parking_lot::Mutex::new(Some(permit))));
         // Outside of a request nothing waits for memory.
         RESERVATION.try_with(|reservation| reservation.borrow_mut().yieldable_permit = Arc::downgrade(&yieldable)).ok();
@@ -79,13 +80,13 @@ impl YieldablePermit {
     }
 
     /// Releases the permit. Returns its semaphore, so that a permit can be acquired again.
-    fn release(&self) -> Option<Arc<Semaphore>> {
-        self.0.lock().take().map(|permit| Arc::clone(permit.semaphore()))
+    fn release(&self) -> Option<AdaptiveSemaphore> {
+        self.0.lock().take().map(|permit| permit.semaphore().clone())
     }
 
-    async fn reacquire(&self, semaphore: Arc<Semaphore>) {
-        let permit = semaphore.acquire_owned().await.ok();
-        *self.0.lock() = permit;
+    async fn reacquire(&self, semaphore: AdaptiveSemaphore) {
+        let permit = semaphore.acquire().await;
+        *self.0.lock() = Some(permit);
     }
 }
 
@@ -381,20 +382,19 @@ mod tests {
     #[tokio::test]
     async fn response_waiting_for_memory_releases_its_permit() {
         let budget: &'static Budget = Box::leak(Box::new(Budget::new(1 << 10, CONCURRENT_READS_MAX)));
-        let semaphore = Arc::new(Semaphore::new(1));
-        let acquire = || Arc::clone(&semaphore).acquire_owned();
+        let semaphore = AdaptiveSemaphore::new(1);
         let acquired =
             (budget.kib_permits.acquire_many(budget.kib_max).await.unwrap(), budget.overdraft.acquire().await.unwrap());
-        let permit = acquire().await.unwrap();
+        let permit = semaphore.acquire().await;
         let large = tokio::spawn(budget.scope(async move {
             let _permit = YieldablePermit::new(permit);
             read(|| async { Ok::<_, Infallible>(()) }, |_: &()| 1 << 20).await
         }));
-        drop(acquire().await.unwrap());
+        drop(semaphore.acquire().await);
         assert!(!large.is_finished());
         drop(acquired);
         large.await.unwrap().unwrap();
-        assert_eq!(semaphore.available_permits(), 1);
+        assert!(semaphore.try_acquire().is_some());
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@ use wk_business::error::ApiError;
 use wk_business::infra::memory_budget;
 use wk_business::limits::{BODY_BUDGET_BYTES, BODY_BYTES_MAX, REQUEST_DEADLINE, REQUESTS_MAX};
 use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
+use wk_telemetry::IntGauge;
 
 use super::policy::Thread;
 use super::registry::policy_for;
@@ -36,6 +37,8 @@ const CONTENT_EPOCH: HeaderName = HeaderName::from_static("x-wk-content-epoch");
 #[derive(Debug, Clone)]
 pub struct RequestLimits {
     in_flight: Arc<Semaphore>,
+    /// Separate permits for syncs, so that messages are not refused while a wave of syncs waits.
+    syncs_in_flight: Arc<Semaphore>,
     /// Time that a request waits for a permit.
     permit_timeout: Duration,
     /// Bytes received so far for all large bodies of requests in flight.
@@ -46,6 +49,7 @@ impl Default for RequestLimits {
     fn default() -> Self {
         Self {
             in_flight: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            syncs_in_flight: Arc::new(Semaphore::new(REQUESTS_MAX)),
             permit_timeout: Duration::ZERO,
             body_bytes: Arc::default(),
         }
@@ -60,10 +64,12 @@ impl RequestLimits {
     }
 
     /// Acquires a permit for a request. `None`: no permit became free in time.
-    async fn acquire(&self) -> Option<SemaphorePermit<'_>> {
-        match self.in_flight.try_acquire() {
+    async fn acquire(&self, path: &str) -> Option<SemaphorePermit<'_>> {
+        let is_sync = path.starts_with("/conversation/") || path == "/message/sync";
+        let permits = if is_sync { &self.syncs_in_flight } else { &self.in_flight };
+        match permits.try_acquire() {
             Err(_) if !self.permit_timeout.is_zero() => {
-                timeout(self.permit_timeout, self.in_flight.acquire()).await.ok()?.ok()
+                timeout(self.permit_timeout, permits.acquire()).await.ok()?.ok()
             }
             permit => permit.ok(),
         }
@@ -71,7 +77,23 @@ impl RequestLimits {
 
     /// Number of requests in flight.
     pub fn in_flight(&self) -> usize {
-        REQUESTS_MAX.saturating_sub(self.in_flight.available_permits())
+        2 * REQUESTS_MAX - self.in_flight.available_permits() - self.syncs_in_flight.available_permits()
+    }
+}
+
+/// Counts a request in a gauge until it ends. A request whose client has left ends by being dropped.
+struct GaugeGuard<'a>(&'a IntGauge);
+
+impl<'a> GaugeGuard<'a> {
+    fn new(gauge: &'a IntGauge) -> Self {
+        gauge.inc();
+        Self(gauge)
+    }
+}
+
+impl Drop for GaugeGuard<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
     }
 }
 
@@ -210,7 +232,7 @@ async fn enforce_limits<F: Future<Output = Response>>(
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let Some(_permit) = api.request_limits.acquire().await else {
+    let Some(_permit) = api.request_limits.acquire(request.uri().path()).await else {
         return refuse_request(api, UnavailableReason::RequestLimit, "too many requests");
     };
     // Check this after the wait, so that a stopping process refuses the requests that have waited.
@@ -226,9 +248,8 @@ async fn enforce_limits<F: Future<Output = Response>>(
         Some(reservation) => reservation.track(request),
         None => request,
     };
-    api.metrics.requests_in_flight.inc();
+    let _in_flight = GaugeGuard::new(&api.metrics.requests_in_flight);
     let result = timeout(request_timeout(body_bytes), next(request)).await;
-    api.metrics.requests_in_flight.dec();
     if reservation.is_some_and(|reservation| reservation.is_refused.load(Ordering::Relaxed)) {
         return refuse_request(api, UnavailableReason::BodyBudget, "too many large requests");
     }
@@ -297,15 +318,15 @@ mod tests {
         let _backend_permits = backends.in_flight.acquire_many(all_permits).await;
         let client_permits = clients.in_flight.acquire_many(all_permits).await.unwrap();
         let now = tokio::time::Instant::now();
-        assert!(backends.acquire().await.is_none());
+        assert!(backends.acquire("/route").await.is_none());
         assert!(now.elapsed().is_zero());
-        assert!(clients.acquire().await.is_none());
+        assert!(clients.acquire("/route").await.is_none());
         assert!(now.elapsed() >= CLIENT_PERMIT_TIMEOUT);
         let release = async {
             tokio::time::sleep(CLIENT_PERMIT_TIMEOUT / 2).await;
             drop(client_permits);
         };
-        assert!(tokio::join!(clients.acquire(), release).0.is_some());
+        assert!(tokio::join!(clients.acquire("/route"), release).0.is_some());
     }
 
     #[test]

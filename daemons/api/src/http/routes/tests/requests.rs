@@ -266,6 +266,27 @@ async fn requests_are_accepted_only_while_gate_is_open() {
     assert_eq!(server.api.request_limits.in_flight(), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn wave_of_syncs_blocks_no_messages_and_ends_with_its_clients() {
+    const SYNC: &str = r#"{"uid":"ann","msg_count":1}"#;
+    const MESSAGE: &str = r#"{"from_uid":"ann","channel_id":"ben","channel_type":1,"payload":"aGk="}"#;
+    let server = Arc::new(test_server(test_config()));
+    let _permit = server.api.read_permits.acquire("ann").await;
+    let mut syncs = tokio::task::JoinSet::new();
+    for _ in 0..limits::REQUESTS_MAX {
+        let server = Arc::clone(&server);
+        syncs.spawn(async move { server.post("/conversation/sync", SYNC).await });
+    }
+    // Paused time advances only when all tasks wait.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(server.api.request_limits.in_flight(), limits::REQUESTS_MAX);
+    assert_eq!(server.post("/conversation/sync", SYNC).await.0, 503);
+    assert_eq!(server.post("/message/send", MESSAGE).await.0, 200);
+    syncs.shutdown().await;
+    assert_eq!(server.api.request_limits.in_flight(), 0);
+    assert_eq!(server.api.metrics.requests_in_flight.get(), 0);
+}
+
 #[tokio::test]
 async fn route_returns_public_or_intranet_addresses() {
     let server = test_server(test_config());

@@ -141,6 +141,7 @@ impl Hub {
                 self.pending_recvacks.push((owner, bucket, receipt));
             }
             Event::Closed(location, _) => self.on_closed(location.conn),
+            Event::Frozen => self.close_queued_logins(),
             // These concern the reactor, not its connections.
             Event::AcceptStopped(_) | Event::Drained(_) | Event::Failed(..) => {}
         }

@@ -201,11 +201,6 @@ impl Hubs {
         self.for_each_hub(|hub| hub.set_user_workers(Arc::clone(owners)));
     }
 
-    /// Closes the connections whose logins are queued, because a reexec cannot hand the queue over.
-    pub fn close_queued_logins(&self) {
-        self.for_each_hub(Hub::close_queued_logins);
-    }
-
     /// Posts each message to its reactor, or to all reactors.
     fn dispatch(&self, messages: impl Iterator<Item = (Option<usize>, WorkerMessage)>) {
         let mut batches = self.batches.lock();

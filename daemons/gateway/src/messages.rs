@@ -235,6 +235,8 @@ pub enum Event {
     /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its
     /// socket may still be open.
     Closed(ConnLocation, CloseReason),
+    /// This reactor has stopped reading for a reexec, so no further [`Event::Login`] comes before it.
+    Frozen,
     /// This reactor has stopped accepting connections.
     AcceptStopped(u16),
     /// This reactor has closed all its connections after [`crate::reactor::Command::Drain`].

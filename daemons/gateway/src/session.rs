@@ -143,7 +143,7 @@ impl Session {
             LoginState::Authenticating { id } => (0, id.as_ref(), Bytes::new()),
             LoginState::Registering { connack } => (1, None, connack.clone()),
             LoginState::Open => (2, None, Bytes::new()),
-            // Queued logins are closed before a reexec. One that has arrived since then runs into its timeout.
+            // Queued logins are closed before a reexec.
             LoginState::Queued { .. } | LoginState::Refused => (3, None, Bytes::new()),
         };
         pb::SessionState {

@@ -37,8 +37,8 @@ impl Hub {
         self.logins.set_owners(owners);
     }
 
-    /// Closes the connections whose logins are queued. Their clients connect again.
-    pub fn close_queued_logins(&mut self) {
+    /// Closes the connections whose logins are queued, because a reexec cannot hand the queue over.
+    pub(super) fn close_queued_logins(&mut self) {
         for session in self.sessions.values_mut().filter(|session| matches!(session.state, LoginState::Queued { .. })) {
             self.logins.cancel(session.location.conn, session.bucket);
             session.state = LoginState::Refused;

@@ -24,7 +24,7 @@ use super::io_op::{EntryKey, GENERATION_MASK, IoOp};
 use super::socket_entry::{CloseState, ReceiveState, SocketEntry, peer_addr};
 use super::ws;
 use crate::limits::{CANCEL_BATCH_ENTRIES, HANDOVER_BYTES_MAX};
-use crate::messages::{CloseReason, ConnLocation, Mailbox};
+use crate::messages::{CloseReason, ConnLocation, Event, Mailbox};
 use crate::session::ConnLocations;
 
 /// Timeout of a single wait for the completions of cancelled requests.
@@ -331,6 +331,7 @@ impl Reactor {
                 }
             }
         }
+        self.state.events.push(Event::Frozen);
         let mut commands = Vec::new();
         while !self.state.events.is_empty() {
             self.call_hub(&mut Vec::new(), &mut commands);

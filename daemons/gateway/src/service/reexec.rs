@@ -243,7 +243,6 @@ impl Gateway {
         if self.shared.output_budget.used_bytes() + estimated_bytes as u64 > HANDOVER_BYTES_MAX as u64 {
             return Err("too much data is in flight".to_owned());
         }
-        self.hubs.close_queued_logins();
         let began_us = monotonic_us();
         self.context.fail_point(ReexecStep::Pause).map_err(|failure| failure.error_chain())?;
         let freeze_timeout = FREEZE_TIMEOUT + reexec_extra_time(self.hubs.session_count() as u64);

@@ -93,6 +93,7 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
 
     let (frozen, locations) = hand_over(&from, &to);
     assert_eq!((frozen.dropped_tls_conns, locations.len()), (0, 5));
+    assert!(!from.has_no_event(|e| matches!(e, Event::Frozen)), "the hub must close its queued logins");
     partial.send(&frame[7..]);
     let partial_login = to.next_login();
     assert_eq!(partial_login.connect.uid, "begun");

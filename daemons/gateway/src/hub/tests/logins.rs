@@ -35,6 +35,14 @@ fn queued_login_counts_as_pending_and_is_answered_later() {
 }
 
 #[test]
+fn queued_logins_extend_the_timeouts_of_logins() {
+    let mut fixture = with_queued_login();
+    fixture.hub.begin_round(7);
+    fixture.hub.finish_round(&mut Vec::new());
+    assert_eq!(fixture.hub.shared.last_login_delay_ms(), 7);
+}
+
+#[test]
 fn no_worker_hears_of_a_client_that_left_the_queue() {
     let mut fixture = with_queued_login();
     fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::PeerClosed));
@@ -46,7 +54,7 @@ fn no_worker_hears_of_a_client_that_left_the_queue() {
 #[test]
 fn only_queued_logins_are_closed_for_a_reexec() {
     let mut fixture = with_queued_login();
-    fixture.hub.close_queued_logins();
+    fixture.hub.on_event(Event::Frozen);
     let commands = Vec::from(fixture.take_commands());
     assert!(matches!(commands[..], [Command::Close(LOCATION, _)]), "{commands:?}");
     fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::Refused));

@@ -10,6 +10,7 @@ use wk_wire::{SendRef, Setting, Sub, SubAction, encode};
 use super::*;
 use crate::messages::SendEvent;
 
+mod logins;
 mod overload;
 
 /// A connection under test, with its context.

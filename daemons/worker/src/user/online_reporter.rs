@@ -13,6 +13,7 @@ use wk_telemetry::report_broken_invariant;
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
 use super::online_replica::OnlineReplica;
+use crate::limits::NOTICE_SPOOL_QUEUE_MAX;
 use crate::notices::{NoticeSender, UNUSED_TOKEN};
 use crate::types::{Now, SettleToken};
 
@@ -110,9 +111,11 @@ impl OnlineReporter {
         self.queue.push_back(QueuedReport { entry, online, conn_counts, required_seq, token });
     }
 
-    /// Sends the reports whose connections are on disk.
+    /// Sends the reports whose connections are on disk. The crash of a gateway ends all its connections at once, so
+    /// only as many are in flight as can wait for the spool.
     pub fn flush(&mut self, encoder: &mut Encoder, now: Now) {
         while self.queue.front().is_some_and(|report| report.required_seq <= self.file.written_seq())
+            && self.notices.pending_count() < NOTICE_SPOOL_QUEUE_MAX
             && let Some(QueuedReport {
                 entry, online, conn_counts: (device_conn_count, total_conn_count), token, ..
             }) = self.queue.pop_front()
@@ -154,5 +157,64 @@ impl OnlineReporter {
     pub fn pending_count(&self) -> usize {
         let is_writing = self.file.is_writing() || self.replica.as_ref().is_some_and(OnlineReplica::is_in_flight);
         self.queue.len() + self.notices.pending_count() + usize::from(is_writing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
+    use tokio_util::task::TaskTracker;
+    use wk_config::events::USER_ONLINE_STATUS;
+    use wk_link::sender::{OnDone, OnLost};
+    use wk_link::{LinkHooks, LinkSet, LinkSetConfig};
+    use wk_rpc::{NodeTableWatch, Table};
+    use wk_types::{ConnId, Daemon, DeviceFlag};
+
+    use super::*;
+    use crate::limits::NOTICE_SETTLE_TIMEOUT_MS;
+
+    /// Links to an api that is down.
+    fn start_links(on_lost: OnLost) -> LinkSet {
+        let hooks = LinkHooks {
+            preamble: None,
+            on_done: Arc::new(|_| {}),
+            on_refused: None,
+            on_lost: Some(on_lost),
+            quarantine: None,
+            on_poison: Arc::new(|_| {}),
+        };
+        let config = LinkSetConfig::new(Daemon::Api, "worker.user@0".parse().unwrap(), 1);
+        let table = NodeTableWatch::from_channel(watch::channel(Arc::new(Table::default())).1);
+        LinkSet::start(config, table, hooks, &TaskTracker::new(), CancellationToken::new())
+    }
+
+    #[tokio::test]
+    async fn no_report_is_lost_when_more_connections_end_than_can_wait_for_the_spool() {
+        let done_count = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&done_count);
+        let on_done: OnDone = Arc::new(move |tokens| {
+            counter.fetch_add(tokens.len(), Ordering::Relaxed);
+        });
+        let (notices, spooler) = NoticeSender::new(start_links, USER_ONLINE_STATUS, Vec::new(), on_done);
+        let dir = tempfile::tempdir().unwrap();
+        let mut reporter = OnlineReporter::new(notices, OnlineFile::open(dir.path().join("online")).0);
+        let uid = Arc::from("ann");
+        let device_flag = DeviceFlag(0);
+        for conn in (0..=NOTICE_SPOOL_QUEUE_MAX as u64).map(ConnId) {
+            reporter.enqueue(PresenceChange { conn, uid: &uid, device_flag, online: false, conn_counts: (0, 0) }, None);
+        }
+        let mut encoder = Encoder::default();
+        reporter.flush(&mut encoder, Now { mono_ms: 0, unix_ms: 0 });
+        let later = Now { mono_ms: NOTICE_SETTLE_TIMEOUT_MS, unix_ms: 0 };
+        reporter.tick(later);
+        assert_eq!(done_count.load(Ordering::Relaxed), 0, "a report was dropped");
+
+        tokio::spawn(spooler);
+        tokio::task::yield_now().await;
+        reporter.flush(&mut encoder, later);
+        assert!(reporter.queue.is_empty());
     }
 }

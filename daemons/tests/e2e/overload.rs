@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::webhook_sink::WebhookSink;
 use wk_types::Reason;
 
 async fn stall_storage(node: &Node) -> anyhow::Result<()> {
@@ -166,6 +167,42 @@ async fn status_counts_a_wave_of_logins_and_nobody_is_refused() -> anyhow::Resul
         login?;
     }
     node.wait_status("no wave", |status| !status.instances.iter().any(|i| names_wave(&i.why))).await.map(drop)
+}
+
+#[tokio::test]
+async fn wave_of_logins_survives_a_reexec_a_scale_and_a_hanging_webhook() -> anyhow::Result<()> {
+    const USERS: usize = 600;
+    let sink = WebhookSink::start().await?;
+    sink.set_hanging(true);
+    let node = Node::start(&NodeOptions { extra_yaml: format!("webhook: {{httpAddr: '{}'}}", sink.url()) }).await?;
+    let addr = node.tcp_addr().await?;
+    node.wkctl_ok(&["stop", "worker.user", "--force-alone"]).await?;
+    let mut logins = JoinSet::new();
+    for number in 0..USERS {
+        let login = Login::new(&format!("user{number}"));
+        logins.spawn(async move {
+            // Each attempt of a reexec closes the queued logins.
+            loop {
+                let client = Client::try_connect(addr, &login).await?;
+                if client.connack.reason != Reason::SYSTEM_ERROR {
+                    return anyhow::Ok(client);
+                }
+            }
+        });
+    }
+    node.wait_status("a wave", |status| status.instances.iter().any(|i| i.why.contains("a wave of logins: "))).await?;
+    node.wkctl_ok(&["roll", "gateway"]).await?;
+    node.wkctl_ok(&["start", "worker.user"]).await?;
+    node.wkctl_ok(&["scale", "worker.user=2"]).await?;
+    let mut clients = logins.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let seq = clients[0].send("ben", 1, "n1", b"hi").await?;
+    assert_eq!(clients[0].wait_ack(seq).await?.reason, Reason::SUCCESS);
+    sink.set_hanging(false);
+    let online_count = |events: &[Value]| {
+        let uids = events.iter().filter_map(|event| event.as_str()?.split('-').next());
+        uids.collect::<std::collections::BTreeSet<_>>().len()
+    };
+    sink.wait_events("user.onlinestatus", |events| online_count(events) == USERS).await.map(drop)
 }
 
 fn message(number: u32) -> Value {

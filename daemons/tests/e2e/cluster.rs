@@ -21,6 +21,7 @@ mod problems;
 mod repair;
 mod restore;
 mod rolling;
+mod scale;
 mod search_index;
 mod single_node;
 mod spread;

@@ -40,14 +40,16 @@ async fn scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
     node.wkctl_ok(&["scale", &format!("{pool}={slots}")]).await.map(drop)
 }
 
-/// Begins a scale that cannot complete, and waits until its first attempt is cancelled.
+/// Begins a scale that cannot complete, and waits until its first attempt is cancelled. The operation continues.
 async fn begin_blocked_scale(node: &Node, pool: &str, slots: usize) -> anyhow::Result<()> {
     let daemon = pool.parse()?;
     let mut table = wk_rpc::table::watch(node.runtime_dir().join(wk_rpc::table::NODE_SOCKET), "test", 0);
     let epoch = timeout(TEST_TIMEOUT, table.wait_for(|table| (table.epoch > 0).then_some(table.epoch))).await?;
-    node.wkctl_ok(&["scale", "--no-wait", &format!("{pool}={slots}")]).await?;
     let cancelled = table.wait_for(|table| (table.epoch > epoch && !table.is_moving(daemon)).then_some(()));
-    timeout(TEST_TIMEOUT, cancelled).await.with_context(|| node.log_tail())
+    tokio::select! {
+        result = timeout(TEST_TIMEOUT, cancelled) => result.with_context(|| node.log_tail()),
+        result = scale(node, pool, slots) => anyhow::bail!("the scale has ended: {result:?}"),
+    }
 }
 
 /// Returns a uid or channel id that belongs to `slot`, if a pool has these `slots`.

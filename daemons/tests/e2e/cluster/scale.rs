@@ -8,19 +8,18 @@ use super::*;
 #[tokio::test]
 async fn scale_gives_way_to_a_failover_and_then_completes() -> anyhow::Result<()> {
     let [_serving, scaled, mut lost] = start_three_nodes().await?;
-    let run = async {
-        scaled.wkctl_ok(&["hold", "gateway@0"]).await?;
-        scaled.signal("gateway@0", Signal::SIGSTOP).await?;
-        scaled.wkctl_ok(&["scale", "--no-wait", "worker.user=2"]).await?;
-        lost.kill_all().await?;
-        POLL.until_true("a scale that waits for the failover", async || {
-            let output = scaled.wkctl(&["status"]).await?;
-            Ok(String::from_utf8_lossy(&output.stdout).contains("waits for a failover"))
-        })
-        .await?;
-        scaled.signal("gateway@0", Signal::SIGCONT).await?;
-        scaled.wkctl_ok(&["scale", "worker.user=2"]).await.map(drop)
+    scaled.wkctl_ok(&["hold", "gateway@0"]).await?;
+    scaled.signal("gateway@0", Signal::SIGSTOP).await?;
+    let wait_for_status = async |text: &str| {
+        let has_text = async || Ok(String::from_utf8_lossy(&scaled.wkctl(&["status"]).await?.stdout).contains(text));
+        POLL.until_true(text, has_text).await
     };
-    let result = Box::pin(run).await;
-    result.with_context(|| scaled.log_tail())
+    let fail_over = async {
+        wait_for_status("buckets of worker.channel move").await?;
+        lost.kill_all().await?;
+        wait_for_status("waits for a failover").await?;
+        scaled.signal("gateway@0", Signal::SIGCONT).await
+    };
+    let result = tokio::try_join!(scaled.wkctl_ok(&["scale", "worker.channel=2"]), fail_over);
+    result.map(drop).with_context(|| scaled.log_tail())
 }

@@ -235,7 +235,7 @@ pub enum Event {
     /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its
     /// socket may still be open.
     Closed(ConnLocation, CloseReason),
-    /// This reactor has stopped reading for a reexec, so no further [`Event::Login`] comes before it.
+    /// This reactor has stopped reading for a reexec. It has reported every CONNECT that it has read.
     Frozen,
     /// This reactor has stopped accepting connections.
     AcceptStopped(u16),

@@ -117,9 +117,8 @@ codes! {
             "过载：已拒绝 {count} 条消息；{limit}";
         limit_pool(pool, workers) = "{pool} is the limit: add a worker with `wkctl scale {pool}={workers}`",
             "瓶颈是 {pool}：请用 `wkctl scale {pool}={workers}` 增加工作进程";
-        limit_growing_pool(pool, max) =
-            "{pool} is the limit: it grows by itself, up to {max} workers, if memory is free",
-            "瓶颈是 {pool}：内存充足时会自动扩容，最多 {max} 个工作进程";
+        limit_growing_pool(pool, max) = "{pool} is the limit: it grows by itself, up to {max} workers",
+            "瓶颈是 {pool}：它会自动扩容，最多 {max} 个工作进程";
         limit_range(pool, key) = "{pool} is the limit, and at its maximum: raise {key}, and run `wkctl reload`",
             "瓶颈是 {pool}，且已达到配置的上限：请提高 {key}，并运行 `wkctl reload`";
         limit_overridden_pool(pool) =
@@ -127,8 +126,9 @@ codes! {
             "瓶颈是 {pool}，且其数量已被命令固定：`wkctl scale {pool}=auto` 可恢复自动扩容";
         limit_largest_pool(pool) = "{pool} is the limit, and cannot have more workers: add a node",
             "瓶颈是 {pool}，且其工作进程数已达上限：请增加节点";
-        limit_machine(pool) = "the machine is the limit: {pool} is saturated, and no CPU is idle for another worker",
-            "瓶颈是机器：{pool} 已满载，且没有空闲的 CPU 可供新的工作进程使用";
+        limit_machine(pool) =
+            "the machine is the limit: {pool} is saturated, and another worker would lack CPU or memory",
+            "瓶颈是机器：{pool} 已满载，且没有足够的 CPU 或内存可供新的工作进程使用";
         limit_hot_channel(pool) =
             "one channel or user is the limit: it saturates one worker of {pool}, so more workers do not help",
             "瓶颈是单个频道或用户：它使 {pool} 的一个工作进程满载，增加工作进程无济于事";

@@ -171,11 +171,8 @@ pub const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 pub const GROW_AFTER_SAMPLES: u32 = 4;
 /// Least memory that is planned for a new worker.
 pub const WORKER_MEMORY_BYTES_MIN: u64 = 64 << 20;
-/// A pool shrinks only to a size at which its workers would be at most this busy, even in the busiest seconds.
+/// A pool shrinks only to a size at which no worker would be busier than this, even in the busiest seconds.
 pub const SHRINK_BUSY_SHARE: f64 = 0.75;
-/// A pool grows only if its workers are this busy on average. Otherwise the same load would make it shrink again.
-pub const GROW_BUSY_SHARE: f64 = 0.8;
-const _: () = assert!(GROW_BUSY_SHARE > SHRINK_BUSY_SHARE, "a constant load must not make a pool flap");
 /// Time for which fewer workers must suffice before a pool shrinks. It doubles with each premature shrink.
 pub const SHRINK_DELAY: Backoff = Backoff::new(Duration::from_secs(180), Duration::from_secs(3_600));
 /// A shrink was premature if the pool has to grow again within this time.

@@ -83,7 +83,7 @@ mod tests {
     /// Two channel workers, on a node with a busy disk.
     fn sample(busy: f64, busiest: f64, idle_cpus: f64) -> LoadSample {
         let load = PoolLoad { workers: 2, busy, busiest, ..PoolLoad::default() };
-        let node = NodeLoad { idle_cpus, disk_busy: 1.0, ..NodeLoad::default() };
+        let node = NodeLoad { idle_cpus, free_memory_bytes: 1 << 30, disk_busy: 1.0 };
         LoadSample { pools: [(Daemon::Worker(Pool::Channel), load)].into(), node }
     }
 
@@ -108,6 +108,13 @@ mod tests {
             assert!(text.contains(expected), "{text}");
             assert_eq!(text.contains("wkctl scale"), expected.contains("wkctl scale"), "{text}");
         }
+    }
+
+    #[test]
+    fn lack_of_memory_is_a_limit_of_the_machine() {
+        let mut sample = sample(0.9, 0.95, 2.0);
+        sample.node.free_memory_bytes = 100 << 20;
+        assert!(explained(&sample, reasons::overloaded(7)).contains("the machine is the limit"));
     }
 
     #[test]

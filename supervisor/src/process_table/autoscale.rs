@@ -16,8 +16,8 @@ use super::instances::Instances;
 use super::pool_load::{Bottleneck, LoadSample, NodeLoad, PoolLoad};
 use super::{Op, ProgramHistory, Request, fallback};
 use crate::limits::{
-    AUTOSCALE_RETRY_BACKOFF, CLUSTER_SETTLE_TIME, GROW_AFTER_SAMPLES, GROW_BUSY_SHARE, PREMATURE_SHRINK_WINDOW,
-    SHRINK_BUSY_SHARE, SHRINK_DELAY, WORKER_MEMORY_BYTES_MIN,
+    AUTOSCALE_RETRY_BACKOFF, CLUSTER_SETTLE_TIME, GROW_AFTER_SAMPLES, PREMATURE_SHRINK_WINDOW, SHRINK_BUSY_SHARE,
+    SHRINK_DELAY,
 };
 
 /// Weight of the latest sample in the smoothed load. A burst that makes a pool grow also keeps it from shrinking.
@@ -60,6 +60,8 @@ struct Trend {
     saturation: u32,
     /// Smoothed load, in fully busy workers.
     load: f64,
+    /// Part of `load` that the busiest worker has more than the others. It would stay on one worker at any size.
+    excess: f64,
     /// Since when fewer workers would have sufficed, and how many.
     surplus: Option<(Time, u16)>,
 }
@@ -130,6 +132,13 @@ impl ScaleConditions<'_> {
     }
 }
 
+impl Trend {
+    /// Estimates the busy share of the busiest worker in a pool of this size.
+    fn busiest_at(&self, size: u16) -> f64 {
+        (self.load - self.excess) / f64::from(size) + self.excess
+    }
+}
+
 impl PoolScaler {
     /// Learns from the size of the steady pool how the last request has ended.
     fn record_outcome(&mut self, now: Time, size: u16) {
@@ -157,13 +166,14 @@ impl PoolScaler {
             let running = load.busy - load.cpu_wait;
             share = share.max(running / load.worker_cpus()).min(1.0);
         }
-        if bottleneck == Bottleneck::Pool && share >= GROW_BUSY_SHARE {
+        if bottleneck == Bottleneck::Pool {
             trend.saturation = (trend.saturation + 1).min(GROW_AFTER_SAMPLES);
         } else {
             trend.saturation = trend.saturation.saturating_sub(1);
         }
         trend.load += SMOOTHING * (share * f64::from(load.workers) - trend.load);
-        let sufficient = (*range.start()..load.workers).find(|size| trend.load <= f64::from(*size) * SHRINK_BUSY_SHARE);
+        trend.excess += SMOOTHING * (load.busiest - load.others_busy() - trend.excess);
+        let sufficient = (*range.start()..load.workers).find(|size| trend.busiest_at(*size) <= SHRINK_BUSY_SHARE);
         trend.surplus = match (sufficient, trend.surplus) {
             (None, _) => None,
             (Some(size), None) => Some((now, size)),
@@ -175,11 +185,9 @@ impl PoolScaler {
         if self.trend.saturation < GROW_AFTER_SAMPLES {
             return None;
         }
-        let worker_bytes = load.worker_memory_bytes.max(WORKER_MEMORY_BYTES_MIN);
         let fits = |added: &u16| {
             let has_cpu = f64::from(*added - 1) * load.worker_cpus() < node.idle_cpus;
-            let has_memory = worker_bytes.saturating_mul(u64::from(*added)) <= node.free_memory_bytes / 2;
-            has_cpu && has_memory && load.workers + *added <= *range.end()
+            has_cpu && node.has_memory_for(load, *added) && load.workers + *added <= *range.end()
         };
         let added = (1..=load.workers).rev().find(fits)?;
         Some((load.workers + added, reasons::autoscale_grows(format!("{:.0}", load.busy * 100.0))))

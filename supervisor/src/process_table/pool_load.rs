@@ -7,9 +7,12 @@ use std::collections::BTreeMap;
 
 use wk_types::{Daemon, Pool};
 
+use crate::limits::{SHRINK_BUSY_SHARE, WORKER_MEMORY_BYTES_MIN};
+
 /// A worker is saturated from this busy share on. It is high, because batches grow with the load: a worker that is
 /// busy half of the time can take much more than twice its load.
 const SATURATED_SHARE: f64 = 0.85;
+const _: () = assert!(SATURATED_SHARE > SHRINK_BUSY_SHARE, "a constant load must not make a pool flap");
 /// The load of a pool is uneven if the other workers are less than this fraction as busy as the busiest one.
 const UNEVEN_FRACTION: f64 = 0.5;
 /// With fewer idle CPUs, another worker would only take CPU time from the others. A worker with a quota needs this
@@ -60,7 +63,7 @@ pub enum Bottleneck {
     None,
     /// The workers are saturated, and another one would help.
     Pool,
-    /// A worker is saturated, and the node has no CPU left for another one.
+    /// A worker is saturated, and the node has no CPU or no memory left for another one.
     Machine,
     /// The workers that store messages have time, and the disk has none. Group commit keeps a disk busy long before its
     /// limit, so this explains an overload, but is no sign of one.
@@ -81,7 +84,10 @@ impl LoadSample {
         if self.node.idle_cpus < IDLE_CPUS_MIN * load.worker_cpus() {
             return Bottleneck::Machine;
         }
-        if load.is_uneven() { Bottleneck::HotChannel } else { Bottleneck::Pool }
+        if load.others_busy() < load.busiest * UNEVEN_FRACTION {
+            return Bottleneck::HotChannel;
+        }
+        if self.node.has_memory_for(load, 1) { Bottleneck::Pool } else { Bottleneck::Machine }
     }
 }
 
@@ -91,18 +97,24 @@ impl PoolLoad {
         self.quota.unwrap_or(1.0)
     }
 
-    /// A single worker is never uneven: only a second one shows whether its load can be divided.
-    fn is_uneven(&self) -> bool {
+    /// Mean busy share without the busiest worker. A single worker counts as an even load: only a second one shows
+    /// whether its load can be divided.
+    pub(super) fn others_busy(&self) -> f64 {
         if self.workers < 2 {
-            return false;
+            return self.busiest;
         }
         let workers = f64::from(self.workers);
-        let others = (self.busy * workers - self.busiest) / (workers - 1.0);
-        others < self.busiest * UNEVEN_FRACTION
+        (self.busy * workers - self.busiest) / (workers - 1.0)
     }
 }
 
 impl NodeLoad {
+    /// Whether `added` more workers of this pool would need at most half of the free memory.
+    pub(super) fn has_memory_for(&self, pool: &PoolLoad, added: u16) -> bool {
+        let worker_bytes = pool.worker_memory_bytes.max(WORKER_MEMORY_BYTES_MIN);
+        worker_bytes.saturating_mul(u64::from(added)) <= self.free_memory_bytes / 2
+    }
+
     /// Whether the disk is saturated while CPUs are idle.
     pub fn is_disk_bound(&self) -> bool {
         self.disk_busy >= DISK_SATURATED_SHARE && self.idle_cpus >= IDLE_CPUS_MIN

@@ -19,7 +19,9 @@ impl Machine {
         let dir = tempfile::tempdir().unwrap();
         let meter = LoadMeter::new(UsageReader::in_dir(dir.path()));
         let workers = (0..worker_count).map(|slot| (InstanceName { daemon: PUSH, slot }, u32::from(slot) + 1));
-        Self { dir, meter, workers: workers.collect() }
+        let machine = Self { dir, meter, workers: workers.collect() };
+        machine.write("proc/meminfo", "MemAvailable: 1000000 kB\n");
+        machine
     }
 
     fn write(&self, path: &str, text: &str) {

@@ -200,12 +200,13 @@ fn pool_shrinks_after_its_quota_is_lifted() {
 }
 
 #[test]
-fn one_saturated_worker_does_not_grow_a_pool_that_would_shrink_again() {
+fn uneven_pool_grows_and_does_not_return_to_the_saturated_size() {
     let mut sim = Simulation::with_range(8);
-    sim.run_load(2.34, 30);
+    sim.run_load(2.6, 30);
     assert_eq!(sim.workers(), 4);
-    sim.run_load_with(2.34, 30, |pool, _| pool.busiest = 0.9);
-    assert_eq!(sim.workers(), 4);
+    // One channel causes 0.4 of the load.
+    sim.run_load_with(2.6, 1_800, |pool, _| pool.busiest = 2.2 / f64::from(pool.workers) + 0.4);
+    assert_eq!(sim.automatic_scales, [2, 4, 8, 7].map(|size| OpKind::Scale(CHANNEL, size)));
 }
 
 #[test]

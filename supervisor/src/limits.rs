@@ -175,6 +175,8 @@ pub const WORKER_MEMORY_BYTES_MIN: u64 = 64 << 20;
 pub const SHRINK_BUSY_SHARE: f64 = 0.75;
 /// Time for which fewer workers must suffice before a pool shrinks. It doubles with each premature shrink.
 pub const SHRINK_DELAY: Backoff = Backoff::new(Duration::from_secs(180), Duration::from_secs(3_600));
+/// After a shrink, the workers are busier while they load their new users and channels. No scale begins for this time.
+pub const SHRINK_WARM_UP: Duration = Duration::from_secs(12);
 /// A shrink was premature if the pool has to grow again within this time.
 pub const PREMATURE_SHRINK_WINDOW: Duration = Duration::from_secs(1_800);
 /// An automatic growth is given up if its buckets have not moved in this time.

@@ -17,7 +17,7 @@ use super::pool_load::{Bottleneck, LoadSample, NodeLoad, PoolLoad};
 use super::{Op, ProgramHistory, Request, fallback};
 use crate::limits::{
     AUTOSCALE_RETRY_BACKOFF, CLUSTER_SETTLE_TIME, GROW_AFTER_SAMPLES, PREMATURE_SHRINK_WINDOW, SHRINK_BUSY_SHARE,
-    SHRINK_DELAY,
+    SHRINK_DELAY, SHRINK_WARM_UP,
 };
 
 /// Weight of the latest sample in the smoothed load. A burst that makes a pool grow also keeps it from shrinking.
@@ -47,7 +47,7 @@ struct PoolScaler {
     pending: Option<(u16, u16)>,
     /// Scales in a row that were given up.
     failures: u32,
-    retry_at: Time,
+    paused_until: Time,
     /// Time of the last shrink, unless the pool has grown since.
     shrunk_at: Option<Time>,
     premature_shrinks: u32,
@@ -87,7 +87,7 @@ impl Autoscaler {
             };
             scaler.record_outcome(now, size);
             scaler.observe(now, load, sample.bottleneck(pool), &range);
-            if request.is_some() || now < self.settled_at.max(scaler.retry_at) || !node.allows_scale() {
+            if request.is_some() || now < self.settled_at.max(scaler.paused_until) || !node.allows_scale() {
                 continue;
             }
             let mut decision = scaler.growth(load, &sample.node, &range);
@@ -145,12 +145,13 @@ impl PoolScaler {
         let Some((from, to)) = self.pending.take() else { return };
         if size != to {
             self.failures = self.failures.saturating_add(1);
-            self.retry_at = now + AUTOSCALE_RETRY_BACKOFF.delay_after(self.failures);
+            self.paused_until = now + AUTOSCALE_RETRY_BACKOFF.delay_after(self.failures);
             return;
         }
         self.failures = 0;
         if to < from {
             self.shrunk_at = Some(now);
+            self.paused_until = now + SHRINK_WARM_UP;
         } else if let Some(shrunk_at) = self.shrunk_at.take() {
             let was_premature = now < shrunk_at + PREMATURE_SHRINK_WINDOW;
             self.premature_shrinks = if was_premature { self.premature_shrinks.saturating_add(1) } else { 0 };

@@ -115,6 +115,20 @@ fn noisy_load_does_not_flap() {
 }
 
 #[test]
+fn cold_caches_after_a_shrink_do_not_undo_it() {
+    let mut sim = Simulation::with_range(2);
+    sim.run_load(1.5, 15);
+    for _ in 0..600 {
+        if sim.workers() == 2 {
+            sim.run_load(0.5, 1);
+        }
+    }
+    sim.run_load(1.0, 8);
+    sim.run_load(0.5, 60);
+    assert_eq!(sim.automatic_scales, [2, 1].map(|size| OpKind::Scale(CHANNEL, size)));
+}
+
+#[test]
 fn periodic_load_stops_causing_scales() {
     for (period, burst) in [(60, 5), (300, 30), (600, 60)] {
         let mut sim = Simulation::with_range(2);

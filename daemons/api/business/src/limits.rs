@@ -155,7 +155,10 @@ pub const CONCURRENT_READS_MAX: usize = 64;
 /// wait.
 pub const CONCURRENT_SYNCS_MAX: usize = 64;
 /// When the oldest request in the queue of a sync or of the proxy has waited for longer, the newest is served first.
-pub const FIFO_WAIT_MAX: Duration = Duration::from_secs(1);
+/// It is half of the usual timeout of clients.
+pub const FIFO_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Even then, one in this many permits goes to the oldest request.
+pub const OLDEST_WAITER_INTERVAL: u64 = 8;
 /// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts
 /// such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;

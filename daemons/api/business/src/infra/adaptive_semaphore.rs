@@ -1,7 +1,8 @@
 //! Semaphore for requests that arrive in waves, when all clients reconnect at once.
 //!
 //! A short queue is served oldest first. A long one is served newest first: clients give up after some seconds, so
-//! serving the oldest would spend all work on requests that are about to be cancelled.
+//! serving the oldest would spend all work on requests that are about to be cancelled. The oldest still get a share.
+//! Otherwise a backend that sends its next request after each response would keep them waiting for good.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::limits::FIFO_WAIT_MAX;
+use crate::limits::{FIFO_WAIT_MAX, OLDEST_WAITER_INTERVAL};
 
 /// Cheap to clone.
 #[derive(Debug, Clone)]
@@ -29,6 +30,8 @@ struct State {
     /// INVARIANT: 0 while there are waiters.
     free: usize,
     last_ticket: u64,
+    /// Permits that were passed to waiters.
+    grants: u64,
     /// By ticket, so the oldest is first.
     waiters: BTreeMap<u64, Waiter>,
 }
@@ -42,7 +45,7 @@ struct Waiter {
 
 impl AdaptiveSemaphore {
     pub fn new(permits: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: permits, last_ticket: 0, waiters: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(State { free: permits, last_ticket: 0, grants: 0, waiters: BTreeMap::new() })))
     }
 
     /// Returns a permit if one is free.
@@ -104,7 +107,9 @@ impl State {
             return None;
         };
         let is_long = oldest.since.elapsed() > FIFO_WAIT_MAX;
-        let (_, next) = if is_long { self.waiters.pop_last()? } else { self.waiters.pop_first()? };
+        self.grants += 1;
+        let serves_newest = is_long && !self.grants.is_multiple_of(OLDEST_WAITER_INTERVAL);
+        let (_, next) = if serves_newest { self.waiters.pop_last()? } else { self.waiters.pop_first()? };
         Some(next)
     }
 }
@@ -130,6 +135,23 @@ mod tests {
         assert!(second.as_mut().now_or_never().is_none());
         assert!(third.now_or_never().is_some());
         assert!(second.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn oldest_is_served_although_newer_requests_keep_coming() {
+        let semaphore = AdaptiveSemaphore::new(1);
+        let mut permit = semaphore.try_acquire();
+        let mut oldest = Box::pin(semaphore.acquire());
+        assert!(oldest.as_mut().now_or_never().is_none());
+        tokio::time::advance(FIFO_WAIT_MAX * 2).await;
+        for _ in 0..OLDEST_WAITER_INTERVAL {
+            let mut newest = Box::pin(semaphore.acquire());
+            assert!(newest.as_mut().now_or_never().is_none());
+            drop(permit);
+            permit = newest.now_or_never();
+        }
+        assert!(permit.is_none());
+        assert!(oldest.now_or_never().is_some());
     }
 
     #[tokio::test]

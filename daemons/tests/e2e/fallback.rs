@@ -11,6 +11,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
+use wk_rpc::table::FEATURE_LEVEL_FILE;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::load::Load;
 use wk_testkit::load::plan::LoadPlan;
@@ -18,6 +19,7 @@ use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
 use wk_testkit::wait_until;
+use wk_types::features::LEVEL_NEWEST;
 
 use crate::doc_examples::code_block;
 use crate::roll_worker::BINARIES;
@@ -319,6 +321,11 @@ async fn one_of_three_nodes_heals_itself_and_holds_back_the_feature_level() -> a
     repair_daemon(&second, &bin, "cluster").await?;
     let upgrade = async || Ok((run(&first, &["nodes", "upgrade"]).await?.0 == Some(0)).then_some(()));
     wait_until("the raise", upgrade).await?;
+    // A follower applies the raise later. A raise during a roll would rule out the fallback.
+    let level_file = second.runtime_dir().join(FEATURE_LEVEL_FILE);
+    let is_raised =
+        async || Ok((std::fs::read_to_string(&level_file)?.trim().parse() == Ok(LEVEL_NEWEST)).then_some(()));
+    wait_until("the raise on node 1002", is_raised).await?;
     let cases = [("worker.push", Fault::Hangs), ("worker.user", Fault::CrashesAfter(2))];
     run_cases(&second, &bin, &load, &cases).await?;
     load.finish().await.check_history(&first.api().await?).await

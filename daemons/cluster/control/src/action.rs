@@ -41,10 +41,10 @@ pub enum MembershipStep {
 }
 
 impl Action {
-    /// Longest time for which the next round waits for this action. Without a majority a proposal gets no response.
-    pub fn timeout(&self, raft_lease: Duration) -> Duration {
+    /// Longest time for which the next round waits for this action. See [`crate::Observation::proposal_timeout`].
+    pub fn timeout(&self, proposal_timeout: Duration) -> Duration {
         match self {
-            Self::Propose(_) | Self::StepDown(..) => raft_lease,
+            Self::Propose(_) | Self::StepDown(..) => proposal_timeout,
             Self::Campaign(_) | Self::TransferLeader(..) | Self::ChangeMembership(..) => MEMBER_CHANGE_TIMEOUT,
         }
     }

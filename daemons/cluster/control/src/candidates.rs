@@ -84,14 +84,14 @@ fn successors<Rank: Ord>(
 /// Time for which a group must have been without a leader before node `local_id` campaigns. `None`: it does not.
 /// `candidates` campaign one after another, so that they do not split the votes. `after_failure`: the leader has
 /// failed. Otherwise the first candidate may just be starting, and the others give it more time.
+/// `vote_request_time`: time after which the others know of a campaign.
 pub(crate) fn campaign_delay(
     candidates: &[NodeId],
     local_id: NodeId,
     after_failure: bool,
-    round_trip: Duration,
+    vote_request_time: Duration,
 ) -> Option<Duration> {
-    // The vote requests of a candidate arrive after one and a half round trips, because a pre-vote comes first.
-    let stagger = PEER_STATE_INTERVAL.max(2 * round_trip);
+    let stagger = PEER_STATE_INTERVAL.max(vote_request_time);
     let rank = u32::try_from(candidates.iter().position(|id| *id == local_id)?).ok()?;
     Some(match rank.checked_sub(1) {
         Some(others_before) if !after_failure => LEADERLESS_TIMEOUT + stagger * others_before,
@@ -146,12 +146,13 @@ mod tests {
     #[test]
     fn candidates_campaign_in_staggered_order() {
         let candidates = [2, 3, 1].map(NodeId);
-        let delays_ms = |after_failure, round_trip_ms| {
-            let round_trip = Duration::from_millis(round_trip_ms);
-            [2, 3, 1, 4].map(|id| Some(campaign_delay(&candidates, NodeId(id), after_failure, round_trip)?.as_millis()))
+        let delays_ms = |after_failure, request_ms| {
+            let request_time = Duration::from_millis(request_ms);
+            [2, 3, 1, 4]
+                .map(|id| Some(campaign_delay(&candidates, NodeId(id), after_failure, request_time)?.as_millis()))
         };
         assert_eq!(delays_ms(true, 1), [Some(0), Some(250), Some(500), None]);
-        assert_eq!(delays_ms(true, 300), [Some(0), Some(600), Some(1_200), None]);
+        assert_eq!(delays_ms(true, 600), [Some(0), Some(600), Some(1_200), None]);
         assert_eq!(delays_ms(false, 1), [Some(0), Some(1_500), Some(1_750), None]);
     }
 }

@@ -168,4 +168,40 @@ mod tests {
         seen.state_mut(1).responsive = vec![3];
         assert_eq!(FailoverController::default().step(&seen).actions, [Action::TransferLeader(id, NodeId(3))]);
     }
+
+    /// Changes the node group, which node 1 should lead. Returns the time until that node campaigns, in whole seconds.
+    fn seconds_until_campaign(controller: &mut FailoverController, seen: &mut Observation, term: u64) -> u64 {
+        let status = &mut seen.groups[0].status;
+        status.role = Role::Follower;
+        status.leader = None;
+        status.term = term;
+        let start = seen.now;
+        while !controller.step(seen).actions.contains(&Action::Campaign(NODE_GROUP)) {
+            seen.now += Duration::from_millis(100);
+        }
+        (seen.now - start).as_secs()
+    }
+
+    #[test]
+    fn campaign_delay_doubles_only_with_lost_terms() {
+        let mut seen = Observation::for_test();
+        let mut controller = FailoverController::default();
+        let delays = [1, 1, 1, 2, 3, 4, 5, 6, 6].map(|term| seconds_until_campaign(&mut controller, &mut seen, term));
+        assert_eq!(delays, [0, 1, 1, 1, 2, 4, 8, 8, 1]);
+    }
+
+    #[test]
+    fn running_election_gets_time_for_the_writes_of_a_majority() {
+        let delay_with_slow_disks = |slow_nodes: &[u16]| {
+            let mut seen = Observation::for_test();
+            for id in slow_nodes {
+                seen.state_mut(*id).progress.as_mut().unwrap().sync_ms = 700;
+            }
+            let mut controller = FailoverController::default();
+            controller.step(&seen);
+            seconds_until_campaign(&mut controller, &mut seen, 2)
+        };
+        assert_eq!(delay_with_slow_disks(&[3]), 1);
+        assert_eq!(delay_with_slow_disks(&[1, 2, 3]), 8);
+    }
 }

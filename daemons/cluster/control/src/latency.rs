@@ -7,7 +7,7 @@ use wk_cluster_peer::round_trip::round_trip_limit;
 use wk_proto::peer::v1::State;
 use wk_types::NodeId;
 
-use crate::limits::{SLOW_DISK_FACTOR, SLOW_LINK_FACTOR, SYNC_TIME_MAX};
+use crate::limits::{SLOW_DISK_FACTOR, SLOW_LINK_FACTOR, SLOW_SYNC_THRESHOLD, SYNC_TIME_MAX};
 
 /// Time of a node's syncs, if it is above [`SYNC_TIME_MAX`].
 pub fn slow_sync_time(state: &State) -> Option<Duration> {
@@ -16,6 +16,15 @@ pub fn slow_sync_time(state: &State) -> Option<Duration> {
 
 fn sync_time(state: &State) -> Duration {
     Duration::from_millis(state.progress.as_ref().map_or(0, |progress| progress.sync_ms))
+}
+
+/// Time in which a majority of `voter_count` voters completes a write, which may wait for an earlier sync. `reachable`:
+/// the states of the voters that can take part.
+pub(crate) fn majority_write_time<'a>(reachable: impl Iterator<Item = &'a State>, voter_count: usize) -> Duration {
+    let mut times: Vec<Duration> = reachable.map(sync_time).collect();
+    times.sort_unstable();
+    let slowest_needed = times.get(voter_count / 2).or(times.last()).copied().unwrap_or_default();
+    2 * slowest_needed.min(SLOW_SYNC_THRESHOLD)
 }
 
 /// `all`: the states of the reachable members, including this one.
@@ -84,6 +93,18 @@ mod tests {
         assert!(is_first_outlier([1_000, 2, 200]));
         assert!(!is_first_outlier([300, 2, 2]));
         assert!(!is_first_outlier([1_000, 2, 300]));
+    }
+
+    #[test]
+    fn write_time_is_that_of_the_slowest_disk_that_a_majority_needs() {
+        let write_ms = |times_ms: &[u64]| {
+            let progress = times_ms.iter().map(|&sync_ms| Some(Progress { sync_ms, ..Progress::default() }));
+            let states: Vec<State> = progress.map(|progress| State { progress, ..State::default() }).collect();
+            majority_write_time(states.iter(), 3).as_millis()
+        };
+        assert_eq!(write_ms(&[700, 2, 3]), 6);
+        assert_eq!(write_ms(&[700, 2]), 1_400);
+        assert_eq!(write_ms(&[60_000, 2]), 3_000);
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_os::backoff::Backoff;
+
 /// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
 /// confirm a message.
 pub const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
@@ -13,8 +15,11 @@ pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the groups are checked while a node is silent or leaders change. Elections take only a few ms.
 pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
-/// flight.
-pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// flight, so the delay doubles with each term that ends without a leader.
+pub const CAMPAIGN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
+/// Synced writes that follow each other until a new leader commits: the votes of the candidate and of a voter, the
+/// result on both, and the first entry.
+pub const ELECTION_WRITES: u32 = 5;
 /// Each voter retries this much later than the one before it. With equal delays, two candidates that have split the
 /// votes once would split them every time.
 pub const CAMPAIGN_RETRY_STAGGER: Duration = Duration::from_millis(100);
@@ -33,7 +38,7 @@ pub const SYNC_WINDOW_SYNCS_MIN: u64 = 3;
 /// A node whose syncs take longer than this cannot store, because its gateway may get no message ids in time.
 pub const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(1_500);
 /// A disk whose syncs all take longer than this is reported, and its node gives its work away if most others are much
-/// faster. A vote includes a sync, and times out after three quarters of `raft.electionMin`.
+/// faster.
 pub const SYNC_TIME_MAX: Duration = Duration::from_millis(400);
 /// A slow disk counts against its node if it needs this many times as long as the median one.
 pub const SLOW_DISK_FACTOR: u32 = 4;
@@ -47,7 +52,7 @@ pub const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A shard is reported when it has stored nothing for this time. A failover or a move takes less.
 pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 /// A node loses its roles when one of its groups has not committed for this time, although the other voters could. It
-/// allows for an election that has to be repeated.
+/// allows for an election that has to be repeated. The time of [`ELECTION_WRITES`] is added.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// The only node that is short of CPU stalls while that can delay a request by this multiple of `raft.electionMax`. By
 /// default this is the deadline of a SEND.

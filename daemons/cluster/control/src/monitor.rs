@@ -23,8 +23,8 @@ use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::slow_sync_time;
 use crate::limits::{
-    CPU_STALL_LEASES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT,
-    STALL_TIMEOUT,
+    CPU_STALL_LEASES, ELECTION_WRITES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
+    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
@@ -83,7 +83,8 @@ impl HealthMonitor {
 
         let blamed = round.blamed_leaders();
         let stalls = |id| if blamed.contains(&id) { Some(true) } else { stalls_for_cpu(seen, id) };
-        let stalled_nodes = self.stalls.advance(seen, elapsed, STALL_TIMEOUT, stalls);
+        let stall_timeout = STALL_TIMEOUT + seen.write_time() * ELECTION_WRITES;
+        let stalled_nodes = self.stalls.advance(seen, elapsed, stall_timeout, stalls);
         let slow_disk_nodes =
             self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| Some(seen.has_slow_disk(id)));
         if std::mem::replace(&mut self.serving_term, seen.members.serving_term()) != self.serving_term {

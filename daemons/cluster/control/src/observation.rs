@@ -16,7 +16,7 @@ use wk_types::NodeId;
 
 use crate::clocks::ClockOffsets;
 use crate::health::Health;
-use crate::latency::{high_latency, is_disk_outlier, is_link_outlier, slow_sync_time};
+use crate::latency::{high_latency, is_disk_outlier, is_link_outlier, majority_write_time, slow_sync_time};
 use crate::liveness::{is_lost, is_restart_overdue};
 use crate::replicas::ReplicaView;
 
@@ -171,6 +171,17 @@ impl Observation {
     fn can_elect_without(&self, id: NodeId, group: GroupId) -> bool {
         let voters = self.members.group_voters(group);
         voters.iter().filter(|voter| **voter != id && self.is_reachable(**voter)).count() > voters.len() / 2
+    }
+
+    /// Time in which a majority completes a synced write. A timeout grows by this for each write that it waits for.
+    pub fn write_time(&self) -> Duration {
+        let voters = self.members.voters();
+        majority_write_time(voters.iter().filter_map(|id| self.current_state(*id)), voters.len())
+    }
+
+    /// Time that a round of a controller waits for its proposal. Without a majority there is no response.
+    pub fn proposal_timeout(&self) -> Duration {
+        self.raft_lease + self.write_time()
     }
 
     pub(crate) fn has_slow_syncs(&self, id: NodeId) -> bool {

@@ -86,7 +86,7 @@ impl PlacementController {
             local_node: seen.local_id,
             serving_node,
             nodes: &nodes,
-            round_trip: seen.round_trip,
+            round_trip: seen.round_trip + seen.write_time(),
             voters: &if seen.leads_node_group() { shard_voters(seen) } else { Vec::new() },
         };
         if !seen.leads_node_group() {

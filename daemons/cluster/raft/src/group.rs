@@ -57,8 +57,9 @@ pub enum Role {
 pub struct Status {
     pub group: GroupId,
     pub role: Role,
+    /// A new term counts as soon as this node begins to store its vote.
     pub term: u64,
-    /// The leader, if known.
+    /// The leader of that term, if known.
     pub leader: Option<NodeId>,
     /// Index of the last log entry.
     pub last_index: Option<u64>,
@@ -394,10 +395,14 @@ impl Group {
     pub fn status(&self) -> Status {
         let metrics_rx = self.inner.raft.metrics();
         let metrics = metrics_rx.borrow_watched();
+        // openraft publishes no metrics while it waits for the sync of a vote.
+        let term = self.inner.log.vote().map_or(0, |vote| vote.leader_id.term).max(metrics.current_term);
+        let is_outdated = term > metrics.current_term;
         let role = match metrics.state {
             ServerState::Learner => Role::Learner,
             ServerState::Follower => Role::Follower,
             ServerState::Candidate => Role::Candidate,
+            ServerState::Leader if is_outdated => Role::Follower,
             ServerState::Leader => Role::Leader,
             ServerState::Shutdown => Role::Stopped,
         };
@@ -405,8 +410,8 @@ impl Group {
         Status {
             group: self.inner.id,
             role: if metrics.running_state.is_err() { Role::Stopped } else { role },
-            term: metrics.current_term,
-            leader: metrics.current_leader.and_then(from_raw_node_id),
+            term,
+            leader: if is_outdated { None } else { metrics.current_leader.and_then(from_raw_node_id) },
             last_index: metrics.last_log_index,
             applied: self.inner.progress.applied.lock().log_id.map(|id| id.index),
             flushed: self.inner.log.flushed(),

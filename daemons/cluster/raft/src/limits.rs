@@ -26,6 +26,9 @@ pub(crate) const OPEN_CONCURRENCY: usize = 64;
 pub(crate) const FINAL_PURGE_STEP_ENTRIES: u64 = 64;
 /// Time limit for each step of a purge. After it, the next round retries.
 pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit of a request for a vote. It only frees the memory of requests to a node whose disk hangs: a vote waits
+/// for a sync, and counts until the next election begins.
+pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for sending the snapshot of a group. If the other node is lost, the connection ends earlier.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of snapshot frames that are read or staged in advance.

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use futures_util::stream::once;
@@ -22,6 +23,7 @@ use wk_types::NodeId;
 use crate::adapter::{Progress, SnapshotRows};
 use crate::codec::{self, Reader};
 use crate::group::Group;
+use crate::limits::VOTE_TIMEOUT;
 use crate::log_store::GroupLog;
 use crate::network::{Network, NetworkError, RpcKind};
 use crate::types::{TypeConfig, Vote, from_raw_node_id};
@@ -57,9 +59,9 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
 }
 
 impl PeerClient {
-    async fn call(&self, kind: RpcKind, frame: Bytes, option: &RPCOption) -> Result<Reader, NetworkError> {
+    async fn call(&self, kind: RpcKind, frame: Bytes, timeout: Duration) -> Result<Reader, NetworkError> {
         let target = self.target.ok_or(NetworkError::Unreachable)?;
-        let reply = self.factory.network.call(target, self.factory.group, kind, frame, option.soft_ttl()).await?;
+        let reply = self.factory.network.call(target, self.factory.group, kind, frame, timeout).await?;
         let mut reader = Reader::new(reply);
         reader.check_version().ok_or(NetworkError::Refused)?;
         Ok(reader)
@@ -69,13 +71,12 @@ impl PeerClient {
         &self,
         kind: RpcKind,
         rpc: &VoteRequest<TypeConfig>,
-        option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // This node lacks entries that it had confirmed, so it must not become the leader.
         if !self.factory.log.has_required_entries(rpc.last_log_id.as_ref()) {
             return Err(rpc_error(NetworkError::Unreachable));
         }
-        let reply = self.call(kind, vote_request_encode(rpc), option).await.map_err(rpc_error)?;
+        let reply = self.call(kind, vote_request_encode(rpc), VOTE_TIMEOUT).await.map_err(rpc_error)?;
         vote_reply_decode(reply).ok_or(NetworkError::Refused).map_err(rpc_error)
     }
 }
@@ -99,17 +100,17 @@ impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(RpcKind::Vote, &rpc, &option).await
+        self.request_vote(RpcKind::Vote, &rpc).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(RpcKind::PreVote, &rpc, &option).await
+        self.request_vote(RpcKind::PreVote, &rpc).await
     }
 }
 
@@ -184,7 +185,7 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
         codec::put_vote(&mut out, req.from_leader());
         out.put_u64(*req.to_node_id());
         codec::put_log_id(&mut out, req.last_log_id());
-        let reply = self.call(RpcKind::TransferLeader, out.freeze(), &option).await.map_err(rpc_error)?;
+        let reply = self.call(RpcKind::TransferLeader, out.freeze(), option.soft_ttl()).await.map_err(rpc_error)?;
         transfer_reply_decode(reply).ok_or(NetworkError::Refused).map_err(rpc_error)
     }
 }

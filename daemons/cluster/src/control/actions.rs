@@ -22,14 +22,14 @@ pub(super) fn next_round_delay(is_urgent: bool) -> Duration {
 }
 
 /// Returns when each action is done, has failed, or has reached its timeout.
-pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, raft_lease: Duration) {
+pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, proposal_timeout: Duration) {
     stream::iter(actions)
-        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |action| execute_one(groups, action, raft_lease))
+        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |action| execute_one(groups, action, proposal_timeout))
         .await;
 }
 
-async fn execute_one(groups: &Groups, action: Action, raft_lease: Duration) {
-    let result = timeout(action.timeout(raft_lease), try_execute(groups, &action)).await;
+async fn execute_one(groups: &Groups, action: Action, proposal_timeout: Duration) {
+    let result = timeout(action.timeout(proposal_timeout), try_execute(groups, &action)).await;
     tracing::debug!(?action, ?result, "controller action finished");
 }
 

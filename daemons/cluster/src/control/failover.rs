@@ -123,7 +123,7 @@ impl Failover {
             probes.map(|(group, state)| async move { state.leader_silence = group.since_leader_contact().await.ok() });
         drop(timeout(PEER_STATE_INTERVAL, join_all(probes)).await);
         let decision = controller.step(&seen);
-        execute(shards.groups(), decision.actions, self.raft_lease).await;
+        execute(shards.groups(), decision.actions, seen.proposal_timeout()).await;
         next_round_delay(decision.is_urgent)
     }
 

@@ -20,8 +20,9 @@ pub async fn run(reconciler: Reconciler, stable_after: Duration) {
     let mut controller = PlacementController::new(Instant::now(), delays);
     loop {
         members_rx.mark_unchanged();
-        let decision = controller.step(&reconciler.observe());
-        execute(groups, decision.actions, reconciler.links().raft_lease()).await;
+        let seen = reconciler.observe();
+        let decision = controller.step(&seen);
+        execute(groups, decision.actions, seen.proposal_timeout()).await;
         // Errors are impossible: the senders live as long as the reconciler.
         tokio::select! {
             // Without processes, nothing else would tell the leader that this node has applied the change.

@@ -327,8 +327,8 @@ impl Reconciler {
         }
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
         shards.channel_groups().iter().for_each(|channel_group| shards.start_opening(channel_group));
-        let actions = controller.step(&self.observe());
-        actions::execute(shards.groups(), actions, self.links().raft_lease()).await;
+        let seen = self.observe();
+        actions::execute(shards.groups(), controller.step(&seen), seen.proposal_timeout()).await;
         if shards.feature_level() >= features::LEVEL_EDITS {
             self.record_message_loss(members).await;
         }

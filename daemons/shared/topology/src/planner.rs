@@ -124,7 +124,7 @@ pub struct ClusterView<'a> {
     pub serving_node: NodeId,
     /// All members.
     pub nodes: &'a [NodeReport],
-    /// Longest round trip to a node that responds.
+    /// Longest round trip to a node that responds, plus the time in which a majority completes a synced write.
     pub round_trip: Duration,
     /// For each shard, the nodes that vote in both of its groups, ascending. Only these can lead them.
     pub voters: &'a [Vec<NodeId>],

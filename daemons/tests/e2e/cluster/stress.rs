@@ -124,6 +124,30 @@ async fn send_through_slow_node(slow: &Node, serving: &Node) -> anyhow::Result<(
 }
 
 #[tokio::test]
+async fn slow_disks_on_all_nodes_allow_a_drain_and_a_failover() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let delay_file = dir.path().join("write-delay-ms");
+    let env = [("WK_FAULT_WRITE_DELAY_MS", path_str(&delay_file)?)];
+    let [first, mut second, third] = start_three_nodes_with_env("", [&env; 3]).await?;
+    first.api().await?.create_group("g", &["ann", "bob"]).await?;
+    std::fs::write(&delay_file, "700")?;
+    let is_slow = |problem: &Value| problem["text"].as_str().is_some_and(|text| text.contains("for each write"));
+    let status = async || anyhow::Ok(serde_json::from_str::<Value>(&third.wkctl_ok(&["nodes", "-o", "json"]).await?)?);
+    POLL.until_true("three slow disks", async || {
+        send(&first, "b25l").await.ok();
+        Ok(status().await?["troubles"].as_array().into_iter().flatten().filter(|problem| is_slow(problem)).count() == 3)
+    })
+    .await?;
+
+    let output = first.wkctl_ok(&["nodes", "drain", "1001"]).await?;
+    ensure!(!output.contains("failed over"), "{output}");
+    second.kill_all().await?;
+    wait_spread(&third, &[1003], SHARD_COUNT).await.with_context(|| third.log_tail())?;
+    POLL.until_true("shards that work", async || Ok(status().await?["outages"] == json!([]))).await?;
+    send_during_failover(&third, "dHdv").await
+}
+
+#[tokio::test]
 async fn follower_clients_survive_serving_node_restart() -> anyhow::Result<()> {
     let [mut first, second, third] = start_three_nodes().await?;
     let mut ann = Client::connect(second.tcp_addr().await?, &Login::new("ann")).await?;

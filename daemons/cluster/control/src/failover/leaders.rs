@@ -1,13 +1,14 @@
 //! Gives each raft group its preferred leader: campaigns in groups without a leader, and transfers groups that another
 //! node should lead.
 //!
-//! Candidates begin 250 ms or two round trips apart. A leader that reaches no majority, or not the owner of its shard,
-//! transfers the group to a follower that does. If the target of a transfer is silent for a second, another voter gets
-//! the group. A restarted leader need not wait for votes, because its followers made their promise to this leader.
+//! Candidates begin one after another, and nobody interrupts an election that may still succeed. A leader that reaches
+//! no majority, or not the owner of its shard, transfers the group to a follower that does. If the target of a transfer
+//! is silent for a second, another voter gets the group. A restarted leader need not wait for votes, because its
+//! followers made their promise to this leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use wk_cluster_peer::fence::is_fenced;
 use wk_cluster_peer::limits::{RECONCILE_INTERVAL, SUSPECT_AFTER};
@@ -18,7 +19,7 @@ use wk_types::NodeId;
 use super::Round;
 use crate::action::{Action, Decision};
 use crate::candidates::campaign_delay;
-use crate::limits::{CAMPAIGN_RETRY_DELAY, CAMPAIGN_RETRY_STAGGER, MANY_GROUPS_PROBE_INTERVAL};
+use crate::limits::{CAMPAIGN_BACKOFF, CAMPAIGN_RETRY_STAGGER, ELECTION_WRITES, MANY_GROUPS_PROBE_INTERVAL};
 use crate::liveness::leader_timeout;
 use crate::membership::{can_lead_now, is_caught_up};
 use crate::observation::{GroupState, Observation};
@@ -29,16 +30,34 @@ struct LeaderlessGroup {
     since: Instant,
     /// Its last leader, or its preferred one, has failed.
     after_failure: bool,
-    /// When this node last campaigned. A new election too early would invalidate votes that are on their way.
+    /// When this node last campaigned.
     campaigned_at: Option<Instant>,
+    /// When the last election of any candidate began. A campaign that fails in the pre-vote begins none.
+    election_began_at: Option<Instant>,
+    election_count: u32,
 }
 
 /// State kept between two rounds.
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
     leaderless: BTreeMap<GroupId, LeaderlessGroup>,
+    /// Term of each group in the previous round.
+    terms: BTreeMap<GroupId, u64>,
     /// When all groups were last asked whether they still hear from their leaders.
     contact_checked_at: Option<Instant>,
+}
+
+impl LeaderlessGroup {
+    fn new(since: Instant) -> Self {
+        Self { since, after_failure: false, campaigned_at: None, election_began_at: None, election_count: 0 }
+    }
+
+    /// Time until which an earlier campaign may still succeed. A new one would invalidate its votes.
+    fn undecided_until(&self, write_time: Duration) -> Option<Instant> {
+        let election_time = CAMPAIGN_BACKOFF.delay_after(self.election_count) + write_time * ELECTION_WRITES;
+        let pre_vote_end = self.campaigned_at.map(|at| at + CAMPAIGN_BACKOFF.delay_after(0));
+        pre_vote_end.max(self.election_began_at.map(|at| at + election_time))
+    }
 }
 
 impl Round<'_> {
@@ -153,10 +172,14 @@ impl Leaders {
     /// Makes one step in each group.
     pub(super) fn step<'a>(&mut self, round: &Round<'_>, groups: impl Iterator<Item = &'a GroupState>) -> Decision {
         let seen = round.seen;
+        let write_time = seen.write_time();
+        // A candidate asks for pre-votes and stores its own vote, before its requests go out.
+        let vote_request_time = 2 * seen.round_trip + write_time;
         let mut decision = Decision::default();
         for group in groups {
             let id = group.id();
             let leader = group.status.leader;
+            let is_new_term = self.terms.insert(id, group.status.term).is_some_and(|term| term < group.status.term);
             // Each round repeats a transfer, because its request may be lost, or arrive before the last entries.
             if group.is_leader()
                 && let Some(target) = round.transfer_target(group)
@@ -169,8 +192,11 @@ impl Leaders {
                 self.leaderless.remove(&id);
                 continue;
             }
-            let new_entry = LeaderlessGroup { since: seen.now, after_failure: false, campaigned_at: None };
-            let entry = self.leaderless.entry(id).or_insert(new_entry);
+            let entry = self.leaderless.entry(id).or_insert(LeaderlessGroup::new(seen.now));
+            if is_new_term && leader.is_none() {
+                entry.election_began_at = Some(seen.now);
+                entry.election_count += 1;
+            }
             let has_failed = |node: NodeId| !round.may_lead(node, id) || seen.is_restart_overdue(node);
             entry.after_failure |= leader.into_iter().chain(seen.members.preferred_leader(id)).any(has_failed);
             let mut candidates = round.candidates(group);
@@ -180,13 +206,13 @@ impl Leaders {
             candidates.extend(
                 group.status.learners.iter().filter(|node| **node == seen.local_id && round.may_lead(**node, id)),
             );
-            let Some(delay) = campaign_delay(&candidates, seen.local_id, entry.after_failure, seen.round_trip) else {
+            let Some(delay) = campaign_delay(&candidates, seen.local_id, entry.after_failure, vote_request_time) else {
                 continue;
             };
             let lower_voters = group.status.voters.iter().filter(|id| **id < seen.local_id);
-            let stagger = CAMPAIGN_RETRY_STAGGER.max(seen.round_trip);
-            let retry_delay = lower_voters.fold(CAMPAIGN_RETRY_DELAY, |delay, _| delay + stagger);
-            let may_retry = entry.campaigned_at.is_none_or(|at| seen.now - at > retry_delay);
+            let stagger: Duration =
+                lower_voters.map(|_| CAMPAIGN_RETRY_STAGGER.max(seen.round_trip + write_time)).sum();
+            let may_retry = entry.undecided_until(write_time).is_none_or(|until| seen.now > until + stagger);
             if seen.now - entry.since >= delay && may_retry {
                 entry.campaigned_at = Some(seen.now);
                 decision.actions.push(Action::Campaign(id));

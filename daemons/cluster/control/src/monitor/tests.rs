@@ -58,6 +58,17 @@ fn owner_without_leases_is_reported_and_then_blamed() {
 }
 
 #[test]
+fn owner_is_not_blamed_for_an_election_on_disks_that_are_all_slow() {
+    let mut cluster = Cluster::new();
+    for id in 1..=3 {
+        cluster.progress(id).sync_ms = 400;
+    }
+    cluster.lose_leases(3);
+    assert_eq!(cluster.run(9 * SECOND).stalled_nodes, BTreeSet::new());
+    assert_eq!(cluster.run(SECOND).stalled_nodes, [NodeId(3)].into());
+}
+
+#[test]
 fn shard_is_stopped_until_it_is_first_seen_to_work() {
     let mut cluster = Cluster { seen: Observation::for_test(), monitor: HealthMonitor::default() };
     cluster.lose_leases(3);

@@ -280,6 +280,26 @@ fn silence_starts_no_election_without_the_election_timer() {
     });
 }
 
+#[test]
+fn late_vote_counts() {
+    block_on(async {
+        let cluster = cluster(3).await;
+        cluster.groups[0].initialize(&[1, 2, 3].map(NodeId)).await.unwrap();
+        let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
+        cluster.groups.iter().for_each(|group| group.set_auto_election(false));
+        let last_index = cluster.groups[leader].last_index();
+        let successor = (leader + 1) % 3;
+        POLL.assert("replication", async || cluster.groups[successor].applied_index() >= last_index).await;
+
+        cluster.network.delay_votes(options().election_timeout_min);
+        cluster.groups[leader].transfer_leader(cluster.nodes[successor].groups.node()).await.unwrap();
+        POLL.assert("an election", async || cluster.groups[successor].is_leader()).await;
+        for node in cluster.nodes {
+            node.close().await;
+        }
+    });
+}
+
 /// Followers of a silent leader wait before they vote for another one. If this leader has restarted, it may ask them
 /// for votes at once.
 #[test]

@@ -18,6 +18,7 @@ type Interceptor = Arc<dyn Fn(NodeId, Frames) -> Frames + Send + Sync>;
 pub(crate) struct Loopback {
     nodes: Nodes,
     interceptor: Interceptor,
+    vote_delay: Arc<Mutex<Duration>>,
 }
 
 impl Default for Loopback {
@@ -29,7 +30,12 @@ impl Default for Loopback {
 impl Loopback {
     /// Creates a network that passes each append stream through this function.
     pub(crate) fn with_interceptor(interceptor: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
-        Self { nodes: Nodes::default(), interceptor: Arc::new(interceptor) }
+        Self { nodes: Nodes::default(), interceptor: Arc::new(interceptor), vote_delay: Arc::default() }
+    }
+
+    /// Delays the responses to requests for votes, as a slow disk of the voter does.
+    pub(crate) fn delay_votes(&self, delay: Duration) {
+        *self.vote_delay.lock() = delay;
     }
 
     /// Makes a node reachable.
@@ -59,12 +65,15 @@ impl Network for Loopback {
         let Some(node) = self.find(target) else {
             return Box::pin(std::future::ready(Err(NetworkError::Unreachable)));
         };
-        Box::pin(async move {
-            match tokio::time::timeout(timeout, node.serve(group, kind, frame)).await {
-                Ok(response) => response,
-                Err(_) => Err(NetworkError::Lost),
+        let vote_delay = *self.vote_delay.lock();
+        let call = async move {
+            let response = node.serve(group, kind, frame).await;
+            if kind == RpcKind::Vote && !vote_delay.is_zero() {
+                tokio::time::sleep(vote_delay).await;
             }
-        })
+            response
+        };
+        Box::pin(async move { tokio::time::timeout(timeout, call).await.unwrap_or(Err(NetworkError::Lost)) })
     }
 
     fn append(&self, target: NodeId, group: GroupId, frames: Frames) -> Replies {

@@ -34,8 +34,6 @@ pub use remote_senders::is_current_sender;
 /// An item for the process. Position 0: it belongs to a preamble, and must not be settled.
 pub use crate::inbox::Delivery;
 
-/// A sender that connects and sends nothing is disconnected after this time.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of acks that wait for the socket. Each contains the current state, so a few are enough.
 const ACK_QUEUE_LEN: usize = 2;
 /// Delay before [`Handler::has_capacity`] is called again.
@@ -295,7 +293,7 @@ impl LinkServer {
     async fn serve(&self, stream: UnixStream) -> io::Result<()> {
         let (read, write) = Socket::new(stream)?.into_split();
         let mut reader = framing::MessageReader::open(read, PREFACE).await?;
-        let first_message = tokio::time::timeout(HELLO_TIMEOUT, reader.message()).await??;
+        let first_message = reader.message().await?;
         let outgoing = self.start_stream(first_message, reader)?;
         framing::write_messages(outgoing, write, PREFACE).await
     }

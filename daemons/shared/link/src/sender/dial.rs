@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::sync::mpsc;
 use wk_proto::link::v1 as pb;
@@ -12,9 +11,6 @@ use crate::PREFACE;
 
 /// Maximum number of messages that wait for the socket. The window of the outbox limits their items.
 const STREAM_QUEUE_LEN: usize = 4;
-/// A receiver that does not answer a Hello within this time is dialled again. For a process on another node, it
-/// includes the handshake between the nodes, which takes five round trips.
-const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A stream whose Hello was answered.
 pub(super) struct OpenStream {
@@ -26,10 +22,6 @@ pub(super) struct OpenStream {
 
 /// Connects to the socket and sends the Hello. A receiver that refuses the link disconnects, and logs its reason.
 pub(super) async fn open(socket: &Path, hello: pb::Hello) -> io::Result<OpenStream> {
-    tokio::time::timeout(WELCOME_TIMEOUT, handshake(socket, hello)).await?
-}
-
-async fn handshake(socket: &Path, hello: pb::Hello) -> io::Result<OpenStream> {
     let (read, write) = Socket::connect(socket).await?.into_split();
     let (tx, outgoing) = mpsc::channel(STREAM_QUEUE_LEN);
     tx.try_send(pb::Up { message: Some(pb::up::Message::Hello(hello)) }).map_err(io::Error::other)?;

@@ -1,6 +1,7 @@
 //! Task for the stream to one receiver. It connects, sends the preamble and batches, reads acks, and detects stalls.
 //! It outlives receiver restarts.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,9 @@ use crate::shrink_timer::ShrinkTimer;
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a failed connection attempt is repeated. A change of the table ends it early.
 const REDIAL_DELAY: Duration = Duration::from_millis(20);
+/// Each such period without an answer to the Hello counts as a failed attempt. The attempt goes on, because a new one
+/// would lose the work that a slow receiver has done.
+const WELCOME_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
@@ -54,16 +58,12 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
                 () = shared.stop.cancelled() => return,
             }
         };
-        let started = Instant::now();
-        let result = tokio::select! {
-            result = run_stream(&shared, &link, &row, &mut lag_detector) => result,
-            () = shared.stop.cancelled() => return,
-        };
-        if !matches!(result, Err(StreamError::Dial(_))) || !is_ready_remote_link(&shared, &link) {
+        let attempt = async {
+            let stream = open_stream(&shared, &link, &row, &mut failures).await?;
             failures = DialFailures::None;
-        } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
-            spawn_failure_report(&shared, &link, duration);
-        }
+            run_stream(&shared, &link, &row, stream, &mut lag_detector).await
+        };
+        let Some(result) = shared.stop.run_until_cancelled(attempt).await else { return };
         if let Err(err) = result {
             tracing::debug!(receiver = %shared.receiver_name(&link), addr = %link.addr, incarnation = row.incarnation,
                 %err, "link stream ended");
@@ -72,6 +72,45 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
             _ = table.changed() => {}
             () = tokio::time::sleep(REDIAL_DELAY) => {}
             () = shared.stop.cancelled() => return,
+        }
+    }
+}
+
+/// Waits until the receiver answers the Hello, disconnects, or leaves the table.
+async fn open_stream(
+    shared: &Shared,
+    link: &Link,
+    row: &InstanceRow,
+    failures: &mut DialFailures,
+) -> Result<OpenStream, StreamError> {
+    let hello = pb::Hello {
+        sender: shared.config.instance.to_string(),
+        sender_incarnation: shared.config.incarnation,
+        receiver: shared.receiver_name(link).to_string(),
+        receiver_incarnation: row.incarnation,
+        first_position: link.outbox.lock().first_position(),
+        node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
+        reads_refusals: shared.hooks.on_refused.is_some(),
+    };
+    let mut opening = pin!(dial::open(&row.link_socket, hello));
+    loop {
+        let started = Instant::now();
+        let error = match tokio::time::timeout(WELCOME_CHECK_INTERVAL, &mut opening).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => Some(error),
+            Err(_) => None,
+        };
+        if !is_ready_remote_link(shared, link) {
+            *failures = DialFailures::None;
+        } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
+            spawn_failure_report(shared, link, duration);
+        }
+        if let Some(error) = error {
+            return Err(StreamError::Io(error));
+        }
+        let current = active_row(&shared.table.get(), shared.config.target, link.addr);
+        if current.is_none_or(|current| current.incarnation != row.incarnation) {
+            return Err(StreamError::Replaced);
         }
     }
 }
@@ -98,8 +137,6 @@ fn spawn_failure_report(shared: &Shared, link: &Link, duration: Duration) {
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
     #[error(transparent)]
-    Dial(std::io::Error),
-    #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("receiver closed the stream")]
     Closed,
@@ -115,25 +152,14 @@ pub(super) struct LastReceiver {
     pub(super) has_preamble: bool,
 }
 
-/// Runs one stream, from the connection attempt to its end.
+/// Runs one stream until its end.
 async fn run_stream(
     shared: &Arc<Shared>,
     link: &Link,
     row: &InstanceRow,
+    OpenStream { tx, mut reader, welcome }: OpenStream,
     lag_detector: &mut LagDetector,
 ) -> Result<(), StreamError> {
-    let name = shared.receiver_name(link);
-    let hello = pb::Hello {
-        sender: shared.config.instance.to_string(),
-        sender_incarnation: shared.config.incarnation,
-        receiver: name.to_string(),
-        receiver_incarnation: row.incarnation,
-        first_position: link.outbox.lock().first_position(),
-        node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
-        reads_refusals: shared.hooks.on_refused.is_some(),
-    };
-    let OpenStream { tx, mut reader, welcome } =
-        dial::open(&row.link_socket, hello).await.map_err(StreamError::Dial)?;
     let previous = *link.last_receiver.lock();
     let restart = match previous.incarnation != row.incarnation {
         false => Restart::NotRestarted,

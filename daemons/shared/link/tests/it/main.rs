@@ -5,6 +5,7 @@ mod nodes;
 mod old_release;
 mod pacing;
 mod raw_link;
+mod slow_receiver;
 
 use std::path::Path;
 use std::sync::Arc;

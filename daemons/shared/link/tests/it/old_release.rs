@@ -18,7 +18,7 @@ use super::{RECEIVER, TestSender, bucket};
 const SUPPORTED_KINDS: [Kind; 3] = [Kind::Send, Kind::SnapshotBegin, Kind::SnapshotEnd];
 
 /// Serves one link, settles every item at once, and records the kinds of the received items.
-async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
+pub(super) async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
     let mut raw_link = RawLink(listener.accept().await.expect("a sender").0);
     assert!(raw_link.read_preface().await);
     raw_link.write_preface().await;

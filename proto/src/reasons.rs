@@ -44,10 +44,14 @@ pub const DELIVERY_BACKLOG: &str = "delivery_backlog";
 pub const DISK_FULL: &str = "disk_full_until";
 /// Code of [`login_wave`].
 pub const LOGIN_WAVE: &str = "login_wave";
+/// Code of [`messages_lost`].
+pub const MESSAGES_LOST: &str = "messages_lost";
 /// Code of [`overloaded`].
 pub const OVERLOADED: &str = "overloaded";
 /// Code of [`replacement_done`].
 pub const REPLACEMENT_DONE: &str = "replacement_done";
+/// Code of [`replacement_running`].
+pub const REPLACEMENT_RUNNING: &str = "replacement_running";
 
 codes! {
     texts {
@@ -219,6 +223,18 @@ codes! {
             "已被标记为下线，直到其他所有节点都能与其通信";
         marked_down_for_cpu() = "is marked as down until it has enough CPU, and all other nodes reach it",
             "已被标记为下线，直到其 CPU 充足且其他所有节点都能与其通信";
+        marked_down_for_slowness(cause) =
+            "is marked as down, because it {cause}. It returns after a delay of 10 s to 30 min, or when it is restarted",
+            "已被标记为下线，原因：{cause}。将在 10 秒至 30 分钟后恢复，重启后则立即恢复";
+        cause_faulty_link() = "has a broken or slow network to other nodes", "与其他节点之间的网络中断或过慢";
+        cause_unresponsive() = "kept the processes of other nodes waiting", "使其他节点的进程长时间等待";
+        cause_stalled() = "kept the other nodes waiting for commits or responses", "使其他节点长时间等待提交或应答";
+        cause_map_not_applied() = "kept a move of shards waiting", "使分片迁移长时间等待";
+        cause_moves_cancelled() = "could not hand over its shards", "无法移交其分片";
+        cause_no_workers() = "has a pool without a ready worker", "有一个 worker 池未就绪";
+        cause_cannot_store() = "cannot store", "无法写入数据";
+        cause_slow_disk() = "has a much slower disk than the others", "磁盘明显慢于其他节点";
+        cause_wrong_clock() = "has a wrong clock", "时钟不准确";
         no_clients(sender) = "takes no clients, because node {sender} does not deliver to them",
             "不接受客户端，因为节点 {sender} 无法向其投递消息";
         this_node(problem) = "this node {problem}", "本节点{problem}";
@@ -278,6 +294,12 @@ codes! {
         process_stuck(name) = "{name} does not end, and cannot be replaced", "{name} 无法结束，也无法替换";
         process_stopped(name) = "{name} was stopped", "{name} 已被停止";
 
+        // What to do while no node may fail.
+        stop_no_node(remedy) = "Stop no node yet: {remedy}.", "暂勿停止任何节点：{remedy}。";
+        remedy_add_node() = "a failover needs three nodes", "故障转移需要三个节点，请添加节点";
+        remedy_wait_for_moves() = "wait until the replicas and votes have moved", "请等待副本和投票权迁移完成";
+        remedy_wait_for_shards() = "wait until all shards store messages again", "请等待所有分片恢复存储";
+
         // Events of a cluster.
         events_single_node() = "This node is alone, so there are no cluster events", "单节点没有集群事件";
         events_need_upgrade() = "Cluster events are recorded after `wkctl nodes upgrade`",
@@ -289,6 +311,8 @@ codes! {
         event_node_resumed(node) = "Node {node} was resumed", "节点 {node} 可以重新分配工作";
         event_node_lost(node) = "Node {node} was lost", "节点 {node} 已下线";
         event_node_lost_because(node, cause) = "Node {node} was lost: it {cause}", "节点 {node} 已下线：{cause}";
+        event_shards_moved_because(moves, node, cause) = "{moves}, because node {node} {cause}",
+            "{moves}，原因：节点 {node} {cause}";
         event_node_returned(node) = "Node {node} is back", "节点 {node} 已恢复";
         event_node_problem(node, problem) = "Node {node}: {problem}", "节点 {node}：{problem}";
         event_process_recovered(node) = "The processes of node {node} work again", "节点 {node} 的进程已恢复";
@@ -400,6 +424,13 @@ codes! {
         outage_no_commits(nodes) = "节点 {nodes} 未当选，或无法提交日志";
         outage_no_workers(nodes) = "节点 {nodes} 的 worker 未就绪";
         outage_moving(nodes) = "从节点 {nodes} 迁出的操作未能完成";
+
+        // What to do while no node may fail.
+        remedy_start(nodes) = "请启动节点 {nodes}；若已无法恢复，请参阅 docs/operate/recovery.md 的 Lost quorum 一节";
+        remedy_start_or_remove(nodes) = "请启动节点 {nodes}，或用 `wkctl nodes remove` 将其移除";
+        remedy_start_or_replace(nodes) = "请启动节点 {nodes}，或用 `wkctl nodes remove` 将其移除并添加新节点";
+        remedy_repair(nodes) = "请解决节点 {nodes} 的问题，或等待其恢复";
+        remedy_wait_for_sync(nodes) = "请等待节点 {nodes} 的副本同步完成";
 
         // Disks, certificates and settings.
         disk_full_until(dir, free_mb, reserve_mb, total_mb, resume_mb) =

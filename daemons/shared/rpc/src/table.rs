@@ -8,10 +8,12 @@ use wk_proto::node::v1 as pb;
 use wk_types::{Bucket, Daemon, Incarnation, InstanceName, NodeId, Pool, ProcessAddr};
 
 mod nodes;
+mod startup;
 mod watch;
 
 use nodes::{Cluster, Node, PoolSlots, ShardOwners, addr_on};
 
+pub use startup::startup_wait_reason;
 pub use watch::{NodeTableWatch, follow_local_table, watch, watch_in_cluster};
 pub use wk_proto::node::v1::State as RowState;
 

@@ -77,12 +77,14 @@ const PARTIAL_FAULTS: [Fault; 5] = [
     Fault::BlockFollowerTunnels,
     Fault::BlockServingTunnels,
 ];
-const DELAYS: [Fault; 7] = [
+const DELAYS: [Fault; 9] = [
     Fault::SlowServingDisk,
     Fault::SlowFollowerDisk,
     Fault::DrainOnSlowNetwork,
     Fault::SlowServingLinks,
     Fault::TooSlowNetwork,
+    Fault::FreezeFollowerGateway,
+    Fault::FreezeFollowerWorker,
     Fault::StarveFollower,
     Fault::StarveAll,
 ];

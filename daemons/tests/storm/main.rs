@@ -78,7 +78,7 @@ scenario!(nodes, 8);
 scenario!(original, 3, ignore = "runs in the part `long-storms`");
 scenario!(damage, 3);
 scenario!(half_broken, 5);
-scenario!(delays, 7);
+scenario!(delays, 9);
 scenario!(replacement, 1);
 scenario!(copies, 8, ignore = "runs in the part `long-storms`");
 scenario!(growth, 1, ignore = "runs in the part `long-storms`");

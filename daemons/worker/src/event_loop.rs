@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -15,8 +16,10 @@ use wk_link::{Delivery, Kind, PeerEvent, RefusedItem};
 use wk_os::clock::until_next_tick;
 use wk_rpc::{EpochAcker, NodeTableWatch, Table};
 use wk_telemetry::IntCounter;
+use wk_types::{Daemon, InstanceName};
 
 use crate::clock::now;
+use crate::gateways::GatewayTracker;
 use crate::inbox::{Event, Inbox};
 use crate::limits::{DRAIN_TIMEOUT, LEADER_RETRY_DELAY, TICK_INTERVAL};
 use crate::peers::Peers;
@@ -62,6 +65,10 @@ pub trait PoolHandler: Send + 'static {
     fn on_reply(&mut self, reply: Self::Reply, now: Now);
     /// Runs every [`TICK_INTERVAL`].
     fn on_tick(&mut self, now: Now);
+    /// The tracker of a pool that waits for the sessions of all gateways.
+    fn gateways(&mut self) -> Option<&mut GatewayTracker> {
+        None
+    }
     /// True while there are retries for which [`TICK_INTERVAL`] is too coarse.
     fn has_retries(&self) -> bool {
         false
@@ -91,6 +98,7 @@ pub trait PoolHandler: Send + 'static {
 /// State of a pool's task.
 #[derive(Debug)]
 pub struct EventLoop<P: PoolHandler> {
+    pub instance: InstanceName,
     /// Acknowledges epochs of the node table for this pool.
     pub epoch_acker: EpochAcker,
     pub inbox: Arc<Inbox<P::Control>>,
@@ -124,7 +132,7 @@ impl<P: PoolHandler> EventLoop<P> {
                 () = self.inbox.wait() => {}
                 () = yield_now(), if self.pool.has_more_work() => {}
                 Some(reply) = calls.next(), if !calls.is_empty() => self.pool.on_reply(reply, now()),
-                _ = tick.tick() => self.pool.on_tick(now()),
+                _ = tick.tick() => self.tick(&table),
                 _ = retry_tick.tick(), if self.pool.has_retries() => self.pool.on_retry_tick(now()),
                 _ = self.table.changed() => table = self.apply_table(&table),
                 () = stop.cancelled(), if drain_deadline.is_none() => {
@@ -155,6 +163,22 @@ impl<P: PoolHandler> EventLoop<P> {
         }
         self.pool.finish().await;
         self.pool.peers().mark_drained();
+    }
+
+    /// Also reports the gateways of other nodes that keep this worker waiting. Without buckets, its wait harms nobody.
+    fn tick(&mut self, table: &Table) {
+        let now = now();
+        self.pool.on_tick(now);
+        let Some(gateways) = self.pool.gateways() else { return };
+        for (addr, duration) in gateways.overdue_gateways(Duration::from_millis(now.mono_ms)) {
+            let local_addr = Some(self.instance.process_addr());
+            if table.owners(self.instance.daemon).any(|owners| owners.contains(&local_addr)) {
+                let watch = self.table.clone();
+                let gateway = InstanceName { daemon: Daemon::Gateway, slot: addr.slot() };
+                // The task ends with the deadline of its call.
+                tokio::spawn(async move { watch.report_link_failure(addr.node(), gateway, duration).await });
+            }
+        }
     }
 
     fn apply_table(&mut self, previous: &Table) -> Arc<Table> {

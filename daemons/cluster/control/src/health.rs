@@ -16,8 +16,7 @@ pub struct Health {
     pub stopped_shards: BTreeSet<u16>,
     /// The serving node has not committed in the node group for a while, so the shard map cannot change.
     pub is_node_group_stopped: bool,
-    /// Nodes that should lead a group and have not committed for [`crate::limits::STALL_TIMEOUT`], although the other
-    /// voters could have. A severe CPU shortage of one node counts too.
+    /// Nodes that have kept a healthy majority waiting for [`crate::limits::STALL_TIMEOUT`], for commits or responses.
     pub stalled_nodes: BTreeSet<NodeId>,
     /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].
     pub slow_disk_nodes: BTreeSet<NodeId>,

@@ -51,12 +51,9 @@ pub const SLOW_LINK_FACTOR: u32 = 2;
 pub const COMMIT_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A shard is reported when it has stored nothing for this time. A failover or a move takes less.
 pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);
-/// A node loses its roles when one of its groups has not committed for this time, although the other voters could. It
-/// allows for an election that has to be repeated. The time of [`ELECTION_WRITES`] is added.
+/// A node loses its roles when it has kept a healthy majority waiting for this time. It allows for an election that has
+/// to be repeated. The time of [`ELECTION_WRITES`] is added.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(6);
-/// The only node that is short of CPU stalls while that can delay a request by this multiple of `raft.electionMax`. By
-/// default this is the deadline of a SEND.
-pub const CPU_STALL_LEASES: u32 = 4;
 /// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
 /// disk will probably fill up again soon.
 pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);

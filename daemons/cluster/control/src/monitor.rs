@@ -4,7 +4,8 @@
 //! both of its groups commit, its owner leads the channel group, and the workers of its owners are ready and connected
 //! to the other nodes that are up.
 //!
-//! A single success does not reset the timers. A restart does not count as a stall.
+//! A node *stalls* while it keeps a healthy majority waiting, for its commits or its responses. These times add up,
+//! whatever causes them. A restart does not count as a stall.
 
 mod commit_progress;
 mod fault_time;
@@ -21,15 +22,15 @@ use wk_types::{NodeId, Pool};
 
 use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
-use crate::latency::slow_sync_time;
+use crate::latency::{is_suspect_link, slow_sync_time};
 use crate::limits::{
-    CPU_STALL_LEASES, ELECTION_WRITES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
-    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+    ELECTION_WRITES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT,
+    STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
 use commit_progress::CommitProgress;
-use fault_time::{FaultTime, NodeFaults};
+use fault_time::{FaultTime, NodeFaults, Recovery};
 
 /// Runs on every node, so that a new leader of the node group need not start its timers again.
 #[derive(Debug, Default)]
@@ -45,7 +46,7 @@ pub struct HealthMonitor {
     node_group_pause: FaultTime,
     /// The part of that time in which leases were ending.
     node_group_outage: FaultTime,
-    /// How long each node has been the only reason why a group does not commit.
+    /// How long each node has kept a healthy majority waiting.
     stalls: NodeFaults,
     slow_disks: NodeFaults,
 }
@@ -82,11 +83,11 @@ impl HealthMonitor {
         let round = Round { seen, voters, nodes_with_workers, link_outages: link_outages(seen), stopped_groups };
 
         let blamed = round.blamed_leaders();
-        let stalls = |id| if blamed.contains(&id) { Some(true) } else { stalls_for_cpu(seen, id) };
+        let stalls = |id| blamed.contains(&id) || round.responds_late(id);
         let stall_timeout = STALL_TIMEOUT + seen.write_time() * ELECTION_WRITES;
-        let stalled_nodes = self.stalls.advance(seen, elapsed, stall_timeout, stalls);
+        let stalled_nodes = self.stalls.advance(seen, elapsed, stall_timeout, Recovery::Slow, stalls);
         let slow_disk_nodes =
-            self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, |id| Some(seen.has_slow_disk(id)));
+            self.slow_disks.advance(seen, elapsed, SLOW_DISK_TIMEOUT, Recovery::Fast, |id| seen.has_slow_disk(id));
         if std::mem::replace(&mut self.serving_term, seen.members.serving_term()) != self.serving_term {
             (self.node_group_pause, self.node_group_outage) = Default::default();
         }
@@ -143,16 +144,6 @@ impl HealthMonitor {
         *last_outage = outage.or(last_outage.take());
         if has_lasted || is_certain { last_outage.clone() } else { None }
     }
-}
-
-/// Whether a node stalls although it commits at this moment, because it is too slow for the deadline of a message.
-/// `None`: it is less slow, but commits only in bursts, so its pauses add up.
-fn stalls_for_cpu(seen: &Observation, id: NodeId) -> Option<bool> {
-    let has_work = seen.members.has_shards(id) || seen.members.serving_node() == Some(id);
-    if seen.cpu_supply(id) != CpuSupply::OwnShortage || !has_work || seen.members.is_down(id) {
-        return Some(false);
-    }
-    if seen.cpu_allowance(id) >= seen.raft_lease * CPU_STALL_LEASES { Some(true) } else { None }
 }
 
 /// Whether a leader has no quorum without a follower whose disk is slow or stuck.
@@ -317,9 +308,10 @@ impl Round<'_> {
         for (&group, &leader) in candidates {
             if self.is_running(leader)
                 && suspects.contains(&leader)
-                && seen.cpu_supply(leader) != CpuSupply::SharedShortage
                 && (group == NODE_GROUP || !seen.members.is_down(leader))
-                && self.has_healthy_majority(self.voters(group), &suspects)
+                && self.has_healthy_majority(self.voters(group), |id, other| {
+                    !suspects.contains(&id) && !suspects.contains(&other) && !seen.reports_link_fault(id, other)
+                })
             {
                 blamed.insert(leader);
             }
@@ -327,19 +319,33 @@ impl Round<'_> {
         blamed
     }
 
+    /// Whether a healthy majority, whose nodes answer each other in time, waits for the responses of a node that is up.
+    /// Logins and forwarded writes then wait too.
+    fn responds_late(&self, id: NodeId) -> bool {
+        let seen = self.seen;
+        let waits =
+            |voter| voter != id && seen.state(voter).is_some_and(|state| !state.responsive.contains(&id.0.into()));
+        let is_fast = |voter, other| {
+            voter == other || seen.state(voter).is_some_and(|state| !is_suspect_link(state, other, seen.raft_lease))
+        };
+        let voters = self.voters(NODE_GROUP);
+        voters.iter().any(|voter| waits(*voter))
+            && self.is_running(id)
+            && !seen.members.is_down(id)
+            && self.has_healthy_majority(voters, |voter, other| waits(voter) && waits(other) && is_fast(voter, other))
+    }
+
     fn is_running(&self, id: NodeId) -> bool {
         self.seen.is_reachable(id)
             && self.seen.state(id).is_some_and(|state| !state.starting && state.back_within_ms == 0)
     }
 
-    /// Whether a node that is up has working links to a majority of `voters`, all of them healthy.
-    fn has_healthy_majority(&self, voters: &[NodeId], suspects: &BTreeSet<NodeId>) -> bool {
+    /// Whether a node that is up `works_with` a majority of `voters`, all of them healthy.
+    fn has_healthy_majority(&self, voters: &[NodeId], works_with: impl Fn(NodeId, NodeId) -> bool) -> bool {
         let seen = self.seen;
         let mut healthy = voters.to_vec();
-        healthy.retain(|&id| {
-            self.is_running(id) && !suspects.contains(&id) && !seen.has_slow_syncs(id) && !self.lacks_cpu(id)
-        });
-        let link_count = |id| healthy.iter().filter(|other| !seen.reports_link_fault(id, **other)).count();
+        healthy.retain(|&id| self.is_running(id) && !seen.has_slow_syncs(id) && !self.lacks_cpu(id));
+        let link_count = |id| healthy.iter().filter(|other| works_with(id, **other)).count();
         healthy.iter().any(|id| !seen.members.is_down(*id) && link_count(*id) > voters.len() / 2)
     }
 }

@@ -59,6 +59,8 @@ impl NodeReporter {
         let backlogged_links = state.slow.iter().filter_map(|id| NodeId::try_from(*id).ok());
         NodeReport {
             id: member.id,
+            incarnation: state.incarnation,
+            cause: members.causes().get(&member.id).copied(),
             is_lost: seen.is_lost,
             is_relayed: seen.is_relayed,
             is_voter: members.voters().contains(&member.id),

@@ -164,8 +164,14 @@ impl Observation {
         let all = self.members.list().iter().filter_map(|member| self.current_state(member.id));
         let mut led_groups = self.group_ids().filter(|group| self.members.preferred_leader(*group) == Some(id));
         self.state(id).is_some_and(|state| is_disk_outlier(state, all))
-            && self.cpu_supply(id) != CpuSupply::SharedShortage
+            && self.has_majority_with_cpu()
             && led_groups.all(|group| self.can_elect_without(id, group))
+    }
+
+    /// A CPU shortage makes the disks seem slow, each at other moments.
+    fn has_majority_with_cpu(&self) -> bool {
+        let members = self.members.list();
+        members.iter().filter(|member| self.cpu_supply(member.id) == CpuSupply::Enough).count() > members.len() / 2
     }
 
     fn can_elect_without(&self, id: NodeId, group: GroupId) -> bool {

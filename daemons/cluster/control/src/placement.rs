@@ -27,7 +27,6 @@ use step_down::StepDown;
 /// Keeps the shards on nodes that can work, in equal numbers.
 #[derive(Debug)]
 pub struct PlacementController {
-    delays: Delays,
     started: Instant,
     previous_round: Instant,
     paused_until: Instant,
@@ -39,7 +38,6 @@ pub struct PlacementController {
 impl PlacementController {
     pub fn new(now: Instant, delays: Delays) -> Self {
         Self {
-            delays,
             started: now,
             previous_round: now,
             paused_until: now,
@@ -56,7 +54,10 @@ impl PlacementController {
         }
         // That time counts against no node. Afterwards the nodes get time to answer, as after a stall.
         if is_node_group_unavailable(seen) {
-            *self = Self { paused_until: seen.now + PROCESS_STALL_THRESHOLD, ..Self::new(seen.now, self.delays) };
+            self.paused_until = seen.now + PROCESS_STALL_THRESHOLD;
+            self.planner.reset_timers();
+            self.reporter = NodeReporter::default();
+            self.step_down = StepDown::default();
         }
         let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
         let is_moving =
@@ -99,8 +100,8 @@ impl PlacementController {
             self.paused_until = seen.now + STEP_DOWN_PAUSE;
             return Some(action);
         }
-        let change = self.planner.next_change(map, &view)?;
-        Some(Action::Propose(MemberChange::ShardMap { epoch: map.epoch, change }))
+        let (change, blame) = self.planner.next_change(map, &view)?;
+        Some(Action::Propose(MemberChange::ShardMap { epoch: map.epoch, change, blame }))
     }
 }
 

@@ -75,8 +75,6 @@ pub const TUNNELS_MAX: usize = 4_096;
 pub const TUNNEL_HANDSHAKES_MAX: usize = 16;
 /// Like [`PEER_TCP_USER_TIMEOUT`], at the dialling end of a tunnel. An idle tunnel is tested after half of this time.
 pub const TUNNEL_TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The thread of the tunnels has a backlog while its timers run this late. A new link passes it many times.
-pub const TUNNEL_BACKLOG_DELAY: Duration = Duration::from_millis(150);
 /// Interval of the probes after a tunnel has failed to open.
 pub const TUNNEL_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The tunnels to a node count as faulty for this time after the last failure. It is longer than any attempt.
@@ -85,6 +83,11 @@ pub const TUNNEL_FAULT_TTL: Duration = Duration::from_secs(5);
 pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
 /// Maximum number of frames that wait for one connection. At this number their senders wait.
 pub const PEER_QUEUE_FRAMES_MAX: usize = 1_024;
+/// Maximum size of the large appends that wait for one connection, and also of the unsent data in its socket. Further
+/// large appends wait until these are written. A single larger one waits alone. Unit: bytes.
+pub const PEER_BACKLOG_BYTES_MAX: u32 = 256 << 10;
+/// Smaller appends, such as heartbeats, do not wait for [`PEER_BACKLOG_BYTES_MAX`]. Unit: bytes.
+pub const LARGE_APPEND_BYTES: u32 = 32 << 10;
 /// Maximum body of a consensus frame: several entries of the largest size. Unit: bytes.
 pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of unanswered frames of one append stream.

@@ -194,7 +194,7 @@ impl PeerLinks {
             stop: CancellationToken::new(),
         });
         // The task ends with the thread of the tunnels.
-        shared.tunnels.runtime().spawn(tunnel::watch_backlog(Arc::clone(&shared)));
+        shared.tunnels.runtime().spawn(tunnel::measure_delay(Arc::clone(&shared)));
         let main_loop = {
             let shared = Arc::clone(&shared);
             async move {

@@ -74,14 +74,9 @@ impl PeerRecord {
         now.duration_since(self.silent_since()).saturating_sub(self.cpu_allowance)
     }
 
-    /// Whether the node answers so fast that a tunnel to it should open.
-    fn should_accept_tunnels(&self, now: Instant, raft_lease: Duration) -> bool {
-        self.silence(now) <= UNREACHABLE_AFTER
-            && self.cpu_allowance.is_zero()
-            && !self.last_state.has_tunnel_backlog
-            && !self.last_state.starting
-            && self.last_state.back_within_ms == 0
-            && self.round_trip.estimate().is_none_or(|time| time <= round_trip_limit(raft_lease))
+    /// Whether the node is neither silent nor restarting, so that its processes should answer.
+    fn is_running(&self, now: Instant) -> bool {
+        self.silence(now) <= UNREACHABLE_AFTER && !self.last_state.starting && self.last_state.back_within_ms == 0
     }
 
     /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
@@ -166,7 +161,8 @@ pub struct PeerTracker {
     relay: MembersRelay,
     cpu_delay: CpuDelay,
     majority_cpu_delay: Duration,
-    has_tunnel_backlog: bool,
+    /// How late the timers of the tunnels' thread run.
+    tunnel_delay: Duration,
 }
 
 impl PeerTracker {
@@ -192,7 +188,6 @@ impl PeerTracker {
             tunnel_faults: self.peers.iter().flat_map(|(node, peer)| peer.tunnels.report(now, *node)).collect(),
             cpu_delay_ms: millis(self.cpu_delay.estimate()),
             is_cpu_outlier: self.cpu_delay.is_outlier(),
-            has_tunnel_backlog: self.has_tunnel_backlog,
             known_epoch: members.table_epoch(),
             relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
             ..state
@@ -214,19 +209,24 @@ impl PeerTracker {
         state.relayed_states = relay::missing_states(local_id, receiver, &state.responsive, state_of);
     }
 
-    /// Records whether the local thread of the tunnels is overloaded. That explains their failures so far.
-    pub(crate) fn record_tunnel_backlog(&mut self, now: Instant, has_backlog: bool) {
-        self.has_tunnel_backlog = has_backlog;
-        if has_backlog {
-            self.peers.values_mut().for_each(|peer| peer.tunnels.set_responsive(now, false));
-        }
+    /// Records how late the timers of the tunnels' thread run. That is a CPU delay of this node too.
+    pub(crate) fn record_tunnel_delay(&mut self, delay: Duration) {
+        self.tunnel_delay = delay;
     }
 
     /// Returns whether the tunnels to the node count as faulty from now on, and did not before.
     pub fn record_tunnel_failure(&mut self, now: Instant, node: NodeId, failure: TunnelFailure) -> bool {
+        let allowance = allowance(self.majority_cpu_delay.max(self.majority_round_trip()));
         let Some(peer) = self.peers.get_mut(&node) else { return false };
-        peer.tunnels.set_responsive(now, peer.should_accept_tunnels(now, self.raft_lease));
-        peer.tunnels.record(now, failure)
+        peer.tunnels.set_responsive(now, peer.is_running(now));
+        peer.tunnels.record(now, failure, allowance)
+    }
+
+    /// Time in which enough other nodes for a majority of the members respond.
+    fn majority_round_trip(&self) -> Duration {
+        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.round_trip.estimate()).collect();
+        times.sort_unstable();
+        times.into_iter().take(self.known_since.len().div_ceil(2)).max().unwrap_or_default()
     }
 
     /// Returns the members that this node has `applied`, unless other nodes have told it that it is marked as down
@@ -246,7 +246,7 @@ impl PeerTracker {
     /// Records how late a timer has run, and returns the CPU delay of this node. Call it once in each
     /// [`crate::limits::PEER_STATE_INTERVAL`].
     pub fn record_timer_delay(&mut self, now: Instant, delay: Duration) -> Duration {
-        self.cpu_delay.record(delay);
+        self.cpu_delay.record(delay.max(self.tunnel_delay));
         let local_delay = self.cpu_delay.estimate();
         let alive = self.peers.values().filter(|peer| now.duration_since(peer.received_at) <= PEER_IDLE_TIMEOUT);
         let mut delays: Vec<Duration> =
@@ -315,7 +315,7 @@ impl PeerTracker {
         // Keep the newest confirmation. A new process could not confirm anything yet, so its silence begins now.
         let is_new_process = previous.is_some_and(|peer| peer.last_state.incarnation != message.incarnation);
         let acked_at = if is_new_process { Some(now) } else { acked_at.max(previous.and_then(|peer| peer.acked_at)) };
-        let was_responsive = previous.is_some_and(|peer| peer.should_accept_tunnels(now, self.raft_lease));
+        let was_responsive = previous.is_some_and(|peer| peer.is_running(now));
         let mut tunnels = previous.map(|peer| peer.tunnels.clone()).unwrap_or_default();
         tunnels.set_responsive(now, was_responsive && !is_new_process);
         let message = match previous {

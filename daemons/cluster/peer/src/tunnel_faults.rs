@@ -1,9 +1,8 @@
 //! Decides whether the tunnels to one node are faulty. No I/O.
 //!
-//! Tunnels are separate connections, so they can fail while raft works: after a new firewall rule, or without free
-//! descriptors. Their failures count only while the node itself responds in time. Otherwise a restart or a slow network
-//! explains them, and these have their own timeouts. Neither do they count while either node has a backlog of
-//! handshakes, because marking a node as down would only cause more of them.
+//! Tunnels are separate connections, so they can fail while raft works: after a new firewall rule, without free
+//! descriptors, or because the processes at one end are too slow. Their failures do not count while the node is silent
+//! or restarts, which have their own timeouts. A delay that a majority shares postpones a fault.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,7 +19,7 @@ use crate::limits::TUNNEL_FAULT_TTL;
 pub enum TunnelStage {
     /// The connection between the cluster daemons.
     Connection,
-    /// The whole path, from a local process to a worker or gateway.
+    /// The whole path between a local process and a worker or gateway, including the snapshot of a gateway's sessions.
     Link,
 }
 
@@ -35,7 +34,7 @@ pub struct TunnelFailure {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TunnelFaults {
-    /// Time since which the node has responded in time, without a restart.
+    /// Time since which the node has responded, without a restart.
     responsive_since: Option<Instant>,
     /// When each fault expires, and its last error.
     faults: BTreeMap<TunnelStage, (Instant, Reason)>,
@@ -46,11 +45,12 @@ impl TunnelFaults {
         self.responsive_since = is_responsive.then(|| self.responsive_since.unwrap_or(now));
     }
 
-    /// Returns whether a fault begins with this failure.
-    pub(crate) fn record(&mut self, now: Instant, TunnelFailure { stage, duration, error }: TunnelFailure) -> bool {
+    /// Returns whether a fault begins with this failure. `allowance`: the time that a delay of the majority explains.
+    pub(crate) fn record(&mut self, now: Instant, failure: TunnelFailure, allowance: Duration) -> bool {
+        let TunnelFailure { stage, duration, error } = failure;
         let is_known = self.faults.get(&stage).is_some_and(|(expires_at, _)| now < *expires_at);
         let unexplained_for = self.responsive_since.map_or(Duration::ZERO, |since| duration.min(now - since));
-        if !is_known && unexplained_for < REMOTE_LINK_FAULT_AFTER {
+        if !is_known && unexplained_for < REMOTE_LINK_FAULT_AFTER + allowance {
             return false;
         }
         self.faults.insert(stage, (now + TUNNEL_FAULT_TTL, error));
@@ -82,12 +82,15 @@ mod tests {
     fn only_the_time_in_which_the_node_responds_counts() {
         let start = Instant::now();
         let mut faults = TunnelFaults::default();
-        assert!(!faults.record(start, failure(60)), "the node is silent");
+        assert!(!faults.record(start, failure(60), Duration::ZERO), "the node is silent");
         faults.set_responsive(start, true);
-        assert!(!faults.record(start + 3 * SECOND, failure(63)), "the attempt began before the node was back");
-        assert!(!faults.record(start + 9 * SECOND, failure(3)), "a single timeout");
+        assert!(
+            !faults.record(start + 3 * SECOND, failure(63), Duration::ZERO),
+            "the attempt began before the node was back"
+        );
+        assert!(!faults.record(start + 9 * SECOND, failure(3), Duration::ZERO), "a single timeout");
         assert_eq!(faults.report(start + 9 * SECOND, NodeId(2)).count(), 0);
-        assert!(faults.record(start + 12 * SECOND, failure(6)));
+        assert!(faults.record(start + 12 * SECOND, failure(6), Duration::ZERO));
     }
 
     #[test]
@@ -96,10 +99,10 @@ mod tests {
         let mut faults = TunnelFaults::default();
         faults.set_responsive(now, true);
         now += 6 * SECOND;
-        assert!(faults.record(now, failure(6)));
+        assert!(faults.record(now, failure(6), Duration::ZERO));
         faults.set_responsive(now, false);
         now += 4 * SECOND;
-        assert!(!faults.record(now, failure(10)), "it is not new");
+        assert!(!faults.record(now, failure(10), Duration::ZERO), "it is not new");
         assert_eq!(faults.report(now + 4 * SECOND, NodeId(2)).count(), 1);
         assert_eq!(faults.report(now + TUNNEL_FAULT_TTL, NodeId(2)).count(), 0);
     }

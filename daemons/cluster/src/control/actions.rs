@@ -13,6 +13,7 @@ use wk_cluster_state::cluster::shard_map_codec;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_os::clock::until_next_tick;
 use wk_raft::Groups;
+use wk_topology::planner::Blame;
 use wk_topology::shard_map::MapChange;
 
 use crate::limits::MEMBER_CHANGE_CONCURRENCY;
@@ -62,9 +63,14 @@ fn log_applied(change: &MemberChange) {
         MemberChange::LoseSessions { node, .. } => {
             tracing::warn!(%node, "a node does not respond: the others continue without its clients");
         }
-        MemberChange::ShardMap { change: MapChange::Down { node, .. }, .. } => {
-            tracing::warn!(%node,
-                "a node is marked as down: the others take over its shards, and its clients reconnect");
+        MemberChange::ShardMap { change, blame: Some(Blame { node, cause }), .. } => {
+            let reason = format!("it {}", cause.describe().text);
+            if matches!(change, MapChange::Down { .. }) {
+                tracing::warn!(%node, reason,
+                    "a node is marked as down: the others take over its shards, and its clients reconnect");
+            } else {
+                tracing::warn!(%node, reason, "a node loses its shards: its clients stay connected");
+            }
         }
         MemberChange::ShardMap { change, .. } => {
             tracing::info!(change = shard_map_codec::describe_change(change), "the shard map has changed");

@@ -1,11 +1,14 @@
 //! Tracks which gateways are running, and whether all of their sessions are known to this process.
 //!
 //! Used by the user and the push pool. A worker answers "unknown" until it has a complete snapshot from **every**
-//! running gateway (`docs/internals/delivery.md` §5).
+//! running gateway (`docs/internals/delivery.md` §5). The wait for a gateway of another node ends when the worker
+//! reports it, and that node is marked as down.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use wk_rpc::{InstanceRow, RowState};
+use wk_types::limits::{REMOTE_LINK_FAULT_AFTER, REMOTE_LINK_REPORT_INTERVAL};
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 /// One run of a gateway.
@@ -46,6 +49,14 @@ pub struct GatewayTracker {
     has_table: bool,
     live: BTreeMap<ProcessAddr, Incarnation>,
     snapshots: BTreeMap<ProcessAddr, SnapshotState>,
+    /// Gateways of other nodes whose snapshots are missing.
+    waits: BTreeMap<ProcessAddr, Wait>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Wait {
+    since: Duration,
+    report_at: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -126,10 +137,32 @@ impl GatewayTracker {
 
     /// True when the sessions of every live gateway are known.
     pub fn has_all_snapshots(&self) -> bool {
-        self.has_table
-            && self.live.iter().all(|(addr, incarnation)| {
-                self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == *incarnation)
-            })
+        self.has_table && self.missing_snapshots().next().is_none()
+    }
+
+    fn missing_snapshots(&self) -> impl Iterator<Item = ProcessAddr> {
+        let missing = self.live.iter().filter(|(addr, incarnation)| {
+            !self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == **incarnation)
+        });
+        missing.map(|(addr, _)| *addr)
+    }
+
+    /// Returns the gateways of other nodes that have to be reported now, each with the time for which its snapshot has
+    /// been missing. Call it regularly. `now`: monotonic time.
+    pub fn overdue_gateways(&mut self, now: Duration) -> Vec<(ProcessAddr, Duration)> {
+        let previous = std::mem::take(&mut self.waits);
+        let missing: Vec<ProcessAddr> = self.missing_snapshots().filter(|addr| !addr.is_local()).collect();
+        let mut overdue = Vec::new();
+        for addr in missing {
+            let new_wait = Wait { since: now, report_at: now + REMOTE_LINK_FAULT_AFTER };
+            let mut wait = previous.get(&addr).copied().unwrap_or(new_wait);
+            if wait.report_at <= now {
+                wait.report_at = now + REMOTE_LINK_REPORT_INTERVAL;
+                overdue.push((addr, now.saturating_sub(wait.since)));
+            }
+            self.waits.insert(addr, wait);
+        }
+        overdue
     }
 }
 
@@ -191,6 +224,25 @@ mod tests {
         gateways.begin_snapshot(remote);
         gateways.end_snapshot(remote);
         assert!(gateways.has_all_snapshots());
+    }
+
+    #[test]
+    fn remote_gateway_is_reported_once_a_second_after_five_seconds_without_its_snapshot() {
+        let remote = GatewayIncarnation { addr: ProcessAddr::new(wk_types::NodeId(2), 0), incarnation: 20 };
+        let ms = Duration::from_millis;
+        let mut gateways = GatewayTracker::default();
+        gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (remote.addr, 19)]));
+        assert_eq!(gateways.overdue_gateways(ms(1_000)), []);
+        gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (remote.addr, 20)]));
+        gateways.begin_snapshot(remote);
+        assert_eq!(gateways.overdue_gateways(ms(5_900)), []);
+        assert_eq!(gateways.overdue_gateways(ms(6_000)), [(remote.addr, ms(5_000))], "a restart did not end the wait");
+        assert_eq!(gateways.overdue_gateways(ms(6_900)), []);
+        assert_eq!(gateways.overdue_gateways(ms(7_000)), [(remote.addr, ms(6_000))]);
+        gateways.end_snapshot(remote);
+        assert_eq!(gateways.overdue_gateways(ms(8_000)), []);
+        gateways.begin_snapshot(remote);
+        assert_eq!(gateways.overdue_gateways(ms(9_000)), [], "this is a new wait");
     }
 
     #[test]

@@ -338,13 +338,18 @@ impl Node {
     /// # Errors
     /// The processes cannot be found.
     pub fn signal_all(&self, signal: Signal) -> anyhow::Result<()> {
-        let supervisor = self.supervisor.id();
+        let supervisor = self.supervisor_pid();
         for pid in supervisor.into_iter().chain(self.running_pids()?.into_iter().filter(|pid| Some(*pid) != supervisor))
         {
             // The process may have ended by itself.
             kill(Pid::from_raw(i32::try_from(pid)?), signal).ok();
         }
         Ok(())
+    }
+
+    /// `None`: the supervisor has ended.
+    pub fn supervisor_pid(&self) -> Option<u32> {
+        self.supervisor.id()
     }
 
     /// Kills the supervisor with SIGKILL. The daemons continue.

@@ -7,23 +7,30 @@
 //! Nodes that are [`Fitness::Unavailable`] or have [`Fitness::NoWorkers`] never get shards. While the node group
 //! commits nothing through no fault of the serving node, the timers that mark nodes as down do not run. A link is
 //! faulty if its nodes do not hear each other, or if its round trips or deliveries are too slow.
+//!
+//! A node that keeps the others waiting while a majority works is marked as down, whatever makes it slow. It returns
+//! after [`RETURN_BACKOFF`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wk_os::backoff::Backoff;
-use wk_types::{NodeId, Pool};
+use wk_types::{Incarnation, NodeId, Pool};
 
 use crate::assignment::{MOVE_RETRY_BACKOFF, MOVE_TIMEOUT};
 use crate::shard_map::{MapChange, ShardMap};
+pub use cause::{Blame, Cause};
 pub use mesh::{best_mesh, has_any_fault};
-use mesh::{can_lead, keeps_majorities};
+use mesh::{can_lead, exclusion_cause, keeps_majorities};
 use owners::Balancer;
 use replicas::ReplicaPlanner;
+pub use returns::RETURN_BACKOFF;
+use returns::ReturnDelays;
 
+mod cause;
 mod mesh;
 mod owners;
 mod replicas;
+mod returns;
 #[cfg(test)]
 mod tests;
 
@@ -31,7 +38,7 @@ mod tests;
 /// cause a pause each time.
 pub const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// A broken node that still has shards after this time is marked as down, because it cannot complete a planned move.
-/// So is a broken one that has not applied the map in this time, because every move would wait for it.
+/// So is a broken or stalled one that has not applied the map in this time, because every move would wait for it.
 pub const EVICT_AFTER: Duration = Duration::from_secs(5);
 /// Any other node is marked as down if it has not applied the map in this time. A restart of a process takes less.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,9 +50,6 @@ pub const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
 const MOVE_ROUND_TRIPS: u32 = 6;
 /// When this many planned moves in a row were cancelled, the shards that have to leave a node fail over instead.
 const CANCELLED_MOVES_MAX: u32 = 4;
-/// Time without shards for a node that has stalled. Its fault may show only while it has shards, so the time grows with
-/// each stall.
-const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1_800));
 
 /// Whether a node should have shards, the best first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +76,10 @@ pub enum Fitness {
 pub struct NodeReport {
     /// The member.
     pub id: NodeId,
+    /// Identifies the process of its cluster daemon.
+    pub incarnation: Incarnation,
+    /// Why it has lost its work, if that is known.
+    pub cause: Option<Cause>,
     /// The planner has not heard from it for too long.
     pub is_lost: bool,
     /// Another node still hears it. So the rest of this report is current, even if it is lost.
@@ -82,8 +90,7 @@ pub struct NodeReport {
     pub can_serve: bool,
     /// It does not reach a majority of the node group, so its daemons get no lease.
     pub lacks_majority: bool,
-    /// A group that it should lead has not committed for too long, although the other voters could. A severe CPU
-    /// shortage of this node alone counts too.
+    /// It has kept a healthy majority waiting for too long, for its commits or its responses.
     pub is_stalled: bool,
     /// It gets much less CPU than a majority. So it gets no more shards, and is not marked as up unless it is needed.
     pub lacks_cpu: bool,
@@ -109,7 +116,7 @@ pub struct NodeReport {
     pub faulty_links: Vec<NodeId>,
     /// Nodes that answer it late. These links may be about to count as faulty.
     pub suspect_links: Vec<NodeId>,
-    /// Nodes whose processes it cannot connect to, although raft works.
+    /// Nodes whose processes keep its own waiting, although raft works.
     pub faulty_tunnels: Vec<NodeId>,
 }
 
@@ -149,9 +156,8 @@ pub struct Planner {
     paused_until: Duration,
     /// Number of planned moves in a row that were cancelled.
     cancelled_moves: u32,
-    /// For each node that has stalled: how often, and when it may get shards again.
-    stalls: BTreeMap<NodeId, (u32, Duration)>,
-    /// Fitness of each node that is up, and the time since which it has had it.
+    returns: ReturnDelays,
+    /// Fitness of each node that is up, and the time since which it has had it without a stall.
     fitness: BTreeMap<NodeId, (Fitness, Duration)>,
     /// Time since which any node has been able to take over shards.
     usable_since: Option<Duration>,
@@ -171,13 +177,18 @@ impl Planner {
             last_move: None,
             paused_until: Duration::ZERO,
             cancelled_moves: 0,
-            stalls: BTreeMap::new(),
+            returns: ReturnDelays::default(),
             fitness: BTreeMap::new(),
             usable_since: None,
             link_fault_since: None,
             unapplied_since: BTreeMap::new(),
             down_since: BTreeMap::new(),
         }
+    }
+
+    /// Starts all timers again, apart from the delays of slow nodes.
+    pub fn reset_timers(&mut self) {
+        *self = Self { returns: std::mem::take(&mut self.returns), ..Self::new(self.delays) };
     }
 
     /// Keeps the timers running while another node leads the node group. [`ClusterView::voters`] is not used.
@@ -190,16 +201,34 @@ impl Planner {
     /// Whether any other node in the state of this one would be marked as down. This node should then hand the node
     /// group to another one.
     pub fn would_evict_local_node(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> bool {
-        self.observe(map, view).iter().any(|node| node.id == view.local_node && self.must_evict(map, view, node))
+        let up = self.observe(map, view);
+        up.iter().any(|node| node.id == view.local_node && self.eviction_cause(map, view, node).is_some())
     }
 
-    /// Returns the change that is due for this map, if any. Call it again after each change, and regularly.
-    pub fn next_change(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> Option<MapChange> {
+    /// Returns the change that is due for this map, and the fault that it responds to. Call it again after each change,
+    /// and regularly.
+    pub fn next_change(&mut self, map: &ShardMap, view: &ClusterView<'_>) -> Option<(MapChange, Option<Blame>)> {
         let up = self.observe(map, view);
         let mesh = best_mesh(map, view);
-        if let Some(node) = self.failed_node(map, view, &up, &mesh) {
-            return Some(MapChange::Down { node, successors: successors(map, view, node) });
+        if let Some(blame @ Blame { node, .. }) = self.failed_node(map, view, &up, &mesh) {
+            return Some((MapChange::Down { node, successors: successors(map, view, node) }, Some(blame)));
         }
+        let change = self.next_step(map, view, &up, &mesh)?;
+        let blame = match &change {
+            MapChange::Plan(targets) => unfit_owner(map, &up, targets),
+            _ => None,
+        };
+        Some((change, blame))
+    }
+
+    /// Continues a move, marks a node as up, or plans the next move.
+    fn next_step(
+        &mut self,
+        map: &ShardMap,
+        view: &ClusterView<'_>,
+        up: &[&NodeReport],
+        mesh: &[NodeId],
+    ) -> Option<MapChange> {
         let is_applied = up.iter().all(|node| node.has_applied_map);
         let is_scaling = up.iter().any(|node| node.is_scaling);
         let has_orphans = map.down.iter().any(|node| map.owned_shard_count(*node) > 0);
@@ -207,8 +236,8 @@ impl Planner {
         let mut recovered = view
             .nodes
             .iter()
-            .filter(|node| map.is_down(node.id) && mesh.contains(&node.id) && has_recovered(node, &up))
-            .filter(|node| !node.lacks_cpu || is_needed);
+            .filter(|node| map.is_down(node.id) && mesh.contains(&node.id) && has_recovered(node, up))
+            .filter(|node| is_needed || !(node.lacks_cpu || self.returns.is_delayed(view.now, node)));
         if let Some(pool) = map.pools.iter().find(|pool| !pool.next_nodes.is_empty()) {
             let is_failover = pool.nodes.iter().zip(&pool.next_nodes).any(|(old, new)| old != new && map.is_down(*old));
             let deadline = self.last_move.filter(|(epoch, _)| map.epoch <= epoch + 2).map(|(_, deadline)| deadline);
@@ -221,7 +250,7 @@ impl Planner {
             }
             // No node is marked as up during a move. So a failover that waits for a broken successor is withdrawn for a
             // node that could take its place: without successors, nothing moves.
-            if self.waits_for_broken_successor(map, view, &up)
+            if self.waits_for_broken_successor(map, view, up)
                 && let Some(node) = recovered.next()
             {
                 return Some(MapChange::Down { node: node.id, successors: vec![node.id; map.targets.len()] });
@@ -249,19 +278,21 @@ impl Planner {
                 return Some(change);
             }
         }
-        let next_move = if is_scaling { None } else { self.rebalance(map, view, &up) };
-        next_move.or_else(|| self.place_replicas(map, view, &up))
+        let next_move = if is_scaling { None } else { self.rebalance(map, view, up) };
+        next_move.or_else(|| self.place_replicas(map, view, up))
     }
 
     /// Updates the timers. Returns the nodes that are up.
     fn observe<'a>(&mut self, map: &ShardMap, view: &ClusterView<'a>) -> Vec<&'a NodeReport> {
         let up: Vec<&NodeReport> = view.nodes.iter().filter(|node| !map.is_down(node.id)).collect();
-        self.fitness.retain(|id, (fitness, _)| up.iter().any(|node| node.id == *id && node.fitness == *fitness));
+        self.fitness.retain(|id, (fitness, _)| {
+            up.iter().any(|node| node.id == *id && node.fitness == *fitness && !node.is_stalled)
+        });
         for node in &up {
             self.fitness.entry(node.id).or_insert((node.fitness, view.now));
         }
-        for node in up.iter().filter(|node| node.is_stalled) {
-            self.record_stall(node.id, view.now);
+        for node in view.nodes {
+            self.returns.observe(view.now, node, map.is_down(node.id));
         }
         let previous = std::mem::take(&mut self.unapplied_since);
         for node in up.iter().filter(|node| !node.has_applied_map) {
@@ -274,15 +305,6 @@ impl Planner {
             self.usable_since = None;
         }
         up
-    }
-
-    fn record_stall(&mut self, node: NodeId, now: Duration) {
-        let (count, until) = self.stalls.entry(node).or_default();
-        if *until <= now {
-            // Stalls that are long ago say nothing about this one.
-            *count = if *until + STALL_BACKOFF.delay_after(u32::MAX) < now { 1 } else { *count + 1 };
-            *until = now + STALL_BACKOFF.delay_after(*count);
-        }
     }
 
     fn waits_for_broken_successor(&self, map: &ShardMap, view: &ClusterView<'_>, up: &[&NodeReport]) -> bool {
@@ -338,38 +360,55 @@ impl Planner {
         view: &ClusterView<'_>,
         up: &[&NodeReport],
         mesh: &[NodeId],
-    ) -> Option<NodeId> {
+    ) -> Option<Blame> {
         let others = || up.iter().filter(|node| node.id != view.local_node);
         // The next serving node reaches the nodes of its mesh, and will soon run the planner.
         let has_handed_over = !mesh.contains(&view.local_node) && mesh.contains(&view.serving_node);
         if let Some(lost) = others().find(|node| node.is_lost && !(has_handed_over && mesh.contains(&node.id))) {
-            return Some(lost.id);
+            return Some(Blame { node: lost.id, cause: Cause::Silent });
         }
         let isolated = others().find(|node| !mesh.contains(&node.id));
         self.link_fault_since = isolated.map(|_| self.link_fault_since.unwrap_or(view.now));
-        if let Some(node) = others().find(|node| self.must_evict(map, view, node)) {
-            return Some(node.id);
+        let Some(node) = isolated else {
+            return others()
+                .find_map(|node| Some(Blame { node: node.id, cause: self.eviction_cause(map, view, node)? }));
+        };
+        if self.link_fault_since.is_none_or(|since| view.now < since + LINK_FAULT_AFTER) {
+            return None;
         }
-        let has_lasted = self.link_fault_since.is_some_and(|at| at + LINK_FAULT_AFTER <= view.now);
-        if has_lasted { isolated.map(|node| node.id) } else { None }
+        let cause = exclusion_cause(view, node, mesh);
+        if cause == Cause::Unresponsive {
+            // Workers that have waited for this node are not ready, and get time to recover.
+            self.usable_since = self.usable_since.map(|_| view.now);
+        }
+        Some(Blame { node: node.id, cause })
     }
 
-    /// Whether a node that is reachable holds up shards or moves.
-    fn must_evict(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> bool {
+    /// Why a node that is reachable has to be marked as down. `None`: it holds up no shards and no moves.
+    fn eviction_cause(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> Option<Cause> {
         // After a fault that all nodes have shared, those that recover a little later are not evicted.
         if self.usable_since.is_none_or(|since| view.now < since + EVICT_AFTER) {
-            return false;
+            return None;
         }
         let is_overdue = |limit| self.unapplied_since.get(&node.id).is_some_and(|at| *at + limit <= view.now);
         let is_broken = matches!(node.fitness, Fitness::CannotStore | Fitness::NoWorkers)
-            && self.fitness_age(node.id, view.now) >= EVICT_AFTER;
+            && (node.is_stalled || self.fitness_age(node.id, view.now) >= EVICT_AFTER);
         let cannot_drain = self.cancelled_moves >= CANCELLED_MOVES_MAX
             && node.fitness != Fitness::Fit
             && map.targets.iter().enumerate().any(|(shard, target)| *target != node.id && map.is_owner(node.id, shard));
         // A node that is only late may be waiting for another one, so every shard keeps a majority of its voters up.
-        (is_broken && (is_overdue(EVICT_AFTER) || blocks_shards(map, view, node.id)))
-            || ((node.is_stalled || cannot_drain) && blocks_shards(map, view, node.id))
-            || (is_overdue(APPLY_TIMEOUT) && keeps_majorities(map, view, node.id))
+        let is_late = |limit| is_overdue(limit) && keeps_majorities(map, view, node.id);
+        if is_broken && (is_overdue(EVICT_AFTER) || blocks_shards(map, view, node.id)) {
+            Cause::from_fitness(node.fitness)
+        } else if node.is_stalled && (is_late(EVICT_AFTER) || blocks_shards(map, view, node.id)) {
+            Some(Cause::Stalled)
+        } else if cannot_drain && blocks_shards(map, view, node.id) {
+            Some(Cause::MovesCancelled)
+        } else if is_late(APPLY_TIMEOUT) {
+            Some(Cause::MapNotApplied)
+        } else {
+            None
+        }
     }
 
     /// Returns the next step towards equal numbers of shards.
@@ -412,11 +451,16 @@ impl Planner {
     /// A node with other settings or too little CPU, or one that has only just become fit or has stalled, gets shards
     /// only if there is no better one.
     fn drawbacks(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> (bool, bool, bool) {
-        let has_stalled = self.stalls.get(&node.id).is_some_and(|(_, until)| view.now < *until);
         let is_new = map.owned_shard_count(node.id) == 0
-            && (has_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
+            && (node.is_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
         (node.has_other_settings, node.lacks_cpu, is_new)
     }
+}
+
+/// A node that loses all its shards in a plan because of a fault.
+fn unfit_owner(map: &ShardMap, up: &[&NodeReport], targets: &[NodeId]) -> Option<Blame> {
+    let mut owners = up.iter().filter(|node| map.owned_shard_count(node.id) > 0 && !targets.contains(&node.id));
+    owners.find_map(|node| Some(Blame { node: node.id, cause: Cause::from_fitness(node.fitness)? }))
 }
 
 /// Whether a node owns a shard that another node could take over.

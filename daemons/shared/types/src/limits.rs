@@ -31,9 +31,11 @@ pub const APPEND_CHANNELS_MAX: usize = 4096;
 /// A link is reported to the supervisor as stalled if it has unacknowledged items and makes no progress for this time.
 pub const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The path to a process on another node counts as faulty when it could not be opened for this time. A single attempt
-/// times out earlier.
+/// The path to a process on another node counts as faulty when it could not be opened for this time, or when a
+/// worker has waited as long for the sessions of a gateway.
 pub const REMOTE_LINK_FAULT_AFTER: Duration = Duration::from_secs(5);
+/// Minimum time between two reports of such a fault.
+pub const REMOTE_LINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum total size of the events of one stream message, summed over all its event keys. Further events are refused.
 /// Unit: bytes.
 pub const STREAM_BYTES_MAX: usize = 1 << 20;

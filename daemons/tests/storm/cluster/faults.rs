@@ -44,6 +44,11 @@ pub(super) enum Fault {
     BlockServingTunnels,
     /// Another node accepts no new connections of other nodes, and its channel worker is killed.
     BlockFollowerTunnels,
+    /// Freezes the gateway of another node and its supervisor, and kills the push worker of the third node. Its
+    /// successor waits for the sessions of that gateway.
+    FreezeFollowerGateway,
+    /// Freezes the push worker of another node and its supervisor.
+    FreezeFollowerWorker,
     /// Stops this daemon of the node that serves.
     StopServingDaemon(&'static str),
     /// Kills the cluster daemon of the node that serves with SIGKILL.
@@ -109,6 +114,8 @@ impl Fault {
             Self::CutServingLinks => "cut two links of the serving node".into(),
             Self::BlockServingTunnels => "no new tunnels to the serving node".into(),
             Self::BlockFollowerTunnels => "no new tunnels to a follower".into(),
+            Self::FreezeFollowerGateway => "unresponsive gateway in a follower".into(),
+            Self::FreezeFollowerWorker => "unresponsive worker in a follower".into(),
             Self::StopServingDaemon(daemon) => format!("stop the serving node's {daemon}"),
             Self::KillClusterDaemon => "kill the serving cluster daemon".into(),
             Self::HangClusterDaemon => "hang the serving cluster daemon".into(),
@@ -167,6 +174,8 @@ impl Fault {
             | Self::HangFollower
             | Self::CutFollowerLink
             | Self::BlockFollowerTunnels
+            | Self::FreezeFollowerGateway
+            | Self::FreezeFollowerWorker
             | Self::PartitionFollower(_)
             | Self::ChangeAddress
             | Self::DamageFollower
@@ -186,6 +195,8 @@ impl Fault {
             Self::CutServingLinks
                 | Self::BlockServingTunnels
                 | Self::BlockFollowerTunnels
+                | Self::FreezeFollowerGateway
+                | Self::FreezeFollowerWorker
                 | Self::StopServingDaemon(_)
                 | Self::SlowServingDisk
                 | Self::SlowFollowerDisk
@@ -216,6 +227,8 @@ impl Fault {
             | Self::DamageFollower
             | Self::DamageFollowerLog
             | Self::BlockFollowerTunnels
+            | Self::FreezeFollowerGateway
+            | Self::FreezeFollowerWorker
             | Self::StarveFollower
             | Self::ChangeAddress => node == (serving + 1) % NODE_COUNT,
             // The node hands its work over, and keeps its clients.
@@ -248,6 +261,11 @@ impl TestCluster {
             Fault::CutServingLinks => self.set_links_to_last_two(serving, false),
             Fault::BlockServingTunnels => self.block_tunnels(serving).await,
             Fault::BlockFollowerTunnels => self.block_tunnels(followers[0]).await,
+            Fault::FreezeFollowerGateway => {
+                self.freeze_daemon(followers[0], "gateway@0").await?;
+                self.nodes[followers[1]].signal("worker.push@0", Signal::SIGKILL).await
+            }
+            Fault::FreezeFollowerWorker => self.freeze_daemon(followers[0], "worker.push@0").await,
             Fault::StopServingDaemon(daemon) => {
                 self.nodes[serving].wkctl_ok(&["stop", daemon, "--force-alone", "--fast"]).await.map(drop)
             }
@@ -352,9 +370,12 @@ impl TestCluster {
     pub(super) async fn wait_follower_down(&self, fault: Fault, serving: usize) -> anyhow::Result<Option<usize>> {
         let followers = [(serving + 1) % NODE_COUNT, (serving + 2) % NODE_COUNT];
         let candidates = match fault {
-            Fault::HangFollower | Fault::KillFollower | Fault::BlockFollowerTunnels | Fault::StarveFollower => {
-                &followers[..1]
-            }
+            Fault::HangFollower
+            | Fault::KillFollower
+            | Fault::BlockFollowerTunnels
+            | Fault::FreezeFollowerGateway
+            | Fault::FreezeFollowerWorker
+            | Fault::StarveFollower => &followers[..1],
             Fault::CutFollowerLink => &followers[..],
             _ => return Ok(None),
         };
@@ -395,6 +416,9 @@ impl TestCluster {
             Fault::CutServingLinks => self.set_links_to_last_two(serving, true),
             Fault::BlockServingTunnels => self.check_and_unblock_tunnels(serving).await,
             Fault::BlockFollowerTunnels => self.check_and_unblock_tunnels(followers[0]).await,
+            Fault::FreezeFollowerGateway | Fault::FreezeFollowerWorker => {
+                self.check_and_thaw(followers[0], serving).await
+            }
             Fault::StopServingDaemon(daemon) => self.nodes[serving].wkctl_ok(&["start", daemon]).await.map(drop),
             Fault::StarveFollower => self.check_and_end_starvation(followers[0], serving).await,
             // The node is already back, or its supervisor restarts the process.

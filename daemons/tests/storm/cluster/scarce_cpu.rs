@@ -5,13 +5,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use wk_testkit::wait_until;
 
-use crate::cluster::harness::{NODE_COUNT, POLL_INTERVAL, TestCluster, node_row, rows};
+use crate::cluster::harness::{NODE_COUNT, POLL_INTERVAL, TestCluster, node_id, node_row, rows};
 
 /// If three nodes take turns of this length, each answer to a heartbeat is too late for a leader's lease.
 const TURN: Duration = Duration::from_millis(500);
@@ -97,6 +97,27 @@ impl TestCluster {
         turns.push(self.nodes[node].running_pids()?);
         self.throttle = Some(Throttle::start(turns));
         Ok(())
+    }
+
+    /// Freezes one daemon, while the cluster daemon stays fast. The supervisor is frozen too, because it would restart a
+    /// stopped daemon, but not a starved one.
+    pub(super) async fn freeze_daemon(&self, node: usize, name: &str) -> anyhow::Result<()> {
+        let node = &self.nodes[node];
+        let daemon = node.instance(name).await?.pid;
+        signal(&[node.supervisor_pid().context("the supervisor runs")?, daemon], Signal::SIGSTOP);
+        Ok(())
+    }
+
+    /// Checks that only the node with the frozen daemon is down, and that the events say why. Then ends the fault.
+    pub(super) async fn check_and_thaw(&self, node: usize, via: usize) -> anyhow::Result<()> {
+        let expected = format!("Node {} was lost: it kept the processes of other nodes waiting", node_id(node));
+        let status = self.status(via).await?;
+        ensure!(rows(&status, "nodes").all(|row| row["down"] == false || row["id"] == node_id(node)), "{status}");
+        wait_until(&expected, async || {
+            Ok(self.nodes[via].wkctl_ok(&["nodes", "events"]).await?.contains(&expected).then_some(()))
+        })
+        .await?;
+        self.nodes[node].signal_all(Signal::SIGCONT)
     }
 
     /// Checks that a starved node stays down, and that its lost lease is reported. Then ends the shortage.

@@ -128,7 +128,7 @@ struct DeliveryJob {
 #[derive(Debug, Default)]
 pub struct PushWorker {
     policy: RetryPolicy,
-    gateways: GatewayTracker,
+    pub(super) gateways: GatewayTracker,
     pub(super) sessions: Sessions,
     /// Delivers and events of streams that wait for sessions or for link capacity, in order. The send windows of the
     /// channel workers bound the queue.

@@ -141,30 +141,50 @@ fn stopped_node_group_stops_the_shards_only_if_leases_end() {
 }
 
 #[test]
-fn pauses_of_a_starved_node_add_up_unless_the_others_are_nearly_as_slow() {
-    let stalled_count = |is_outlier| {
+fn pauses_of_a_node_that_commits_in_bursts_add_up() {
+    let stalls = |pause_s: u32, work_s: u32| {
         let mut cluster = Cluster::new();
-        cluster.seen.state_mut(3).is_cpu_outlier = is_outlier;
-        cluster.seen.state_mut(3).cpu_delay_ms = 300;
-        for _ in 0..2 {
+        let mut has_stalled = false;
+        for _ in 0..10 {
             let leases = cluster.lose_leases(3);
-            assert_eq!(cluster.run(4 * SECOND).outages[2], outage(OutageCause::CpuShortage, 3));
+            has_stalled |= cluster.run(pause_s * SECOND).stalled_nodes.contains(&NodeId(3));
             cluster.progress(3).leader_indexes = leases;
-            cluster.run(2 * SECOND);
+            cluster.run(work_s * SECOND);
         }
-        cluster.run(SECOND).stalled_nodes.len()
+        has_stalled
     };
-    assert_eq!([true, false].map(stalled_count), [1, 0]);
+    assert!(stalls(2, 2));
+    assert!(!stalls(2, 5));
 }
 
 #[test]
-fn severely_starved_node_stalls_although_it_commits() {
+fn cpu_shortage_names_the_cause_and_exempts_no_node() {
     let mut cluster = Cluster::new();
-    cluster.seen.state_mut(3).is_cpu_outlier = true;
-    cluster.seen.state_mut(3).cpu_delay_ms = 400;
-    assert!(cluster.run(20 * SECOND).stalled_nodes.is_empty());
-    cluster.seen.state_mut(3).cpu_delay_ms = 500;
-    assert_eq!(cluster.run(STALL_TIMEOUT).stalled_nodes, [NodeId(3)].into());
+    cluster.seen.state_mut(3).cpu_delay_ms = 300;
+    cluster.lose_leases(3);
+    let health = cluster.run(STALL_TIMEOUT);
+    assert_eq!(health.outages[2], outage(OutageCause::CpuShortage, 3));
+    assert_eq!(health.stalled_nodes, [NodeId(3)].into());
+}
+
+#[test]
+fn node_that_responds_late_stalls_only_while_a_majority_is_fast() {
+    let stalled_nodes = |change: fn(&mut Observation)| {
+        let mut cluster = Cluster::new();
+        cluster.seen.state_mut(1).responsive = vec![2];
+        cluster.seen.state_mut(2).responsive = vec![1];
+        change(&mut cluster.seen);
+        Vec::from_iter(cluster.run(STALL_TIMEOUT).stalled_nodes)
+    };
+    assert_eq!(stalled_nodes(|_| {}), [NodeId(3)]);
+    assert_eq!(stalled_nodes(|seen| seen.state_mut(2).responsive = vec![1, 3]), []);
+    assert_eq!(stalled_nodes(|seen| seen.state_mut(2).cpu_delay_ms = 300), []);
+    assert_eq!(stalled_nodes(|seen| seen.state_mut(3).back_within_ms = 15_000), []);
+    let slow_network = |seen: &mut Observation| {
+        seen.state_mut(1).round_trips_ms = [(2, 600)].into();
+        seen.state_mut(2).round_trips_ms = [(1, 600)].into();
+    };
+    assert_eq!(stalled_nodes(slow_network), []);
 }
 
 #[test]

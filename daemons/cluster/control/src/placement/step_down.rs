@@ -102,7 +102,7 @@ impl StepDown {
         let reason = if theirs > ours {
             return None;
         } else if would_be_evicted && is_better && ours.is_stalled {
-            "its shards commit nothing".to_owned()
+            "it keeps the other nodes waiting for commits or responses".to_owned()
         } else if would_be_evicted && is_better {
             "its processes do not work".to_owned()
         } else if has_lasted(self.no_api_since, api_timeout) {

@@ -11,7 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use futures_util::StreamExt;
@@ -27,9 +27,7 @@ use wk_rpc::Socket;
 use wk_types::{InstanceName, NodeId};
 
 use super::{SharedLinkState, tunnel_dialer};
-use crate::limits::{
-    PEER_STATE_INTERVAL, TUNNEL_BACKLOG_DELAY, TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX,
-};
+use crate::limits::{PEER_STATE_INTERVAL, TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
 use crate::tls::PeerStream;
 
 /// Process on another node.
@@ -120,16 +118,16 @@ pub(super) fn sync_sockets(
     Ok(())
 }
 
-/// Reports a backlog while the timers of the tunnels' thread run late. Never returns.
-pub(super) async fn watch_backlog(shared: Arc<SharedLinkState>) {
-    let mut was_late = false;
+/// Measures how late the timers of the tunnels' thread run. Never returns.
+pub(super) async fn measure_delay(shared: Arc<SharedLinkState>) {
+    let mut previous = Duration::ZERO;
     loop {
         let due_at = Instant::now() + until_next_tick(PEER_STATE_INTERVAL);
         tokio::time::sleep_until(due_at.into()).await;
-        let is_late = due_at.elapsed() >= TUNNEL_BACKLOG_DELAY;
+        let delay = due_at.elapsed();
         // One late timer is only a pause of the process.
-        shared.tracker.lock().record_tunnel_backlog(Instant::now(), is_late && was_late);
-        was_late = is_late;
+        shared.tracker.lock().record_tunnel_delay(delay.min(previous));
+        previous = delay;
     }
 }
 

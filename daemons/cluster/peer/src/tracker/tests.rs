@@ -194,24 +194,25 @@ fn silence_is_excused_by_a_local_or_shared_cpu_shortage() {
 }
 
 #[test]
-fn tunnel_failures_do_not_count_during_a_backlog_at_either_end() {
-    let is_faulty = |local_backlog: bool, remote_backlog: bool| {
-        let mut local = PeerTracker::new(0, SECOND);
-        let mut remote = PeerTracker::new(0, SECOND);
-        let mut now = Instant::now();
-        for _ in 0..10 {
-            now += SECOND;
-            local.record_tunnel_backlog(now, local_backlog);
-            remote.record_tunnel_backlog(now, remote_backlog);
-            remote.record_message(now, NodeId(2), 0, NodeId(1), local.next_message(now, pb::State::default()));
-            let state = remote.add_links_to(now, Arc::default(), pb::State::default());
-            local.record_message(now, NodeId(1), 0, NodeId(2), remote.next_message(now, state));
-        }
-        let failure =
-            TunnelFailure { stage: crate::TunnelStage::Link, duration: 10 * SECOND, error: Reason::default() };
-        local.record_tunnel_failure(now, NodeId(2), failure)
+fn only_a_delay_of_the_majority_postpones_a_tunnel_fault() {
+    let seconds_until_fault = |[local_ms, second_ms, third_ms]: [u64; 3]| {
+        let start = Instant::now();
+        let mut tracker = PeerTracker::new(0, SECOND);
+        tracker.record_tunnel_delay(Duration::from_millis(local_ms));
+        (0..20).find(|seconds| {
+            let duration = *seconds * SECOND;
+            let now = start + duration;
+            for (id, cpu_delay_ms) in [(NodeId(2), second_ms), (NodeId(3), third_ms)] {
+                tracker.add(now, id);
+                tracker.record_message(now, NodeId(1), 0, id, pb::State { cpu_delay_ms, ..pb::State::default() });
+            }
+            tracker.record_timer_delay(now, Duration::ZERO);
+            let failure = TunnelFailure { stage: crate::TunnelStage::Link, duration, error: Reason::default() };
+            tracker.record_tunnel_failure(now, NodeId(2), failure)
+        })
     };
-    assert!(is_faulty(false, false));
-    assert!(!is_faulty(true, false));
-    assert!(!is_faulty(false, true));
+    assert_eq!(seconds_until_fault([5, 5, 5]), Some(5));
+    assert_eq!(seconds_until_fault([40, 600, 40]), Some(5));
+    assert_eq!(seconds_until_fault([600, 5, 5]), Some(5));
+    assert_eq!(seconds_until_fault([300, 600, 5]), Some(8));
 }

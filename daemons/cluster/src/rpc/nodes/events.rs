@@ -29,12 +29,14 @@ impl NodesService {
             return;
         }
         let state = &self.local.cluster_state;
+        let members = state.members();
         let sample = Sample {
             now: Instant::now(),
             unix_ms: unix_ms(),
             is_leader: self.local.node_group.is_leader(),
             status,
-            roles: roles::collect(&state.members(), &self.local.node_group.voters(), status.shards),
+            causes: members.causes().iter().map(|(id, cause)| (id.0.into(), *cause)).collect(),
+            roles: roles::collect(&members, &self.local.node_group.voters(), status.shards),
             repair_requesters: self.reconciler.iter().flat_map(Reconciler::repair_requesters).collect(),
         };
         if let Some(update) = self.event_recorder.lock().step(&state.event_log(), sample) {

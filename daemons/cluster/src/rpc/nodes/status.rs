@@ -154,6 +154,7 @@ impl NodesService {
             links: [link_problems, tunnel_problems(member.id, members, &states)].concat(),
             delays: links.map(|links| delay_problems(&peer, members, links.raft_lease())).unwrap_or_default(),
             others: blockers,
+            cause: members.causes().get(&member.id).copied(),
         };
         let mut problems = health::node_problems(&state, &findings);
         problems.extend(states.get(&member.id).into_iter().flat_map(|state| fallback_problems(member.id, state)));

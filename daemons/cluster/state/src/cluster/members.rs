@@ -6,10 +6,11 @@
 //!
 //! Commands about members have version 3 and enable a feature. So a release without cluster support refuses such data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Cf, DataDb, GroupId, StoreError};
+use wk_topology::planner::{Blame, Cause};
 use wk_topology::shard_map::{MapChange, Replication, ShardMap};
 use wk_topology::zones::Zones;
 use wk_types::{NodeId, features};
@@ -56,6 +57,8 @@ pub struct Members {
     zones: Zones,
     /// Members that come first in [`Members::voters`]. Empty: no voter has ever been replaced.
     preferred_voters: Vec<NodeId>,
+    /// Why nodes have lost their work. The row lacks this, so a restart forgets it, and applying never reads it.
+    causes: BTreeMap<NodeId, Cause>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +105,8 @@ pub enum MemberChange {
         epoch: u64,
         /// The change.
         change: MapChange,
+        /// The fault that it responds to.
+        blame: Option<Blame>,
     },
     /// An operator sets [`Replication::factor`].
     SetReplicationFactor(u8),
@@ -126,8 +131,8 @@ pub const fn voter_count(member_count: usize) -> usize {
 /// Message for the operator of a removed node.
 pub fn removed_message(node: NodeId) -> String {
     format!(
-        "node {node} is no member any more: stop it, or let it come back with an empty data folder and a new \
-         cluster.nodeId. With `cluster.nodeId: auto`, a restart does that"
+        "node {node} is no member any more, because it was removed: stop it, or let it come back with an empty data \
+         folder and a new cluster.nodeId. With `cluster.nodeId: auto`, a restart does that"
     )
 }
 
@@ -200,6 +205,11 @@ impl Members {
     /// Whether the cluster has marked a node as down.
     pub fn is_down(&self, id: NodeId) -> bool {
         self.shard_map.as_ref().is_some_and(|map| map.is_down(id))
+    }
+
+    /// Why nodes are marked as down, or have lost their shards in the last plan, as far as that is known.
+    pub fn causes(&self) -> &BTreeMap<NodeId, Cause> {
+        &self.causes
     }
 
     /// Whether a node has workers that own buckets.
@@ -340,7 +350,7 @@ impl Members {
                 self.shard_map = Some(ShardMap::new(node, shard_count.into()));
                 true
             }
-            MemberChange::ShardMap { epoch, change } => self.change_shard_map(epoch, &change),
+            MemberChange::ShardMap { epoch, change, blame } => self.change_shard_map(epoch, &change, blame),
             MemberChange::SetReplicationFactor(replication_factor) => self
                 .shard_map
                 .as_mut()
@@ -369,7 +379,7 @@ impl Members {
         }
     }
 
-    fn change_shard_map(&mut self, epoch: u64, change: &MapChange) -> bool {
+    fn change_shard_map(&mut self, epoch: u64, change: &MapChange, blame: Option<Blame>) -> bool {
         let (named_nodes, failed_node) = match change {
             MapChange::Plan(targets) => (targets.as_slice(), None),
             MapChange::Down { node, successors } => (successors.as_slice(), Some(*node)),
@@ -377,11 +387,18 @@ impl Members {
         };
         let are_members = named_nodes.iter().chain(&failed_node).all(|id| self.get(*id).is_some());
         let newly_down = failed_node.filter(|node| !self.is_down(*node));
-        let is_applied = are_members && self.shard_map.as_mut().is_some_and(|map| map.apply(epoch, change));
-        for member in self.list.iter_mut().filter(|member| is_applied && Some(member.id) == newly_down) {
+        let Some(map) = self.shard_map.as_mut().filter(|_| are_members) else { return false };
+        if !map.apply(epoch, change) {
+            return false;
+        }
+        for member in self.list.iter_mut().filter(|member| Some(member.id) == newly_down) {
             member.session_losses += 1;
         }
-        is_applied
+        if matches!(change, MapChange::Plan(_) | MapChange::Up(_)) || newly_down.is_some() {
+            self.causes.retain(|id, _| map.is_down(*id) && Some(*id) != newly_down);
+        }
+        self.causes.extend(blame.map(|Blame { node, cause }| (node, cause)));
+        true
     }
 }
 
@@ -542,6 +559,14 @@ mod tests {
             (MemberChange::Drain { node: NodeId(2), drained: true }, "node 2 is drained"),
             (MemberChange::Drain { node: NodeId(2), drained: false }, "node 2 may serve again"),
             (MemberChange::Leave(NodeId(2)), "node 2 leaves"),
+            (
+                MemberChange::ShardMap {
+                    epoch: 7,
+                    change: MapChange::Down { node: NodeId(2), successors: vec![NodeId(1)] },
+                    blame: Some(Blame { node: NodeId(2), cause: Cause::CannotStore }),
+                },
+                "node 2 is down: node 2 cannot store",
+            ),
             (MemberChange::SetVoters([1, 2, 4].map(NodeId).into()), "the nodes 1 2 4 vote"),
         ] {
             let bytes = change.encode();

@@ -1,12 +1,9 @@
-//! Decides when to report that a link to a process on another node does not open. No I/O.
+//! Decides when to report that a process on another node does not answer a Hello or a ping. No I/O.
 
 use std::time::{Duration, Instant};
 
 use wk_types::Incarnation;
-use wk_types::limits::REMOTE_LINK_FAULT_AFTER;
-
-/// Minimum time between two reports.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+use wk_types::limits::{REMOTE_LINK_FAULT_AFTER, REMOTE_LINK_REPORT_INTERVAL};
 
 /// Failed attempts in a row.
 #[derive(Debug, Default)]
@@ -29,7 +26,7 @@ impl DialFailures {
                 if now < *report_at {
                     return None;
                 }
-                *report_at = now + REPORT_INTERVAL;
+                *report_at = now + REMOTE_LINK_REPORT_INTERVAL;
                 Some(now - *since)
             }
             _ => {

@@ -29,9 +29,6 @@ use crate::shrink_timer::ShrinkTimer;
 pub(super) const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a failed connection attempt is repeated. A change of the table ends it early.
 const REDIAL_DELAY: Duration = Duration::from_millis(20);
-/// Each such period without an answer to the Hello counts as a failed attempt. The attempt goes on, because a new one
-/// would lose the work that a slow receiver has done.
-const WELCOME_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
@@ -76,7 +73,8 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     }
 }
 
-/// Waits until the receiver answers the Hello, disconnects, or leaves the table.
+/// Waits until the receiver answers the Hello, disconnects, or leaves the table. There is no timeout, because a new
+/// attempt would lose the work that a slow receiver has done.
 async fn open_stream(
     shared: &Shared,
     link: &Link,
@@ -95,16 +93,12 @@ async fn open_stream(
     let mut opening = pin!(dial::open(&row.link_socket, hello));
     loop {
         let started = Instant::now();
-        let error = match tokio::time::timeout(WELCOME_CHECK_INTERVAL, &mut opening).await {
+        let error = match tokio::time::timeout(STALL_CHECK_INTERVAL, &mut opening).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => Some(error),
             Err(_) => None,
         };
-        if !is_ready_remote_link(shared, link) {
-            *failures = DialFailures::None;
-        } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
-            spawn_failure_report(shared, link, duration);
-        }
+        record_no_answer(shared, link, row, started, failures);
         if let Some(error) = error {
             return Err(StreamError::Io(error));
         }
@@ -125,12 +119,17 @@ fn is_ready_remote_link(shared: &Shared, link: &Link) -> bool {
         && [sender, receiver].iter().all(|row| row.is_some_and(|row| row.state == RowState::Ready))
 }
 
-/// The report has its own task, so that a slow cluster daemon does not delay the next attempt.
-fn spawn_failure_report(shared: &Shared, link: &Link, duration: Duration) {
-    let table = shared.table.clone();
-    let receiver = shared.receiver_name(link);
-    let node = link.addr.node();
-    shared.tasks.spawn(async move { table.report_link_failure(node, receiver, duration).await });
+/// Records that a request of the time `started` has no answer, and reports a receiver that keeps this link waiting.
+fn record_no_answer(shared: &Shared, link: &Link, row: &InstanceRow, started: Instant, failures: &mut DialFailures) {
+    if !is_ready_remote_link(shared, link) {
+        *failures = DialFailures::None;
+    } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
+        let table = shared.table.clone();
+        let receiver = shared.receiver_name(link);
+        let node = link.addr.node();
+        // The report has its own task, so that a slow cluster daemon does not delay the link.
+        shared.tasks.spawn(async move { table.report_link_failure(node, receiver, duration).await });
+    }
 }
 
 /// The stream has ended.
@@ -185,6 +184,8 @@ async fn run_stream(
     let mut stall_detector = StallDetector::new(link);
     let mut shrink_timer = ShrinkTimer::new(monotonic_ms());
     let mut delay_until = tokio::time::Instant::now();
+    let mut failures = DialFailures::default();
+    let mut pinged_at: Option<Instant> = None;
     let mut stall_report: Option<JoinHandle<()>> = None;
     let mut table = shared.table.clone();
     loop {
@@ -205,14 +206,24 @@ async fn run_stream(
                 if new_table.row(shared.config.target, link.addr).is_none_or(|r| r.incarnation != row.incarnation) {
                 return Err(StreamError::Replaced);
             },
-            message = reader.message() => match message?.ok_or(StreamError::Closed)?.message {
-                Some(pb::down::Message::Report(acks)) => on_acks(shared, link, acks),
-                Some(pb::down::Message::Pong(_)) => link.last_receiver.lock().has_preamble = true,
-                Some(pb::down::Message::Welcome(_)) | None => {}
-            },
+            message = reader.message() => {
+                pinged_at = None;
+                failures = DialFailures::None;
+                match message?.ok_or(StreamError::Closed)?.message {
+                    Some(pb::down::Message::Report(acks)) => on_acks(shared, link, acks),
+                    Some(pb::down::Message::Pong(_)) => link.last_receiver.lock().has_preamble = true,
+                    Some(pb::down::Message::Welcome(_)) | None => {}
+                }
+            }
             _ = tick.tick() => {
                 if shrink_timer.poll(monotonic_ms()) {
                     link.outbox.lock().shrink();
+                }
+                if let Some(started) = pinged_at {
+                    record_no_answer(shared, link, row, started, &mut failures);
+                } else if waits_for_remote_worker(shared, link) {
+                    send(&tx, pb::up::Message::Ping(pb::Ping { nonce: row.incarnation })).await?;
+                    pinged_at = Some(Instant::now());
                 }
                 let stall = if link.addr.is_local() {
                     stall_detector.stalled_for(link)
@@ -230,6 +241,11 @@ async fn run_stream(
             }
         }
     }
+}
+
+/// A worker answers a ping also while its items wait for another process. So one that does not is slow itself.
+fn waits_for_remote_worker(shared: &Shared, link: &Link) -> bool {
+    !link.addr.is_local() && matches!(shared.config.target, Daemon::Worker(_)) && !link.outbox.lock().is_empty()
 }
 
 /// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are

@@ -267,8 +267,8 @@ impl NodeTableWatch {
         self.report_to_cluster(node, |mut client| async move { client.behind(report).await }).await;
     }
 
-    /// Reports to the cluster daemon that the link to `receiver` on `node` has not opened for `duration`. Errors are
-    /// only logged.
+    /// Reports to the cluster daemon that this process has waited `duration` for `receiver` on `node`: for a link, or
+    /// for its sessions. Errors are only logged.
     pub async fn report_link_failure(&self, node: NodeId, receiver: InstanceName, duration: std::time::Duration) {
         let report = LinkFailureRequest {
             node: node.0.into(),

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use wk_types::NodeId;
 
-use super::{ClusterView, NodeReport};
+use super::{Cause, ClusterView, NodeReport};
 use crate::shard_map::ShardMap;
 
 /// Quality of a mesh. The greatest is the best, and the first field that differs decides.
@@ -20,6 +20,8 @@ struct Rank {
     node_count: usize,
     /// The links of one node are reported one after the other, so the next ones show which end is at fault.
     suspect_links: Reverse<usize>,
+    /// A slow node accuses the others, so its reports must not decide.
+    slow_nodes: Reverse<usize>,
     /// Faulty tunnels that lead to its nodes.
     tunnel_reports: Reverse<usize>,
     has_serving_node: bool,
@@ -35,6 +37,16 @@ pub fn has_any_fault(node: &NodeReport, other: &NodeReport) -> bool {
 
 fn has_link_fault(node: &NodeReport, other: &NodeReport) -> bool {
     node.faulty_links.contains(&other.id) || other.faulty_links.contains(&node.id)
+}
+
+/// Why a node is not in the mesh.
+pub(super) fn exclusion_cause(view: &ClusterView<'_>, node: &NodeReport, mesh: &[NodeId]) -> Cause {
+    let mut members = view.nodes.iter().filter(|other| mesh.contains(&other.id));
+    if members.clone().any(|other| has_any_fault(node, other)) && !members.any(|other| has_link_fault(node, other)) {
+        Cause::Unresponsive
+    } else {
+        Cause::FaultyLink
+    }
 }
 
 /// Whether a node is one of these voters, and reaches a majority of them.
@@ -86,6 +98,7 @@ fn rank(map: &ShardMap, view: &ClusterView<'_>, candidates: &[&NodeReport], mesh
         up_count: ids.iter().filter(|id| !map.is_down(**id)).count(),
         node_count: ids.len(),
         suspect_links: count_reports(mesh, |node| &node.suspect_links),
+        slow_nodes: Reverse(mesh.iter().filter(|node| node.lacks_cpu || node.is_stalled).count()),
         tunnel_reports: count_reports(candidates, |node| &node.faulty_tunnels),
         has_serving_node: ids.contains(&view.serving_node),
         link_reports: count_reports(candidates, |node| &node.faulty_links),

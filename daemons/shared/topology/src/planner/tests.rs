@@ -6,6 +6,7 @@ use crate::assignment::MOVE_RETRY_DELAY;
 
 mod replacement;
 mod replication_factor;
+mod slow_nodes;
 
 const SHARDS: usize = 16;
 const MS: Duration = Duration::from_millis(1);
@@ -59,8 +60,11 @@ impl Cluster {
             voters: &self.voters,
         };
         let epoch = self.map.epoch;
-        let change = self.planner.next_change(&self.map, &view)?;
+        let (change, blame) = self.planner.next_change(&self.map, &view)?;
         assert!(self.map.apply(epoch, &change));
+        if let Some(Blame { node, cause }) = blame {
+            self.node(node.0).cause = Some(cause);
+        }
         self.nodes.iter_mut().for_each(|node| node.has_applied_map = false);
         Some(change)
     }
@@ -183,19 +187,6 @@ fn rebalancing_that_cannot_finish_evicts_nobody() {
     for _ in 0..2 * CANCELLED_MOVES_MAX {
         assert_eq!(cluster.all_apply().wait(STABLE_AFTER).step(), Some(MapChange::Hold(Pool::User)));
         assert_eq!(cluster.wait(MOVE_TIMEOUT).step(), Some(MapChange::Cancel));
-    }
-}
-
-#[test]
-fn stalled_node_is_evicted_and_waits_longer_for_shards_each_time() {
-    let mut cluster = Cluster::spread(3);
-    for count in 1..4 {
-        cluster.node(3).is_stalled = true;
-        assert_eq!(cluster.step_down(), 3);
-        cluster.node(3).is_stalled = false;
-        let delay = STALL_BACKOFF.delay_after(count);
-        assert_eq!(cluster.settle().wait(delay.saturating_sub(MS)).settle().counts(), [8, 8, 0]);
-        assert_eq!(cluster.wait(MS).settle().counts(), [5, 6, 5]);
     }
 }
 
@@ -489,7 +480,7 @@ proptest! {
         let alive = cluster.nodes.iter().filter(|node| !node.is_lost).map(|node| node.id);
         cluster.voters = vec![alive.collect(); SHARDS];
         cluster.nodes.iter_mut().for_each(|node| *node = NodeReport { is_lost: node.is_lost, ..healthy(node.id) });
-        cluster.settle().wait(STALL_BACKOFF.delay_after(u32::MAX)).settle();
+        cluster.settle().wait(RETURN_BACKOFF.delay_after(u32::MAX)).settle().wait(STABLE_AFTER).settle();
         let alive = cluster.nodes.iter().filter(|node| !node.is_lost).count();
         for (node, count) in cluster.nodes.iter().zip(cluster.counts()) {
             let expected = if node.is_lost { 0..=0 } else { SHARDS / alive..=SHARDS.div_ceil(alive) };
@@ -498,15 +489,4 @@ proptest! {
         }
         prop_assert!(cluster.map.pools.iter().all(|pool| pool.nodes == cluster.map.targets));
     }
-}
-
-#[test]
-fn starved_node_stays_down_unless_no_other_can_work() {
-    let mut cluster = Cluster::spread(3);
-    cluster.node(3).is_lost = true;
-    cluster.settle();
-    *cluster.node(3) = NodeReport { lacks_cpu: true, has_restarted: true, ..healthy(NodeId(3)) };
-    assert_eq!(cluster.wait(STABLE_AFTER).all_apply().step(), None);
-    [1, 2].into_iter().for_each(|id| cluster.node(id).fitness = Fitness::NoWorkers);
-    assert_eq!(cluster.step(), Some(MapChange::Up(NodeId(3))));
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use wk_proto::cluster::v1::{ClusterCondition, ClusterEventKind as Kind, NodeState, NodesReply, TroubleKind};
 use wk_proto::{Reason, reasons};
+use wk_topology::planner::Cause;
 
 use crate::rpc::health::is_reachable;
 
@@ -31,7 +32,12 @@ impl Finding {
 }
 
 /// `has_asked_for_repair`: a node that cannot open its database reports no state, so only its request shows the damage.
-pub(super) fn of_node(status: &NodesReply, node: &NodeState, has_asked_for_repair: bool) -> Vec<Finding> {
+pub(super) fn of_node(
+    status: &NodesReply,
+    node: &NodeState,
+    cause: Option<Cause>,
+    has_asked_for_repair: bool,
+) -> Vec<Finding> {
     let id = node.id;
     let drain = node.drained.then(|| reasons::event_node_drained(id));
     let mut findings = vec![Finding::new(Kind::NodeDrained, id, drain, Duration::ZERO)];
@@ -58,7 +64,9 @@ pub(super) fn of_node(status: &NodesReply, node: &NodeState, has_asked_for_repai
     } else if is_reachable(node) && node.has_all_replicas && node.groups_missing == 0 {
         findings.push(Finding::new(Kind::RepairNeeded, id, None, DEBOUNCE));
     }
-    let loss = if node.down || !is_reachable(node) {
+    let loss = if let Some(cause) = cause.filter(|_| node.down) {
+        Some(reasons::event_node_lost_because(id, cause.describe()))
+    } else if node.down || !is_reachable(node) {
         Some(match find_problem(status, id, &[TroubleKind::Away, TroubleKind::Cut, TroubleKind::Slow]) {
             Some(cause) if cause.code == reasons::CONNECT_FAILED => {
                 reasons::event_node_lost_because(id, reasons::unreachable())

@@ -3,7 +3,7 @@
 //! Every node collects events, and drops them when the stored history grows. Normally only the leader proposes them.
 //! But it may have been down while the quorum was missing, so a node that has seen that outage proposes it too.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
@@ -12,6 +12,7 @@ use wk_proto::Reason;
 use wk_proto::cluster::v1::{
     ClusterCondition, ClusterEvent, ClusterEventKind as Kind, ClusterEventLog, ClusterRoles, NodesReply,
 };
+use wk_topology::planner::Cause;
 use wk_types::NodeId;
 
 use super::conditions::{self, Finding};
@@ -34,6 +35,8 @@ pub(super) struct Sample<'a> {
     /// This node leads the node group.
     pub(super) is_leader: bool,
     pub(super) status: &'a NodesReply,
+    /// Why the planner has taken the work of nodes away.
+    pub(super) causes: BTreeMap<u32, Cause>,
     pub(super) roles: ClusterRoles,
     pub(super) repair_requesters: Vec<NodeId>,
 }
@@ -141,14 +144,15 @@ impl EventRecorder {
     }
 
     fn collect(&mut self, sample: Sample<'_>) {
-        let Sample { now, unix_ms, status, roles, repair_requesters, .. } = sample;
+        let Sample { now, unix_ms, status, causes, roles, repair_requesters, .. } = sample;
         let previous_roles = self.pending.roles.take();
         let replica_moves = previous_roles.as_ref().and_then(|previous| roles::replica_moves(previous, &roles));
         let has_asked = |node: u32| repair_requesters.iter().any(|id| u32::from(id.0) == node);
         let members = status.nodes.iter().filter(|node| roles.members.contains(&node.id));
-        let of_nodes = members.flat_map(|node| conditions::of_node(status, node, has_asked(node.id)));
+        let of_nodes = members
+            .flat_map(|node| conditions::of_node(status, node, causes.get(&node.id).copied(), has_asked(node.id)));
         let mut events = self.apply_findings(of_nodes.chain(conditions::of_cluster(status, replica_moves)), now);
-        events.extend(roles::changes(previous_roles.as_ref(), &roles));
+        events.extend(roles::changes(previous_roles.as_ref(), &roles, &causes));
         for (kind, node, description) in events {
             let description = Some(limit_size(description));
             self.pending.events.push(ClusterEvent { seq: 0, at_ms: unix_ms, kind: kind.into(), node, description });

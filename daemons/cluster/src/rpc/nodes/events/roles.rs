@@ -1,11 +1,12 @@
 //! Describes the changes of members, votes and shards. Does no I/O.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_cluster_state::cluster::members::Members;
 use wk_proto::cluster::v1::{ClusterEventKind as Kind, ClusterRoles};
 use wk_proto::{Reason, reasons};
+use wk_topology::planner::Cause;
 use wk_types::NodeId;
 
 use crate::rpc::health::format_list;
@@ -32,7 +33,11 @@ fn to_numbers(ids: &[NodeId]) -> Vec<u32> {
 }
 
 /// Returns the kind, the node and the description of each event.
-pub(super) fn changes(before: Option<&ClusterRoles>, after: &ClusterRoles) -> Vec<(Kind, u32, Reason)> {
+pub(super) fn changes(
+    before: Option<&ClusterRoles>,
+    after: &ClusterRoles,
+    causes: &BTreeMap<u32, Cause>,
+) -> Vec<(Kind, u32, Reason)> {
     let Some(before) = before else {
         return vec![(Kind::HistoryStarted, 0, reasons::event_history_started(join(&after.members)))];
     };
@@ -42,7 +47,9 @@ pub(super) fn changes(before: Option<&ClusterRoles>, after: &ClusterRoles) -> Ve
         let description = reasons::event_failover(before.serving_node, after.serving_node);
         events.push((Kind::Failover, after.serving_node, description));
     }
-    events.extend(shard_moves(&before.homes, &after.homes).map(|description| (Kind::ShardsMoved, 0, description)));
+    events.extend(
+        shard_moves(&before.homes, &after.homes, causes).map(|description| (Kind::ShardsMoved, 0, description)),
+    );
     let removed = before.members.iter().filter(|id| !after.members.contains(id));
     events.extend(removed.map(|id| (Kind::NodeRemoved, *id, reasons::event_node_removed(*id))));
     if before.voters != after.voters {
@@ -51,7 +58,7 @@ pub(super) fn changes(before: Option<&ClusterRoles>, after: &ClusterRoles) -> Ve
     events
 }
 
-fn shard_moves(before: &[u32], after: &[u32]) -> Option<Reason> {
+fn shard_moves(before: &[u32], after: &[u32], causes: &BTreeMap<u32, Cause>) -> Option<Reason> {
     let moves = before.iter().zip(after).filter(|(from, to)| from != to);
     let count = moves.clone().count();
     let subject = match count {
@@ -64,7 +71,11 @@ fn shard_moves(before: &[u32], after: &[u32]) -> Option<Reason> {
     let targets = Vec::from_iter(targets);
     let english =
         format!("{subject} moved from {} to {}", format_list("node", &sources), format_list("node", &targets));
-    Some(reasons::event_shards_moved(english, count, join(&sources), join(&targets)))
+    let moves = reasons::event_shards_moved(english, count, join(&sources), join(&targets));
+    Some(match causes.iter().find(|(id, _)| sources.contains(id)) {
+        Some((id, cause)) => reasons::event_shards_moved_because(moves, *id, cause.describe()),
+        None => moves,
+    })
 }
 
 /// Describes a new plan for the replicas. `None`: each node keeps its number.

@@ -1,9 +1,11 @@
 //! Tests of the recorder, with one sample a second.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use wk_cluster_state::cluster::event_log::EventLog;
 use wk_proto::cluster::v1::{ClusterRoles, NodeProblem, NodeState, NodesReply, TroubleKind};
+use wk_topology::planner::Cause;
 use wk_types::NodeId;
 
 use super::recorder::{EventRecorder, Sample};
@@ -13,6 +15,7 @@ struct Cluster {
     now: Instant,
     log: EventLog,
     read_count: usize,
+    causes: BTreeMap<u32, Cause>,
     roles: ClusterRoles,
     repair_requesters: Vec<NodeId>,
     recorders: [EventRecorder; 3],
@@ -31,6 +34,7 @@ impl Cluster {
             now: Instant::now(),
             log: EventLog::default(),
             read_count: 0,
+            causes: BTreeMap::new(),
             roles,
             repair_requesters: Vec::new(),
             recorders: Default::default(),
@@ -50,6 +54,7 @@ impl Cluster {
                     unix_ms: 0,
                     is_leader: status.node == self.roles.serving_node,
                     status,
+                    causes: self.causes.clone(),
                     roles: self.roles.clone(),
                     repair_requesters: self.repair_requesters.clone(),
                 };
@@ -96,6 +101,22 @@ fn new_leader_records_the_loss_of_its_predecessor_once() {
     cluster.recorders = Default::default();
     assert!(cluster.run(60, &survivors).is_empty(), "a restart repeats nothing");
     assert_eq!(cluster.run(60, &healthy()), ["Node 1 is back"]);
+}
+
+#[test]
+fn events_name_the_cause_that_the_planner_has_found() {
+    let mut cluster = Cluster::new();
+    let mut statuses = healthy();
+    for status in &mut statuses {
+        status.nodes[2].down = true;
+    }
+    cluster.causes = [(2, Cause::SlowDisk), (3, Cause::Unresponsive)].into();
+    cluster.roles.homes = vec![1, 1, 1, 3];
+    let expected = [
+        "Node 3 was lost: it kept the processes of other nodes waiting",
+        "1 shard has moved from node 2 to node 1, because node 2 has a much slower disk than the others",
+    ];
+    assert_eq!(cluster.run(5, &statuses), expected);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{DecodeError, Reader, put_text};
+use wk_topology::planner::{Blame, Cause};
 use wk_topology::zones::Zones;
 use wk_types::NodeId;
 
@@ -173,10 +174,15 @@ impl MemberChange {
                 out.put_u8(KIND_DISTRIBUTE);
                 out.put_u16_le(*shard_count);
             }
-            Self::ShardMap { epoch, change } => {
+            Self::ShardMap { epoch, change, blame } => {
                 out.put_u8(KIND_SHARD_MAP);
                 out.put_u64_le(*epoch);
                 shard_map_codec::put_change(&mut out, change);
+                // COMPAT: release 0.6 neither writes nor reads these bytes.
+                if let Some(Blame { node, cause }) = blame {
+                    out.put_u16_le(node.0);
+                    out.put_u8(*cause as u8);
+                }
             }
             Self::SetReplicationFactor(replication_factor) => {
                 out.put_slice(&[KIND_SET_REPLICATION_FACTOR, *replication_factor])
@@ -212,9 +218,11 @@ impl MemberChange {
             KIND_DRAIN => Some(Self::Drain { node: read_id(r)?, drained: r.u8("drained").ok()? != 0 }),
             KIND_LEAVE => read_id(r).map(Self::Leave),
             KIND_DISTRIBUTE => Some(Self::Distribute { shard_count: r.u16("shards").ok()? }),
-            KIND_SHARD_MAP => {
-                Some(Self::ShardMap { epoch: r.u64("epoch").ok()?, change: shard_map_codec::read_change(r)? })
-            }
+            KIND_SHARD_MAP => Some(Self::ShardMap {
+                epoch: r.u64("epoch").ok()?,
+                change: shard_map_codec::read_change(r)?,
+                blame: read_blame(r),
+            }),
             KIND_SET_REPLICATION_FACTOR => r.u8("copies").ok().map(Self::SetReplicationFactor),
             KIND_SET_ZONE => Some(Self::SetZone(read_id(r)?, r.text("zone").ok()?.into())),
             KIND_SET_VOTERS => read_nodes(r).ok().map(Self::SetVoters),
@@ -234,7 +242,10 @@ impl MemberChange {
             Self::Drain { node, drained: false } => format!("node {node} may serve again"),
             Self::Leave(id) => format!("node {id} leaves"),
             Self::Distribute { shard_count } => format!("{shard_count} shards are distributed over the nodes"),
-            Self::ShardMap { change, .. } => shard_map_codec::describe_change(change),
+            Self::ShardMap { change, blame: None, .. } => shard_map_codec::describe_change(change),
+            Self::ShardMap { change, blame: Some(Blame { node, cause }), .. } => {
+                format!("{}: node {node} {}", shard_map_codec::describe_change(change), cause.describe().text)
+            }
             Self::SetReplicationFactor(0) => "every node keeps all messages".to_owned(),
             Self::SetReplicationFactor(replication_factor) => format!("{replication_factor} nodes keep each message"),
             Self::SetZone(id, zone) => format!("node {id} is in zone {zone:?}"),
@@ -244,6 +255,10 @@ impl MemberChange {
             Self::Retire(id) => format!("the replicas of node {id} move to other nodes"),
         }
     }
+}
+
+fn read_blame(r: &mut Reader<'_>) -> Option<Blame> {
+    Some(Blame { node: read_id(r)?, cause: Cause::from_number(r.u8("cause").ok()?)? })
 }
 
 fn read_id(r: &mut Reader<'_>) -> Option<NodeId> {

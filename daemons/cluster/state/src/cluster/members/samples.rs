@@ -32,7 +32,7 @@ impl Members {
 
     pub fn change_map_for_test(&mut self, change: MapChange) -> bool {
         let epoch = self.shard_map.as_ref().unwrap().epoch;
-        self.apply(MemberChange::ShardMap { epoch, change })
+        self.apply(MemberChange::ShardMap { epoch, change, blame: None })
     }
 }
 

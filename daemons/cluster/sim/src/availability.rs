@@ -1,5 +1,6 @@
 //! Checks the availability rule: while a fault lasts, every shard with a healthy, connected majority stores messages
-//! again within 15 s, and so does the backend API. The status names every shard that does not.
+//! again within 15 s, and so does the backend API. The status names every shard that does not. Such a shard also
+//! delivers its messages, and its users can log in on every healthy node that is up ([`waits`]).
 //!
 //! Which services have such a majority follows from the injected faults, not from what the nodes believe. Nodes that
 //! work must all reach each other, so the rule is about a *core*: a largest set of healthy nodes that all reach each
@@ -12,8 +13,14 @@
 //!
 //! While links are faulty, a new voter of the node group changes the cores. So the 15 s begin again, and the run is
 //! extended. In any other case, only a shard that had no healthy majority before gets 15 s.
+//!
+//! With [`slow_disks`] on all nodes, the time is 30 s. [`slow_nodes`] may stall the others again when they return.
 
-use std::collections::BTreeMap;
+mod slow_disks;
+mod slow_nodes;
+mod waits;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_cluster_control::limits::RESTART_GRACE;
 use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
@@ -24,8 +31,15 @@ use crate::outcome::{Service, Violation};
 use crate::scenario::{Fault, WARM_UP};
 use crate::simulator::{MS, SECOND, SHARDS, Simulator, Time, micros};
 
+use slow_nodes::SlowNodes;
+use waits::Waits;
+
 /// Counted from the last start or end of a fault.
 const RECOVERY_TIMEOUT: Time = 15 * SECOND;
+/// Replaces [`RECOVERY_TIMEOUT`] while all disks are slow.
+const SLOW_DISKS_RECOVERY_TIMEOUT: Time = 30 * SECOND;
+/// A run with a slow node lasts at least this long, so that the node can return after an eviction.
+const SLOW_NODE_PERIOD: Time = 45 * SECOND;
 /// Time after [`RECOVERY_TIMEOUT`] for which a run checks that the progress continues.
 const OBSERVATION_PERIOD: Time = 8 * SECOND;
 /// Longest pause after the recovery. It is the deadline of a SEND.
@@ -51,16 +65,29 @@ pub(crate) struct Availability {
     deadlines_after_vote: BTreeMap<Service, Time>,
     /// The latest of them that a service has needed.
     extended_deadline: Time,
+    has_slow_disks: bool,
+    slow_nodes: SlowNodes,
+    pub(crate) waits: Waits,
 }
 
 impl Availability {
     pub(crate) fn on_fault_change(&mut self, now: Time, fault: Fault) {
         let grace = if matches!(fault, Fault::AnnouncedRestart(_)) { micros(RESTART_GRACE) } else { 0 };
         self.changed_at = self.changed_at.max(now + grace);
+        self.has_slow_disks |= matches!(fault, Fault::SlowDisks(_));
+        self.slow_nodes.on_fault_change();
+        if fault.slow_node().is_some() {
+            self.extended_deadline = self.extended_deadline.max(now + SLOW_NODE_PERIOD);
+        }
     }
 
     fn deadline(&self) -> Time {
-        self.changed_at + RECOVERY_TIMEOUT
+        self.changed_at + if self.has_slow_disks { SLOW_DISKS_RECOVERY_TIMEOUT } else { RECOVERY_TIMEOUT }
+    }
+
+    /// Time until which a node may stay down without a fault.
+    pub(crate) fn latest_return(&self) -> Time {
+        self.slow_nodes.latest_return()
     }
 
     /// Time until which the run checks the rule.
@@ -91,6 +118,14 @@ fn groups_of(shard: u16) -> [GroupId; 2] {
     [slot_group_id(shard), channel_group_id(shard)]
 }
 
+/// The service whose majority another one needs.
+fn base_service(service: Service) -> Service {
+    match service {
+        Service::Delivery(shard) | Service::Login(shard) => Service::Shard(shard),
+        Service::Shard(_) | Service::BackendApi => service,
+    }
+}
+
 fn services() -> impl Iterator<Item = Service> {
     (0..SHARDS).map(Service::Shard).chain([Service::BackendApi])
 }
@@ -107,14 +142,24 @@ impl Simulator {
         }
         let pauses = services().map(|service| self.availability.pause(self.now, service));
         self.outcome.longest_pause = pauses.fold(self.outcome.longest_pause, Time::max);
+        let late = self.late_services();
         // The last check before the deadline counts, so that a late recovery cannot fall between two checks.
         if self.now + PROBE_INTERVAL > self.availability.deadline() {
-            self.check_rule();
+            self.check_rule(&late);
+            self.check_drains();
             self.check_status();
         } else {
             self.availability.timely_role_changes = self.outcome.role_changes;
+            if self.is_stall_over() {
+                self.check_rule(&late);
+            }
         }
         self.schedule(None, PROBE_INTERVAL, Self::watch_availability);
+    }
+
+    pub(crate) fn record_eviction(&mut self, id: NodeId) {
+        self.record_eviction_of_slow_node(id);
+        self.check_eviction_with_slow_disks(id);
     }
 
     pub(crate) fn record_vote_move(&mut self) {
@@ -126,15 +171,14 @@ impl Simulator {
         for service in services().filter(|service| !covered.contains(service)) {
             self.availability.deadlines_after_vote.insert(service, self.now + RECOVERY_TIMEOUT);
         }
-        let is_link_fault =
-            |fault: &&Fault| matches!(fault, Fault::BrokenLink(..) | Fault::BrokenTunnels(..) | Fault::SlowLink(..));
-        if let Some(fault) = self.active_faults.iter().find(is_link_fault) {
+        if let Some(fault) = self.active_faults.iter().find(|fault| fault.is_link_fault()) {
             self.availability.on_fault_change(self.now, *fault);
             self.availability.reported_since.clear();
         }
     }
 
-    fn check_rule(&mut self) {
+    /// `late`: deliveries and logins that have waited for too long.
+    fn check_rule(&mut self, late: &BTreeSet<Service>) {
         let mut services = self.covered_services();
         if !self.active_faults.is_empty() {
             self.outcome.rule_checks += services.len() as u64;
@@ -142,8 +186,13 @@ impl Simulator {
         if self.outcome.role_changes > self.availability.timely_role_changes + LATE_ROLE_CHANGES_MAX {
             self.record_violation(Violation::Flapping);
         }
+        if self.availability.slow_nodes.may_stall(self.now) {
+            return;
+        }
+        let late: Vec<Service> = late.iter().copied().filter(|late| services.contains(&base_service(*late))).collect();
         services.retain(|service| self.availability.pause(self.now, *service) > PAUSE_MAX);
-        services.retain(|service| !self.availability.grants_more_time(self.now, *service));
+        services.extend(late);
+        services.retain(|service| !self.availability.grants_more_time(self.now, base_service(*service)));
         if !services.is_empty() {
             self.log_event(format!("{:?}", self.committed.map()));
             self.record_violation(Violation::Unavailable(services));
@@ -165,7 +214,8 @@ impl Simulator {
                 let reported_at = (id, shard);
                 if outage.is_none() {
                     self.availability.reported_since.remove(&reported_at);
-                    if pause > OBSERVATION_PERIOD {
+                    // A probe needs a login, so it stores nothing while the workers wait for a slow node.
+                    if pause > OBSERVATION_PERIOD && !self.availability.slow_nodes.may_stall(self.now) {
                         self.record_violation(Violation::HiddenOutage(id, shard));
                     }
                     continue;

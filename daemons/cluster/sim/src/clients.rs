@@ -46,6 +46,9 @@ impl Simulator {
 
     pub(crate) fn on_acked(&mut self, pid: Pid, body: ItemBody) {
         self.acked.insert(body.id);
+        if !self.delivered.contains(&body.id) {
+            self.availability.waits.begin_delivery(self.now, body);
+        }
         if !self.log.contains(body.id) {
             self.record_violation(Violation::Lost(body.id));
         }
@@ -73,7 +76,7 @@ impl Simulator {
         }
     }
 
-    fn admits_clients(&self, gateway: Pid) -> bool {
+    pub(crate) fn admits_clients(&self, gateway: Pid) -> bool {
         let served_gateway = self.nodes[&gateway.node].daemon.as_ref().and_then(|daemon| daemon.served_gateway);
         served_gateway == Some(gateway.incarnation) || self.scenario.disabled == Some(Protection::ClientAdmission)
     }
@@ -81,6 +84,7 @@ impl Simulator {
     fn login(&mut self, pid: Pid, uid: u64) {
         if self.admits_clients(pid) {
             let conn = ConnId::new(pid.node, 0, self.next_id());
+            self.availability.waits.begin_login(self.now, pid, ItemBody { conn, uid, ..ItemBody::default() });
             self.with_gateway(pid, |gateway, io| gateway.login(io, conn, uid));
         }
     }

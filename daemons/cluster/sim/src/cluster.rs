@@ -27,6 +27,7 @@ use wk_topology::shard_map::MapChange;
 use wk_types::{Incarnation, NodeId};
 
 use crate::raft::{LEASE, Payload};
+use crate::scenario::Phase;
 use crate::simulator::{MS, Simulator, Time, micros};
 
 const RAFT_LEASE: Duration = Duration::from_micros(LEASE);
@@ -354,6 +355,7 @@ impl Simulator {
         let deadline = self.now + micros(action.timeout(RAFT_LEASE));
         let (group, index) = match action {
             Action::Campaign(group) => {
+                self.enter_phase(Phase::Election);
                 self.with_replica(id, group, |replica, io| replica.campaign(io));
                 return;
             }

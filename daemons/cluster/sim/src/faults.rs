@@ -3,10 +3,11 @@
 
 use wk_cluster_state::cluster::members::MemberChange;
 use wk_cluster_state::group::NODE_GROUP;
+use wk_topology::shard_map::MapChange;
 use wk_types::{Daemon, NodeId};
 
 use crate::raft::Payload;
-use crate::scenario::{Fault, TimedFault, WARM_UP};
+use crate::scenario::{Fault, Phase, SecondIncident, TimedFault, WARM_UP};
 use crate::simulator::{MS, Simulator, Time};
 
 /// Time between the announcement of a restart and the end of the process.
@@ -19,17 +20,54 @@ impl Simulator {
     pub(crate) fn schedule_faults(&mut self) -> Time {
         let mut last_change = WARM_UP;
         for TimedFault { fault, start, duration } in self.scenario.faults.clone() {
-            if let Fault::AnnouncedRestart(id) = fault {
-                self.schedule(None, start - ANNOUNCEMENT_LEAD, move |sim| sim.announce_restart(id, ANNOUNCEMENT_LEAD));
-            }
-            self.schedule(None, start.saturating_sub(50 * MS), Self::client_burst);
-            self.schedule(None, start, move |sim| sim.set_fault(fault, true));
-            if let Some(duration) = duration {
-                self.schedule(None, start + duration, move |sim| sim.set_fault(fault, false));
-            }
+            self.schedule_fault(fault, start, duration);
             last_change = last_change.max(start + duration.unwrap_or(0));
         }
         last_change
+    }
+
+    fn schedule_fault(&mut self, fault: Fault, mut delay: Time, duration: Option<Time>) {
+        if let Fault::AnnouncedRestart(id) = fault {
+            delay = delay.max(ANNOUNCEMENT_LEAD);
+            self.schedule(None, delay - ANNOUNCEMENT_LEAD, move |sim| sim.announce_restart(id, ANNOUNCEMENT_LEAD));
+        }
+        self.schedule(None, delay.saturating_sub(50 * MS), Self::client_burst);
+        self.schedule(None, delay, move |sim| sim.set_fault(fault, true));
+        if let Some(duration) = duration {
+            self.schedule(None, delay + duration, move |sim| sim.set_fault(fault, false));
+        }
+    }
+
+    /// Starts the second incident, if it waits for this phase.
+    pub(crate) fn enter_phase(&mut self, phase: Phase) {
+        if !self.has_load || self.now < WARM_UP {
+            return;
+        }
+        let incident = self.pending_incident.take_if(|incident| incident.phase == phase);
+        let Some(SecondIncident { faults, delay, duration, .. }) = incident else { return };
+        self.log_event(format!("second incident in the phase {phase:?}"));
+        for fault in faults {
+            // The run must not end before the fault begins.
+            self.availability.on_fault_change(self.now, fault);
+            self.schedule_fault(fault, delay, duration);
+        }
+    }
+
+    /// Enters the phase that begins with a committed change.
+    pub(crate) fn enter_phase_of(&mut self, change: &MapChange) {
+        let is_failover = !self.committed.map().down.is_empty();
+        let phase = match change {
+            MapChange::Down { .. } => Phase::FailoverHold,
+            MapChange::Drain if is_failover => Phase::FailoverDrain,
+            MapChange::Switch if is_failover => Phase::FailoverSwitch,
+            MapChange::Up(_) => Phase::Return,
+            _ if is_failover || self.outcome.evictions == 0 => return,
+            MapChange::Hold(_) => Phase::MoveBackHold,
+            MapChange::Drain => Phase::MoveBackDrain,
+            MapChange::Switch => Phase::MoveBackSwitch,
+            _ => return,
+        };
+        self.enter_phase(phase);
     }
 
     pub(crate) fn end_all_faults(&mut self) {
@@ -54,6 +92,7 @@ impl Simulator {
         self.availability.on_fault_change(self.now, fault);
         if is_active {
             self.active_faults.push(fault);
+            self.enter_phase(Phase::Silence);
         } else if let Some(index) = self.active_faults.iter().position(|active| *active == fault) {
             self.active_faults.remove(index);
         }
@@ -68,7 +107,14 @@ impl Simulator {
                     );
                 }
             }
-            Fault::ScarceCpu(id, pause_max) => self.throttle(id, pause_max),
+            Fault::ScarceCpu(id, pause_max) | Fault::Starved(id, pause_max) => self.throttle(fault, id, pause_max),
+            // They affect the next attempts to connect.
+            Fault::SlowHandshakes(..) | Fault::SlowSnapshots(..) => {}
+            Fault::SlowDisks(_) => {
+                for id in self.scenario.node_ids() {
+                    self.update_node(id);
+                }
+            }
             Fault::BrokenTunnels(from, to) => self.close_streams(from, to),
             // The next message of each group lets it apply its entries.
             Fault::StuckApply(_) => {}
@@ -86,13 +132,17 @@ impl Simulator {
     }
 
     /// Pauses a node again and again, until the fault ends.
-    fn throttle(&mut self, id: NodeId, pause_max: Time) {
-        if self.has_fault(Fault::ScarceCpu(id, pause_max)) {
-            self.node_mut(id).deferred_events.get_or_insert_default();
-            let pause = self.rng.in_range(pause_max / 4..pause_max);
-            self.schedule(None, pause, move |sim| sim.update_node(id));
-            self.schedule(None, pause + CPU_SLICE, move |sim| sim.throttle(id, pause_max));
+    fn throttle(&mut self, fault: Fault, id: NodeId, pause_max: Time) {
+        if !self.has_fault(fault) {
+            return;
         }
+        let mut pause = 0;
+        if matches!(fault, Fault::ScarceCpu(..)) || !self.committed.members.is_down(id) {
+            self.node_mut(id).deferred_events.get_or_insert_default();
+            pause = self.rng.in_range(pause_max / 4..pause_max);
+            self.schedule(None, pause, move |sim| sim.update_node(id));
+        }
+        self.schedule(None, pause + CPU_SLICE, move |sim| sim.throttle(fault, id, pause_max));
     }
 
     /// Proposes the command of an operator once. It fails if the node group has no leader.
@@ -108,6 +158,7 @@ impl Simulator {
     fn update_node(&mut self, id: NodeId) {
         let sync_times = self.active_faults.iter().filter_map(|fault| match *fault {
             Fault::SlowDisk(node, sync_time) if node == id => Some(sync_time),
+            Fault::SlowDisks(sync_time) => Some(sync_time),
             _ => None,
         });
         let now = self.now;

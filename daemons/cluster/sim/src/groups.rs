@@ -159,6 +159,7 @@ impl Simulator {
     }
 
     fn record_member_change(&mut self, change: &MemberChange) {
+        let previously_down = self.committed.map().down.clone();
         if !self.committed.members.apply(change.clone()) {
             return;
         }
@@ -170,6 +171,14 @@ impl Simulator {
         let is_eviction = matches!(map_change, Some(MapChange::Down { .. }));
         self.outcome.evictions += u32::from(is_eviction);
         self.outcome.role_changes += u32::from(is_eviction || matches!(change, MemberChange::SetServing { .. }));
+        match map_change {
+            Some(MapChange::Down { node, .. }) if !previously_down.contains(node) => self.record_eviction(*node),
+            Some(MapChange::Up(node)) => self.record_return(*node),
+            _ => {}
+        }
+        if let Some(change) = map_change {
+            self.enter_phase_of(change);
+        }
         if matches!(map_change, Some(MapChange::Down { .. } | MapChange::Up(_) | MapChange::Hold(Pool::User))) {
             self.client_burst();
         }

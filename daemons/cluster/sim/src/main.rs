@@ -24,16 +24,18 @@ struct Args {
     /// Begin each run with the crash of a node, which is replaced during the other incidents
     #[arg(long, conflicts_with = "tunnels")]
     replacement: bool,
+    /// Use other faults, in turn: a starved node, slow disks on all nodes, and a second fault during a recovery
+    #[arg(long, conflicts_with_all = ["tunnels", "replacement"])]
+    slow: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seed, runs, tunnels, replacement } = Args::parse();
-    let scenario = if tunnels {
-        Scenario::random_with_tunnel_faults
-    } else if replacement {
-        Scenario::random_with_replacement
-    } else {
-        Scenario::random
+    let Args { seed, runs, tunnels, replacement, slow } = Args::parse();
+    let scenario = match (tunnels, replacement, slow) {
+        (true, ..) => Scenario::random_with_tunnel_faults,
+        (_, true, _) => Scenario::random_with_replacement,
+        (.., true) => Scenario::random_with_slowness,
+        _ => Scenario::random,
     };
     let mut summary = Summary::default();
     if runs == 1 {

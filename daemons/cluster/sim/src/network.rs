@@ -13,6 +13,8 @@ use crate::simulator::{Event, MS, Simulator, Time, micros};
 #[derive(Default)]
 pub(crate) struct Network {
     paths: BTreeMap<(NodeId, NodeId), Path>,
+    /// Time of the first attempt to open each link that a slow node delays.
+    pub(crate) first_dials: BTreeMap<(Pid, Pid), Time>,
     /// Arrival time of the last message between two processes.
     last_arrivals: BTreeMap<(Pid, Pid), Time>,
 }

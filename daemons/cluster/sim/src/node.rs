@@ -11,7 +11,7 @@ use wk_proto::node::v1 as pb;
 use wk_raft::GroupId;
 use wk_topology::dependencies::dependencies;
 use wk_types::features::LEVEL_NEWEST;
-use wk_types::{Daemon, Incarnation, NodeId, Pool};
+use wk_types::{Daemon, Incarnation, NodeId};
 
 use crate::cluster::ClusterDaemon;
 use crate::disk::Disk;
@@ -20,10 +20,11 @@ use crate::process::{Pid, Process};
 use crate::raft::Replica;
 use crate::roles::{CHANNEL, USER};
 use crate::scenario::Protection;
-use crate::simulator::{Event, MS, Simulator};
+use crate::sessions::{PUSH, PushWorker};
+use crate::simulator::{Event, MS, Simulator, Time};
 
-/// The daemons besides the cluster daemon. The api and the push worker have no [`Process`]: they only run or not.
-pub(crate) const DAEMONS: [Daemon; 5] = [Daemon::Gateway, Daemon::Api, USER, CHANNEL, Daemon::Worker(Pool::Push)];
+/// The daemons besides the cluster daemon. The api and the push worker have no [`Process`].
+pub(crate) const DAEMONS: [Daemon; 5] = [Daemon::Gateway, Daemon::Api, USER, CHANNEL, PUSH];
 const LEASE_POLL_INTERVAL: u64 = 200 * MS;
 
 #[derive(Default)]
@@ -46,6 +47,9 @@ pub(crate) struct Node {
     table_epoch: u64,
     /// The working daemons that have links.
     pub(crate) processes: BTreeMap<Daemon, Process>,
+    pub(crate) push_worker: Option<PushWorker>,
+    /// Time since which a worker has waited for the snapshot of a gateway.
+    pub(crate) snapshot_waits: BTreeMap<(Pid, Pid), Time>,
 }
 
 struct Instance {
@@ -122,6 +126,7 @@ impl Simulator {
 
     fn run_supervisor(&mut self, id: NodeId) {
         self.supervise(id);
+        self.watch_snapshots(id);
         self.schedule(id, LEASE_POLL_INTERVAL, move |sim| sim.run_supervisor(id));
     }
 
@@ -154,7 +159,7 @@ impl Simulator {
         let incarnation = self.next_id();
         let ignores_lease = daemon == Daemon::Gateway && self.scenario.disabled == Some(Protection::GatewayRestart);
         let can_start = !is_dead && self.nodes[&id].has_dependencies(daemon);
-        let Node { instances, processes, lease, .. } = self.node_mut(id);
+        let Node { instances, processes, push_worker, lease, .. } = self.node_mut(id);
         let Some(instance) = instances.get_mut(&daemon) else {
             instances
                 .extend(can_start.then_some((daemon, Instance { incarnation, start_lease: None, reported: None })));
@@ -170,6 +175,9 @@ impl Simulator {
         if is_dead || (is_superseded && !ignores_lease) {
             instances.remove(&daemon);
             processes.remove(&daemon);
+            if daemon == PUSH {
+                *push_worker = None;
+            }
             self.outcome.gateway_restarts.extend((is_superseded && daemon == Daemon::Gateway).then_some(id));
             return true;
         }
@@ -177,8 +185,11 @@ impl Simulator {
             return false;
         }
         let begins_work = instance.start_lease.replace(lease.clone()).is_none();
-        if begins_work && [Daemon::Gateway, USER, CHANNEL].contains(&daemon) {
-            processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation: instance.incarnation }));
+        let pid = Pid { node: id, daemon, incarnation: instance.incarnation };
+        if begins_work && daemon == PUSH {
+            *push_worker = Some(PushWorker::new(pid));
+        } else if begins_work && daemon != Daemon::Api {
+            processes.insert(daemon, Process::new(pid));
         }
         begins_work || is_superseded
     }

@@ -19,7 +19,7 @@ pub struct Outcome {
     pub evictions: u32,
     /// For each time that a gateway has lost its lease, its node.
     pub gateway_restarts: Vec<NodeId>,
-    /// Longest time in which any service made no progress, whether or not the rule applied.
+    /// Longest time in which a shard stored nothing or no api served, whether or not the rule applied.
     pub longest_pause: Time,
     /// Faults, elections and changes of the members, with their times.
     pub events: Vec<String>,
@@ -52,6 +52,12 @@ pub enum Violation {
     FalseOutage(NodeId, u16),
     /// Roles keep changing, although the faults do not.
     Flapping,
+    /// This node has kept workers waiting, and is marked as up again too soon.
+    EarlyReturn(NodeId),
+    /// This node is marked as down, although all disks are as slow as its own.
+    NeedlessEviction(NodeId),
+    /// This node is drained, but still has work.
+    UnfinishedDrain(NodeId),
     /// The faults have ended, but a node stays down, a move does not end, or a client waits forever.
     Stuck(String),
     /// An assertion has failed.
@@ -61,8 +67,12 @@ pub enum Violation {
 /// Work that the availability rule covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Service {
-    /// Logins and messages of a shard.
+    /// New clients of a shard get their messages stored.
     Shard(u16),
+    /// The acknowledged messages of a shard reach their receivers.
+    Delivery(u16),
+    /// The users of a shard can log in on every healthy node that is up.
+    Login(u16),
     /// The api of the serving node, which answers backends and sends webhooks.
     BackendApi,
 }

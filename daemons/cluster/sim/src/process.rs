@@ -398,7 +398,7 @@ impl Simulator {
     /// Connects both ends.
     fn connect(&mut self, pid: Pid, addr: ProcessAddr, to: Pid) -> bool {
         self.check_tunnel(pid.node, to.node);
-        if !self.has_tunnel(pid.node, to.node) || self.process(to).is_none() {
+        if !self.has_tunnel(pid.node, to.node) || self.process(to).is_none() || !self.opens_link(pid, to) {
             return false;
         }
         let self_peer: PeerId = (addr_seen_by(pid.node, to.node), pid.daemon, pid.incarnation);

@@ -183,7 +183,7 @@ impl Gateway {
 /// Connections of users.
 #[derive(Default)]
 pub(crate) struct UserWorker {
-    gateways: GatewayTracker,
+    pub(crate) gateways: GatewayTracker,
     sessions: BTreeMap<ConnId, (GatewayIncarnation, ItemBody)>,
     parked: VecDeque<UserItem>,
 }
@@ -386,9 +386,15 @@ impl Simulator {
     pub(crate) fn apply_effect(&mut self, pid: Pid, effect: Effect) {
         match effect {
             Effect::Write(write_id) => self.write_with_retry(pid, write_id, 0),
-            Effect::LoggedIn(conn) => self.send_message(pid, conn),
+            Effect::LoggedIn(conn) => {
+                self.availability.waits.end_login(conn);
+                self.send_message(pid, conn);
+            }
             Effect::Acked(body) => self.on_acked(pid, body),
-            Effect::Delivered(id) => drop(self.delivered.insert(id)),
+            Effect::Delivered(id) => {
+                self.availability.waits.end_delivery(id);
+                self.delivered.insert(id);
+            }
             Effect::FanOut(bucket) => {
                 let delay =
                     if self.rng.chance(20) { self.rng.in_range(20..90) * MS } else { self.rng.in_range(200..4_000) };
@@ -425,11 +431,11 @@ impl Simulator {
         }
     }
 
-    /// Sends messages to the clients of all gateways. It waits for gateways that cannot be reached, until their
-    /// sessions are dropped.
+    /// Sends messages to the clients of all gateways. It waits for the push worker, and for gateways that cannot be
+    /// reached, until their sessions are dropped.
     fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
         let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
-        if gateways.keys().any(|node| !self.has_tunnel(pid.node, *node)) {
+        if gateways.keys().any(|node| !self.has_tunnel(pid.node, *node)) || !self.can_push(pid.node, bucket) {
             return self.schedule(pid.node, 100 * MS, move |sim| sim.fan_out(pid, bucket));
         }
         // A former owner cannot save its cursor, so the next one delivers these messages again.

@@ -1,5 +1,7 @@
 //! Input of a run: the cluster and its faults.
 
+mod slow;
+
 use std::time::Duration;
 
 use wk_cluster_control::limits::VOTER_REPLACEMENT_DELAY;
@@ -28,6 +30,7 @@ pub struct Scenario {
     /// See [`Delays::replace_after`].
     pub replace_after: Option<Duration>,
     pub faults: Vec<TimedFault>,
+    pub second_incident: Option<SecondIncident>,
     pub disabled: Option<Protection>,
     /// False: a node learns only from its log that it is marked as down.
     pub relays_members: bool,
@@ -41,6 +44,35 @@ pub struct TimedFault {
     pub duration: Option<Time>,
 }
 
+/// Faults that begin when the recovery from an earlier fault first reaches a phase.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecondIncident {
+    pub faults: Vec<Fault>,
+    pub phase: Phase,
+    /// Counted from the start of the phase.
+    pub delay: Time,
+    /// See [`TimedFault::duration`].
+    pub duration: Option<Time>,
+}
+
+/// Phase of a recovery. Those of the shard map begin when the first node applies their entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// A fault has begun, and nobody has noticed it yet.
+    Silence,
+    /// A node campaigns.
+    Election,
+    /// A node is marked as down.
+    FailoverHold,
+    FailoverDrain,
+    FailoverSwitch,
+    /// A node is marked as up.
+    Return,
+    MoveBackHold,
+    MoveBackDrain,
+    MoveBackSwitch,
+}
+
 /// A fault, or a command of an operator that moves work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
@@ -50,12 +82,21 @@ pub enum Fault {
     Hang(NodeId),
     /// All processes run only for moments, with pauses of up to this time.
     ScarceCpu(NodeId, Time),
+    /// Like [`Self::ScarceCpu`], but only while the node is up. Without work it seems to have recovered.
+    Starved(NodeId, Time),
+    /// New links between this node and others open only after attempts have failed for this time. The node reports a
+    /// backlog of handshakes. Open links and raft are not affected.
+    SlowHandshakes(NodeId, Time),
+    /// The gateway needs this time to send its sessions to a worker on another node. No attempt to connect fails.
+    SlowSnapshots(NodeId, Time),
     /// The daemon crashes, and cannot start again.
     DeadDaemon(NodeId, Daemon),
     /// The cluster daemon announces a restart, and stops.
     AnnouncedRestart(NodeId),
     /// Each sync takes this time.
     SlowDisk(NodeId, Time),
+    /// Each sync takes this time on all nodes, which still count as healthy.
+    SlowDisks(Time),
     /// The replicas of a node apply no entries of shards. Nothing but the missing progress shows it.
     StuckApply(NodeId),
     /// Packets from the first node to the second are lost.
@@ -98,6 +139,7 @@ impl Scenario {
             stable_after: STABLE_AFTER,
             replace_after: None,
             faults: Vec::new(),
+            second_incident: None,
             disabled: None,
             relays_members: true,
         }
@@ -161,6 +203,11 @@ impl Scenario {
         scenario.with([Fault::Crash(node)], 0, duration)
     }
 
+    pub(crate) fn all_faults(&self) -> impl Iterator<Item = Fault> {
+        let second_faults = self.second_incident.iter().flat_map(|incident| &incident.faults);
+        self.faults.iter().map(|timed| timed.fault).chain(second_faults.copied())
+    }
+
     pub(crate) fn planner_delays(&self) -> Delays {
         Delays { stable_after: self.stable_after, replace_after: self.replace_after }
     }
@@ -177,6 +224,9 @@ impl Fault {
             Self::Crash(id)
             | Self::Hang(id)
             | Self::ScarceCpu(id, _)
+            | Self::Starved(id, _)
+            | Self::SlowHandshakes(id, _)
+            | Self::SlowSnapshots(id, _)
             | Self::DeadDaemon(id, _)
             | Self::AnnouncedRestart(id)
             | Self::StuckApply(id) => Some(id),
@@ -185,8 +235,21 @@ impl Fault {
             | Self::BrokenTunnels(..)
             | Self::SlowLink(..)
             | Self::Drain(_)
+            | Self::SlowDisks(_)
             | Self::ChangeReplicationFactor => None,
         }
+    }
+
+    /// The node that this fault makes slow in a way that shows only while it is up.
+    pub(crate) fn slow_node(self) -> Option<NodeId> {
+        match self {
+            Self::Starved(id, _) | Self::SlowHandshakes(id, _) | Self::SlowSnapshots(id, _) => Some(id),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_link_fault(self) -> bool {
+        matches!(self, Self::BrokenLink(..) | Self::BrokenTunnels(..) | Self::SlowLink(..))
     }
 }
 

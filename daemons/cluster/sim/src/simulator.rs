@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::outcome::{Outcome, Violation};
 use crate::process::Process;
 use crate::rng::Rng;
-use crate::scenario::{Fault, Scenario};
+use crate::scenario::{Fault, Scenario, SecondIncident};
 
 /// Unit: µs.
 pub type Time = u64;
@@ -41,6 +41,8 @@ pub(crate) struct Simulator {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) network: Network,
     pub(crate) active_faults: Vec<Fault>,
+    /// The second incident, until its phase begins.
+    pub(crate) pending_incident: Option<SecondIncident>,
     pub(crate) committed: Committed,
     pub(crate) log: MessageLog,
     pub(crate) availability: Availability,
@@ -73,7 +75,7 @@ pub fn run(scenario: &Scenario) -> Outcome {
     }
     sim.has_load = false;
     sim.end_all_faults();
-    let deadline = sim.now + CONVERGENCE_TIMEOUT;
+    let deadline = sim.now.max(sim.availability.latest_return()) + CONVERGENCE_TIMEOUT;
     // A fault that has just ended may still get a node evicted.
     sim.run_until(sim.now + 3 * SECOND);
     while sim.now < deadline && sim.check_converged().is_err() {
@@ -95,6 +97,7 @@ impl Simulator {
         let committed = Committed::initial(&scenario, &mut rng);
         Self {
             nodes: scenario.node_ids().into_iter().map(|id| (id, Node::new(id, &committed))).collect(),
+            pending_incident: scenario.second_incident.clone(),
             scenario,
             now: 0,
             rng,

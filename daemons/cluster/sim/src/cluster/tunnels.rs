@@ -5,8 +5,10 @@ use std::time::Duration;
 use wk_cluster_peer::limits::PEER_HANDSHAKE_TIMEOUT;
 use wk_cluster_peer::{TunnelFailure, TunnelStage};
 use wk_proto::reasons;
-use wk_types::NodeId;
+use wk_types::limits::REMOTE_LINK_FAULT_AFTER;
+use wk_types::{Daemon, NodeId};
 
+use crate::process::Pid;
 use crate::scenario::Fault;
 use crate::simulator::{Simulator, Time, micros};
 
@@ -20,6 +22,50 @@ impl Simulator {
         if self.daemon_mut(from).failed_dials.insert(to, now).is_none() {
             self.probe_tunnel(from, to, now);
         }
+    }
+
+    /// A process dials one to which it has a tunnel. Returns false while a slow node delays that link.
+    pub(crate) fn opens_link(&mut self, from: Pid, to: Pid) -> bool {
+        let mut handshake_time = 0;
+        let mut snapshot_time = 0;
+        for fault in &self.active_faults {
+            match *fault {
+                Fault::SlowHandshakes(id, time) if [from.node, to.node].contains(&id) => handshake_time = time,
+                Fault::SlowSnapshots(id, time) if id == from.node && from.daemon == Daemon::Gateway => {
+                    snapshot_time = time;
+                }
+                _ => {}
+            }
+        }
+        let delay = handshake_time.max(snapshot_time);
+        if delay == 0 || from.node == to.node {
+            return true;
+        }
+        let waited = self.now - *self.network.first_dials.entry((from, to)).or_insert(self.now);
+        if waited >= delay {
+            self.network.first_dials.remove(&(from, to));
+            return true;
+        }
+        if (micros(REMOTE_LINK_FAULT_AFTER)..handshake_time).contains(&waited) {
+            self.report_link_failure(from.node, to.node, waited);
+        }
+        false
+    }
+
+    /// A process tells its cluster daemon that a link with another node has not opened for this time.
+    pub(crate) fn report_link_failure(&mut self, id: NodeId, other: NodeId, waited: Time) {
+        let now = self.instant();
+        let duration = Duration::from_micros(waited);
+        let failure = TunnelFailure { stage: TunnelStage::Link, duration, error: reasons::connect_timeout() };
+        if let Some(daemon) = &mut self.node_mut(id).daemon {
+            daemon.tracker.record_tunnel_failure(now, other, failure);
+        }
+    }
+
+    /// Nobody dials a node that is down.
+    pub(super) fn has_tunnel_backlog(&self, id: NodeId) -> bool {
+        self.active_faults.iter().any(|fault| matches!(fault, Fault::SlowHandshakes(node, _) if *node == id))
+            && !self.committed.members.is_down(id)
     }
 
     fn probe_tunnel(&mut self, from: NodeId, to: NodeId, failing_since: Time) {

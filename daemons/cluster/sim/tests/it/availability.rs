@@ -243,6 +243,39 @@ fn disks_that_all_become_too_slow_evict_nobody() {
     }
 }
 
+#[test]
+fn failover_drain_and_cold_start_end_with_slow_disks_on_all_nodes() {
+    let slow = || lasting(3, [Fault::SlowDisks(700 * MS)]);
+    assert_recovers(&slow().with([Fault::Crash(SERVING)], 4 * SECOND, None), 30, 2);
+    assert_recovers(&slow().with([Fault::Drain(SERVING)], 4 * SECOND, None), 30, 1);
+    outcomes(&slow().with([1, 2, 3].map(|id| Fault::Crash(NodeId(id))), 4 * SECOND, Some(SECOND)));
+}
+
+/// A follower is marked as down, and returns with these faults.
+fn returns_with(faults: impl IntoIterator<Item = Fault>) -> Scenario {
+    Scenario::new(0, 3).with([Fault::Crash(FOLLOWER)], 0, Some(5 * SECOND)).with(faults, 5 * SECOND, None)
+}
+
+#[test]
+fn starved_node_whose_links_do_not_open_is_evicted_again() {
+    let faults = [Fault::Starved(FOLLOWER, 600 * MS), Fault::SlowHandshakes(FOLLOWER, 3_600 * SECOND)];
+    for outcome in outcomes(&returns_with(faults)) {
+        assert!(outcome.evictions >= 2, "{}", outcome.events.join("\n"));
+    }
+}
+
+#[test]
+fn node_whose_gateway_sends_no_sessions_is_evicted_after_each_return() {
+    for outcome in outcomes(&returns_with([Fault::SlowSnapshots(FOLLOWER, 3_600 * SECOND)])) {
+        assert!(outcome.evictions >= 3, "{}", outcome.events.join("\n"));
+    }
+}
+
+#[test]
+fn node_whose_sessions_are_a_little_late_stays_up() {
+    assert_recovers(&returns_with([Fault::SlowSnapshots(FOLLOWER, 3 * SECOND)]), 5, 1);
+}
+
 fn scarce_cpu(nodes: impl IntoIterator<Item = u16>, pause_ms: u64) -> impl Iterator<Item = Fault> {
     nodes.into_iter().map(move |id| Fault::ScarceCpu(NodeId(id), pause_ms * MS))
 }

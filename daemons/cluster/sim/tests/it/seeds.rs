@@ -31,6 +31,11 @@ fn fixed_seeds_with_a_replacement_are_safe_and_available() {
     assert_safe_and_available(0..6, Scenario::random_with_replacement, "--replacement");
 }
 
+#[test]
+fn fixed_seeds_with_slowness_are_safe_and_available() {
+    assert_safe_and_available(0..6, Scenario::random_with_slowness, "--slow");
+}
+
 /// `scripts/test` runs these as the part `seeds`.
 mod further_seeds {
     use super::*;
@@ -48,6 +53,11 @@ mod further_seeds {
     #[test]
     fn fixed_seeds_with_a_replacement_are_safe_and_available() {
         assert_safe_and_available(6..30, Scenario::random_with_replacement, "--replacement");
+    }
+
+    #[test]
+    fn fixed_seeds_with_slowness_are_safe_and_available() {
+        assert_safe_and_available(6..36, Scenario::random_with_slowness, "--slow");
     }
 
     /// Rare cases beyond the fixed seeds. A change of the random scenarios or of the model may make them ordinary ones.

@@ -41,7 +41,8 @@ fn has(table: &Table, daemon: Daemon, counts: impl Fn(&Instance) -> bool) -> boo
 }
 
 fn is_instance_of(row: &Instance, daemon: Daemon) -> bool {
-    row.name.strip_prefix(daemon.name()).is_some_and(|slot| slot.starts_with('@'))
+    let name = daemon.name();
+    row.name.as_bytes().get(name.len()) == Some(&b'@') && row.name.starts_with(name)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use wk_cluster_peer::fence::has_restarted;
-use wk_cluster_state::cluster::members::{Member, Members};
+use wk_cluster_state::cluster::members::{Member, Members, voter_count};
 use wk_proto::peer::v1::State;
 use wk_topology::planner::{Fitness, NodeReport};
 use wk_types::NodeId;
@@ -104,7 +104,8 @@ impl NodeReporter {
             && *self.wrong_clock_since.entry(member.id).or_insert(now) + CLOCK_SKEW_TIMEOUT < now;
         let is_stopping = state.table.as_ref().is_some_and(|table| table.quiescing);
         // With two members only the serving node votes, so that the other one may fail.
-        let may_vote = members.voters().len() > 1 || members.serving_node() == Some(member.id);
+        let synced_count = members.list().iter().filter(|member| member.is_synced).count();
+        let may_vote = voter_count(synced_count) > 1 || members.serving_node() == Some(member.id);
         let is_in_sync = member.is_synced && (has_shards || (state.incomplete_groups == 0 && !seen.is_lagging));
         if is_stopping || !may_vote || !is_in_sync {
             Fitness::Unavailable

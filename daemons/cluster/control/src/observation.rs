@@ -200,7 +200,7 @@ impl Observation {
 
     /// Whether the last state of a node says that its link to another one is much slower than those of a majority.
     fn reports_slow_link(&self, id: NodeId, other: NodeId) -> bool {
-        let state = self.state(id).filter(|state| !state.high_latency.is_empty());
+        let state = self.state(id).filter(|state| high_latency(state, other).is_some());
         state.is_some_and(|state| is_link_outlier((state, other), &self.members.voters(), |id| self.current_state(id)))
     }
 

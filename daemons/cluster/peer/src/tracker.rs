@@ -296,8 +296,9 @@ impl PeerTracker {
         local_id: NodeId,
         unix_ms: i64,
         node: NodeId,
-        message: pb::State,
+        message: impl Into<Arc<pb::State>>,
     ) -> bool {
+        let message: Arc<pb::State> = message.into();
         let acked_seq = message.last_received.get(&u32::from(local_id.0)).copied().unwrap_or(0);
         let acked_at = self.send_times.iter().rfind(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
@@ -319,14 +320,16 @@ impl PeerTracker {
         let mut tunnels = previous.map(|peer| peer.tunnels.clone()).unwrap_or_default();
         tunnels.set_responsive(now, was_responsive && !is_new_process);
         let message = match previous {
-            Some(PeerRecord { last_state: previous, .. }) if message.starting => merge_after_restart(previous, message),
+            Some(PeerRecord { last_state: previous, .. }) if message.starting => {
+                Arc::new(merge_after_restart(previous, Arc::unwrap_or_clone(message)))
+            }
             _ => message,
         };
         let changed = previous.is_none_or(|peer| !has_same_processes(&peer.last_state, &message));
         self.peers.insert(
             node,
             PeerRecord {
-                last_state: message.into(),
+                last_state: message,
                 received_at: now,
                 clock_offset_ms: 0,
                 acked_at,

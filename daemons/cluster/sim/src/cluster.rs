@@ -22,6 +22,7 @@ use wk_cluster_peer::{PeerTracker, ProcessDirectory};
 use wk_cluster_state::cluster::members::MemberChange;
 use wk_cluster_state::group::NODE_GROUP;
 use wk_lifecycle::NodeLease;
+use wk_proto::peer::v1::State;
 use wk_raft::GroupId;
 use wk_topology::shard_map::MapChange;
 use wk_types::{Incarnation, NodeId};
@@ -29,6 +30,8 @@ use wk_types::{Incarnation, NodeId};
 use crate::raft::{LEASE, Payload};
 use crate::scenario::Phase;
 use crate::simulator::{MS, Simulator, Time, micros};
+
+use observation::OwnState;
 
 const RAFT_LEASE: Duration = Duration::from_micros(LEASE);
 
@@ -69,6 +72,7 @@ pub(crate) struct ClusterDaemon {
     failed_dials: BTreeMap<NodeId, Time>,
     pub(crate) processes: ProcessDirectory,
     local_changes: watch::Receiver<()>,
+    own_state: OwnState,
     monitor: HealthMonitor,
     pub(crate) health: Arc<Health>,
     failover: FailoverController,
@@ -98,6 +102,7 @@ impl Simulator {
             tracker,
             failed_dials: BTreeMap::new(),
             local_changes: processes.subscribe_local(),
+            own_state: OwnState::new(&processes),
             processes,
             monitor: HealthMonitor::default(),
             health: Arc::default(),
@@ -223,11 +228,19 @@ impl Simulator {
 
     fn send_state(&mut self, id: NodeId) {
         let now = self.instant();
-        let local_state = self.local_state(id);
-        let state = self.daemon_mut(id).tracker.next_message(now, local_state);
+        let local_state = State::clone(&self.local_state(id));
+        let mut message = self.daemon_mut(id).tracker.next_message(now, local_state);
+        let mut receivers = Vec::new();
         for other in self.other_nodes(id) {
-            let mut state = state.clone();
-            self.daemon(id).tracker.add_relayed_states(id, other, &mut state);
+            self.daemon(id).tracker.add_relayed_states(id, other, &mut message);
+            receivers.push((other, std::mem::take(&mut message.relayed_states)));
+        }
+        let message = Arc::new(message);
+        for (other, relayed_states) in receivers {
+            let mut state = Arc::clone(&message);
+            if !relayed_states.is_empty() {
+                Arc::make_mut(&mut state).relayed_states = relayed_states;
+            }
             let receive = move |sim: &mut Self| {
                 let now = sim.instant();
                 let unix_ms = sim.unix_ms();

@@ -167,12 +167,14 @@ impl Members {
     /// Members that vote in the node group, ascending. Only members with full replicas vote, and the serving node
     /// always does. The stored voters come next, and any others are spread over the zones.
     pub fn voters(&self) -> Vec<NodeId> {
-        let mut voters: Vec<NodeId> =
-            self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
+        let mut voters = Vec::with_capacity(self.list.len());
+        voters.extend(self.list.iter().filter(|member| member.is_synced).map(|member| member.id));
         let priority = |id: &NodeId| (Some(*id) != self.serving_node, !self.preferred_voters.contains(id));
         voters.sort_by_key(priority);
-        voters = self.zones.interleave(&voters);
-        voters.sort_by_key(priority);
+        if self.zones.iter().next().is_some() {
+            voters = self.zones.interleave(&voters);
+            voters.sort_by_key(priority);
+        }
         voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
         voters

@@ -63,8 +63,7 @@ pub const RESTART_GRACE: Duration = Duration::from_secs(15);
 pub const REPLICA_LAG_ENTRIES_MAX: u64 = 100;
 /// A replica whose node was silent for longer does not count as complete.
 pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
-/// new voter has died within this time.
+/// A replica that was silent for longer does not become a voter, even if its node answers.
 pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A voter is replaced when it has been dead for this time, by a node that has been up for as long. A failover is
 /// complete by then, and a short restart changes nothing.

@@ -5,6 +5,7 @@ mod voters;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use wk_cluster_peer::limits::SUSPECT_AFTER;
 use wk_cluster_state::cluster::members::{MemberChange, Members};
 use wk_cluster_state::group::{NODE_GROUP, all_groups};
 use wk_raft::{Follower, Status};
@@ -30,8 +31,9 @@ impl MembershipController {
     /// Returns the next step of each group, and the changes of the members: zones, complete replicas, and voters.
     pub fn step(&mut self, seen: &Observation) -> Vec<Action> {
         let mut actions = Vec::new();
+        let unfit = unfit_voters(seen);
         for GroupState { status, .. } in seen.groups.iter().filter(|group| group.is_leader()) {
-            if let Some(step) = next_step(status, &seen.members, seen.local_id)
+            if let Some(step) = next_step(status, &seen.members, seen.local_id, &unfit)
                 && !hides_removal(seen, status, &step)
             {
                 actions.push(Action::ChangeMembership(status.group, step));
@@ -50,6 +52,19 @@ impl MembershipController {
         actions.extend(self.voter_selector.next_change(seen).map(Action::Propose));
         actions
     }
+}
+
+/// Other nodes that answer late or cannot store. They get no vote, and do not count for the majority of new voters:
+/// a change cannot be taken back, and until it is committed nothing else is.
+fn unfit_voters(seen: &Observation) -> Vec<NodeId> {
+    let mut unfit = Vec::new();
+    for (id, peer) in &seen.peers {
+        let is_late = peer.status.silence.is_none_or(|silence| silence > SUSPECT_AFTER);
+        if is_late || seen.state(*id).is_some_and(|state| !state.cannot_store.is_empty()) {
+            unfit.push(*id);
+        }
+    }
+    unfit
 }
 
 /// Stores the zones that the nodes report, so that all nodes choose the same voters, also while some are down.
@@ -93,8 +108,8 @@ fn hides_removal(seen: &Observation, status: &Status, step: &MembershipStep) -> 
     seen.is_reachable(*id) && applied.is_some_and(|applied| applied < status.applied.unwrap_or(0))
 }
 
-/// Returns the next step for a group that node `local_id` leads.
-fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<MembershipStep> {
+/// Returns the next step for a group that node `local_id` leads. `unfit`: see [`unfit_voters`].
+fn next_step(status: &Status, members: &Members, local_id: NodeId, unfit: &[NodeId]) -> Option<MembershipStep> {
     let is_in_group = |id: &NodeId| status.voters.contains(id) || status.learners.contains(id);
     let keeps = |id: NodeId| members.keeps(id, status.group);
     if let Some(joiner) = members.list().iter().find(|member| keeps(member.id) && !is_in_group(&member.id)) {
@@ -103,7 +118,7 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Mem
     let voters = members.group_voters(status.group);
     // A surplus replica stays until the planned ones are complete.
     let is_complete = voters == status.voters;
-    let responds = |id: &&NodeId| is_responsive(status, **id, local_id, VOTER_SILENCE_MAX);
+    let responds = |id: &&NodeId| !unfit.contains(id) && is_responsive(status, **id, local_id, VOTER_SILENCE_MAX);
     // A leader that should not vote first transfers its leadership. If the preferred leader has no vote yet, it stays a
     // voter until then.
     let can_transfer = members.preferred_leader(status.group).is_some_and(|id| status.voters.contains(&id));
@@ -219,7 +234,7 @@ mod tests {
     #[test]
     fn group_grows_and_shrinks_one_step_at_a_time() {
         let local_id = NodeId(1);
-        let next = |status: &Status, members: &Members| next_step(status, members, local_id);
+        let next = |status: &Status, members: &Members| next_step(status, members, local_id, &[]);
         assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
         assert_eq!(
             next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])),
@@ -262,7 +277,7 @@ mod tests {
     fn joint_configuration_is_finished_although_it_has_the_wanted_voters() {
         let joint = Status { is_joint: true, ..status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]) };
         assert_eq!(
-            next_step(&joint, &members_with(&[1, 2, 3], &[]), NodeId(1)),
+            next_step(&joint, &members_with(&[1, 2, 3], &[]), NodeId(1), &[]),
             Some(MembershipStep::SetVoters(joint.voters.clone()))
         );
     }
@@ -275,7 +290,7 @@ mod tests {
         assert!(members.change_map_for_test(replicas));
         let next = |group, voters, learners, matched| {
             let status = status(voters, learners, &[(2, 1_000), (3, 1_000), (4, matched)]);
-            next_step(&Status { group: GroupId(group), ..status }, &members, NodeId(1))
+            next_step(&Status { group: GroupId(group), ..status }, &members, NodeId(1), &[])
         };
         assert_eq!(next(2, &[1, 2, 3], &[], 0), Some(MembershipStep::AddLearner(NodeId(4))));
         assert_eq!(next(2, &[1, 2, 3], &[4, 5], 5), None);
@@ -290,10 +305,25 @@ mod tests {
         let down = wk_topology::shard_map::MapChange::Down { node: NodeId(5), successors: vec![NodeId(1)] };
         assert!(members.change_map_for_test(down));
         let followers = [2, 3, 4].map(|id| (id, 1_000));
-        let next = |voters, learners| next_step(&status(voters, learners, &followers), &members, NodeId(1));
+        let next = |voters, learners| next_step(&status(voters, learners, &followers), &members, NodeId(1), &[]);
         let set_voters = |ids: &[u16]| Some(MembershipStep::SetVoters(ids.iter().copied().map(NodeId).collect()));
         assert_eq!(next(&[1, 2, 3, 6, 7], &[4, 5]), set_voters(&[1, 2, 3, 4, 6]));
         assert_eq!(next(&[1, 2, 3], &[4, 5, 6, 7]), set_voters(&[1, 2, 3, 4]));
+    }
+
+    #[test]
+    fn new_voters_need_a_majority_that_answers_and_can_store() {
+        let mut seen = Observation::for_test();
+        assert_eq!(unfit_voters(&seen), []);
+        seen.peer_mut(2).silence = Some(Duration::from_millis(1_100));
+        seen.state_mut(3).cannot_store = "the disk hangs".into();
+        assert_eq!(unfit_voters(&seen), [2, 3].map(NodeId));
+
+        let status = status(&[1, 2, 4], &[3], &[(2, 1_000), (3, 1_000), (4, 1_000)]);
+        let members = Members::distributed_for_test(4, &[1]);
+        let next = |unfit: &[NodeId]| next_step(&status, &members, NodeId(1), unfit);
+        assert_eq!(next(&[NodeId(2)]), Some(MembershipStep::SetVoters([1, 2, 3].map(NodeId).to_vec())));
+        assert_eq!(next(&[NodeId(3)]), None);
     }
 
     #[test]
@@ -307,7 +337,7 @@ mod tests {
     fn next_owner_becomes_a_voter_while_another_voter_is_away() {
         let mut members = Members::distributed_for_test(6, &[1]);
         assert!(members.change_map_for_test(wk_topology::shard_map::MapChange::Plan(vec![NodeId(6)])));
-        let next = |followers| next_step(&status(&[1, 2, 3, 4, 5], &[6], followers), &members, NodeId(1));
+        let next = |followers| next_step(&status(&[1, 2, 3, 4, 5], &[6], followers), &members, NodeId(1), &[]);
         let voters = [1, 2, 3, 4, 6].map(NodeId).to_vec();
         assert_eq!(next(&[(3, 1_000), (6, 1_000)]), Some(MembershipStep::SetVoters(voters)));
         assert_eq!(next(&[(5, 1_000), (6, 1_000)]), None, "no majority of the new voters responds");

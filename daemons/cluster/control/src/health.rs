@@ -14,8 +14,9 @@ pub struct Health {
     /// Shards that have had no quorum for [`crate::limits::NO_QUORUM_TIMEOUT`], while the node group had one. Nothing
     /// waits for them, so that their requests do not hold up those of other shards.
     pub stopped_shards: BTreeSet<u16>,
-    /// The serving node has not committed in the node group for a while, so the shard map cannot change.
-    pub is_node_group_stopped: bool,
+    /// Set if the serving node of this term has not committed in the node group for a while, so the shard map cannot
+    /// change. A controller may already see the next term.
+    pub stopped_serving_term: Option<u64>,
     /// Nodes that have kept a healthy majority waiting for [`crate::limits::STALL_TIMEOUT`], for commits or responses.
     pub stalled_nodes: BTreeSet<NodeId>,
     /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].

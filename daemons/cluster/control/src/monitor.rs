@@ -93,13 +93,14 @@ impl HealthMonitor {
         }
         let is_node_group_stopped =
             self.node_group_pause.advance(round.stopped_groups.contains_key(&NODE_GROUP), elapsed, OUTAGE_AFTER);
+        let stopped_serving_term = is_node_group_stopped.then_some(self.serving_term);
         let common = round.node_group_outage();
         let has_lasted = self.node_group_outage.advance(common.is_some(), elapsed, NODE_GROUP_TIMEOUT);
         let common = if has_lasted { common } else { None };
         let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard).or(common.clone())).collect();
         let stopped_shards = self.stopped_shards(&round, &outages, elapsed);
         let outages = (0..).zip(outages).map(|(shard, outage)| self.debounce(shard, outage, elapsed));
-        Health { outages: outages.collect(), stopped_shards, is_node_group_stopped, stalled_nodes, slow_disk_nodes }
+        Health { outages: outages.collect(), stopped_shards, stopped_serving_term, stalled_nodes, slow_disk_nodes }
     }
 
     /// Without a quorum in the node group, this node may be the one that is cut off, and all shards wait together.
@@ -134,11 +135,11 @@ impl HealthMonitor {
         is_in_time && !awaits_disk
     }
 
-    /// Hides short pauses, such as those of elections and moves. Three causes have had their own timeouts.
+    /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.
     fn debounce(&mut self, shard: u16, outage: Option<Outage>, elapsed: Duration) -> Option<Outage> {
         // A shard counts as stopped until it is first seen to work.
         let (pause, last_outage) = self.pauses.entry(shard).or_insert((FaultTime(OUTAGE_AFTER), None));
-        let certain_causes = [OutageCause::NoQuorum, OutageCause::CannotStore, OutageCause::NoConnection];
+        let certain_causes = [OutageCause::NoQuorum, OutageCause::CannotStore];
         let is_certain = outage.as_ref().is_some_and(|outage| certain_causes.contains(&outage.cause));
         let has_lasted = pause.advance(outage.is_some(), elapsed, OUTAGE_AFTER);
         *last_outage = outage.or(last_outage.take());
@@ -155,23 +156,17 @@ fn has_fast_disk(seen: &Observation, id: NodeId) -> bool {
     seen.current_state(id).is_some_and(|state| slow_sync_time(state).is_none() && state.cannot_store.is_empty())
 }
 
-/// Links that do not open between nodes that are up, by the end that is probably at fault: the one with more such
-/// links, or else the receiver.
+/// Links that do not open between nodes that are up, by both ends: one cannot send, and the other waits for it.
 fn link_outages(seen: &Observation) -> BTreeMap<NodeId, Outage> {
-    let mut links: Vec<[NodeId; 2]> = Vec::new();
+    let mut outages = BTreeMap::new();
     for sender in seen.members.list().iter().map(|member| member.id) {
         for (receiver, fault) in seen.tunnel_faults(sender) {
             if fault.stops_messages && !seen.members.is_down(sender) && !seen.members.is_down(receiver) {
-                links.push([sender, receiver]);
+                let nodes = vec![sender.min(receiver), sender.max(receiver)];
+                let outage = Outage { cause: OutageCause::NoConnection, nodes };
+                outages.extend([(sender, outage.clone()), (receiver, outage)]);
             }
         }
-    }
-    let count = |id| links.iter().filter(|ends| ends.contains(&id)).count();
-    let mut outages = BTreeMap::new();
-    for &[sender, receiver] in &links {
-        let suspect = if count(sender) > count(receiver) { sender } else { receiver };
-        let nodes = vec![sender.min(receiver), sender.max(receiver)];
-        outages.insert(suspect, Outage { cause: OutageCause::NoConnection, nodes });
     }
     outages
 }

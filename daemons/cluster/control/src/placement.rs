@@ -109,8 +109,8 @@ impl PlacementController {
 /// node group commits nothing although the serving node is not at fault.
 fn is_node_group_unavailable(seen: &Observation) -> bool {
     let Some(serving_node) = seen.members.serving_node() else { return false };
-    seen.lacks_majority(seen.local_id, &seen.members.voters())
-        || (seen.health.is_node_group_stopped && !is_at_fault(seen, serving_node))
+    let is_stopped = seen.health.stopped_serving_term == Some(seen.members.serving_term());
+    seen.lacks_majority(seen.local_id, &seen.members.voters()) || (is_stopped && !is_at_fault(seen, serving_node))
 }
 
 /// Whether a node has a fault of its own that would explain why its groups commit nothing.

@@ -23,7 +23,7 @@ mod waits;
 use std::collections::{BTreeMap, BTreeSet};
 
 use wk_cluster_control::limits::RESTART_GRACE;
-use wk_cluster_state::group::{NODE_GROUP, channel_group_id, slot_group_id};
+use wk_cluster_state::group::{NODE_GROUP, channel_group_id, shard_of_group, slot_group_id};
 use wk_raft::GroupId;
 use wk_types::NodeId;
 
@@ -196,6 +196,17 @@ impl Simulator {
         if !services.is_empty() {
             self.log_event(format!("{:?}", self.committed.map()));
             self.record_violation(Violation::Unavailable(services));
+        }
+    }
+
+    /// Call it before the members of a group change. If its shard has had no healthy majority until now, the status was
+    /// right to name it.
+    pub(crate) fn record_group_change(&mut self, group: GroupId) {
+        if let Some(shard) = shard_of_group(group)
+            && !self.availability.reported_since.is_empty()
+            && !self.covered_services().contains(&Service::Shard(shard))
+        {
+            self.availability.reported_since.retain(|(_, reported), _| *reported != shard);
         }
     }
 

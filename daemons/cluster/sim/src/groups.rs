@@ -147,6 +147,7 @@ impl Simulator {
             }
             Payload::Membership(membership) => {
                 self.log_event(format!("group {}: {membership:?}", group.0));
+                self.record_group_change(group);
                 self.committed.memberships.insert(group, membership.clone());
             }
             Payload::Change(change) => self.record_member_change(change),

@@ -107,7 +107,7 @@ fn shared_fault_is_named_but_blamed_on_no_node() {
         state.round_trips_ms = state.responsive.iter().map(|other| (*other, 900)).collect();
     }
     let outages = [1, 2, 3].map(|id| outage(OutageCause::SlowNetwork, id)).into();
-    assert_eq!(cluster.run(20 * SECOND), Health { outages, is_node_group_stopped: true, ..Health::default() });
+    assert_eq!(cluster.run(20 * SECOND), Health { outages, stopped_serving_term: Some(0), ..Health::default() });
 }
 
 #[test]
@@ -207,16 +207,15 @@ fn owner_without_workers_stops_its_shards() {
 }
 
 #[test]
-fn link_that_does_not_open_stops_the_shards_of_the_suspect_node() {
+fn link_that_does_not_open_stops_the_shards_of_both_ends() {
     let mut cluster = Cluster::new();
     let fault = |node, stops_messages| TunnelFault { node, error: None, stops_messages };
     let between = |nodes: [u16; 2]| Some(Outage { cause: OutageCause::NoConnection, nodes: nodes.map(NodeId).into() });
     cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, false)];
     assert_eq!(cluster.run(10 * SECOND).outages, [None, None, None], "the open links still work");
     cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, true)];
-    assert_eq!(cluster.run(Duration::ZERO).outages, [None, None, between([2, 3])]);
-    cluster.seen.state_mut(2).tunnel_faults = vec![fault(1, true), fault(3, true)];
-    assert_eq!(cluster.run(Duration::ZERO).outages, [None, between([2, 3]), None]);
+    assert_eq!(cluster.run(2 * SECOND).outages, [None, None, None], "one of them may be marked as down meanwhile");
+    assert_eq!(cluster.run(2 * SECOND).outages, [None, between([2, 3]), between([2, 3])]);
 }
 
 #[test]

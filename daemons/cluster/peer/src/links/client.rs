@@ -2,6 +2,9 @@
 //!
 //! Raft calls this from its own threads, while the sockets stay on the thread of [`crate::links`]. Bounded queues
 //! connect the two. When a connection ends, all its open requests fail with [`NetworkError::Lost`].
+//!
+//! Only a few large appends are queued at a time. Otherwise, on a slow link, heartbeats and states would wait for
+//! seconds behind the log that a follower has missed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,9 +17,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::unfold;
 use parking_lot::Mutex;
 use prost::Message;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 use wk_os::clock::until_next_tick;
 use wk_proto::peer::v1::{self as pb, Purpose};
@@ -27,8 +31,8 @@ use super::{SharedLinkState, snapshot};
 use crate::frame::{self, Frame, KIND_APPEND, KIND_JOIN, KIND_PROPOSE, KIND_STATE, REFUSAL_BITS};
 use crate::handshake::HandshakeError;
 use crate::limits::{
-    APPENDS_IN_FLIGHT_MAX, JOIN_TIMEOUT, PEER_FRAME_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, PEER_STATE_INTERVAL,
-    UNREACHABLE_AFTER,
+    APPENDS_IN_FLIGHT_MAX, JOIN_TIMEOUT, LARGE_APPEND_BYTES, PEER_BACKLOG_BYTES_MAX, PEER_FRAME_BYTES_MAX,
+    PEER_QUEUE_FRAMES_MAX, PEER_STATE_INTERVAL, UNREACHABLE_AFTER,
 };
 use crate::tls::PeerStream;
 
@@ -42,6 +46,8 @@ pub(super) struct RpcClient {
 
 struct Inner {
     frame_tx: mpsc::Sender<Frame>,
+    /// One permit for each byte of large appends that may still be queued.
+    backlog: Arc<Semaphore>,
     /// Requests in flight, by request number.
     pending: Mutex<HashMap<u32, mpsc::Sender<CallResult>>>,
     next_stream_id: AtomicU32,
@@ -59,7 +65,35 @@ struct Call {
     needs_end_frame: bool,
 }
 
+/// Body of a large append. It returns its permits when it is written, or when the connection ends.
+struct QueuedBody {
+    body: Bytes,
+    _permits: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for QueuedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
+}
+
 impl RpcClient {
+    fn new(frame_tx: mpsc::Sender<Frame>) -> Self {
+        let inner = Inner {
+            frame_tx,
+            backlog: Arc::new(Semaphore::new(PEER_BACKLOG_BYTES_MAX as usize)),
+            pending: Mutex::default(),
+            next_stream_id: AtomicU32::new(0),
+            runtime: Handle::current(),
+        };
+        Self { inner: Arc::new(inner) }
+    }
+
+    fn append(&self, group: GroupId, frames: Frames) -> Replies {
+        let call = self.start_call(KIND_APPEND, group, APPENDS_IN_FLIGHT_MAX);
+        Box::pin(unfold(AppendStream { call, frames: Some(frames), in_flight: 0 }, AppendStream::next))
+    }
+
     fn start_call(&self, kind: u8, group: GroupId, responses_max: usize) -> Call {
         let stream_id = self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed);
         let (sender, responses) = mpsc::channel(responses_max);
@@ -86,6 +120,18 @@ impl Call {
     async fn send(&self, body: Bytes) -> Result<(), NetworkError> {
         let frame = Frame { kind: self.kind, stream_id: self.stream_id, group: self.group, body };
         self.client.inner.frame_tx.send(frame).await.map_err(|_| NetworkError::Lost)
+    }
+
+    /// Like [`Call::send`], but a large body first waits for room in the backlog.
+    async fn send_append(&self, body: Bytes) -> Result<(), NetworkError> {
+        let bytes = u32::try_from(body.len()).unwrap_or(u32::MAX);
+        if bytes < LARGE_APPEND_BYTES {
+            return self.send(body).await;
+        }
+        let backlog = Arc::clone(&self.client.inner.backlog);
+        let permits = backlog.acquire_many_owned(bytes.min(PEER_BACKLOG_BYTES_MAX)).await;
+        let permits = permits.map_err(|_| NetworkError::Lost)?;
+        self.send(Bytes::from_owner(QueuedBody { body, _permits: permits })).await
     }
 
     /// Ends an append stream. The responses to its frames still arrive.
@@ -123,15 +169,12 @@ pub(super) async fn run(
     mut conn: Box<dyn PeerStream>,
 ) -> std::io::Result<()> {
     let address = shared.advertised_address(&mut conn);
+    if let Err(err) = SockRef::from(&*conn.socket()).set_tcp_notsent_lowat(PEER_BACKLOG_BYTES_MAX) {
+        tracing::debug!(%err, "the unsent data of a socket cannot be limited");
+    }
     let (reader, writer) = tokio::io::split(conn);
     let (frame_tx, frame_rx) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
-    let inner = Inner {
-        frame_tx: frame_tx.clone(),
-        pending: Mutex::default(),
-        next_stream_id: AtomicU32::new(0),
-        runtime: Handle::current(),
-    };
-    let client = RpcClient { inner: Arc::new(inner) };
+    let client = RpcClient::new(frame_tx.clone());
     shared.clients.lock().insert(node, client.clone());
     let guard = ConnGuard { shared, node, client };
     tokio::select! {
@@ -209,10 +252,7 @@ impl Network for PeerNetwork {
     fn append(&self, target: NodeId, group: GroupId, frames: Frames) -> Replies {
         match self.client(target) {
             Err(error) => Box::pin(futures_util::stream::iter([Err(error)])),
-            Ok(client) => {
-                let call = client.start_call(KIND_APPEND, group, APPENDS_IN_FLIGHT_MAX);
-                Box::pin(unfold(AppendStream { call, frames: Some(frames), in_flight: 0 }, AppendStream::next))
-            }
+            Ok(client) => client.append(group, frames),
         }
     }
 
@@ -303,7 +343,7 @@ impl AppendStream {
                     let result = match frame {
                         Some(frame) => {
                             self.in_flight += 1;
-                            self.call.send(frame).await
+                            self.call.send_append(frame).await
                         }
                         // A heartbeat is a stream of one frame. If its end is sent at once, it needs only one write.
                         None => {
@@ -326,5 +366,32 @@ impl AppendStream {
             (self.frames, self.in_flight) = (None, 0);
         }
         (response, self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, stream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn heartbeat_waits_for_only_one_large_append() {
+        let (frame_tx, mut frame_rx) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
+        let client = RpcClient::new(frame_tx);
+        let append = |group, bytes, count| {
+            let frames = stream::iter(vec![Bytes::from(vec![0; bytes]); count]).chain(stream::pending());
+            client.append(GroupId(group), Box::pin(frames))
+        };
+        let mut streams = [append(1, 2 << 20, 10), append(2, 2 << 20, 10), append(3, 100, 1)];
+        let mut write_queued = || {
+            for replies in &mut streams {
+                assert!(replies.next().now_or_never().is_none());
+            }
+            std::iter::from_fn(|| frame_rx.try_recv().ok()).map(|frame| frame.group.0).collect::<Vec<_>>()
+        };
+        assert_eq!(write_queued(), [1, 3]);
+        assert_eq!(write_queued(), [1], "it was the first to wait");
+        assert_eq!(write_queued(), [2]);
     }
 }
